@@ -6,7 +6,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 const STORE: &str = "flaredb://store/";
 const CLIENT: &str = "flaredb://client/";
 
-/// Who a certificate was issued to. It displays as its URI.
+/// The holder of a certificate. It displays as its URI.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
     /// `flaredb://store/ID`

@@ -41,11 +41,11 @@ pub struct Tls {
     store_id: Option<u16>,
     current: ArcSwap<Material>,
     trusts_removed_ca: AtomicBool,
-    /// When a client last read its files, in Unix seconds.
+    /// The time at which a client last read its files, in Unix seconds.
     refreshed_at: AtomicU64,
-    /// Why a client could not use its files then.
+    /// The error of a client's last reload, if it failed.
     refresh_error: Mutex<Option<Error>>,
-    /// When a rejected connection was last logged.
+    /// The time at which a rejected connection was last logged.
     warned_at: Mutex<Option<Instant>>,
     dial_failures: Mutex<BTreeMap<u16, String>>,
 }
@@ -132,7 +132,7 @@ impl Tls {
         Ok(true)
     }
 
-    /// When a store's certificates expire.
+    /// The expiry times of a store's certificates.
     pub fn expiry(&self) -> Expiry {
         self.current.load().expiry
     }

@@ -24,11 +24,11 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// What an HTTP/2 client sends first (RFC 9113, section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// How long a rejected caller has to read the alert. Closing a socket with unread data would discard it.
+/// The time that a rejected caller has to read the alert. Closing a socket with unread data would discard it.
 const LINGER: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What a port serves.
+/// The protocol that a port serves.
 #[derive(Clone, Copy, Debug)]
 pub enum Protocol {
     /// HTTP/2.
@@ -77,7 +77,7 @@ struct Session<I> {
     peer: String,
     /// The CAs against which the other side was last verified, and the last second for which that holds.
     verified: Option<(Arc<Material>, u64)>,
-    /// How many more written bytes belong to the preface, which was sent already.
+    /// The number of written bytes still to discard, because the preface was already sent.
     skip_bytes: usize,
 }
 

@@ -17,7 +17,7 @@ impl Digest {
     /// The hash of one record under its user key.
     fn of(key: &[u8], record: &Record) -> u128 {
         let mut hash = Xxh3::new();
-        // The key's length first, so that no byte can move from the key into the value unseen.
+        // Prefix the key with its length, so that the boundary between key and value affects the hash.
         hash.update(&(key.len() as u64).to_le_bytes());
         hash.update(key);
         hash.update(&record.stamp.0.to_le_bytes());
@@ -26,23 +26,23 @@ impl Digest {
         hash.digest128()
     }
 
-    /// Counts a record in.
+    /// Adds a record.
     pub fn add(&mut self, key: &[u8], record: &Record) {
         self.0 = self.0.wrapping_add(Self::of(key, record));
     }
 
-    /// Takes a record out that was counted in before.
+    /// Removes a record that was added before.
     pub fn remove(&mut self, key: &[u8], record: &Record) {
         self.0 = self.0.wrapping_sub(Self::of(key, record));
     }
 
-    /// Takes the records of one digest out, and counts those of another in.
+    /// Removes the records of `old` and adds those of `new`.
     pub fn replace(&mut self, old: Digest, new: Digest) {
         self.0 = self.0.wrapping_sub(old.0).wrapping_add(new.0);
     }
 
-    /// Counts a stored record in, byte for byte: for comparing what two replicas keep, tombstones and
-    /// all. Never mixed with [`Digest::add`].
+    /// Adds a record in its encoded form, to compare the stored bytes of two replicas, including tombstones. Do not mix
+    /// it with [`Digest::add`] in one digest.
     pub fn add_stored(&mut self, key: &[u8], record: &[u8]) {
         let mut hash = Xxh3::new();
         hash.update(&(key.len() as u64).to_le_bytes());
@@ -56,7 +56,7 @@ impl Digest {
         self.0.to_be_bytes()
     }
 
-    /// Reads what [`Digest::to_bytes`] wrote; `None` for another length.
+    /// The inverse of [`Digest::to_bytes`]. Returns `None` for any other length.
     pub fn from_bytes(bytes: &[u8]) -> Option<Digest> {
         bytes.try_into().ok().map(|array| Digest(u128::from_be_bytes(array)))
     }

@@ -1,4 +1,4 @@
-//! What a token may do.
+//! Grants: the permissions of a token.
 
 use crate::NamespaceName;
 use crate::key::prefix_end;
@@ -26,7 +26,7 @@ pub enum Level {
 impl Level {
     const ALL: [Level; 3] = [Level::Read, Level::Write, Level::Admin];
 
-    /// The word in a grant.
+    /// The level's name in a grant.
     pub fn as_str(self) -> &'static str {
         match self {
             Level::Read => "read",
@@ -54,7 +54,7 @@ pub enum Grant {
     Monitor,
     /// Access to the keys that start with a prefix.
     Namespace {
-        /// What may be done with them.
+        /// The level of access.
         level: Level,
         /// A name, or `*` for all.
         namespace: String,

@@ -2,13 +2,13 @@
 
 use std::fmt;
 
-/// A store: one server process with one data directory. 1 to 1023, because it is packed into the
-/// low ten bits of every stamp.
+/// The id of a store, which is one server process with one data directory. It ranges from 1 to 1023, because it is
+/// packed into the low ten bits of every timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StoreId(u16);
 
 impl StoreId {
-    /// The largest id that fits a stamp.
+    /// The largest id that fits in a timestamp.
     pub const MAX: u16 = 1023;
 
     /// `None` unless `id` is in 1..=1023.
@@ -16,7 +16,7 @@ impl StoreId {
         u16::try_from(id).ok().filter(|id| (1..=Self::MAX).contains(id)).map(StoreId)
     }
 
-    /// The bare number.
+    /// The id as an integer.
     pub fn get(self) -> u16 {
         self.0
     }
@@ -43,12 +43,12 @@ impl fmt::Display for RegionId {
     }
 }
 
-/// A namespace. Never reused. 0 is the meta region's own.
+/// The id of a namespace. Ids are never reused, and 0 is reserved for the meta region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamespaceId(pub u32);
 
 impl NamespaceId {
-    /// Where the meta region keeps its rows; no user's namespace.
+    /// The internal namespace that holds the meta region's rows.
     pub const META: NamespaceId = NamespaceId(0);
     /// The namespace `default`, which exists from the start.
     pub const DEFAULT: NamespaceId = NamespaceId(1);
@@ -60,7 +60,7 @@ impl fmt::Display for NamespaceId {
     }
 }
 
-/// Grows with each step of a mode change of a namespace in a region; fences everything stale.
+/// A namespace's counter in a region. Each step of a mode switch increments it, which fences off stale requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(pub u64);
 

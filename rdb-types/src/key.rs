@@ -6,10 +6,10 @@
 use crate::NamespaceId;
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Bytes that a namespace id takes in front of the user's key.
+/// The length of the namespace id that precedes the user key.
 pub const PREFIX_BYTES: usize = 4;
 
-/// A key as storage sees it.
+/// A storage key: a namespace id followed by the user key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GlobalKey(Bytes);
 
@@ -27,14 +27,14 @@ impl GlobalKey {
         (bytes.len() >= PREFIX_BYTES).then_some(GlobalKey(bytes))
     }
 
-    /// The namespace that the key lies in.
+    /// The namespace of the key.
     pub fn namespace(&self) -> NamespaceId {
         let mut prefix = [0; PREFIX_BYTES];
         prefix.copy_from_slice(&self.0[..PREFIX_BYTES]);
         NamespaceId(u32::from_be_bytes(prefix))
     }
 
-    /// What the user called it.
+    /// The key without its namespace prefix.
     pub fn user_key(&self) -> Bytes {
         self.0.slice(PREFIX_BYTES..)
     }
@@ -44,7 +44,7 @@ impl GlobalKey {
         &self.0
     }
 
-    /// The stored form, without a second owner.
+    /// Converts the key into its stored form.
     pub fn into_bytes(self) -> Bytes {
         self.0
     }
@@ -54,7 +54,7 @@ impl GlobalKey {
         GlobalKey::new(namespace, &[]).0
     }
 
-    /// The first global key after a namespace; `None` for the last namespace there can be.
+    /// The first global key after a namespace, or `None` for the largest namespace id.
     pub fn namespace_end(namespace: NamespaceId) -> Option<Bytes> {
         namespace.0.checked_add(1).map(|next| GlobalKey::namespace_start(NamespaceId(next)))
     }

@@ -11,18 +11,18 @@
 use crate::Record;
 use std::cmp::Ordering;
 
-/// Which of two records of a key wins a merge.
+/// The outcome of merging two records of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Winner {
-    /// The one that is there.
+    /// The stored record wins.
     Current,
-    /// The one that arrived.
+    /// The incoming record wins.
     Incoming,
     /// Both are the same write.
     Same,
 }
 
-/// Decides between what is stored under a key and what arrived for it.
+/// Picks the winner between a key's stored record and an incoming one.
 pub fn winner(current: Option<&Record>, incoming: &Record) -> Winner {
     let Some(current) = current else {
         return Winner::Incoming;
@@ -34,7 +34,7 @@ pub fn winner(current: Option<&Record>, incoming: &Record) -> Winner {
     }
 }
 
-/// The total order of records. The stamp decides; the rest only where one stamp has two contents.
+/// The total order of records. The timestamp decides, and the other fields only break ties.
 fn rank(record: &Record) -> (u64, bool, u64, &[u8], u64, u64) {
     (
         record.stamp.0,
@@ -52,7 +52,7 @@ mod tests {
     use crate::{Epoch, Timestamp};
     use proptest::prelude::*;
 
-    /// What is stored after `incoming` was merged.
+    /// The record that is stored after merging `incoming`.
     fn merged(current: Option<Record>, incoming: Record) -> Option<Record> {
         match winner(current.as_ref(), &incoming) {
             Winner::Incoming => Some(incoming),
@@ -60,7 +60,7 @@ mod tests {
         }
     }
 
-    /// Few stamps, so that ties and damage are common.
+    /// Few distinct timestamps, so that ties with different contents are common.
     fn records() -> impl Strategy<Value = Record> {
         (0u64..4, any::<bool>(), 0u64..2, 0u8..3).prop_map(|(stamp, tombstone, expiry, value)| {
             Record {

@@ -3,18 +3,18 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// How a namespace's data is kept consistent.
+/// The consistency mode of a namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mode {
     /// Linearizable: reads and writes go through a Raft quorum.
     #[default]
     Strong,
-    /// Every replica accepts writes; the newest stamp wins; replicas converge.
+    /// Every replica accepts writes, the highest timestamp wins, and replicas converge.
     Eventual,
 }
 
 impl Mode {
-    /// As users write it.
+    /// The user-facing name.
     pub fn as_str(self) -> &'static str {
         match self {
             Mode::Strong => "strong",
@@ -43,10 +43,10 @@ impl FromStr for Mode {
     }
 }
 
-/// When an eventual write is acknowledged. Strong writes are always synced on a quorum.
+/// The point at which an eventual write is acknowledged. Strong writes are always synced on a quorum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Durability {
-    /// After the accepting store's disk has it.
+    /// After the accepting store has synced it to disk.
     #[default]
     Sync,
     /// Before the sync.
@@ -54,7 +54,7 @@ pub enum Durability {
 }
 
 impl Durability {
-    /// As users write it.
+    /// The user-facing name.
     pub fn as_str(self) -> &'static str {
         match self {
             Durability::Sync => "sync",
@@ -86,40 +86,40 @@ impl FromStr for Durability {
 /// A namespace's settings other than its mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policies {
-    /// When an eventual write is acknowledged.
+    /// The point at which an eventual write is acknowledged.
     pub durability: Durability,
-    /// Objective for replication lag; 0: none.
+    /// The replication lag objective, or 0 for none.
     pub max_lag_ms: u64,
-    /// Time to live of a write that brings none; 0: forever.
+    /// The TTL of writes that specify none, or 0 for no expiry.
     pub ttl_ms: u64,
-    /// Bound of the conflict log; 0: the default.
+    /// The size limit of the conflict log, or 0 for the default.
     pub conflict_log_bytes: u64,
 }
 
-/// The longest time to live: 100 years. A longer one is a mistake in its unit.
+/// The maximum TTL: 100 years. A larger value indicates a wrong unit.
 pub const MAX_TTL_MS: i64 = 100 * 366 * 24 * 3600 * 1000;
-/// The laxest objective for replication lag: 30 days.
+/// The maximum replication lag objective: 30 days.
 pub const MAX_LAG_MS: u64 = 30 * 24 * 3600 * 1000;
-/// The largest bound of a conflict log: 1 TiB.
+/// The maximum size limit of a conflict log: 1 TiB.
 pub const MAX_CONFLICT_LOG_BYTES: u64 = 1 << 40;
 
 /// A policy value that is out of range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {value}; the limit is {limit} ({limit_text})")]
 pub struct PolicyError {
-    /// Which one, as it is called in requests: `ttl_ms`.
+    /// The field's name in requests, such as `ttl_ms`.
     pub field: &'static str,
-    /// What was asked for.
+    /// The requested value.
     pub value: u64,
-    /// The most that is allowed.
+    /// The maximum allowed value.
     pub limit: u64,
     limit_text: &'static str,
 }
 
 impl Policies {
-    /// Refuses numbers beyond the limits, which are those of the configuration, too.
+    /// Rejects values above the limits, which also apply to the configuration.
     ///
-    /// Asked where requests come in, never where committed ones are applied: those are facts.
+    /// Call this when a request arrives, never when applying a committed one, which must not fail.
     pub fn check(&self) -> Result<(), PolicyError> {
         [
             ("ttl_ms", self.ttl_ms, MAX_TTL_MS.unsigned_abs(), "100 years"),
@@ -134,11 +134,11 @@ impl Policies {
     }
 }
 
-/// A legal name: 1 to 64 of `a-z 0-9 _ . -`, starting with a letter.
+/// A valid namespace name: 1 to 64 of `a-z 0-9 _ . -`, starting with a letter.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamespaceName(String);
 
-/// A name that is not legal.
+/// An invalid namespace name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{name:?} is not a namespace name: {why}; a name is 1 to 64 of a-z 0-9 _ . - and starts with a letter"
@@ -151,14 +151,14 @@ pub struct NameError {
 impl NamespaceName {
     /// The longest name, in bytes.
     pub const MAX_BYTES: usize = 64;
-    /// What an empty name in a request means.
+    /// The namespace that an empty name in a request refers to.
     pub const DEFAULT: &'static str = "default";
 
     /// Checks a name. An empty one is an error here; [`NamespaceName::of_request`] reads it as
     /// `default`.
     pub fn parse(name: &str) -> Result<NamespaceName, NameError> {
         let refuse = |why| {
-            // A huge name is not repeated whole into logs and answers.
+            // Truncate the name, so that a huge one is not echoed into logs and responses.
             let name = name.chars().take(Self::MAX_BYTES + 1).collect();
             Err(NameError { name, why })
         };

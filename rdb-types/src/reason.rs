@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// How the text of a refusal says that one attempt of a write did nothing. A client whose other attempts
-/// may have done something leaves it out.
+/// The phrase in an error message that says one attempt of a write had no effect. A client removes it if another
+/// attempt may have been applied.
 pub const NOT_APPLIED: &str = "the write was not applied";
 
 macro_rules! reasons {
@@ -14,10 +14,10 @@ macro_rules! reasons {
         pub enum Reason { $($(#[$doc])* $variant,)* }
 
         impl Reason {
-            /// Every reason there is.
+            /// All reasons.
             pub const ALL: &'static [Reason] = &[$(Reason::$variant,)*];
 
-            /// As it stands in answers.
+            /// The name used in responses.
             pub fn as_str(self) -> &'static str {
                 match self { $(Reason::$variant => $name,)* }
             }
@@ -28,53 +28,53 @@ macro_rules! reasons {
 reasons! {
     /// No leader with a quorum for `quorum_timeout`.
     NoQuorum = "NO_QUORUM",
-    /// A forwarded request reached a store that does not lead.
+    /// A forwarded request reached a store that is not the leader.
     NotLeader = "NOT_LEADER",
-    /// The leader was lost while the write was under way.
+    /// The leader was lost while the write was in flight.
     OutcomeUnknown = "OUTCOME_UNKNOWN",
     /// The namespace is being switched.
     ModeSwitching = "MODE_SWITCHING",
-    /// The namespace was switched while the write was under way.
+    /// The namespace's mode changed while the write was in flight.
     ModeChanged = "MODE_CHANGED",
-    /// This replica has not seen what the caller has.
+    /// This replica is behind the state that the caller has seen.
     StaleReplica = "STALE_REPLICA",
-    /// The caller or the sender is behind a mode change.
+    /// The caller or sender has an epoch from before a mode switch.
     StaleEpoch = "STALE_EPOCH",
-    /// The session names writes that were set aside.
+    /// The session token covers writes that were quarantined.
     SessionLost = "SESSION_LOST",
     /// The store is starting, joining or leaving.
     NotReady = "NOT_READY",
-    /// The namespace's mode does not offer this.
+    /// The namespace's mode does not support this operation.
     WrongMode = "WRONG_MODE",
-    /// The request id is older than the table's memory.
+    /// The request id is older than the deduplication window.
     RequestIdExpired = "REQUEST_ID_EXPIRED",
-    /// The store's clock is off.
+    /// The store's clock is skewed.
     ClockSkew = "CLOCK_SKEW",
     /// There is no such namespace.
     NamespaceNotFound = "NAMESPACE_NOT_FOUND",
-    /// There is one already.
+    /// The resource already exists.
     AlreadyExists = "ALREADY_EXISTS",
-    /// Another switch is under way.
+    /// Another switch is in progress.
     SwitchInProgress = "SWITCH_IN_PROGRESS",
-    /// The switch was given up.
+    /// The switch was aborted.
     SwitchAborted = "SWITCH_ABORTED",
-    /// The history asked for is gone.
+    /// The requested history is no longer retained.
     Compacted = "COMPACTED",
-    /// The request is not well formed, or over a limit.
+    /// The request is malformed or exceeds a limit.
     InvalidArgument = "INVALID_ARGUMENT",
-    /// Too much is waiting.
+    /// Too many requests are pending.
     Overloaded = "OVERLOADED",
     /// The disk is full.
     NoSpace = "NO_SPACE",
     /// A quota is used up.
     QuotaExceeded = "QUOTA_EXCEEDED",
-    /// Stored data is damaged.
+    /// Stored data is corrupt.
     Corruption = "CORRUPTION",
     /// The caller's deadline passed.
     DeadlineExceeded = "DEADLINE_EXCEEDED",
-    /// Not built yet.
+    /// The operation is not implemented.
     Unimplemented = "UNIMPLEMENTED",
-    /// A store that may not take part: wrong cluster, wrong disk, wrong version.
+    /// A store may not take part, because its cluster, disk or version is wrong.
     Refused = "REFUSED",
 }
 

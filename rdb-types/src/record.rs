@@ -22,22 +22,22 @@ const TOMBSTONE: u8 = 1;
 const EXPIRES: u8 = 2;
 const FIXED_BYTES: usize = 2 + 5 * 8;
 
-/// What is stored under a key.
+/// The value and metadata stored under a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// A deletion that must still be known about. Strong namespaces keep none.
+    /// Whether this record marks a deletion. Strong namespaces keep no tombstones.
     pub tombstone: bool,
     /// The version.
     pub stamp: Timestamp,
-    /// Number of the write at its origin; 0 for writes that came through a log.
+    /// The write's sequence number at its origin, or 0 for writes that came through the Raft log.
     pub origin_sequence: u64,
     /// Epoch of the namespace when this was written.
     pub epoch: Epoch,
     /// The region's revision of this write; 0 for eventual writes.
     pub revision: u64,
-    /// The region's revision at which the key came into being.
+    /// The region's revision at which the key was created.
     pub create_revision: u64,
-    /// Unix milliseconds; 0: never.
+    /// The expiry time in Unix milliseconds, or 0 for none.
     pub expires_at_ms: u64,
     /// The user's bytes; empty in a tombstone.
     pub value: Bytes,
@@ -46,16 +46,16 @@ pub struct Record {
 /// A stored record that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Written by a newer build, or damaged.
+    /// The record was written by a newer build, or is corrupt.
     #[error(
         "record format {0} is not known to this build (it supports {FORMAT}): the record was \
          written by a newer build or is corrupt"
     )]
     Format(u8),
-    /// Shorter than its header says.
+    /// The record is shorter than its header requires.
     #[error("record of {0} bytes is too short: it is corrupt")]
     Short(usize),
-    /// Flags that no build ever wrote.
+    /// The record has unknown flags.
     #[error(
         "record flags {0:#x} are not known to this build: the record was written by a newer build \
          or is corrupt"
@@ -66,7 +66,7 @@ pub enum RecordError {
 impl Record {
     /// The stored form.
     pub fn encode(&self) -> Bytes {
-        // To the byte: with room to spare, freezing allocates once more.
+        // Reserve the exact size, because `freeze` allocates again if there is spare capacity.
         let expiry_bytes = if self.expires_at_ms != 0 { 8 } else { 0 };
         let mut out = BytesMut::with_capacity(FIXED_BYTES + expiry_bytes + self.value.len());
         out.put_u8(FORMAT);
@@ -84,7 +84,7 @@ impl Record {
         out.freeze()
     }
 
-    /// Reads a stored record; the value stays a slice of `bytes`.
+    /// Decodes a stored record. The value is a slice of `bytes`, not a copy.
     pub fn decode(mut bytes: Bytes) -> Result<Record, RecordError> {
         let length = bytes.len();
         if let Some(&format) = bytes.first().filter(|format| **format != FORMAT) {
@@ -117,13 +117,13 @@ impl Record {
         Ok(record)
     }
 
-    /// Whether the record is expired as of `now`, the largest stamp applied. Never judged by a wall
-    /// clock, so that what is expired once never comes back and all replicas agree.
+    /// Whether the record has expired at `now`, the highest applied timestamp. The wall clock is never used, so an
+    /// expired record never reappears and all replicas agree.
     pub fn is_expired(&self, now: Timestamp) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= now.unix_ms()
     }
 
-    /// What a namespace's `bytes` counts for this record.
+    /// The record's contribution to its namespace's `bytes`.
     pub fn size_bytes(&self, user_key: &[u8]) -> u64 {
         (user_key.len() + self.value.len()) as u64
     }

@@ -8,11 +8,11 @@ use bytes::Bytes;
 /// The longest id that is accepted.
 pub const MAX_BYTES: usize = 64;
 
-/// The first moment of 2022, in Unix milliseconds: there were no UUIDs of version 7 before.
+/// The start of 2022, in Unix milliseconds. No UUIDv7 is older.
 const FIRST_UUID_V7_MS: u64 = 1_640_995_200_000;
 
-/// What a client's id is known as in the cluster: as it was given. But of 16 arbitrary bytes one in thousands looks like a
-/// UUID of version 7, mostly one of long ago, and would be refused for its age. Those get a byte more.
+/// Converts a client's id to the id used in the cluster, which is usually the same. Some arbitrary 16-byte ids look
+/// like a UUIDv7 from before 2022 and would be rejected as too old. Those get an extra byte.
 pub fn of_client(given: Bytes) -> Bytes {
     let is_by_chance = given.len() == 16
         && RequestId(given.clone()).made_at_ms().is_some_and(|made_ms| made_ms < FIRST_UUID_V7_MS);
@@ -24,7 +24,7 @@ pub fn of_client(given: Bytes) -> Bytes {
 pub struct RequestId(Bytes);
 
 impl RequestId {
-    /// `None` when it is empty (the write has none) or too long (the edge refuses it first).
+    /// Returns `None` if `bytes` is empty (the write has no id) or too long (the front end rejects that earlier).
     pub fn new(bytes: Bytes) -> Option<RequestId> {
         (1..=MAX_BYTES).contains(&bytes.len()).then_some(RequestId(bytes))
     }
@@ -34,8 +34,7 @@ impl RequestId {
         &self.0
     }
 
-    /// When it was made, in Unix milliseconds, if it is a UUID of version 7 (RFC 9562, 5.7), as 16
-    /// raw bytes or as text.
+    /// The creation time in Unix milliseconds, if the id is a UUIDv7 (RFC 9562, 5.7), as 16 raw bytes or as text.
     pub fn made_at_ms(&self) -> Option<u64> {
         let raw: [u8; 16] = match self.0.len() {
             16 => self.0[..].try_into().ok()?,

@@ -37,13 +37,13 @@ use std::collections::BTreeMap;
 
 const FORMAT: u8 = 3;
 const FIXED_BYTES: usize = 29;
-/// Bytes of a time without its origins, and of one origin with its sequence.
+/// The encoded size of a period's header, and of one origin with its sequence number.
 const TIME: usize = 10;
 const PART: usize = 10;
 
-/// Times that a token names apart. Those before are named as one, which began with the oldest: more is then
-/// asked of its fence than was seen before it, so that a loss is told too often, never too seldom. As many
-/// as the fences that a region keeps, so of most of these it could not tell anything else.
+/// The number of recent periods that a token keeps separate. Older periods are merged into the oldest. Its fence must
+/// then cover more than was seen in that period, so a loss may be reported falsely but is never missed. A region keeps
+/// the same number of fences, so it could not check most of the older periods anyway.
 const TIMES_APART: usize = 8;
 
 /// A hash of a cluster id, which binds a token to the cluster that issued it.
@@ -57,7 +57,7 @@ impl ClusterTag {
     }
 }
 
-/// What a session has seen of a namespace in a region.
+/// The state of a namespace in a region that a session has observed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionToken {
     cluster: Option<ClusterTag>,
@@ -65,12 +65,12 @@ pub struct SessionToken {
     namespace: NamespaceId,
     epoch: Epoch,
     revision: u64,
-    /// No vector is empty.
+    /// The observed writes of each eventual period. No vector is empty.
     times: BTreeMap<Epoch, VersionVector>,
 }
 
 impl SessionToken {
-    /// Of a session that has seen nothing but the epoch.
+    /// Creates a token that has observed only the epoch.
     pub fn new(region: RegionId, namespace: NamespaceId, epoch: Epoch) -> SessionToken {
         SessionToken {
             cluster: None,
@@ -94,57 +94,57 @@ impl SessionToken {
         self.cluster.is_some_and(|issuer| issuer != cluster)
     }
 
-    /// It has seen the region at this revision, too.
+    /// Adds the observation of the region at `revision`.
     #[must_use]
     pub fn at_revision(mut self, revision: u64) -> SessionToken {
         self.revision = self.revision.max(revision);
         self
     }
 
-    /// It has seen these writes, too, in the eventual time after this seal.
+    /// Adds observed writes of the eventual period that follows the seal at `since`.
     #[must_use]
     pub fn with_writes(mut self, since: Epoch, vector: &VersionVector) -> SessionToken {
         self.add(since, vector);
         self
     }
 
-    /// Of which region it is.
+    /// The token's region.
     pub fn region(&self) -> RegionId {
         self.region
     }
 
-    /// Of which namespace.
+    /// The token's namespace.
     pub fn namespace(&self) -> NamespaceId {
         self.namespace
     }
 
-    /// The highest epoch of the namespace that was seen.
+    /// The highest observed epoch of the namespace.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The highest revision of the region that was seen; 0: none.
+    /// The highest observed revision of the region, or 0 for none.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The eventual times in which writes were seen, oldest first: the epoch of the last seal before each, and
-    /// up to which number all writes of each origin.
+    /// The eventual periods with observed writes, oldest first. Each has the epoch of its preceding seal and the
+    /// version vector of those writes.
     pub fn times(&self) -> impl Iterator<Item = (Epoch, &VersionVector)> {
         self.times.iter().map(|(since, vector)| (*since, vector))
     }
 
-    /// The writes that were seen in the time after this seal.
+    /// The observed writes of the period that follows the seal at `since`.
     pub fn writes(&self, since: Epoch) -> Option<&VersionVector> {
         self.times.get(&since)
     }
 
-    /// A record was returned: it may be newer than what was known of its region. `since`: the last seal, where
-    /// the namespace is eventual.
+    /// Records that `record` was returned. It may be newer than the known state of its region. `since` is the epoch of
+    /// the last seal if the namespace is eventual.
     pub fn saw(&mut self, record: &Record, since: Option<Epoch>) {
         self.epoch = self.epoch.max(record.epoch);
         self.revision = self.revision.max(record.revision);
-        // A sequence of 0: it came through a log, which every replica of this epoch has applied.
+        // Sequence 0 means that the write came through the Raft log, which every replica in this epoch has applied.
         if let (Some(since), Some(origin)) = (since, record.stamp.store())
             && record.origin_sequence > 0
         {
@@ -152,7 +152,8 @@ impl SessionToken {
         }
     }
 
-    /// Takes in what another token of the same cluster, region and namespace has seen; `false`: it is of another.
+    /// Merges another token into this one. Returns `false` and changes nothing if it belongs to another cluster, region
+    /// or namespace.
     pub fn join(&mut self, other: &SessionToken) -> bool {
         if (self.region, self.namespace) != (other.region, other.namespace)
             || self.cluster.is_some_and(|cluster| other.is_foreign_to(cluster))
@@ -168,8 +169,9 @@ impl SessionToken {
         true
     }
 
-    /// A store answered a read that brought `asked`, or said what of it was lost, and gave this token: writes
-    /// that `asked` named need not be compared again, but for those of the time that the store is in.
+    /// Drops the periods that a store has checked. The store returned `answer` for a read that carried `asked`, or with
+    /// a report of its lost writes. Writes covered by `asked` need no further check, except those of the store's
+    /// current period.
     pub fn judged(&mut self, asked: &SessionToken, answer: &SessionToken) {
         let of = |token: &SessionToken| (token.region, token.namespace);
         if of(self) != of(asked) || of(self) != of(answer) {
@@ -181,7 +183,7 @@ impl SessionToken {
         });
     }
 
-    /// The same without the writes of times before this seal.
+    /// Drops the periods before the seal at `since`.
     #[must_use]
     pub fn without_times_before(mut self, since: Epoch) -> SessionToken {
         self.times = self.times.split_off(&since);
@@ -204,7 +206,7 @@ impl SessionToken {
         }
     }
 
-    /// As it goes out.
+    /// Encodes the token for a client.
     pub fn encode(&self) -> Bytes {
         let parts: usize = self.times.values().map(|time| time.iter().count()).sum();
         let bytes = FIXED_BYTES + (self.times.len() + 1) * TIME + parts * PART;
@@ -230,7 +232,7 @@ impl SessionToken {
         out.freeze()
     }
 
-    /// Reads a token that came back; `None`: it is none.
+    /// Decodes a token from a client. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<SessionToken> {
         let mut rest = bytes;
         if rest.len() < FIXED_BYTES || rest.get_u8() != FORMAT {
@@ -267,9 +269,9 @@ impl SessionToken {
     }
 }
 
-/// A session's token `known`, with what the token `new` of an answer tells, and without what that answer has
-/// judged of the token `asked`, which its request brought (empty: it brought none). Where `new` has nothing in
-/// common with what is known (another region, or the namespace was made anew) it counts alone.
+/// Updates a session's token `known` from a response. Joins the response's token `new`, and drops the periods of the
+/// request's token `asked` that the store has checked. `asked` is empty if the request had no token. Returns `new`
+/// alone if it is unrelated to `known`: it is for another region, or the namespace was recreated.
 pub fn joined(known: &[u8], asked: &[u8], new: &Bytes) -> Bytes {
     let tokens = (SessionToken::decode(known), SessionToken::decode(new));
     let (Some(mut known), Some(new_token)) = tokens else {
@@ -345,7 +347,7 @@ mod tests {
         let mut seen = token(4);
         seen.saw(&record, Some(Epoch(2)));
         assert_eq!(seen, token(4).with_writes(Epoch(2), &vector(&[(3, 6)])));
-        // Found right behind a seal, which this replica's readers have not been told of yet.
+        // A record read just after a seal that this replica's readers have not been notified of yet.
         record = Record { epoch: Epoch(5), origin_sequence: 0, revision: 9, ..record };
         let mut seen = token(4);
         seen.saw(&record, Some(Epoch(2)));
@@ -355,11 +357,11 @@ mod tests {
     #[test]
     fn what_was_seen_in_an_eventual_time_stays_until_a_read_has_brought_it_to_a_store() {
         let wrote = token(2).with_writes(Epoch(0), &vector(&[(3, 7)]));
-        // Then the namespace was switched, and the session wrote once more.
+        // The namespace is switched, and the session writes again.
         let mut session = joined(&wrote, &token(4).at_revision(10));
         assert_eq!(session.writes(Epoch(0)), Some(&vector(&[(3, 7)])));
         assert_eq!((session.epoch(), session.revision()), (Epoch(4), 10));
-        // A read brings it all, and is answered, while another write is under way.
+        // A read carries the whole token and is answered while another write is in flight.
         let asked = session.clone();
         session.join(&token(6).with_writes(Epoch(4), &vector(&[(1, 1)])));
         let answer = token(4).at_revision(12);
@@ -367,7 +369,7 @@ mod tests {
         session.join(&answer);
         assert_eq!(session.writes(Epoch(0)), None);
         assert_eq!(session.writes(Epoch(4)), Some(&vector(&[(1, 1)])));
-        // What the read did not bring, it says nothing of.
+        // Writes that the read did not carry remain unchecked.
         let mut more = joined(&wrote, &token(2).with_writes(Epoch(0), &vector(&[(3, 8)])));
         more.judged(&wrote, &token(4));
         assert_eq!(more.writes(Epoch(0)), Some(&vector(&[(3, 8)])));
@@ -397,8 +399,8 @@ mod tests {
         })
     }
 
-    /// What a token demands, as a region with all fences would judge it: every write is to be under the
-    /// fence of its time.
+    /// Whether a region that keeps all fences would accept the token: each period's fence must cover the writes of that
+    /// period.
     fn demands(token: &SessionToken, fences: &BTreeMap<Epoch, VersionVector>) -> bool {
         token.times().all(|(since, seen)| {
             let mut later =
@@ -407,7 +409,7 @@ mod tests {
         })
     }
 
-    /// Fences never go back.
+    /// Generates fences that only grow.
     fn fences() -> impl Strategy<Value = BTreeMap<Epoch, VersionVector>> {
         let steps = prop::collection::vec((1u64..4, 0u64..3), 0..4);
         prop::collection::btree_map((1u64..14).prop_map(Epoch), steps, 0..10).prop_map(|steps| {
@@ -451,7 +453,7 @@ mod tests {
         ) {
             let together = demands(&joined(&a, &b), &fences);
             let each = demands(&a, &fences) && demands(&b, &fences);
-            // Beyond the bound of times it is stricter, never laxer.
+            // With more periods than the limit, the joined token is stricter, never laxer.
             prop_assert!(!together || each);
             if joined(&a, &b).times().count() <= TIMES_APART {
                 prop_assert_eq!(together, each);

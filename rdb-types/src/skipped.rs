@@ -10,7 +10,7 @@
 use crate::{StoreId, VersionVector};
 use std::collections::BTreeMap;
 
-/// Pieces of an origin that are remembered, one for each restart while a replica is away. What is forgotten counts as
+/// The number of ranges kept per origin. Each restart adds one while a replica is unreachable. Evicted ranges count as
 /// writes.
 const KEPT: usize = 64;
 
@@ -19,7 +19,7 @@ const KEPT: usize = 64;
 pub struct Skipped(BTreeMap<(StoreId, u64), u64>);
 
 impl Skipped {
-    /// Adds the numbers of an origin from `first` to `last`.
+    /// Records that `origin` skipped `first..=last`.
     pub fn add(&mut self, origin: StoreId, first: u64, last: u64) {
         self.0.insert((origin, first), last);
         let mut of_origin = self.0.range((origin, 0)..=(origin, u64::MAX));
@@ -29,19 +29,19 @@ impl Skipped {
         }
     }
 
-    /// Adds what another replica knows.
+    /// Adds the ranges that another replica knows.
     pub fn join(&mut self, other: &Skipped) {
         for (origin, first, last) in other.iter() {
             self.add(origin, first, last);
         }
     }
 
-    /// Forgets the pieces that all replicas have passed.
+    /// Drops the ranges that all replicas have passed.
     pub fn forget(&mut self, settled: &VersionVector) {
         self.0.retain(|(origin, _), last| *last > settled.get(*origin));
     }
 
-    /// How many writes there are beyond `after`, up to `through`.
+    /// The number of writes after `after` and up to `through`, excluding skipped numbers.
     pub fn writes(&self, after: &VersionVector, through: &VersionVector) -> u64 {
         let skipped = self.iter().map(|(origin, first, last)| {
             let last = last.min(through.get(origin));
@@ -50,7 +50,7 @@ impl Skipped {
         after.missing(through).saturating_sub(skipped.sum())
     }
 
-    /// The vector of the same writes that ends with one: numbers that were skipped at its ends stand for none.
+    /// Lowers each entry of `vector` past any skipped ranges that end at it. The result covers the same writes.
     #[must_use]
     pub fn trimmed(&self, vector: &VersionVector) -> VersionVector {
         let end = |(origin, mut last): (StoreId, u64)| {
@@ -66,15 +66,15 @@ impl Skipped {
         vector.iter().map(end).collect()
     }
 
-    /// Where an origin's writes ended when it skipped this number, unless it is the last of its piece: who holds all up to
-    /// there holds writes that the origin has lost, and had sent.
+    /// If `number` is in a skipped range but not at its end, returns the last number before that range. A replica at
+    /// `number` holds writes that the origin sent and then lost.
     pub fn lost_before(&self, origin: StoreId, number: u64) -> Option<u64> {
         let mut before = self.0.range((origin, 0)..=(origin, number));
         let ((_, first), last) = before.next_back()?;
         (number < *last).then_some(first - 1)
     }
 
-    /// The pieces: origin, first and last number.
+    /// The ranges, as origin, first number and last number.
     pub fn iter(&self) -> impl Iterator<Item = (StoreId, u64, u64)> + '_ {
         self.0.iter().map(|((origin, first), last)| (*origin, *first, *last))
     }

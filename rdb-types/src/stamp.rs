@@ -15,12 +15,12 @@
 use crate::StoreId;
 use std::fmt;
 
-/// Milliseconds from the Unix epoch to 2024-01-01T00:00:00Z, where stamps begin.
+/// The origin of timestamps, 2024-01-01T00:00:00Z, in Unix milliseconds.
 pub const EPOCH_UNIX_MS: u64 = 1_704_067_200_000;
 
 const STORE_BITS: u32 = 10;
 const COUNTER_BITS: u32 = 12;
-/// The largest tick (milliseconds and counter) that a stamp can hold.
+/// The largest tick (milliseconds and counter) that a timestamp can hold.
 const MAX_TICK: u64 = u64::MAX >> STORE_BITS;
 
 /// A record's version: time, counter and store in one number. 0 means "none".
@@ -31,7 +31,7 @@ pub struct Timestamp(pub u64);
 pub use Timestamp as Stamp;
 
 impl Timestamp {
-    /// No stamp: smaller than every one.
+    /// The absent timestamp, which is smaller than all others.
     pub const ZERO: Timestamp = Timestamp(0);
 
     /// Packs milliseconds since the Unix epoch, a counter below 4096 and a store.
@@ -44,7 +44,7 @@ impl Timestamp {
         Timestamp((tick.min(MAX_TICK) << STORE_BITS) | u64::from(store.get()))
     }
 
-    /// Milliseconds and counter as one number: the stamp without its store.
+    /// The milliseconds and counter as one number, without the store id.
     fn tick(self) -> u64 {
         self.0 >> STORE_BITS
     }
@@ -59,32 +59,31 @@ impl Timestamp {
         self.tick() & ((1 << COUNTER_BITS) - 1)
     }
 
-    /// The store's bits; 0 only in [`Timestamp::ZERO`] and stamps that no store made.
+    /// The store id bits. They are 0 only in [`Timestamp::ZERO`] and other timestamps that no store issued.
     pub fn store_bits(self) -> u16 {
         (self.0 & ((1 << STORE_BITS) - 1)) as u16
     }
 
-    /// The store that made it.
+    /// The store that issued the timestamp.
     pub fn store(self) -> Option<StoreId> {
         StoreId::new(u64::from(self.store_bits()))
     }
 
-    /// This stamp, or the first of that millisecond if it is earlier.
+    /// The later of this timestamp and the same store's first timestamp at `unix_ms`.
     #[must_use]
     pub fn at_unix_ms_or_later(self, unix_ms: u64) -> Timestamp {
         let ticks = unix_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS;
         Timestamp(self.0.max(ticks.min(MAX_TICK) << STORE_BITS | u64::from(self.store_bits())))
     }
 
-    /// The next stamp of the same store: one counter step on, borrowing from the next millisecond
-    /// when the counter is full.
+    /// The same store's next timestamp. Increments the counter, and carries into the next millisecond if it is full.
     #[must_use]
     pub fn next(self) -> Timestamp {
         Timestamp(self.0.saturating_add(1 << STORE_BITS))
     }
 
-    /// The smallest stamp above `last` that carries this stamp's store, or this one if it is above
-    /// already. What keeps stamps in log order (`max(the entry's, the next beyond the last)`).
+    /// Returns `self` if it exceeds `last`, and otherwise the same store's smallest timestamp above `last`. This keeps
+    /// timestamps in log order.
     #[must_use]
     pub fn at_least_after(self, last: Timestamp) -> Timestamp {
         if self > last {
@@ -110,19 +109,20 @@ impl fmt::Debug for Timestamp {
 /// Why the clock cannot issue a timestamp yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockWait {
-    /// The persisted bound is used up: the stamps from this one on are reserved, and may be used once the bound of
-    /// [`HybridClock::next_bound_ms`] is durable. Asked for anew then, they might lie beyond that one, too.
+    /// The persisted bound is exhausted. The timestamps starting at this one are reserved, and may be used once the
+    /// bound from [`HybridClock::next_bound_ms`] is durable. A new reservation at that point might exceed the new bound
+    /// too.
     Bound(Timestamp),
-    /// The clock is this many milliseconds further ahead of physical time than it may run.
+    /// The clock is too far ahead of physical time.
     Ahead {
-        /// Milliseconds until it may go on.
+        /// Milliseconds to wait before retrying.
         wait_ms: u64,
     },
 }
 
-/// Physical time that is by this much more than may be borrowed earlier than before was set back. More than a persisted
-/// bound lies beyond the present: what a restart goes on above is borrowed, or a store that restarts again and again
-/// would run ahead of time.
+/// Physical time counts as set back if it drops by more than this margin plus the borrowing limit. The margin exceeds
+/// the distance from the present to a persisted bound, so resuming at the bound counts as borrowing. Otherwise a store
+/// that keeps restarting would run ahead of physical time.
 const SET_BACK_MS: u64 = 1_000;
 
 /// A store's hybrid logical clock. It is pure: the caller supplies physical time and persists the
@@ -130,25 +130,24 @@ const SET_BACK_MS: u64 = 1_000;
 #[derive(Clone, Debug)]
 pub struct HybridClock {
     store: StoreId,
-    /// The highest tick given out or observed.
+    /// The highest tick issued or observed.
     last_tick: u64,
-    /// The tick from which borrowing is counted: the highest one seen beyond what was given out, another
-    /// clock's time.
+    /// The tick from which borrowing is measured, usually the last observed tick that moved this clock forward.
     base_tick: u64,
-    /// The physical tick at which `base_tick` was first gone on from; `None`: not yet. What was ahead stays
-    /// as far ahead, however much time passes.
+    /// The physical tick of the first reservation since `base_tick` was set, if any. The base advances with physical
+    /// time from then on, so it keeps its offset.
     base_physical: Option<u64>,
-    /// The latest physical tick that stamps were reserved at since then.
+    /// The highest physical tick of any reservation since then.
     latest_physical: u64,
-    /// Ticks below this may be given out: a bound at least this high is on disk.
+    /// Ticks below this may be issued, because the persisted bound is at least this high.
     bound_tick: u64,
-    /// How far the counter may borrow from the future.
+    /// The limit on borrowing from the future.
     max_ahead_ms: u64,
 }
 
 impl HybridClock {
-    /// A clock that goes on above `persisted_bound_ms` (Unix; 0 on a new disk), whatever physical
-    /// time says, and never runs ahead of it by more than half of `max_clock_skew_ms`.
+    /// Creates a clock that resumes above `persisted_bound_ms` (Unix time, 0 on a new disk), regardless of physical
+    /// time. It runs at most half of `max_clock_skew_ms` ahead of physical time.
     pub fn new(store: StoreId, persisted_bound_ms: u64, max_clock_skew_ms: u64) -> HybridClock {
         let tick = persisted_bound_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS;
         HybridClock {
@@ -162,20 +161,20 @@ impl HybridClock {
         }
     }
 
-    /// Reserves `count` consecutive stamps (at least one) and returns the first; the others follow
-    /// by [`Timestamp::next`]. More than the clock may run ahead hold are given out once time has come to the first of them.
+    /// Reserves `count` consecutive timestamps (at least one) and returns the first. [`Timestamp::next`] yields the
+    /// others. A request larger than the borrowing limit succeeds once physical time reaches its first timestamp.
     pub fn reserve(&mut self, physical_unix_ms: u64, count: u64) -> Result<Timestamp, ClockWait> {
         let physical = physical_unix_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS;
         let first = physical.max(self.last_tick + 1);
         let last = first + count.max(1) - 1;
-        // Set back, the clock goes on beyond what it gave out, and does not wait to be overtaken by time. Callers read the
-        // time before they come here, and may overtake each other: that is no setting back.
+        // If physical time was set back, continue above the issued timestamps instead of waiting for it to catch up.
+        // Callers read the time before this call and may be reordered, so a small drop does not count.
         let set_back = (self.max_ahead_ms + SET_BACK_MS) << COUNTER_BITS;
         if physical + set_back < self.latest_physical {
             self.forgive();
         }
         self.latest_physical = self.latest_physical.max(physical);
-        // What was seen elsewhere may be ahead; only the clock's own borrowing is bounded.
+        // Observed timestamps may be ahead. Only the clock's own borrowing is limited.
         let since = *self.base_physical.get_or_insert(physical);
         let present = self.base_tick + physical.saturating_sub(since);
         let borrowed_ms = last.saturating_sub(physical.max(present)) >> COUNTER_BITS;
@@ -186,8 +185,8 @@ impl HybridClock {
         self.take(first, last)
     }
 
-    /// Reserves the `count` smallest stamps beyond the last one and returns the first: for a store whose
-    /// physical time must get into no stamp. Never [`ClockWait::Ahead`].
+    /// Reserves the next `count` timestamps after the last one and returns the first. This is for a store whose
+    /// physical time must not enter any timestamp. Never returns [`ClockWait::Ahead`].
     pub fn reserve_next(&mut self, count: u64) -> Result<Timestamp, ClockWait> {
         let first = self.last_tick + 1;
         let last = first + count.max(1) - 1;
@@ -205,16 +204,16 @@ impl HybridClock {
         Ok(first)
     }
 
-    /// What was given out until now counts as no borrowing: physical time was set back, or played no part.
+    /// Stops counting the timestamps issued so far as borrowing, because physical time was set back or was not used.
     pub fn forgive(&mut self) {
         self.base_tick = self.last_tick;
         self.base_physical = None;
         self.latest_physical = 0;
     }
 
-    /// Moves the clock past a stamp that was seen elsewhere.
+    /// Advances the clock past a timestamp observed elsewhere.
     pub fn observe(&mut self, seen: Timestamp) {
-        // What lies beyond all that was given out here is another clock's time, whoever's bits it bears.
+        // A timestamp above all that were issued here is another clock's time, even if it carries this store's id.
         if seen.tick() > self.last_tick {
             self.last_tick = seen.tick();
             self.forgive();
@@ -227,18 +226,18 @@ impl HybridClock {
         last_ms.max(physical_unix_ms) + window_ms
     }
 
-    /// Says that `bound_ms` is durable. A lower one than before changes nothing.
+    /// Records that `bound_ms` is durable. A lower bound than before has no effect.
     pub fn raise_bound(&mut self, bound_ms: u64) {
         self.bound_tick =
             self.bound_tick.max(bound_ms.saturating_sub(EPOCH_UNIX_MS) << COUNTER_BITS);
     }
 
-    /// Milliseconds of stamps that may still be given out below the bound.
+    /// The milliseconds of timestamps that remain below the bound.
     pub fn bound_left_ms(&self) -> u64 {
         self.bound_tick.saturating_sub(self.last_tick) >> COUNTER_BITS
     }
 
-    /// The highest stamp given out or observed.
+    /// The highest timestamp issued or observed.
     pub fn last(&self) -> Timestamp {
         Timestamp::from_tick(self.last_tick, self.store)
     }
@@ -279,7 +278,7 @@ mod tests {
         assert!(clock.reserve(NOW + 10, 8192).is_ok());
     }
 
-    /// Regression: a request of so many writes that the clock may not run ahead for them waited for ever.
+    /// Regression: a request for more timestamps than the borrowing limit waited forever.
     #[test]
     fn a_large_request_waits_for_time_and_no_longer() {
         let mut clock = HybridClock::new(store(1), 0, 10);
@@ -318,7 +317,7 @@ mod tests {
         assert!(after.reserve(NOW - 500_000, 1).unwrap() > used);
     }
 
-    /// Each life of a store that restarts all the time begins above the bound of the last one.
+    /// Each incarnation of a store that keeps restarting resumes above the previous one's bound.
     #[test]
     fn restarts_do_not_add_up() {
         let (mut bound_ms, mut now_ms) = (0, NOW);
@@ -347,7 +346,7 @@ mod tests {
         let given = clock.reserve_next(3).unwrap();
         assert_eq!((given.unix_ms(), given.counter()), (NOW, 8));
         assert_eq!(clock.last().counter(), 10);
-        // A second of ticks, four times what may be borrowed.
+        // One second of ticks, four times the borrowing limit.
         clock.reserve_next(4096 * 1000).unwrap();
         assert!(clock.reserve(NOW, 1).is_ok());
         let next = clock.last().next();
@@ -361,7 +360,7 @@ mod tests {
         clock.reserve(NOW, 1).unwrap();
         let ahead = clock.reserve(NOW + 3_600_000, 1).unwrap();
         assert_eq!(clock.reserve(NOW + 5_000, 1), Ok(ahead.next()));
-        // From there on it takes as much as time gives.
+        // From then on, the limit advances with physical time.
         clock.reserve(NOW + 10_000, 4096 * 5_000).unwrap();
         clock.reserve(NOW + 10_000, 4096 * 200).unwrap();
         let wait = clock.reserve(NOW + 10_000, 4096 * 1_000);
@@ -373,13 +372,13 @@ mod tests {
         let mut clock = HybridClock::new(store(1), 0, 500);
         clock.raise_bound(NOW + 7_200_000);
         clock.observe(Timestamp::pack(NOW + 3_600_000, 0, store(2)));
-        // A second of ticks at each second: what a busy store never reaches, and an hour ahead all the time.
+        // One second of ticks per second, more than a busy store needs, while staying an hour ahead.
         clock.reserve(NOW, 1).unwrap();
         for second in 1..100 {
             let stamp = clock.reserve(NOW + second * 1000, 4096 * 1000).unwrap();
             assert!(stamp.unix_ms() >= NOW + 3_600_000 + (second - 1) * 1000);
         }
-        // More than time gives is borrowed, from there on as from anywhere.
+        // Ticks beyond the elapsed time count as borrowing, as usual.
         clock.reserve(NOW + 99_000, 4096 * 200).unwrap();
         let wait = clock.reserve(NOW + 99_000, 4096 * 1000);
         assert!(matches!(wait, Err(ClockWait::Ahead { wait_ms: 1.. })), "{wait:?}");

@@ -10,31 +10,32 @@
 use crate::StoreId;
 use std::fmt;
 
-/// One write: the store that accepted it, and its number there.
+/// The identity of one write: its origin and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// Who accepted it.
+    /// The store that accepted the write.
     pub origin: StoreId,
-    /// Its number, from 1.
+    /// The write's sequence number, from 1.
     pub sequence: u64,
 }
 
-/// Origin -> highest sequence seen without a gap. A few origins, and cloned with every write: a list is quicker than a map.
+/// Maps each origin to the highest sequence number seen without a gap. It has few entries and is cloned on every write,
+/// so a list is faster than a map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct VersionVector(Vec<(StoreId, u64)>);
 
 impl VersionVector {
-    /// Nothing seen.
+    /// An empty vector.
     pub fn new() -> VersionVector {
         VersionVector::default()
     }
 
-    /// Where an origin's entry is, or belongs.
+    /// The index of an origin's entry, or its insertion point.
     fn place(&self, origin: StoreId) -> Result<usize, usize> {
         self.0.binary_search_by_key(&origin, |(of, _)| *of)
     }
 
-    /// The highest sequence seen of an origin; 0: none.
+    /// The highest sequence number seen from `origin`, or 0 for none.
     pub fn get(&self, origin: StoreId) -> u64 {
         self.place(origin).map_or(0, |at| self.0[at].1)
     }
@@ -53,19 +54,19 @@ impl VersionVector {
         self.get(dot.origin) >= dot.sequence
     }
 
-    /// Whether everything that `other` has seen was seen here.
+    /// Whether this vector includes every write in `other`.
     pub fn covers(&self, other: &VersionVector) -> bool {
         other.0.iter().all(|(origin, sequence)| self.get(*origin) >= *sequence)
     }
 
-    /// What either has seen: the least vector that covers both.
+    /// Raises this vector to the least one that covers both.
     pub fn join(&mut self, other: &VersionVector) {
         for (origin, sequence) in &other.0 {
             self.raise(*origin, *sequence);
         }
     }
 
-    /// What both have seen: the greatest vector that both cover.
+    /// The greatest vector that both cover.
     #[must_use]
     pub fn meet(&self, other: &VersionVector) -> VersionVector {
         self.0
@@ -74,7 +75,7 @@ impl VersionVector {
             .collect()
     }
 
-    /// How many of the writes that `other` has seen were not seen here.
+    /// The number of writes in `other` that this vector lacks.
     pub fn missing(&self, other: &VersionVector) -> u64 {
         other.0.iter().map(|(origin, sequence)| sequence.saturating_sub(self.get(*origin))).sum()
     }
@@ -84,7 +85,7 @@ impl VersionVector {
         self.0.iter().copied()
     }
 
-    /// Whether nothing was seen.
+    /// Whether the vector covers no writes.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -19,13 +19,13 @@ const PLACE: usize = 22;
 /// A watch's cursor in one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchPlace {
-    /// What it has seen.
+    /// The session token of the delivered changes.
     pub seen: SessionToken,
-    /// While the namespace is strong: the first entry of the log of which it was not told all.
+    /// In strong mode: the first log entry that has not been fully delivered.
     pub index: u64,
-    /// How many changes of that entry it was told.
+    /// The number of that entry's changes that were delivered.
     pub nth: u32,
-    /// While it is eventual: it was told of what the store counts as expired up to this time (Unix).
+    /// In eventual mode: the Unix time up to which expirations were delivered.
     pub expired_through_ms: u64,
 }
 
@@ -34,16 +34,16 @@ pub struct WatchPlace {
 pub struct WatchToken(pub Vec<WatchPlace>);
 
 impl WatchToken {
-    /// The place in a region.
+    /// The cursor in a region.
     pub fn place(&self, region: RegionId) -> Option<&WatchPlace> {
         self.0.iter().find(|place| place.seen.region() == region)
     }
 
-    /// As it goes out.
+    /// Encodes the token for a client.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u8(FORMAT);
-        // A watch of more regions than that would be no stream any more, nor a session so large.
+        // Neither the number of regions nor the size of a session token can exceed `u16` in practice.
         out.put_u16(u16::try_from(self.0.len()).unwrap_or(u16::MAX));
         for place in self.0.iter().take(usize::from(u16::MAX)) {
             let seen = place.seen.encode();
@@ -56,7 +56,7 @@ impl WatchToken {
         out.freeze()
     }
 
-    /// Reads a token that came back; `None`: it is none.
+    /// Decodes a token from a client. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<WatchToken> {
         let mut rest = bytes;
         if rest.len() < 3 || rest.get_u8() != FORMAT {
