@@ -4,7 +4,7 @@ use crate::layout;
 use rdb_storage::{Family, StorageError, View};
 use rdb_types::{NamespaceId, RegionId};
 
-/// The first record to expire of each namespace that has one, with its time (Unix), in the order of their ids.
+/// The earliest Unix expiry time of each namespace that has one, in namespace id order.
 pub fn firsts(
     view: &dyn View,
     region: RegionId,
@@ -24,7 +24,7 @@ pub fn firsts(
                 )));
             };
             next = namespace.0.checked_add(1).map(NamespaceId);
-            // Its first row names the dead: then nothing of it is still to expire.
+            // If the first row is a dead record's, the namespace has nothing left to expire.
             if let Some((at_ms, _)) = layout::parse_expiring(&key) {
                 return Some(Ok((namespace, at_ms)));
             }

@@ -37,12 +37,12 @@ use ring::{ChangeBatch, Cursor, Ended, Head, Keys, Ring};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Bytes of changes that a region holds at most.
+/// The maximum size of a region's retained changes.
 pub(crate) const HISTORY_BYTES: usize = 64 << 20;
-/// Changes of a namespace that are held, unless somebody says.
+/// The default number of changes retained per namespace.
 const CHANGES: usize = 10_000;
 
-/// The last changes of a region.
+/// A region's recent changes.
 pub struct History {
     inner: RwLock<Inner>,
     changes: AtomicUsize,
@@ -69,7 +69,7 @@ pub struct Hold {
 /// The requested position has been evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compacted {
-    /// The oldest one that is.
+    /// The oldest position still retained.
     pub oldest: Position,
 }
 
@@ -77,7 +77,7 @@ fn time_of(state: &NamespaceState) -> Time {
     Time::new(state.last_seal(), state.mode)
 }
 
-/// What an eventual time begins with.
+/// The progress at the start of an eventual period.
 fn opened(state: &NamespaceState) -> Own {
     let fence = state.fences.last();
     Own {
@@ -90,18 +90,18 @@ fn applied(own: &EventualState) -> Own {
     Own { vector: own.vector.clone(), expired_through_ms: own.expired_through_ms }
 }
 
-/// Where a watch begins.
+/// The starting point of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begin {
-    /// At what is next.
+    /// At the next change.
     Now,
-    /// Behind a place.
+    /// After a position.
     Behind(Position),
-    /// Behind a revision of the region.
+    /// After a revision of the region.
     BehindRevision(u64),
 }
 
-/// Everything that has happened to a namespace so far.
+/// Marks all of a namespace's changes so far as evicted.
 fn all(state: &NamespaceState, own: Option<&EventualState>, head: Head) -> Evicted {
     let mut lost = Evicted {
         time: time_of(state),
@@ -110,9 +110,9 @@ fn all(state: &NamespaceState, own: Option<&EventualState>, head: Head) -> Evict
         own: own.map(applied).unwrap_or_default(),
     };
     if let Some(own) = own {
-        // Nobody is told of what a restart skipped, and tokens do not name it.
+        // Numbers skipped by a restart are never delivered, so tokens do not cover them.
         lost.own.vector = own.skipped.trimmed(&own.vector);
-        // Records of a copy may stand here before the vector says so.
+        // Synced records may be present before the vector covers them.
         lost.own.vector.join(&own.partial);
     }
     lost
@@ -129,11 +129,11 @@ impl Default for History {
 }
 
 impl History {
-    /// Of a region that is opened like this: what happened before is not known. `own` reads this replica's row of an
-    /// eventual namespace.
+    /// Creates the history of a newly opened region, with all earlier changes evicted. `own` reads this replica's state
+    /// of an eventual namespace.
     ///
     /// # Errors
-    /// Reading failed.
+    /// A read failed.
     pub fn open<E>(
         state: &RegionState,
         own: impl FnMut(NamespaceId) -> Result<EventualState, E>,
@@ -143,13 +143,13 @@ impl History {
         Ok(history)
     }
 
-    /// Holds so many changes of a namespace from now on.
+    /// Sets the number of changes retained per namespace.
     pub fn bound(&self, changes: u64) {
         let changes = usize::try_from(changes).unwrap_or(usize::MAX).max(1);
         self.changes.store(changes, Ordering::Relaxed);
     }
 
-    /// Tells of every change, and of every end of watches.
+    /// Returns a receiver that is notified of new changes and of events that end watches.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.grown.subscribe()
     }
@@ -161,8 +161,8 @@ impl History {
         });
     }
 
-    /// Entries of the log were applied: where namespaces are by now, and what changed, in that order: who changes a
-    /// namespace's mode begins a batch.
+    /// Records a batch of applied log entries: first the namespaces' new states, then the changes. That order is
+    /// correct because a mode change always starts a batch.
     pub fn applied<'s>(
         &self,
         head: Head,
@@ -205,7 +205,7 @@ impl History {
         self.tell();
     }
 
-    /// These namespaces are gone: whoever watches one hears of it.
+    /// Drops the changes of deleted namespaces and ends their watches.
     pub fn forget<'n>(&self, gone: impl Iterator<Item = &'n NamespaceId>) {
         let mut told = false;
         {
@@ -243,7 +243,7 @@ impl History {
         }
     }
 
-    /// A batch of eventual namespaces can be read: what changed, and what was applied with it.
+    /// Records an eventual batch that has become readable: its changes and the resulting states.
     pub fn written<'s>(
         &self,
         states: impl Iterator<Item = (NamespaceId, &'s EventualState)>,
@@ -265,10 +265,11 @@ impl History {
         }
     }
 
-    /// The rows are those of another replica now, but for `kept` eventual namespaces. `own` as in [`History::open`].
+    /// Resets the history after a snapshot install, except for the eventual namespaces in `kept`. `own` is as in
+    /// [`History::open`].
     ///
     /// # Errors
-    /// Reading failed.
+    /// A read failed.
     pub fn replace<E>(
         &self,
         state: &RegionState,
@@ -313,10 +314,10 @@ impl History {
         Ok(())
     }
 
-    /// Begins a watch. `mode`: of a namespace that the region was not told of yet.
+    /// Starts a watch. `mode` is used if the namespace is not installed in the region yet.
     ///
     /// # Errors
-    /// What comes behind that place is not all held.
+    /// Changes after the starting point have been evicted.
     pub fn watch(
         &self,
         namespace: NamespaceId,
@@ -341,17 +342,17 @@ impl History {
         })
     }
 
-    /// The oldest place of a namespace from which a watch can go on.
+    /// The oldest position from which a watch of the namespace can resume.
     pub fn oldest(&self, namespace: NamespaceId) -> Option<Position> {
         let inner = self.inner.read();
         let ring = inner.rings.get(&namespace)?;
         Some(ring.oldest(inner.head))
     }
 
-    /// What a watch is told next.
+    /// Reads a watch's next changes.
     ///
     /// # Errors
-    /// It ends.
+    /// The watch has ended.
     pub fn look(
         &self,
         namespace: NamespaceId,
@@ -365,7 +366,7 @@ impl History {
         }
     }
 
-    /// Bytes that are held.
+    /// The size of the retained changes.
     pub fn bytes(&self) -> usize {
         self.inner.read().bytes
     }
@@ -389,7 +390,7 @@ impl Inner {
             *pushed.entry(namespace).or_default() += 1;
         }
         for (namespace, batch) in pushed {
-            // Whoever is not behind has a chance to read a batch before it goes.
+            // Retain the whole batch, so that an up-to-date watch can read it.
             let most = most.max(batch);
             if let Some(ring) = self.rings.get_mut(&namespace) {
                 let before = ring.bytes();
@@ -401,7 +402,7 @@ impl Inner {
             let largest = self.rings.values_mut().max_by_key(|ring| ring.bytes());
             let Some(ring) = largest else { return };
             let before = ring.bytes();
-            // Some at a time: finding the largest looks at all of them.
+            // Evict in bulk, because finding the largest ring scans them all.
             let enough = before - before.min(HISTORY_BYTES / 64);
             while ring.bytes() > enough && ring.forget_one() {}
             self.bytes -= before - ring.bytes();

@@ -17,63 +17,63 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Two reports this far apart that show no progress mean that nobody brings the missing writes.
+/// A replica is stalled if two reports this far apart show no progress.
 const STALLED: Duration = Duration::from_millis(400);
 
-/// An origin whose last report is so much older than another replica's is taken to send nothing.
+/// An origin counts as silent if its last report is this much older than another replica's.
 const SILENT: Duration = Duration::from_secs(2);
 
-/// A replica that was not heard of for so long is not counted on.
+/// A replica counts as responsive for this long after its last report.
 pub const RECENT: Duration = Duration::from_secs(5);
 
-/// What a replica holds of a namespace, synced.
+/// A replica's durable progress in a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// In which epoch.
+    /// The namespace's epoch on the replica.
     pub epoch: Epoch,
-    /// Up to which number all writes of each origin.
+    /// The last contiguous sequence number applied from each origin.
     pub vector: VersionVector,
-    /// Of the live records at this vector and expiry.
+    /// The digest of the live records at `vector` and `expired_through_ms`.
     pub digest: Digest,
-    /// Up to which time records were taken for expired.
+    /// The Unix time up to which records have been expired.
     pub expired_through_ms: u64,
-    /// It holds more than its vector says: a copy is being taken.
+    /// Whether a sync is in progress, so that the replica holds more than `vector` covers.
     pub partial: bool,
-    /// Up to which number the log of each origin is gone there.
+    /// The last truncated sequence number of each origin log.
     pub truncated: VersionVector,
-    /// Numbers that no write stands behind.
+    /// Sequence numbers that have no write.
     pub skipped: Skipped,
-    /// The last one that was taken.
+    /// The latest checkpoint.
     pub checkpoint: Option<Checkpoint>,
 }
 
-/// How far a replica is behind.
+/// A replica's replication lag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lag {
-    /// Writes that some replica has and this one has not.
+    /// The number of writes that it lacks and another replica has.
     pub writes: u64,
-    /// The first missing write of each origin, for its age.
+    /// The first missing write of each origin, used to compute the lag's age.
     pub first_missing: VersionVector,
 }
 
 #[derive(Clone, Debug)]
 struct ReceivedReport {
     report: Report,
-    /// What it says was answered with a copy or a repair, which the next report tells of.
+    /// Whether this report has triggered a sync or repair, whose effect only the next report shows.
     acted_on: bool,
     applied_index: u64,
     at: Instant,
     /// An older vector, and when it was reported.
     before: (VersionVector, Instant),
-    /// When this replica had all that the other had at that time.
+    /// The latest time at which everything on the remote replica is known to be here too.
     fresh_as_of: Option<Instant>,
-    /// What has to be caught up with to be fresh as of a later time.
+    /// The vector to catch up with, and the time to which that advances `fresh_as_of`.
     chasing: Option<(Instant, VersionVector)>,
-    /// What it acknowledged last, and when: reports come too seldom to tell how far a busy replica is behind.
+    /// The last acknowledged vector and its time. Reports are too infrequent to measure a busy replica's lag.
     acknowledged: Option<(VersionVector, Instant)>,
 }
 
-/// Reports that are complete, and wait until this replica has caught up with all of them.
+/// A full set of reports that this replica has yet to catch up with.
 #[derive(Clone, Debug)]
 struct Round {
     of: BTreeSet<StoreId>,
@@ -86,10 +86,10 @@ struct Round {
 struct NamespaceReports {
     heard: BTreeMap<StoreId, ReceivedReport>,
     round: Option<Round>,
-    /// Checkpoints up to this time (Unix) may be from before the last copy or repair.
+    /// Checkpoints up to this Unix time may predate the last sync or repair.
     mended_ms: u64,
-    /// The first write of an origin that a replica lacks, by its number, when that was accepted (Unix time), and since when it
-    /// was seen to be lacking.
+    /// By replica and origin: the first missing sequence number, the Unix time when it was accepted, and when it was
+    /// first seen missing.
     lacking: BTreeMap<(StoreId, StoreId), (u64, u64, Instant)>,
 }
 
@@ -98,7 +98,7 @@ struct NamespaceReports {
 pub struct Reports(BTreeMap<NamespaceId, NamespaceReports>);
 
 impl Reports {
-    /// Takes a report. `asked` is when it was asked for: it says what was there then, or later.
+    /// Records a report. `asked` is when it was requested, so the report is at least that recent.
     pub fn heard(
         &mut self,
         namespace: NamespaceId,
@@ -117,7 +117,7 @@ impl Reports {
                 } else {
                     old.before
                 },
-                // An unfinished chase goes on: a busy replica would else never be caught up with.
+                // Keep an unreached target. Otherwise a busy replica could never be caught up with.
                 chasing: old.chasing.or(Some(chasing)),
                 fresh_as_of: old.fresh_as_of,
                 acknowledged: old.acknowledged.filter(|(_, at)| *at > asked),
@@ -140,7 +140,7 @@ impl Reports {
         of.heard.insert(from, heard);
     }
 
-    /// A replica has synced what it was sent: all of this is there.
+    /// Records that a replica has acknowledged `vector` as synced.
     pub fn acknowledged(
         &mut self,
         namespace: NamespaceId,
@@ -154,9 +154,9 @@ impl Reports {
         }
     }
 
-    /// When the first write that a replica lacks of an origin was accepted (Unix time), and since when it is seen to be
-    /// lacking. `logged_ms` is what the log says: the oldest entry that is left from there on. It was older where the log has
-    /// been shortened since.
+    /// For the first write of an origin that a replica lacks, returns the Unix time when it was accepted and when it
+    /// was first seen missing. `logged_ms` is the time of the oldest remaining log entry from there on, which is too
+    /// late if the log has been truncated.
     pub fn lacking_since(
         &mut self,
         namespace: NamespaceId,
@@ -174,31 +174,31 @@ impl Reports {
         Some((accepted_ms, seen))
     }
 
-    /// Nothing more is said of a namespace.
+    /// Discards a namespace's reports.
     pub fn drop_namespace(&mut self, namespace: NamespaceId) {
         self.0.remove(&namespace);
     }
 
-    /// Forgets what was said before a seal: of the writes that it named, those that are not here were set aside.
+    /// Discards reports from before a seal. Any of their writes that are missing here were quarantined.
     pub fn sealed(&mut self, namespace: NamespaceId, last_seal: Epoch) {
         if let Some(of) = self.0.get_mut(&namespace) {
             of.heard.retain(|_, heard| heard.report.epoch >= last_seal);
         }
     }
 
-    /// What a replica said last.
+    /// A replica's last report.
     pub fn of(&self, namespace: NamespaceId, store: StoreId) -> Option<&Report> {
         Some(&self.0.get(&namespace)?.heard.get(&store)?.report)
     }
 
-    /// When a replica's last report was asked for.
+    /// The time since a replica's last report was requested.
     pub fn age(&self, namespace: NamespaceId, store: StoreId, now: Instant) -> Option<Duration> {
         let heard = self.0.get(&namespace)?.heard.get(&store)?;
         Some(now.saturating_duration_since(heard.at))
     }
 
-    /// Up to where everything may be forgotten, if something newly may. `own` is this replica's synced
-    /// report, `others` all other replicas of the region, learners too.
+    /// The causally stable vector, once a round of reports completes. `own` is this replica's synced report, and
+    /// `others` are all other replicas of the region, including learners.
     pub fn settled(
         &mut self,
         namespace: NamespaceId,
@@ -239,7 +239,7 @@ impl Reports {
         Some(caught_up.meet)
     }
 
-    /// How far another replica is behind all that any is known to have: as it said last, or at most, where it never reported.
+    /// A replica's lag behind all known writes, as of its last report. An upper bound if it never reported.
     pub fn lag(&self, namespace: NamespaceId, store: StoreId, own: &EventualState) -> Lag {
         let (mut known, mut skipped) = (own.vector.clone(), own.skipped.clone());
         let mut has = own.settled.clone();
@@ -253,12 +253,12 @@ impl Reports {
                 }
             }
         }
-        // Whoever brought them here, it has its own.
+        // A replica always has its own writes, whoever relayed them here.
         has.raise(store, known.get(store));
         lag_of(&has, &known, &skipped)
     }
 
-    /// Says how far this replica is, which ends the chases that it has caught up with.
+    /// Records this replica's vector, and advances freshness for the reports that it now covers.
     pub fn applied(&mut self, namespace: NamespaceId, own: &VersionVector) {
         let Some(of) = self.0.get_mut(&namespace) else {
             return;
@@ -270,8 +270,8 @@ impl Reports {
         }
     }
 
-    /// How old the data here may be at most: all that the other replicas had that long ago is in it.
-    /// `None`: not known, since one of them was not heard of.
+    /// The staleness bound: the local data includes everything that the other replicas had that long ago. `None` if one
+    /// of them has not reported.
     pub fn staleness(
         &self,
         namespace: NamespaceId,
@@ -313,7 +313,7 @@ impl Reports {
             && recent.values().all(|heard| heard.report.vector.get(dot.origin) <= dot.sequence)
     }
 
-    /// Forgets the reports of stores that are no longer replicas.
+    /// Discards the reports of stores that are no longer replicas.
     pub fn retain(&mut self, others: &BTreeSet<StoreId>) {
         for of in self.0.values_mut() {
             of.heard.retain(|store, _| others.contains(store));
@@ -321,8 +321,9 @@ impl Reports {
         }
     }
 
-    /// Whether nobody else brings a replica the writes of an origin that it misses and this one has: it makes no progress, or the
-    /// origin has fallen silent or truncated its log. Then its progress is the relay's own, and no reason to pause.
+    /// Whether this replica should relay an origin's writes to `store`. It should if `store` lacks some and is stalled,
+    /// or the origin is silent or has truncated its log. In the last two cases any progress comes from the relay, and
+    /// is no reason to pause.
     pub fn needs_relay(
         &self,
         namespace: NamespaceId,
@@ -341,8 +342,8 @@ impl Reports {
         })
     }
 
-    /// A replica to take a copy from, if the writes that are missing here are in nobody's log any more, and whether it is
-    /// taking one itself.
+    /// Chooses a sync source if writes missing here are no longer in any log. Also returns whether the source is itself
+    /// syncing.
     pub fn copy_from(
         &self,
         namespace: NamespaceId,
@@ -351,7 +352,7 @@ impl Reports {
         now: Instant,
     ) -> Option<(StoreId, bool)> {
         let heard = &self.0.get(&namespace)?.heard;
-        // Who has not been heard of for a while may have the log, and cannot send it.
+        // Ignore unresponsive replicas, which cannot send their logs.
         let reports = || {
             heard
                 .iter()
@@ -363,8 +364,8 @@ impl Reports {
         if !is_lost(&own.vector, reports().map(|(_, report)| (&report.vector, &report.truncated))) {
             return None;
         }
-        // One that takes a copy itself only where nobody else is left: replicas that were apart for long all begin one at
-        // once, of each other.
+        // Use a replica that is itself syncing only as a last resort. It must be allowed, because after a long
+        // partition all replicas sync from each other at once.
         reports()
             .filter(|(_, report)| report.vector.covers(floor))
             .filter(|(_, report)| own.vector.missing(&report.vector) > 0)
@@ -372,7 +373,7 @@ impl Reports {
             .map(|(store, report)| (store, report.partial))
     }
 
-    /// A replica that shows another digest of the same writes, now or at a checkpoint: one of the two is damaged.
+    /// Finds a replica with a different digest for the same writes, now or at a checkpoint. One of the two is corrupt.
     pub fn differing(&self, namespace: NamespaceId, own: &Report) -> Option<StoreId> {
         if own.partial {
             return None;
@@ -398,8 +399,7 @@ impl Reports {
             .map(|(store, _)| *store)
     }
 
-    /// Up to where some replica has buried what expired, as far as that is no later than `at_most_ms`: one whose clock is
-    /// ahead says more.
+    /// The highest reported expiry watermark up to `at_most_ms`. Higher ones come from a clock that is ahead.
     pub fn expired_through_ms(&self, namespace: NamespaceId, epoch: Epoch, at_most_ms: u64) -> u64 {
         let heard = self.0.get(&namespace).into_iter();
         let reports = heard.flat_map(|of| of.heard.values().map(|heard| &heard.report));
@@ -410,8 +410,8 @@ impl Reports {
             .unwrap_or(0)
     }
 
-    /// What a replica said of a namespace was answered with a copy or a repair: only its next report may ask for another, and only a
-    /// checkpoint later than `now_ms` (Unix).
+    /// Notes that a report has triggered a sync or repair. Another needs a new report, and any checkpoint must be later
+    /// than the Unix time `now_ms`.
     pub fn acted_on(&mut self, namespace: NamespaceId, store: StoreId, now_ms: u64) {
         if let Some(of) = self.0.get_mut(&namespace)
             && let Some(heard) = of.heard.get_mut(&store)
@@ -421,8 +421,8 @@ impl Reports {
     }
 }
 
-/// Whether writes are missing in `have` that are in nobody's log any more, given what each replica holds and up to
-/// where its logs are gone: only a copy brings them.
+/// Whether `have` lacks writes that are no longer in any log, so that only a sync can deliver them. `replicas` yields
+/// each replica's applied and truncated vectors.
 pub fn is_lost<'r>(
     have: &VersionVector,
     replicas: impl Iterator<Item = (&'r VersionVector, &'r VersionVector)> + Clone,
@@ -441,7 +441,7 @@ pub fn is_lost<'r>(
     })
 }
 
-/// What a replica with this vector lacks of what is known.
+/// The lag of `vector` behind `known`.
 fn lag_of(vector: &VersionVector, known: &VersionVector, skipped: &Skipped) -> Lag {
     Lag {
         writes: skipped.writes(vector, known),
@@ -490,8 +490,8 @@ mod tests {
         assert_eq!(settled, Some(vector(&[(1, 4)])));
     }
 
-    /// Store 3 has seen the tombstone (1, 5) and also has a write of its own that is older and not here
-    /// yet: the tombstone must stay until that write has come.
+    /// Store 3 has seen the tombstone (1, 5), but also has an older write that is not here yet. The tombstone must stay
+    /// until that write arrives.
     #[test]
     fn all_have_seen_it_is_not_enough() {
         let (mut reports, now) = (Reports::default(), Instant::now());
@@ -500,7 +500,7 @@ mod tests {
         reports.heard(NAMESPACE, store(3), report(&[(1, 5), (3, 1)]), 7, now);
         assert_eq!(reports.settled(NAMESPACE, &own, 9, &others()), None);
         own.vector.raise(store(3), 1);
-        // Newer reports do not start the wait anew.
+        // Newer reports do not restart the wait.
         reports.heard(NAMESPACE, store(3), report(&[(1, 5), (3, 9)]), 7, now);
         let settled = reports.settled(NAMESPACE, &own, 9, &others());
         assert_eq!(settled, Some(vector(&[(1, 5)])));
@@ -544,7 +544,7 @@ mod tests {
         assert_eq!(lag.writes, 7);
         assert_eq!(lag.first_missing, vector(&[(1, 3), (3, 1)]));
         assert_eq!(lag_of(&reports, 4).writes, 9);
-        // What was acknowledged since counts, until a later report says what is there.
+        // An acknowledgement counts until a later report replaces it.
         let later = now + Duration::from_millis(10);
         reports.acknowledged(NAMESPACE, store(2), vector(&[(1, 5)]), later);
         assert_eq!(lag_of(&reports, 2).writes, 4);
@@ -598,7 +598,7 @@ mod tests {
             since.map(|(accepted_ms, _)| accepted_ms)
         };
         assert_eq!(since(4, Some(100)), Some(100));
-        // The log begins with a later entry now, or holds none.
+        // The log now starts at a later entry, or is empty.
         assert_eq!(since(4, Some(900)), Some(100));
         assert_eq!(since(4, None), Some(100));
         assert_eq!(since(7, Some(900)), Some(900));
@@ -664,7 +664,7 @@ mod tests {
         reports.heard(NAMESPACE, store(2), truncated(2), 0, now);
         let from = reports.copy_from(NAMESPACE, &own, &floor, now);
         assert!(from.is_some());
-        // Who has not seen what this replica dropped a tombstone at may bring back what it deleted.
+        // A source behind this replica's GC watermark could resurrect deleted keys.
         let beyond = vector(&[(4, 1)]);
         assert_eq!(reports.copy_from(NAMESPACE, &own, &beyond, now), None);
     }

@@ -16,82 +16,82 @@ use rdb_types::{
 };
 use std::collections::BTreeMap;
 
-/// A namespace in a region, as this replica has it.
+/// This replica's state of one namespace in one region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventualState {
     /// The epoch in which it was last written.
     pub epoch: Epoch,
-    /// Of which eventual time this is: the epoch of the seal before it; 0: there was none.
+    /// The epoch of the seal that preceded this eventual period, or 0 if there was none.
     pub last_seal: Epoch,
-    /// Up to which number all writes of each origin were applied.
+    /// The last contiguous sequence number applied from each origin.
     pub vector: VersionVector,
-    /// Up to which number the log of each origin is gone.
+    /// The last truncated sequence number of each origin log.
     pub truncated: VersionVector,
-    /// What all replicas were last known to have: where one stands at least that has said nothing since this store's start.
+    /// The causally stable writes. This is a lower bound for any replica that has not reported since this store
+    /// started.
     pub settled: VersionVector,
-    /// Of the live records.
+    /// The digest of the live records.
     pub digest: Digest,
-    /// Live records.
+    /// The number of live records.
     pub keys: u64,
-    /// Bytes of their keys and values.
+    /// The size of their keys and values.
     pub bytes: u64,
-    /// Records that expire up to this time (Unix) count as dead. Never goes back, so what is dead stays
-    /// dead whatever a clock says.
+    /// The expiry watermark: records that expire by this Unix time are dead. It never decreases, so a clock change
+    /// cannot revive a record.
     pub expired_through_ms: u64,
-    /// What all replicas had seen when a tombstone was last dropped, that among it: who has not seen all this may not be
-    /// merged from, since it may hold what the tombstone deleted. Nothing beyond: two replicas that were apart for long
-    /// could never take a copy of each other.
+    /// The GC watermark: the causally stable vector, including the tombstone, when a tombstone was last collected. A
+    /// replica behind it may hold deleted records, and must not be merged from. It goes no higher than that, or two
+    /// replicas could never sync from each other after a long partition.
     pub floor: VersionVector,
-    /// Not empty: a copy is being taken, and records up to here may have been merged before the vector
-    /// says so.
+    /// Non-empty during a sync. Records up to this vector may have been merged before `vector` covers them.
     pub partial: VersionVector,
-    /// Own numbers below this may be known to readers and clients before they are synced; a restart goes on above it.
+    /// Readers and clients may see local sequence numbers below this before they are synced. A restart continues above
+    /// it.
     pub sequence_bound: u64,
-    /// Own numbers that may have been lost before this start, or set aside by the last seal, are skipped. Not stored: it is to be
-    /// found out anew by each start, and true only once the batch that did it was written.
+    /// Whether local sequence numbers that a restart may have lost, or the last seal quarantined, have been skipped. It
+    /// is not stored: each start must skip them again, and it becomes true only once that batch is written.
     pub accounted_for: bool,
-    /// Numbers that no write stands behind, until all replicas have passed them.
+    /// Sequence numbers that have no write, kept until all replicas have passed them.
     pub skipped: Skipped,
-    /// Writes in the conflict log.
+    /// The number of rows in the conflict log.
     pub conflicts: u64,
-    /// Their bytes.
+    /// The size of the conflict log.
     pub conflict_bytes: u64,
-    /// Writes that its bound pushed out.
+    /// The number of rows evicted from the conflict log.
     pub conflicts_dropped: u64,
-    /// Bytes of all logs; an estimate once something was truncated.
+    /// The size of all origin logs. It is an estimate after a truncation.
     pub log_bytes: u64,
-    /// The largest stamp applied: a restart gives out none below it, since what is written then claims
-    /// to have seen all this.
+    /// The largest timestamp applied. A restart issues none below it, because new writes claim to have seen everything
+    /// applied.
     pub last_stamp: Timestamp,
-    /// Requests that were made up to this time (Unix) may have been answered in an eventual time where this replica does not
-    /// know: its data came from another one, and answers do not come along. 0: none.
+    /// Eventual requests up to this Unix time may have responses that this replica lacks, because it got its data from
+    /// another replica without them. 0 if there are none.
     pub unanswered_through_ms: u64,
-    /// The last one that was taken. Not stored.
+    /// The latest checkpoint. Not stored.
     pub checkpoint: Option<Checkpoint>,
 }
 
 impl EventualState {
-    /// Whether a record is alive as this replica counts.
+    /// Whether a record is neither a tombstone nor expired on this replica.
     pub fn is_live(&self, record: &Record) -> bool {
         !record.tombstone
             && (record.expires_at_ms == 0 || record.expires_at_ms > self.expired_through_ms)
     }
 
-    /// Whether a copy may be merged of which the vector says all: it has seen every tombstone that was dropped here. Older
-    /// ones may hold what that deleted.
+    /// Whether a sync from a source at `of` may be merged. The source must have seen every tombstone collected here, or
+    /// it could resurrect deleted records.
     pub fn may_merge(&self, of: &VersionVector) -> bool {
         of.covers(&self.floor)
     }
 
-    /// A tombstone goes that is in `settled`, which all replicas have seen: from here on nothing older than that may be
-    /// merged.
+    /// Raises the GC watermark to `settled` when a tombstone within it is collected.
     pub fn raise_floor(&mut self, settled: &VersionVector) {
         self.floor.join(settled);
     }
 
-    /// What a replica goes on with whose data comes from a donor, in the place of all that it had: the donor's
-    /// words about the data, and its own numbers and list of conflicts. `was_there`: it took part in the last eventual time
-    /// until that was sealed.
+    /// The state after a snapshot resync replaces all of this replica's data. It combines the source's data state with
+    /// the local sequence numbers and conflict counts. `was_there` says whether this replica took part in the last
+    /// eventual period until its seal.
     #[must_use]
     pub fn replaced_by(self, me: StoreId, donor: EventualState, was_there: bool) -> EventualState {
         EventualState {
@@ -99,16 +99,16 @@ impl EventualState {
                 true => self.unanswered_through_ms,
                 false => donor.last_stamp.unix_ms(),
             },
-            // Logs do not come along.
+            // Origin logs are not transferred.
             truncated: donor.vector.clone(),
             log_bytes: 0,
             skipped: Skipped::default(),
-            // A number that was given out is never given out again.
+            // Sequence numbers are never reused.
             sequence_bound: self.sequence_bound.max(self.vector.get(me)),
             conflicts: self.conflicts,
             conflict_bytes: self.conflict_bytes,
             conflicts_dropped: self.conflicts_dropped,
-            // What the donor dropped was stamped, too: what is written here from now on is newer.
+            // New writes must also be newer than the records that the source has collected.
             last_stamp: self.last_stamp.max(donor.last_stamp),
             ..donor
         }
@@ -120,12 +120,12 @@ impl EventualState {
         EventualState { truncated: self.vector.clone(), log_bytes: 0, sequence_bound: 0, ..self }
     }
 
-    /// Entries in all logs.
+    /// The number of entries in all origin logs.
     pub fn log_entries(&self) -> u64 {
         self.skipped.writes(&self.truncated, &self.vector)
     }
 
-    /// Reads what is on disk; nothing there is a namespace that was never written here.
+    /// Loads the stored state. A namespace that was never written here gets the default.
     pub fn load(
         region: RegionId,
         namespace: NamespaceId,
@@ -137,10 +137,10 @@ impl EventualState {
         EventualState::decode(region, namespace, row)
     }
 
-    /// Reads a stored row.
+    /// Decodes a stored row.
     ///
     /// # Errors
-    /// It is damaged.
+    /// The row is corrupt.
     pub fn decode(
         region: RegionId,
         namespace: NamespaceId,
@@ -182,10 +182,10 @@ impl EventualState {
         })
     }
 
-    /// Reads what is on disk of all namespaces of a region.
+    /// Loads the stored state of all of a region's namespaces.
     ///
     /// # Errors
-    /// Reading failed, or a row is damaged.
+    /// A read failed, or a row is corrupt.
     pub fn load_all(
         region: RegionId,
         view: &dyn View,
@@ -205,7 +205,7 @@ impl EventualState {
             .collect()
     }
 
-    /// Adds the row to the batch that made it true.
+    /// Adds the state row to the batch that produced this state.
     pub fn write_row(&self, region: RegionId, namespace: NamespaceId, batch: &mut WriteBatch) {
         let key = layout::state(region, namespace);
         batch.put(Family::Region, key, self.to_row().encode_to_vec());
@@ -237,7 +237,7 @@ impl EventualState {
     }
 }
 
-/// Reads where the table of request ids stands.
+/// Loads the state of the request id table.
 pub fn load_ids(region: RegionId, view: &dyn View) -> Result<IdTable, StorageError> {
     let Some(row) = view.get(Family::Region, &layout::ids(region))? else {
         return Ok(IdTable::default());
@@ -253,7 +253,7 @@ pub fn load_ids(region: RegionId, view: &dyn View) -> Result<IdTable, StorageErr
     })
 }
 
-/// Adds the row of the table of request ids to the batch that made it true.
+/// Adds the request id table's row to the batch that changed the table.
 pub(crate) fn write_ids(ids: &IdTable, region: RegionId, batch: &mut WriteBatch) {
     let row = raft::EventualIdsRow {
         generation: ids.generation,

@@ -4,11 +4,11 @@
 //!
 //! Invariant: the window is open when nothing is in flight, however large the next entry is.
 
-/// Bytes under way, at least and at most; one push may pass them.
+/// The minimum and maximum window size. One push may exceed the window.
 const WINDOW_BYTES: (usize, usize) = (48 << 10, 1536 << 10);
-/// Pushes that fit the smallest window: while one is being synced there, the next is on its way.
+/// The number of pushes that fit the smallest window, so that one is in flight while another is being synced.
 const FEWEST_PUSHES: usize = 3;
-/// Bytes of one push at most. The other replica merges it in one batch, which its own clients wait behind.
+/// The maximum push size. The remote replica merges a push in one batch, which delays its own clients.
 const PUSH_BYTES: usize = 96 << 10;
 
 /// See the [module](self).
@@ -19,34 +19,35 @@ pub struct Window {
 }
 
 impl Default for Window {
-    /// As wide as it gets.
+    /// Starts at the maximum size.
     fn default() -> Window {
         Window { bytes: WINDOW_BYTES.1, under_way_bytes: 0 }
     }
 }
 
 impl Window {
-    /// Whether another push may go out.
+    /// Whether another push may be sent.
     pub fn is_open(&self) -> bool {
         self.under_way_bytes < self.bytes
     }
 
-    /// Bytes of entries in the next push, at most one entry more.
+    /// The size limit of the next push. Its last entry may exceed it.
     pub fn push_bytes(&self) -> usize {
         PUSH_BYTES.min(self.bytes / FEWEST_PUSHES)
     }
 
-    /// A push went out.
+    /// Records a sent push.
     pub fn sent(&mut self, bytes: usize) {
         self.under_way_bytes += bytes;
     }
 
-    /// A push was answered in time: the window grows by as much, so to twice its size in a round trip (slow start, RFC 5681, 3.1).
+    /// Records a timely response. The window grows by the push's size, so it doubles per round trip (slow start, RFC
+    /// 5681, 3.1).
     pub fn answered(&mut self, bytes: usize) {
         self.ended(bytes, self.bytes + bytes);
     }
 
-    /// A push was not: the way may be too slow for so much.
+    /// Records a failed push and halves the window, in case the link is too slow.
     pub fn failed(&mut self, bytes: usize) {
         self.ended(bytes, self.bytes / 2);
     }
@@ -61,7 +62,7 @@ impl Window {
 mod tests {
     use super::*;
 
-    /// Fills the window with pushes of entries of this size, and ends them all. Their bytes.
+    /// Fills the window with pushes of `entry_bytes` entries, completes them all, and returns their total size.
     fn round_trip(window: &mut Window, entry_bytes: usize, end: fn(&mut Window, usize)) -> usize {
         let mut pushes = Vec::new();
         while window.is_open() {

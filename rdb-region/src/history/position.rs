@@ -14,47 +14,47 @@ use crate::change::{At, Change, Kind, Own, Time};
 use crate::state::{FENCES_KEPT, NamespaceState};
 use rdb_types::{Epoch, Mode, NamespaceId, RegionId, SessionToken, VersionVector, WatchPlace};
 
-/// A place in the log of a region.
+/// A position in a region's Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogPosition {
-    /// The first change that was not told: the entry, and which of its changes.
+    /// The first undelivered change: its log index and its position within that entry.
     Next(u64, u32),
-    /// All up to this revision was seen. What expired right behind it may have been, too: that is told.
+    /// After this revision. Expiries directly after it may have been seen already, but are delivered.
     After(u64),
 }
 
 /// A watch's position in a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// In which time.
+    /// The period.
     pub time: Time,
-    /// The highest epoch that it was told of.
+    /// The highest epoch delivered.
     pub epoch: Epoch,
     /// The region's revision.
     pub revision: u64,
-    /// Where in the log, in a strong time.
+    /// The log position, in a strong period.
     pub log: LogPosition,
-    /// What was told, in an eventual time.
+    /// The writes delivered, in an eventual period.
     pub vector: VersionVector,
-    /// Up to which time it was told of what expired; `None`: nobody says.
+    /// The Unix time up to which expiries were delivered, or `None` if unknown.
     pub expired_through_ms: Option<u64>,
 }
 
 /// The changes that a history has evicted or never held.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evicted {
-    /// The time of the newest of it.
+    /// The period of the newest evicted change.
     pub time: Time,
-    /// In a strong time: the place right behind it.
+    /// In a strong period, the log position just after that change.
     pub next: (u64, u32),
-    /// The revision right before that.
+    /// The revision just before `next`.
     pub revision: u64,
-    /// In an eventual time: what covers it.
+    /// In an eventual period, the progress that covers the evicted changes.
     pub own: Own,
 }
 
 impl Evicted {
-    /// One more change is lost.
+    /// Records the eviction of a change.
     pub fn add(&mut self, change: &Change) {
         if self.time < change.time() {
             self.time = change.time();
@@ -76,7 +76,7 @@ impl Evicted {
 }
 
 impl Position {
-    /// Right behind a revision of a strong time.
+    /// The position just after a revision in a strong period.
     pub fn after(time: Time, epoch: Epoch, revision: u64) -> Position {
         Position {
             time,
@@ -88,9 +88,8 @@ impl Position {
         }
     }
 
-    /// Where a session that brings this token is, as a replica judges that has applied its epoch. `None`: it is of so
-    /// long ago that nobody can tell.
-    /// `first`: the epoch that the namespace began with, a later one than 1 where the name was deleted before.
+    /// The position of a session token, on a replica that has applied the token's epoch. `None` if the token predates
+    /// the retained fences. `first` is the namespace's initial epoch, which exceeds 1 if its name was deleted before.
     pub fn of_session(
         token: &SessionToken,
         state: &NamespaceState,
@@ -103,8 +102,8 @@ impl Position {
             None if state.fences.len() < FENCES_KEPT => Epoch(0),
             None => return None,
         };
-        // A strong time is one epoch; what comes behind it is eventual. One from before the first is of a replica that did not
-        // know the namespace yet.
+        // A strong period lasts one epoch, and later epochs are eventual. An epoch before `first` comes from a replica
+        // that did not know the namespace yet.
         let strong = token.epoch() <= since.max(first);
         let began_eventual = state.mode == Mode::Eventual && state.epoch == first;
         let eventual = token.writes(since).is_some() || !strong || began_eventual;
@@ -118,7 +117,7 @@ impl Position {
         })
     }
 
-    /// As [`Position::of_session`], of a watch's token.
+    /// Like [`Position::of_session`], for a watch token.
     pub fn of_watch(token: &WatchPlace, state: &NamespaceState, first: Epoch) -> Option<Position> {
         let seen = Position::of_session(&token.seen, state, first)?;
         Some(Position {
@@ -128,7 +127,7 @@ impl Position {
         })
     }
 
-    /// As it goes out.
+    /// Encodes the position as a watch token.
     pub fn token(&self, region: RegionId, namespace: NamespaceId) -> WatchPlace {
         let seen = SessionToken::new(region, namespace, self.epoch);
         let (index, nth) = match self.log {
@@ -146,7 +145,7 @@ impl Position {
         }
     }
 
-    /// Whether a change is beyond this place.
+    /// Whether a change comes after this position.
     pub fn wants(&self, change: &Change) -> bool {
         match change.time().cmp(&self.time) {
             std::cmp::Ordering::Less => return false,
@@ -169,7 +168,7 @@ impl Position {
         }
     }
 
-    /// Whether all that is beyond this place is held where this was lost.
+    /// Whether no change after this position has been evicted.
     pub fn is_held(&self, lost: &Evicted) -> bool {
         match lost.time.cmp(&self.time) {
             std::cmp::Ordering::Less => true,
@@ -186,7 +185,7 @@ impl Position {
         }
     }
 
-    /// The change was told.
+    /// Advances past a delivered change.
     pub fn pass(&mut self, change: &Change) {
         match change.at {
             At::Log { index, nth } => {
@@ -195,7 +194,7 @@ impl Position {
                 self.time = change.time();
                 self.epoch = self.epoch.max(change.epoch);
             }
-            // Within a batch it stays: nothing says which of the writes in it came before this one.
+            // Advance only at the end of a batch, because the order of the writes within it is unknown.
             At::Own { .. } => {
                 if let Some(mark) = &change.mark {
                     self.reach(change.time(), change.epoch, mark);
@@ -204,7 +203,7 @@ impl Position {
         }
     }
 
-    /// Everything up to here was told, in an eventual time.
+    /// Advances to `own` in an eventual period, after everything up to it was delivered.
     pub fn reach(&mut self, time: Time, epoch: Epoch, own: &Own) {
         if self.time < time {
             self.time = time;
@@ -217,7 +216,7 @@ impl Position {
         self.expired_through_ms = Some(told.max(own.expired_through_ms));
     }
 
-    /// Everything before this entry was told, in a strong time.
+    /// Advances to log entry `index`, after everything before it was delivered.
     pub(crate) fn reach_index(&mut self, time: Time, epoch: Epoch, index: u64, revision: u64) {
         let ahead = match self.log {
             LogPosition::Next(next, nth) if self.time == time => (next, nth) > (index, 0),

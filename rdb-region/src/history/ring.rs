@@ -16,17 +16,17 @@ use rdb_types::Epoch;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
-/// Changes that are looked at in one piece: a watch holds the history's lock for that long.
+/// The number of changes scanned per read. The history's lock is held meanwhile.
 const SCAN_LIMIT: usize = 4096;
-/// Bytes of changes at which a piece is full.
+/// The size at which a read's batch is full.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Which keys a watch is about.
+/// The keys that a watch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Keys {
-    /// This one.
+    /// A single key.
     One(Bytes),
-    /// Those that begin so; empty: all.
+    /// All keys with this prefix, which may be empty.
     Prefix(Bytes),
 }
 
@@ -42,81 +42,81 @@ impl Keys {
 /// Why a watch ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The namespace was switched. Everything up to then was told.
+    /// The namespace switched modes. All earlier changes were delivered.
     Turned {
-        /// What it is now.
+        /// The new period.
         time: Time,
-        /// The epoch of that.
+        /// The new epoch.
         epoch: Epoch,
     },
-    /// The region was replaced by a snapshot: what changed meanwhile is not known here.
+    /// A snapshot replaced the region, so the intervening changes are unknown here.
     Replaced,
-    /// What was to be told next is not held any more: the reader was too slow.
+    /// The reader was too slow, and its next change has been evicted.
     Overrun,
     /// The namespace was deleted.
     Deleted,
 }
 
-/// Where a watch stands in a ring.
+/// A watch's position in a ring.
 #[derive(Clone, Debug)]
 pub struct Cursor {
-    /// The next change to look at.
+    /// The number of the next change to scan.
     next: u64,
-    /// Changes before this number were there when the watch began: what of them is to be told, `from` says.
+    /// Changes before this number predate the watch, and `from` determines which of them are delivered.
     began: u64,
     turns: u64,
     breaks: u64,
     from: Position,
-    /// Of an eventual time: changes that are older than what the client was told of the same key.
+    /// In an eventual period, changes to skip because the client has received a newer one for the same key.
     overtaken: BTreeSet<u64>,
-    /// Up to where it was told.
+    /// The position up to which changes were delivered.
     pub place: Position,
 }
 
 /// The result of one read from a ring.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeBatch {
-    /// To be told, in this order.
+    /// The changes to deliver, in order.
     pub changes: Vec<Change>,
-    /// There may be more already.
+    /// Whether more changes may be ready.
     pub more: bool,
 }
 
-/// The last changes of a namespace.
+/// A namespace's recent changes.
 #[derive(Debug)]
 pub struct Ring {
     changes: VecDeque<Change>,
-    /// The number of the first of them.
+    /// The number of the oldest retained change.
     first: u64,
     bytes: usize,
     lost: Option<Evicted>,
     time: Time,
     epoch: Epoch,
-    /// The region's revision when that time began here.
+    /// The region's revision when the current period began on this replica.
     since_revision: u64,
-    /// In an eventual time: what this replica has applied.
+    /// In an eventual period, this replica's progress.
     own: Own,
     turns: u64,
     breaks: u64,
-    /// The number of the first change after the last turn.
+    /// The number of the first change of the current period.
     turned: u64,
-    /// Whether the last turn led from one eventual period straight into the next.
+    /// Whether the current period is eventual and directly followed another eventual one.
     reopened: bool,
     /// The batches that await their sync, oldest first: the id of each, and the number of its first change.
     held: VecDeque<(u64, u64)>,
 }
 
-/// Where the region's log stands.
+/// The head of the region's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Head {
-    /// The next entry.
+    /// The index of the next entry to apply.
     pub next_index: u64,
-    /// The revision.
+    /// The region's current revision.
     pub revision: u64,
 }
 
 impl Ring {
-    /// Nothing has happened yet, or `lost` has.
+    /// Creates an empty ring. `lost` covers any earlier changes.
     pub fn new(time: Time, epoch: Epoch, own: Own, lost: Option<Evicted>) -> Ring {
         Ring {
             changes: VecDeque::new(),
@@ -135,22 +135,22 @@ impl Ring {
         }
     }
 
-    /// Bytes that it holds.
+    /// The size of the retained changes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Changes that it holds.
+    /// The number of retained changes.
     pub fn count(&self) -> usize {
         self.changes.len()
     }
 
-    /// What it does not hold.
+    /// The changes that are not retained, if any.
     pub fn lost(&self) -> Option<&Evicted> {
         self.lost.as_ref()
     }
 
-    /// In which time the namespace is.
+    /// The namespace's current period.
     pub fn time(&self) -> Time {
         self.time
     }
@@ -159,8 +159,8 @@ impl Ring {
         self.first + self.changes.len() as u64
     }
 
-    /// The namespace is in this time and epoch, and the region at this revision; `own`: what it begins with, where it is an
-    /// eventual one.
+    /// Updates the namespace's period and epoch. A new period starts at `revision` and, if eventual, with the progress
+    /// `own`.
     pub(crate) fn is_in(
         &mut self,
         time: Time,
@@ -179,7 +179,7 @@ impl Ring {
         }
     }
 
-    /// Other rows stand in the place of those that were there: nobody knows what changed.
+    /// Evicts everything and ends all watches, because the data was replaced and the changes are unknown.
     pub fn replace(&mut self, time: Time, epoch: Epoch, own: Own, lost: Evicted) {
         self.first = self.end();
         self.changes.clear();
@@ -201,13 +201,13 @@ impl Ring {
         self.held.retain(|(held, _)| *held != batch);
     }
 
-    /// One more change.
+    /// Appends a change.
     pub fn push(&mut self, change: Change) {
         self.bytes += change.bytes();
         self.changes.push_back(change);
     }
 
-    /// The batch of an eventual time is whole: with it the replica has applied this.
+    /// Ends an eventual batch. `own` is the replica's progress after it.
     pub fn mark(&mut self, own: Own, epoch: Epoch, pushed: bool) {
         self.epoch = self.epoch.max(epoch);
         if let Some(last) = self.changes.back_mut().filter(|_| pushed) {
@@ -216,7 +216,7 @@ impl Ring {
         self.own = own;
     }
 
-    /// Lets the oldest change go. `false`: there is none.
+    /// Evicts the oldest change. Returns `false` if the ring is empty.
     pub fn forget_one(&mut self) -> bool {
         let Some(change) = self.changes.pop_front() else {
             return false;
@@ -235,15 +235,15 @@ impl Ring {
         true
     }
 
-    /// Begins a watch at what is next.
+    /// Starts a watch at the next change.
     pub(crate) fn watch_from_now(&self, head: Head) -> Cursor {
         let mut place = Position::after(self.time, self.epoch, head.revision);
         self.reach_end(&mut place, head);
         self.cursor(place, self.end())
     }
 
-    /// The place right behind a revision, also where it is of a strong time before the present one: then all of the eventual
-    /// time in between comes behind it. `None`: what comes behind it is not all held.
+    /// The position just after a revision. If that is from an earlier strong period, the whole intervening eventual
+    /// period follows it. `None` if later changes have been evicted.
     pub fn behind(&self, revision: u64) -> Option<Position> {
         let lost = self.lost.as_ref().map_or(0, |lost| lost.revision);
         if lost > revision {
@@ -252,7 +252,7 @@ impl Ring {
         let (time, epoch) = if revision >= self.since_revision {
             (self.time, self.epoch)
         } else {
-            // Behind the last change that it covers, or else before the oldest.
+            // Use the period of the last change that the revision covers, or else of the oldest change.
             let is_covered =
                 |change: &&Change| !change.time().eventual && change.revision <= revision;
             let last = self.changes.iter().rev().find(is_covered);
@@ -262,21 +262,21 @@ impl Ring {
         Some(Position::after(time, epoch, revision))
     }
 
-    /// Begins a watch behind a place. `None`: what comes behind it is not all held.
+    /// Starts a watch after a position. `None` if later changes have been evicted.
     pub(crate) fn watch_from(&self, place: Position) -> Option<Cursor> {
         if self.lost.as_ref().is_some_and(|lost| !place.is_held(lost)) {
             return None;
         }
         let mut cursor = self.cursor(place, self.first);
         if self.time.eventual && cursor.place.time == self.time {
-            // What this replica lacks of what the client was told, it may have to be told again: something older
-            // comes between now.
+            // Writes that the client has seen but this replica lacks may have to be delivered again, because older ones
+            // can be delivered here first.
             let (place, own) = (&mut cursor.place, &self.own);
             place.vector = place.vector.meet(&own.vector);
             let told = place.expired_through_ms;
             place.expired_through_ms = told.map(|told| told.min(own.expired_through_ms));
         }
-        // Which keys the client was told newer of.
+        // Find the keys for which the client has already received a newer write.
         let mut told: HashSet<&[u8]> = HashSet::new();
         for (at, change) in self.changes.iter().enumerate().rev() {
             if !cursor.from.time.eventual || change.time() != cursor.from.time {
@@ -314,10 +314,10 @@ impl Ring {
         }
     }
 
-    /// What a watch is told next.
+    /// Reads a watch's next changes.
     ///
     /// # Errors
-    /// It ends.
+    /// The watch has ended.
     pub fn look(&self, cursor: &mut Cursor, keys: &Keys, head: Head) -> Result<ChangeBatch, Ended> {
         if cursor.breaks != self.breaks {
             return Err(Ended::Replaced);
@@ -342,8 +342,8 @@ impl Ring {
             previous = Some(change);
             let number = cursor.next;
             cursor.next += 1;
-            // In an eventual time what is applied from now on is told, also where the client heard of it from
-            // a store that was ahead: it may have been told something older by this one.
+            // In an eventual period, deliver every change applied since the watch began, even if the client saw it on a
+            // store that was ahead. This store may have delivered an older value since.
             let live = number >= cursor.began && change.time().eventual;
             if !live && (!cursor.from.wants(change) || cursor.overtaken.contains(&number)) {
                 continue;
@@ -375,7 +375,7 @@ impl Ring {
         Ok(piece)
     }
 
-    /// The oldest place from which a watch can go on here.
+    /// The oldest position from which a watch can resume on this replica.
     pub fn oldest(&self, head: Head) -> Position {
         match &self.lost {
             None => {
