@@ -11,7 +11,7 @@ use rdb_testkit::wait::ensure;
 use rdb_types::Timestamp;
 use tonic::{Code, Status};
 
-/// Far more than clocks may differ by, and less than request ids may be old: those are of real time.
+/// Far more than the allowed clock skew, and less than the retention of request ids, which carry real time.
 const FAR_MS: u64 = 600_000;
 
 async fn advance(cluster: &Cluster, store: usize, to_unix_ms: u64) -> Result<(), Status> {
@@ -20,14 +20,14 @@ async fn advance(cluster: &Cluster, store: usize, to_unix_ms: u64) -> Result<(),
     advanced.map(drop)
 }
 
-/// The time that the version of a write bears.
+/// Writes a key and returns the time in its version.
 async fn written_at(store: &Plain) -> Result<u64, String> {
     let put = store.put("k", "v").await;
     let put = put.map_err(|status| status.to_string())?;
     Ok(Timestamp(put.version).unix_ms())
 }
 
-/// Waits until writes of both modes at that store bear that time or a later one, and gives the latest.
+/// Waits until writes of both modes at a store have timestamps of at least `from_ms`, and returns the latest.
 async fn stamps_from(cluster: &Cluster, store: usize, from_ms: u64) -> u64 {
     let strong = Plain::on(cluster, store).await;
     let eventual = strong.namespace("cart");
@@ -62,7 +62,7 @@ async fn reads(cluster: &Cluster, store: usize, key: &str, value: &str) {
     .await;
 }
 
-/// It stamps nothing: what the others write goes on under the right time, in both modes, and reaches it.
+/// The skewed store issues no timestamps. The others' writes keep the correct time in both modes, and replicate to it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
     let mut cluster = Cluster::start(3, &[]).await;
@@ -92,7 +92,7 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
             reads(&cluster, reader, "k", value).await;
         }
     }
-    // What expires is gone there, too, though no later stamp tells it the time.
+    // Records also expire on the skewed store, although it receives no later timestamp.
     let brief = kv::PutRequest { key: "k".into(), ttl_ms: 1000, ..Default::default() };
     let right = Plain::on(&cluster, 0).await.namespace("cart");
     right.put_as(brief).await.unwrap();
@@ -103,8 +103,8 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
     .await;
 }
 
-/// Its process is new, its machine is not: what was agreed on the time holds, and what it takes is newer than what the
-/// others took while it was down.
+/// A process restart on the same machine keeps the clock confirmed. The store's writes are newer than those that the
+/// others accepted while it was down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_store_takes_that_restarted_alone_wins_over_what_others_took_before() {
     let mut cluster = Cluster::start(3, &[]).await;
@@ -120,7 +120,7 @@ async fn what_a_store_takes_that_restarted_alone_wins_over_what_others_took_befo
     put(&cluster, 2, "at first").await;
     reads(&cluster, 0, "k", "at first").await;
     cluster.kill(2);
-    // Later than the bound above its stamps, on which it would go on in any case.
+    // Wait until the time is past its persisted timestamp bound, from which it would resume in any case.
     let cart = Plain::on(&cluster, 0).await.namespace("cart");
     let killed_at = written_at(&cart).await.unwrap();
     eventually(PATIENT, "two seconds have passed", async || {
@@ -148,12 +148,12 @@ async fn advanced_clocks_go_on_from_there_at_every_store_and_after_a_restart() {
     create_cart(&cluster).await;
     let before = stamps_from(&cluster, 0, 1).await;
     let later = before + FAR_MS;
-    // Through a store that does not lead, while another one is away.
+    // Advance through a follower, while another store is partitioned.
     let leader = cluster.leader_of(1).await;
     let [asked, away] = [(leader + 1) % 3, (leader + 2) % 3];
     cluster.mesh().isolate(away);
     advance(&cluster, asked, later).await.unwrap();
-    // What is past moves nothing back.
+    // A time in the past does not move the clock back.
     advance(&cluster, asked, before).await.unwrap();
     for store in [leader, asked] {
         stamps_from(&cluster, store, later).await;

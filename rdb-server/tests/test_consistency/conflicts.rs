@@ -36,7 +36,7 @@ async fn replication(cluster: &Cluster, store: usize) -> Result<RegionStatus, St
     regions.pop().ok_or_else(|| "no region".to_owned())
 }
 
-/// Every conflict that a store lists, and the header that names the stores whose logs are not in it.
+/// All conflicts that a store lists, and the header that names the stores whose logs are missing.
 async fn conflicts(cluster: &Cluster, store: usize) -> Result<(Vec<Conflict>, String), Status> {
     let request = ListConflictsRequest { namespace: "cart".into(), ..Default::default() };
     let answer = service(cluster, store).await.list_conflicts(request).await?;
@@ -97,10 +97,10 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
         }
     })
     .await;
-    // What it acknowledged since its last report is not counted yet.
+    // Writes that it acknowledged since its last report still count as lag.
     assert!((1..=3).contains(&behind.lag_writes), "{behind:?}");
     assert!(behind.last_contact_ms > 0, "{behind:?}");
-    // The side that was cut off answers for itself, without a quorum.
+    // The isolated store reports its own status without a quorum.
     let alone = replication(&cluster, 2).await.unwrap();
     assert_eq!(
         alone.replicas.iter().map(|replica| replica.reachable).collect::<Vec<_>>(),
@@ -159,7 +159,7 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
         assert_eq!(text(&read).as_deref(), Some("majority"));
         assert!(conflicts(&cluster, store).await.unwrap().0.is_empty());
     }
-    // Gone is gone, and nothing is written again.
+    // A restored conflict cannot be restored again.
     for (id, field) in [(lost.id.as_str(), "id"), ("nonsense", "id"), ("", "id")] {
         let again = modes.restore_conflict(restore(id, false)).await;
         refused(again).is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field);
@@ -239,7 +239,7 @@ async fn an_eventual_namespace_is_described_counted_and_updated() {
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")
         .field("policies.durability");
 
-    // What only a strong namespace can do says so.
+    // Operations that need a strong namespace are rejected.
     refused(carts[0].cas("k", 0, "v", "").await)
         .is(Code::FailedPrecondition, "WRONG_MODE")
         .outcome("not_applied");
@@ -304,7 +304,7 @@ async fn replicas_show_equal_checkpoints_while_all_of_them_take_writes() {
             let cart = Plain::on(&cluster, store).await.namespace("cart");
             writers.spawn(async move {
                 for number in (0..20).cycle() {
-                    // One that is refused changes nothing in what is looked for.
+                    // A rejected write does not affect the test.
                     let _ = cart.put(&format!("k{number}"), "v").await;
                 }
             });

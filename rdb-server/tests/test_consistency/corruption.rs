@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// The damaged key; its value is longer than what RocksDB would compress away.
+/// The corrupted key. Its value is too long for RocksDB to compress away.
 const KEY: &str = "k40";
 
-/// A compaction of the little that is here takes milliseconds.
+/// How long the files must stay unchanged. Compacting this little data takes milliseconds.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// So many files of one family that have the same keys, and RocksDB merges them.
+/// RocksDB compacts a column family once it has this many overlapping files.
 const COMPACTED_FILES: usize = 4;
 
 /// A value that does not compress, different for each key.
@@ -30,7 +30,7 @@ fn value(key: &str) -> String {
     letters.collect()
 }
 
-/// Puts the damaged key, and others around it.
+/// Puts the key to be corrupted, and others around it.
 async fn put_all(store: &Plain) {
     for key in 0..80 {
         let key = format!("k{key}");
@@ -38,7 +38,7 @@ async fn put_all(store: &Plain) {
     }
 }
 
-/// Moves everything that a store which does not run has in its log into sorted files.
+/// Flushes a stopped store's write-ahead log to SST files.
 fn flush(data_dir: &Path) {
     let engine = RocksEngine::open(&data_dir.join("db"), RocksOptions::default()).unwrap();
     engine.flush().unwrap();
@@ -52,8 +52,8 @@ fn sorted_files(db: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The sorted files of a store, once they have been the same for a while. The compactions of its start
-/// take some of them away, and one that meets a flipped bit ends the process.
+/// A store's SST files, once they have stopped changing. Startup compactions remove some, and a compaction that reads a
+/// flipped bit ends the process.
 async fn settled_files(data_dir: &Path) -> Vec<PathBuf> {
     let db = data_dir.join("db");
     let (mut files, mut since) = (Vec::new(), Instant::now());
@@ -70,7 +70,7 @@ async fn settled_files(data_dir: &Path) -> Vec<PathBuf> {
     .await
 }
 
-/// Flips one bit of the value of [`KEY`] in the sorted files of a store, in place: it may be running.
+/// Flips one bit of the value of [`KEY`] in a store's SST files. It does so in place, because the store may be running.
 async fn flip(data_dir: &Path) {
     settled_files(data_dir).await;
     // Part of the value: compression may begin or end in the middle of it.
@@ -96,7 +96,7 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
         assert!(refusal.message.contains(".sst"), "{refusal:?}");
         assert_eq!(refusal.meta("where"), "region 2");
     }
-    // Said once, counted each time, not ready.
+    // The corruption is logged once and counted on each read, and the store becomes unready.
     let said = "stored data is corrupt: this replica gives up leadership";
     let log = cluster.says(0, said).await;
     assert_eq!(log.matches(said).count(), 1);
@@ -110,7 +110,7 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
         ready.body
     );
 
-    // Another store leads, serves the very key, and goes on to.
+    // Another store leads, serves the same key and accepts writes.
     let leader =
         eventually(PATIENT, "another store leads", async || match cluster.leader_of(DATA).await {
             0 => Err("the damaged one does".to_owned()),
@@ -121,8 +121,8 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
     assert_eq!(text(&sound.get(KEY).await.unwrap()), Some(value(KEY)));
     sound.put("after", "1").await.unwrap();
 
-    // The damaged one still keeps the log: with it alone a write is acknowledged. It may even be the only
-    // one that has the write when the leader goes; then it leads until the other one has it, too.
+    // The corrupt replica still stores the log, so it counts toward a write's quorum. It may be the only one with the
+    // write when the leader dies. It then leads until the other store has the write too.
     let other = cluster.other_than(&[0, leader]);
     cluster.kill(other);
     sound.put("with the damaged one", "2").await.unwrap();
@@ -141,11 +141,11 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
     assert_eq!(text(&kept).as_deref(), Some("2"));
 }
 
-/// Found by `rdb-chaos`: such a store aborted, and was started again and again.
+/// Regression, found by `rdb-chaos`: such a store aborted, and was restarted in a loop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_whose_compaction_meets_damage_ends_with_exit_code_1_and_names_the_file() {
     let mut cluster = Cluster::start(1, &[]).await;
-    // One file over the same keys less than make a compaction worth it.
+    // Create one overlapping file fewer than triggers a compaction.
     for _ in 1..COMPACTED_FILES {
         let store = Plain::on(&cluster, 0).await;
         put_all(&store).await;
@@ -154,7 +154,7 @@ async fn a_store_whose_compaction_meets_damage_ends_with_exit_code_1_and_names_t
         cluster.restart(0).await;
     }
     flip(cluster.node(0).data_dir()).await;
-    // More than is held in memory, until it ends; and nothing that would read the damage itself.
+    // Overflow the write buffers until the store exits, without reading the corrupt key.
     let store = Plain::on(&cluster, 0).await;
     let large = "large ".repeat(100_000);
     for number in 0..400 {

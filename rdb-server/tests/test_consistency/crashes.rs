@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// The aim after a leader's death is 3 s; the rest is for a busy test machine.
+/// The target after a leader's death is 3 s. The rest is slack for a busy test machine.
 const WRITES_AGAIN: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,7 +37,7 @@ async fn leader_killed_under_load_loses_nothing() {
     loaded.check(&cluster).await;
 }
 
-/// Asserts a refusal for want of a quorum, with all that the table of errors promises.
+/// Asserts a `NO_QUORUM` error with all its documented metadata.
 #[track_caller]
 fn assert_no_quorum(refusal: &Refusal, outcomes: &[&str]) {
     refusal.is(Code::Unavailable, "NO_QUORUM");
@@ -51,7 +51,7 @@ fn assert_no_quorum(refusal: &Refusal, outcomes: &[&str]) {
     assert!(outcomes.contains(&refusal.meta("outcome")), "one of {outcomes:?}: {refusal:?}");
 }
 
-/// Puts a key, with an id or without.
+/// A put request. An empty `id` means no request id.
 fn put(key: &str, id: &str) -> kv::PutRequest {
     kv::PutRequest {
         key: key.to_owned().into(),
@@ -69,7 +69,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
     let mut acknowledged = Vec::new();
     let mut refused_keys = Vec::new();
 
-    // Once the leader is what is left, once a follower.
+    // The survivor is first the leader, and then a follower.
     for round in ["leader", "follower"] {
         let leader = cluster.leader_of(DATA).await;
         let left = if round == "leader" { leader } else { cluster.other_than(&[leader]) };
@@ -80,12 +80,12 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
             store.put(&key, "x").await.unwrap();
             acknowledged.push(key);
         }
-        // Known to be fresh: from here on the bound of stale reads counts.
+        // A linearizable read makes the replica current, so the staleness bound counts from here.
         assert!(store.get(&acknowledged[0]).await.unwrap().found);
         cluster.kill_all(&dead);
         let killed = Instant::now();
-        // A read that is under way when the loss is noticed hears of it as soon as a write does, and a
-        // write that needs a namespace first hears of itself, not of the namespace.
+        // A read in flight when the quorum loss is detected fails as soon as a write does. A write that must first
+        // create its namespace reports its own outcome, not the creation's.
         let (reader, key) = (store.clone(), acknowledged[0].clone());
         let read = tokio::spawn(async move {
             tokio::time::sleep(quorum_timeout - Duration::from_millis(250)).await;
@@ -94,8 +94,8 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         let unborn = store.namespace(&format!("unborn-{round}"));
         let unborn = tokio::spawn(async move { refused(unborn.put("k", "v").await) });
 
-        // The first write may have entered the leader's log. It is answered in time, whatever becomes of
-        // it. (With an id where it is forwarded: without one a store may not go on looking for a leader.)
+        // The first write may have entered the leader's log. It must get a response in time, whatever its outcome. A
+        // forwarded write has a request id, because without one a store may not keep looking for a leader.
         let id = if round == "leader" { "" } else { "id-of-the-first" };
         let first = refused(store.put_as(put(&format!("{round}/first"), id)).await);
         let answered = killed.elapsed();
@@ -108,7 +108,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         let (refusal, read_answered) = read.await.unwrap();
         println!("{round} alone: a read under way NO_QUORUM {read_answered:?}");
         assert_no_quorum(&refusal, &[""]);
-        // By itself it would have waited for its own time-out, longer than this by far.
+        // The read's own timeout would have been much later.
         assert!(
             read_answered < answered + quorum_timeout / 2,
             "the read was told {read_answered:?} after the others were killed, the write {answered:?}"
@@ -125,7 +125,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         let may_be_repeated = !id.is_empty() || first.meta("outcome") == "not_applied";
         assert_eq!(first.retry_after.is_some(), may_be_repeated, "{first:?}");
 
-        // From now on refused at once, and certainly not applied.
+        // Later writes are rejected at once, as not applied.
         for number in 0..20 {
             let key = format!("{round}/refused/{number}");
             let asked = Instant::now();
@@ -142,7 +142,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         let refusal = refused(store.get(&acknowledged[0]).await);
         assert_no_quorum(&refusal, &[""]);
 
-        // Stale reads go on, and their bound grows with the time that passes.
+        // Stale reads continue, and their bound grows with time.
         let mut bounds = Vec::new();
         for _ in 0..3 {
             let got = store.get_stale(acknowledged.last().unwrap()).await.unwrap();

@@ -35,7 +35,7 @@ async fn holds_only(cluster: &Cluster, store: usize, id: u32) {
     .await;
 }
 
-/// In either mode, and after the mode was changed; with a client that has learnt of the mode and the epoch before.
+/// Covers both modes after a switch, with a client that has cached the earlier mode and epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
     for (before, mode, after) in
@@ -58,7 +58,7 @@ async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
         let asleep = 2;
         cluster.kill(asleep);
 
-        // Another client: this one may not have noticed yet whose connection broke.
+        // Use a new client, because this one may not have noticed the broken connection yet.
         cluster.client().delete_namespace(NAME).await.unwrap();
         assert_eq!(
             reason(client.get(NAME, "k", rdb_client::ReadOptions::default()).await),
@@ -81,7 +81,7 @@ async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
 
         let made = client.create_namespace(NAME, Some(after), None).await.unwrap();
         client.put(NAME, "k", "new", PutOptions::default()).await.unwrap();
-        // It never says that the name stands for nothing, however little it has heard yet.
+        // The restarted store never returns `NAMESPACE_NOT_FOUND`, however far behind it is.
         cluster.launch(asleep);
         let woken = Plain::on(&cluster, asleep).await.namespace(NAME);
         eventually(PATIENT, "the store that slept answers", async || match woken.get("k").await {
@@ -112,8 +112,7 @@ async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
     }
 }
 
-/// A store that was cut off took writes of its own, and learns of the deletion from a snapshot: the log that said
-/// so is gone.
+/// An isolated store accepted writes, and learns of the deletion from a snapshot because the log entry was truncated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_store_held_alone_of_a_deleted_namespace_goes_with_it() {
     let mut cluster = declared_meshed("eventual", &["--snapshot-after", "100"]).await;
@@ -150,7 +149,7 @@ async fn what_a_store_held_alone_of_a_deleted_namespace_goes_with_it() {
     assert!(!again.get("mine").await.unwrap().found);
 }
 
-/// What `grpc.health.v1` says of a namespace.
+/// The `grpc.health.v1` status of a namespace.
 async fn health(cluster: &Cluster, store: usize, namespace: &str) -> Result<ServingStatus, Code> {
     let mut health = HealthClient::new(channel(cluster.addr(store)).await);
     let service = namespace.to_owned();
@@ -194,10 +193,11 @@ async fn a_deletion_that_may_not_be_is_refused_and_changes_nothing() {
     assert!(held.unwrap().found);
 }
 
-/// A store that has not heard of the deletion takes a write, and the region refuses it, which knows ids alone.
+/// A store that has not learned of the deletion forwards a write. The region rejects it by id, and the error must still
+/// name the namespace.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_that_a_deletion_overtook_hears_the_name() {
-    // So that the write waits for the end of the cut.
+    // The long timeout makes the write wait until the partition heals.
     let cluster = declared_meshed("strong", &["--quorum-timeout", "20s"]).await;
     let leader = cluster.leader_of(DATA).await;
     let alone = cluster.other_than(&[leader]);

@@ -38,7 +38,7 @@ pub(super) async fn create(cluster: &Cluster, policies: Policies) -> u32 {
     id
 }
 
-/// What a store says of its replica of the namespace.
+/// A store's report on its replica of the namespace.
 pub(super) async fn report(
     cluster: &Cluster,
     store: usize,
@@ -51,7 +51,7 @@ pub(super) async fn report(
         .ok_or_else(|| format!("store {} does not know it yet", store + 1))
 }
 
-/// Waits until all stores hold the same writes and say that they hold the same data.
+/// Waits until all stores report the same vector and digest.
 pub(super) async fn agree(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
     let started = Instant::now();
     let reports = eventually(PATIENT, "all replicas hold the same writes", async || {
@@ -67,7 +67,7 @@ pub(super) async fn agree(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
     reports
 }
 
-/// As [`agree`], and asserts that scans show the same. Not while something is about to expire.
+/// Like [`agree`], and also asserts that scans are equal. Do not use it while records are about to expire.
 pub(super) async fn converge(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
     let reports = agree(cluster, id).await;
     let mut scans = Vec::new();
@@ -100,8 +100,7 @@ async fn after(
     }
 }
 
-/// T010: a replica that has not heard of a write yet answers with what it has, and says how old that may
-/// be; then it has it.
+/// T010: a replica that lacks a write serves its old value with a staleness bound, and converges later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delayed_read_then_convergence() {
     let cluster = Cluster::start_meshed(3, &[]).await;
@@ -112,7 +111,7 @@ async fn delayed_read_then_convergence() {
     cluster.mesh().isolate(1);
     let written = one.put("k", "new").await.unwrap();
     assert_eq!(value(&two, "k").await.as_deref(), Some("old"));
-    // Its bound grows while nobody tells it anything.
+    // The bound grows while the replica is isolated.
     eventually(PATIENT, "the bound says how long it was alone", async || {
         let receipt = two.get("k").await.unwrap().receipt.unwrap();
         ensure(receipt.staleness_bound_ms >= 1000, format!("{receipt:?}"))
@@ -132,8 +131,8 @@ async fn delayed_read_then_convergence() {
     .await;
 }
 
-/// T011: both sides of a cut write, also a store that is alone; the newest wins everywhere, and what lost
-/// is known.
+/// T011: all sides of a partition accept writes, even a single store. The newest wins everywhere, and the losers are
+/// recorded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partition_writes_on_both_sides_and_the_newest_wins() {
     let cluster = Cluster::start_meshed(3, &[]).await;
@@ -152,7 +151,7 @@ async fn partition_writes_on_both_sides_and_the_newest_wins() {
             store.put(&format!("own/{}/{round}", number + 1), "v").await.unwrap();
         }
     }
-    // Longer than quorum_timeout: a store that is alone goes on.
+    // An isolated store keeps accepting writes beyond `quorum_timeout`.
     eventually(PATIENT, "the strong side knows that it is alone", async || {
         let refused = Plain::on(&cluster, 0).await.put("k", "v").await;
         refused.err().map(drop).ok_or_else(|| "written".to_owned())
@@ -167,14 +166,13 @@ async fn partition_writes_on_both_sides_and_the_newest_wins() {
         assert_eq!(value(store, "both").await.as_ref(), Some(winner));
         assert_eq!(store.all("own/", kv::ReadOptions::default()).await.unwrap().len(), 60);
     }
-    // Of each side only the last write lost to a concurrent one; those before it were overwritten in
-    // sequence.
+    // Only each side's last write lost to a concurrent one. The earlier ones were overwritten in sequence.
     for report in reports {
         assert_eq!((report.keys, report.conflicts), (61, 2), "{report:?}");
     }
 }
 
-/// What only the killed store has is not lost: it brings it when it is back.
+/// Writes that only a killed store holds are replicated after it restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_killed_before_it_replicated_brings_its_writes_back() {
     let mut cluster = Cluster::start_meshed(3, &[]).await;
@@ -192,12 +190,12 @@ async fn a_store_killed_before_it_replicated_brings_its_writes_back() {
     assert_eq!(reports[0].keys, 51);
 }
 
-/// Who has read that a key is gone is told what a write has to come after.
+/// A read of a deleted key returns the deletion's version, so that a later write can be ordered after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_tells_the_version_of_the_deletion_that_it_met() {
     let mut cluster = Cluster::start(3, &[]).await;
     create(&cluster, Policies::default()).await;
-    // So that the tombstone stays.
+    // A store that is down keeps the tombstone from being collected.
     cluster.kill(2);
     let one = at(&cluster, 0).await;
     let deleted = one.delete("k", "").await.unwrap();
@@ -206,7 +204,7 @@ async fn a_read_tells_the_version_of_the_deletion_that_it_met() {
     assert_eq!(read.receipt.unwrap().hidden_version, deleted.version);
 }
 
-/// The newest write wins, so a session's next one is newer than what it has seen, whichever store takes it.
+/// The newest write wins, so a session's next write must be newer than all it has seen, on any store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_comes_after_what_its_session_has_seen() {
     let cluster = Cluster::start(3, &[]).await;
@@ -216,14 +214,14 @@ async fn a_write_comes_after_what_its_session_has_seen() {
     let write = |value: &'static str, ahead_ms: u64| kv::PutRequest {
         key: "k".into(),
         value: value.into(),
-        // As if the clock of the store that gave it out were so far ahead.
+        // As if the clock of the store that issued the version were `ahead_ms` ahead.
         after_version: first.version + (ahead_ms << 22),
         ..Default::default()
     };
     let second = two.put_as(write("second", 400)).await.unwrap();
     assert!(second.version > write("", 400).after_version);
     assert_eq!(value(&two, "k").await.as_deref(), Some("second"));
-    // Nobody drives the clock on by small steps.
+    // Small steps cannot push the clock arbitrarily far ahead.
     let mut last = second.version;
     let driven = async {
         for _ in 0..20 {
@@ -238,14 +236,14 @@ async fn a_write_comes_after_what_its_session_has_seen() {
     };
     let refused = Refusal::of(&driven.await.unwrap_err());
     assert_eq!(refused.reason, "CLOCK_SKEW", "{refused:?}");
-    // Further than clocks may be apart: refused, and the clock is not led astray.
+    // A version beyond the skew limit is rejected, and does not move the clock.
     let refused = two.put_as(write("third", 3_600_000)).await.unwrap_err();
     let refused = Refusal::of(&refused);
     assert_eq!(refused.reason, "CLOCK_SKEW", "{refused:?}");
     assert!(two.put("other", "v").await.unwrap().version < write("", 60_000).after_version);
 }
 
-/// A deletion outlives a replica's absence: nothing that it deleted comes back.
+/// Keys deleted while a replica is down do not reappear when it returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_deleted_while_a_store_was_away_stays_deleted() {
     let mut cluster = Cluster::start(3, &[]).await;
@@ -259,7 +257,7 @@ async fn what_was_deleted_while_a_store_was_away_stays_deleted() {
     for number in 0..30 {
         assert!(one.delete(&format!("k{number:02}"), "").await.unwrap().existed);
     }
-    // Several rounds of housekeeping, which must not forget the deletions while a replica is away.
+    // Several maintenance rounds, which must not collect the tombstones while a replica is down.
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.restart(2).await;
     let reports = converge(&cluster, id).await;
@@ -267,7 +265,7 @@ async fn what_was_deleted_while_a_store_was_away_stays_deleted() {
     one.put("k00", "new").await.unwrap();
     let reports = converge(&cluster, id).await;
     assert!(reports.iter().all(|report| report.keys == 1), "{reports:?}");
-    // And once all have seen them they go from the disks, too.
+    // Once all replicas have seen the tombstones, they are removed from disk.
     for _ in 0..10 {
         tokio::time::sleep(Duration::from_secs(2)).await;
         cluster.kill(2);
@@ -284,7 +282,7 @@ async fn what_was_deleted_while_a_store_was_away_stays_deleted() {
     panic!("what was deleted is still on the disk");
 }
 
-/// What was acknowledged is on disk: kill -9 of all stores at once loses none of it.
+/// Acknowledged writes are durable: kill -9 of all stores at once loses none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn eventual_writes_survive_the_kill_of_all() {
     let mut cluster = Cluster::start(3, &[]).await;
@@ -332,7 +330,7 @@ async fn eventual_writes_survive_the_kill_of_all() {
     }
 }
 
-/// A relaxed acknowledgement costs no number twice: after a crash the replicas still agree.
+/// Relaxed durability never reuses a sequence number, so the replicas still agree after a crash.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn relaxed_writes_survive_a_killed_process_and_converge() {
     let mut cluster = Cluster::start(3, &[]).await;
@@ -347,11 +345,11 @@ async fn relaxed_writes_survive_a_killed_process_and_converge() {
         cluster.restart(0).await;
     }
     let reports = converge(&cluster, id).await;
-    // A killed process loses nothing that it handed to the system; only a power loss could.
+    // A killed process loses nothing that it passed to the operating system. Only a power loss could.
     assert_eq!(reports[0].keys, 300);
 }
 
-/// What an eventual namespace cannot do it says, with what to do instead; and nothing of it happens.
+/// An eventual namespace rejects strong-only operations with a hint, and applies nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_needs_a_strong_namespace_is_refused_with_a_hint() {
     let cluster = Cluster::start(1, &[]).await;
@@ -370,7 +368,7 @@ async fn what_needs_a_strong_namespace_is_refused_with_a_hint() {
     assert_eq!(value(&store, "k").await.as_deref(), Some("v"));
 }
 
-/// A repeat of a request id is answered once, also by a store that only heard of the write.
+/// A repeated request id returns the original result, even on a store that only replicated the write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_eventual_write_is_applied_once() {
     let cluster = Cluster::start(3, &[]).await;
@@ -395,12 +393,12 @@ async fn a_repeated_eventual_write_is_applied_once() {
 fn uuid_of(number: u8) -> bytes::Bytes {
     let mut id = *uuid::Uuid::now_v7().as_bytes();
     id[15] = number;
-    // The same for all calls of a test: the time part is fixed by the first.
+    // The first call fixes the id, so all calls in a test return the same one.
     static ID: std::sync::OnceLock<[u8; 16]> = std::sync::OnceLock::new();
     bytes::Bytes::copy_from_slice(ID.get_or_init(|| id))
 }
 
-/// A time to live hides a record on every replica, and it stays hidden.
+/// An expired record is hidden on every replica, and stays hidden.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_records_are_gone_everywhere_and_digests_agree() {
     let cluster = Cluster::start(3, &[]).await;

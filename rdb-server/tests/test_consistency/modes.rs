@@ -22,7 +22,7 @@ pub(super) const NAME: &str = "logs";
 pub(super) const STRONG: i32 = 1;
 pub(super) const EVENTUAL: i32 = 2;
 
-/// Three stores, each with a file of its own that declares `logs` in this mode.
+/// Three stores, each with its own configuration file that declares `logs` in this mode.
 pub(super) async fn declared(mode: &str, args: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(3, args);
     for store in 0..3 {
@@ -43,7 +43,7 @@ pub(super) async fn declared(mode: &str, args: &[&str]) -> Cluster {
     cluster
 }
 
-/// Three stores on a mesh, none of which declares `logs`; it was created eventual.
+/// Three stores on a mesh, with `logs` created as eventual and declared by none.
 pub(super) async fn created_meshed(args: &[&str]) -> Cluster {
     let cluster = Cluster::start_meshed(3, args).await;
     let create = CreateNamespaceRequest {
@@ -83,7 +83,7 @@ pub(super) async fn mode_at(cluster: &Cluster, store: usize) -> Result<Namespace
     asked.map(tonic::Response::into_inner).map_err(|status| status.to_string())
 }
 
-/// Waits until a store says that the namespace is so, and lists it so.
+/// Waits until the namespace's mode, as a store reports it, satisfies `is_so`.
 pub(super) async fn settles(
     cluster: &Cluster,
     store: usize,
@@ -115,7 +115,7 @@ pub(super) fn request(mode: i32) -> UpdateNamespaceModeRequest {
     }
 }
 
-/// What came, and how it ended.
+/// Requests a mode change. Returns the progress messages and the final status.
 pub(super) async fn update(
     cluster: &Cluster,
     store: usize,
@@ -136,7 +136,7 @@ pub(super) async fn update(
     }
 }
 
-/// Switches and waits: the last word.
+/// Switches the mode, waits for completion and returns the last progress message.
 pub(super) async fn switch(cluster: &Cluster, store: usize, mode: i32) -> ModeChange {
     let (changes, ended) = update(cluster, store, request(mode)).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
@@ -156,8 +156,8 @@ pub(super) async fn metric(cluster: &Cluster, store: usize, line: &str) -> Resul
     }
 }
 
-/// T016, T018: which store declares what, since when, in the listing, the log and the metrics of that store
-/// and of the one that leads; and it goes away with the file.
+/// T016, T018: a mismatch is reported with its store and start time, in the listing, the log, and the metrics of that
+/// store and of the leader. It clears when the file is corrected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mismatch_is_seen_named_and_gone() {
     let cluster = declared("strong", &[]).await;
@@ -208,7 +208,7 @@ async fn a_mismatch_is_seen_named_and_gone() {
         .await;
     }
     cluster.says(1, "the store agrees with the cluster about the namespace's mode again").await;
-    // The vote is taken back: two others are not all.
+    // The first vote was withdrawn, so the other two are not unanimous.
     for store in [0, 2] {
         declare(&cluster, store, "eventual");
         hang_up(&cluster, store);
@@ -220,8 +220,8 @@ async fn a_mismatch_is_seen_named_and_gone() {
     assert!(is_stable(&two, STRONG), "{two:#?}");
 }
 
-/// T015, T017: every file is edited, one after the other, and the last store's word starts the switch: by
-/// SIGHUP, by Reload and by a restart.
+/// T015, T017: the files are changed and reloaded in turn, by SIGHUP, by Reload and by a restart. The last store's vote
+/// starts the switch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_change_of_configuration_switches_the_namespace() {
     let mut cluster = declared("strong", &[]).await;
@@ -240,7 +240,7 @@ async fn a_rolling_change_of_configuration_switches_the_namespace() {
         settles(&cluster, 2, "two have voted", |mode| mode.mismatch.contains("2 of 3 stores"))
             .await;
     assert!(is_stable(&voted, STRONG), "{voted:#?}");
-    // Reading the same file again is no second vote.
+    // Rereading the same file is not a second vote.
     hang_up(&cluster, 0);
     cluster.stop(2).await;
     cluster.restart(2).await;
@@ -256,7 +256,7 @@ async fn a_rolling_change_of_configuration_switches_the_namespace() {
     }
 }
 
-/// A namespace of two regions goes there and back, as one, watched from any store.
+/// A namespace with two regions switches as a whole in both directions, through any store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_namespace_of_two_regions_switches_as_one() {
     let cluster = declared("strong", &["--bootstrap-split", "2/m"]).await;
@@ -268,11 +268,11 @@ async fn a_namespace_of_two_regions_switches_as_one() {
     let there = switch(&cluster, 1, EVENTUAL).await;
     assert_eq!((there.mode, there.regions_total), (EVENTUAL, 2));
     assert_eq!((there.epoch, there.write_pause_us), (before + 1, 0));
-    // Asked for what is there already, it is done at once.
+    // A switch to the current mode completes at once.
     assert_eq!(switch(&cluster, 2, EVENTUAL).await.epoch, there.epoch);
     let mode = mode_at(&cluster, 0).await.unwrap();
     assert!(is_stable(&mode, EVENTUAL), "{mode:#?}");
-    // The files disagree now, and are told so; that is no vote.
+    // The files now disagree with the cluster. That is reported as a mismatch, but is not a vote.
     assert!(mode.mismatch.contains("store 1 declares strong"), "{mode:#?}");
     assert!(!mode.mismatch.contains("vote for"), "{mode:#?}");
     for key in ["a", "z"] {
@@ -295,7 +295,7 @@ async fn a_namespace_of_two_regions_switches_as_one() {
     metric(&cluster, leader, &format!("flaredb_mode_switches_total{{{labels}}} 1")).await.unwrap();
 }
 
-/// A plan is told and nothing is done: not with all stores there, and not with one away.
+/// A dry run returns a plan and changes nothing, whether all stores are up or one is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dry_run_changes_nothing() {
     let mut cluster = declared("eventual", &[]).await;
@@ -337,7 +337,7 @@ async fn a_dry_run_changes_nothing() {
     plain.put("k", "w").await.unwrap();
 }
 
-/// Of two opposite requests the later one is refused, until the first was cancelled.
+/// A request that opposes a running switch is rejected until that switch is cancelled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn opposite_requests_are_refused_and_a_switch_can_be_cancelled() {
     let mut cluster = declared("eventual", &["--switch-timeout", "60s"]).await;
@@ -349,7 +349,7 @@ async fn opposite_requests_are_refused_and_a_switch_can_be_cancelled() {
     ended.unwrap();
     assert_eq!(changes.len(), 1);
     assert_eq!(changes[0].state, State::Switching as i32, "{changes:?}");
-    // Waiting for store 3 it refuses nobody's writes.
+    // Writes are accepted while the switch waits for store 3.
     let switching = settles(&cluster, 1, "it is switching", |mode| mode.target == STRONG).await;
     assert_eq!((switching.mode, switching.state), (EVENTUAL, State::Switching as i32));
     plain.put("k", "w").await.unwrap();
@@ -366,15 +366,15 @@ async fn opposite_requests_are_refused_and_a_switch_can_be_cancelled() {
     let mode = mode_at(&cluster, 0).await.unwrap();
     assert!(is_stable(&mode, EVENTUAL), "{mode:#?}");
     plain.put("k", "x").await.unwrap();
-    // With nothing under way there is nothing to cancel.
+    // With no switch in progress there is nothing to cancel.
     let (changes, ended) = update(&cluster, 0, cancel).await;
     ended.unwrap();
     assert_eq!(changes.last().unwrap().step, "done");
     assert!(changes.last().unwrap().nothing_to_cancel);
 }
 
-/// A store that is away holds a switch to strong up for switch_timeout, and is named; the namespace serves
-/// on. Without that store it goes through.
+/// A store that is down blocks a switch to strong until `switch_timeout`, and the error names it. The namespace keeps
+/// serving. The switch succeeds once that store is excluded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switch_that_cannot_end_is_given_up_and_says_for_whom_it_waited() {
     let mut cluster = declared("eventual", &["--switch-timeout", "2s"]).await;
@@ -404,7 +404,7 @@ async fn a_switch_that_cannot_end_is_given_up_and_says_for_whom_it_waited() {
     assert!(plain.cas("k", read.version, "x", "").await.unwrap().success);
 }
 
-/// Whoever asked for a switch may go away, and whoever leads the meta region, too.
+/// A switch survives the loss of its caller and of the meta region's leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switch_goes_on_without_its_caller_and_without_the_leader_that_began_it() {
     let mut cluster = declared("eventual", &["--switch-timeout", "60s"]).await;
@@ -421,7 +421,7 @@ async fn a_switch_goes_on_without_its_caller_and_without_the_leader_that_began_i
     plain.put("k", "v").await.unwrap();
 }
 
-/// Whoever looks why a switch stands still sees the modes all the same.
+/// Modes can be queried without a quorum, to diagnose a stalled switch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn modes_are_told_without_a_quorum() {
     let cluster = created_meshed(&[]).await;
