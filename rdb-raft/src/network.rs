@@ -51,7 +51,7 @@ pub struct QuorumView {
 }
 
 impl QuorumView {
-    /// Nothing known: age 0.
+    /// Creates a view with a quorum age of 0 and disk space available.
     pub fn new() -> QuorumView {
         QuorumView::default()
     }
@@ -61,12 +61,12 @@ impl QuorumView {
         self.quorum_age_ms.store(quorum_age_ms, Ordering::Relaxed);
     }
 
-    /// Says whether a quorum has room on its disks for more data.
+    /// Sets whether a quorum has disk space for more data.
     pub fn set_growing(&self, growing: bool) {
         self.full.store(!growing, Ordering::Relaxed);
     }
 
-    /// Whether a quorum has room on its disks for more data.
+    /// Whether a quorum has disk space for more data.
     pub fn growing(&self) -> bool {
         !self.full.load(Ordering::Relaxed)
     }
@@ -82,22 +82,22 @@ impl QuorumView {
 pub struct NetworkSettings {
     /// The region's election timers, which bound heartbeats and votes.
     pub election: ElectionTimers,
-    /// How long the first append under way may take, its sync on the follower's disk included, before the stream of
-    /// appends is given up and begun anew. Over a slow link they come one after the other, so each answer gives the next one
-    /// as long again.
+    /// The timeout of the oldest append in flight, including the follower's disk sync. When it expires, the append
+    /// stream is restarted.
+    /// A slow link delivers appends one after another, so each response restarts the timer.
     pub append_timeout: Duration,
-    /// Appends under way to one follower.
+    /// The maximum number of appends in flight to one follower.
     pub append_window: usize,
-    /// Bytes of one piece of a snapshot; its last record may go beyond.
+    /// The target size of a snapshot chunk. Its last record may exceed it.
     pub snapshot_chunk_bytes: usize,
-    /// How long one piece may take.
+    /// The timeout for sending one chunk.
     pub snapshot_chunk_timeout: Duration,
-    /// A transfer that got no piece across for this long is handed back to openraft, which takes the
-    /// newest snapshot for its next try: an old view should not be held for a store that is gone.
+    /// A transfer that makes no progress for this long fails, and openraft retries with the newest snapshot. This
+    /// avoids holding an old view for a store that is gone.
     pub snapshot_stall: Duration,
-    /// The first pause before an unreachable store is tried again.
+    /// The initial backoff before an unreachable store is retried.
     pub backoff_min: Duration,
-    /// The longest one.
+    /// The maximum backoff.
     pub backoff_max: Duration,
 }
 
@@ -117,7 +117,7 @@ impl Default for NetworkSettings {
 }
 
 impl NetworkSettings {
-    /// Pauses between tries: doubling, up to the longest.
+    /// The retry delays, which double up to `backoff_max`.
     pub(crate) fn backoff(&self) -> impl Iterator<Item = Duration> + Send + 'static {
         let max = self.backoff_max;
         std::iter::successors(Some(self.backoff_min.min(max)), move |pause| {
@@ -132,7 +132,7 @@ pub struct RegionNetwork {
     outbound: Arc<Outbound>,
 }
 
-/// What all senders of a replica share.
+/// The state that all of a replica's senders share.
 pub(crate) struct Outbound {
     pub(crate) region: RegionId,
     pub(crate) transport: SharedTransport,
@@ -158,7 +158,7 @@ impl RegionNetwork {
         }
     }
 
-    /// Hands a heartbeat over before it returns; the future brings the answer.
+    /// Queues a heartbeat before it returns. The future yields the response.
     pub(crate) fn heartbeat(
         &self,
         to: StoreId,
@@ -193,13 +193,13 @@ impl RaftNetworkFactory<TypeConfig> for RegionNetwork {
 pub struct PeerClient {
     outbound: Arc<Outbound>,
     target: u64,
-    /// Set if its appends are heartbeats. The mutex only makes the client `Sync`.
+    /// Set if this client sends heartbeats. The mutex only makes the client `Sync`.
     heartbeats: Option<Mutex<Heartbeats>>,
 }
 
 impl PeerClient {
-    /// The transport addresses stores by id and finds where they are; a number that is no store's id
-    /// can only come from a damaged membership.
+    /// The target's store id, by which the transport addresses it. An invalid id can only come from a corrupt
+    /// membership.
     fn store(&self) -> Result<StoreId, RpcError> {
         StoreId::new(self.target).ok_or_else(|| {
             let region = self.outbound.region;
@@ -230,7 +230,7 @@ impl Outbound {
         self.transport.call(to, lane, self.region, request, timeout)
     }
 
-    /// Hands a request to append over before it returns; the future brings the answer.
+    /// Queues an append before it returns. The future yields the response.
     pub(crate) fn append(
         &self,
         to: StoreId,
@@ -255,7 +255,7 @@ impl Outbound {
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
-    /// One by one. openraft appends through [`RaftNetworkV2::stream_append`] instead.
+    /// Sends a single append. openraft uses [`RaftNetworkV2::stream_append`] instead.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -360,7 +360,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         match self.ask(message).await? {
             peer_response::Body::TransferLeader(reply) if reply.accepted => Ok(Ok(())),
             peer_response::Body::TransferLeader(_) => {
-                // Why it was not accepted does not travel: the leader goes on either way.
+                // The response omits the reason for the rejection, because the leader continues either way.
                 let expected = request.last_log_id().copied();
                 Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual: None }))
             }
@@ -377,9 +377,9 @@ fn unreachable_error(why: impl ToString) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(why))
 }
 
-/// What openraft hears. It pauses before it tries an unreachable store again, and tries at once when
-/// an answer was lost. A store that answers but cannot serve the region yet is left alone for a while
-/// as well.
+/// Maps a transport error to openraft's. openraft backs off from an unreachable store, but retries immediately after a
+/// lost response.
+/// A store that responds but cannot serve the region yet is treated as unreachable.
 pub(crate) fn rpc_error(error: TransportError) -> RpcError {
     match error {
         TransportError::Unreachable { .. } | TransportError::Refused(_) => {
@@ -393,9 +393,9 @@ fn wire_error(error: WireError) -> RpcError {
     unreachable_error(error)
 }
 
-/// An answer of another kind than the request: another build's, and no reason to ask again at once.
+/// The error for a response of the wrong type. It comes from a different build, so an immediate retry would not help.
 fn unexpected(request: &str, answer: &peer_response::Body) -> RpcError {
-    // Without its content, which may be users' data.
+    // Omit the contents, which may be user data.
     let kind = match answer {
         peer_response::Body::Error(_) => "an error",
         peer_response::Body::Append(_) => "an append response",

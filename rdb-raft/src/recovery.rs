@@ -8,10 +8,10 @@ use prost::Message;
 use rdb_storage::{Family, StorageError, View, WriteBatch};
 use rdb_types::{RegionId, StoreId};
 
-/// Bytes of entries in one [`read`].
+/// The byte limit of one [`read`].
 const READ_BYTES: usize = 4 << 20;
 
-/// Where a log ends.
+/// The end of a log.
 #[derive(Clone, Copy, Debug)]
 pub struct LogEnd {
     /// The index after the last entry.

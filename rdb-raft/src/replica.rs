@@ -23,7 +23,7 @@ pub struct Replica<M: StateMachine> {
     status: RaftStatus,
 }
 
-/// Why a proposal has no result.
+/// The reason that a proposal has no result.
 #[derive(Debug)]
 pub enum ProposeError {
     /// This replica is not the leader. The command is in no log.

@@ -12,24 +12,24 @@ use std::time::Duration;
 /// The configurable Raft settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftSettings {
-    /// How often a leader shows that it is alive.
+    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// The lower bound of the random delay between the expiry of the leader's lease and an election.
     pub election_min: Duration,
     /// The upper bound of that delay, and the length of the lease. A follower therefore starts an
     /// election after between `election_max + election_min` and `2 * election_max` without a leader.
     pub election_max: Duration,
-    /// Entries applied since the last snapshot before a new one is made.
+    /// The number of applied entries that triggers a new snapshot.
     pub snapshot_after: u64,
-    /// Entries that stay in the log although a snapshot covers them, so that a replica which was
-    /// away for a moment is served from the log.
+    /// The number of entries kept in the log behind a snapshot, so that a briefly absent replica can catch up from the
+    /// log.
     pub keep_after_snapshot: u64,
-    /// Entries in one message to a follower, at most.
+    /// The maximum number of entries in one message to a follower.
     pub max_batch_entries: u64,
 }
 
 impl Default for RaftSettings {
-    /// For a LAN: writes go on half a second after a leader's death at the median.
+    /// Suits a LAN. After a leader fails, writes resume in half a second at the median.
     fn default() -> Self {
         RaftSettings {
             heartbeat: Duration::from_millis(50),
@@ -57,12 +57,12 @@ pub struct ElectionTimers {
 }
 
 impl ElectionTimers {
-    /// How long a follower waits for its leader before it starts an election.
+    /// The range of time for which a follower waits for its leader before it starts an election.
     pub(crate) fn wait(self) -> RangeInclusive<Duration> {
         self.max + self.min..=self.max * 2
     }
 
-    /// How long the response to a heartbeat or a vote request may take.
+    /// The timeout of a heartbeat or a vote request.
     pub(crate) fn response_timeout(self) -> Duration {
         *self.wait().end()
     }
@@ -83,20 +83,18 @@ impl ElectionTimers {
 #[error("raft settings: {0}")]
 pub struct SettingsError(String);
 
-/// How long one attempt to install a snapshot may take. openraft's default of 200 ms is over before
-/// a large one was written to disk; our own sender watches progress by itself.
+/// The timeout of one snapshot install. openraft's default of 200 ms is too short to write a large snapshot to disk.
+/// The snapshot sender detects stalls itself.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Entries that are purged together: a purge is a range delete, whose tombstone costs every later
-/// read of the log's beginning, so there should be few.
+/// The number of entries purged together. Each purge is a range delete, whose tombstone slows later reads of the log's
+/// start, so purges should be rare.
 const PURGE_BATCH_ENTRIES: u64 = 256;
 
-/// openraft's configuration.
-///
-/// `name` shows in logs.
+/// Builds openraft's configuration. `name` appears in logs.
 ///
 /// # Errors
-/// The times do not fit together; the message says which and how.
+/// The settings are invalid or inconsistent. The message names the setting and the problem.
 pub fn raft_config(name: &str, settings: &RaftSettings) -> Result<Arc<Config>, SettingsError> {
     let RaftSettings {
         heartbeat,
@@ -130,40 +128,37 @@ pub fn raft_config(name: &str, settings: &RaftSettings) -> Result<Arc<Config>, S
     let config = Config {
         cluster_name: name.to_owned(),
         heartbeat_interval: ms(*heartbeat),
-        // Whoever has just acknowledged entries need not be told that there is a leader.
+        // A follower that has just acknowledged entries needs no heartbeat.
         heartbeat_min_interval: (*heartbeat >= Duration::from_millis(20))
             .then(|| ms(*heartbeat * 3 / 4)),
         election_timeout_min: ms(*election_min),
         election_timeout_max: ms(*election_max),
 
-        // Off by default. Without it a replica that was cut off comes back with a higher term and
-        // deposes a leader that was fine.
+        // Off by default. Without it, a partitioned replica returns with a higher term and deposes a healthy leader.
         enable_pre_vote: Some(true),
-        // On by default: a leader that restarts goes on leading in its old term. Ours asks for a
-        // new one, so that a term never has a leader with two lives.
+        // By default, a restarted leader resumes leadership in its old term. Here it must win a new election, so that a
+        // term's leadership never spans a restart.
         enable_leader_restore: Some(false),
-        // A replica whose log went backwards has lost acknowledged entries: it must not be filled
-        // up again as if nothing had happened.
+        // A replica whose log went backwards has lost acknowledged entries, and must not be silently refilled.
         allow_log_reversion: Some(false),
         // The network suspends the heartbeats of a leader without a quorum; see `network::heartbeats`.
         quorum_loss_probe_interval: None,
 
-        // One command for each advance of what is committed, and a full channel stops votes and acknowledgements, too: a
-        // replica may take minutes for a fresh copy before it applies on.
+        // Each advance of the commit index queues a command, and a full channel also blocks votes and acknowledgements.
+        // A snapshot resync can pause the state machine for minutes.
         state_machine_channel_size: Some(1 << 20),
 
         install_snapshot_timeout: ms(INSTALL_SNAPSHOT_TIMEOUT),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(*snapshot_after),
         max_in_snapshot_log_to_keep: *keep_after_snapshot,
-        // Never more than what is to be kept, or a small log would be purged in one go.
+        // At most `keep_after_snapshot`, or a small log would be purged all at once.
         purge_batch_size: PURGE_BATCH_ENTRIES.min((*keep_after_snapshot).max(1)),
-        // Only a report of openraft's ("is this replica far behind?"); it decides nothing.
+        // openraft uses this only to report a replica as lagging. It affects no decision.
         replication_lag_threshold: snapshot_after.saturating_add(*keep_after_snapshot),
 
-        // Bytes bound a message as well, in the log store's reads: this bounds the count of tiny
-        // entries.
+        // This bounds the number of tiny entries. The log store's reads bound a message in bytes.
         max_payload_entries: *max_batch_entries,
-        // Used only where the network has no opinion; ours has one, see `NetworkSettings`.
+        // Only a fallback, because the network supplies its own backoff. See `NetworkSettings`.
         backoff: "50ms, 100ms, 200ms ..500ms".to_owned(),
         ..Config::default()
     };

@@ -26,31 +26,31 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The largest record that is believed. A length beyond it is damage, not a reason to allocate.
+/// The maximum record size. A larger length is treated as corruption, and nothing is allocated for it.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
 
 /// One record of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotItem {
-    /// Where it belongs.
+    /// The column family.
     pub family: Family,
-    /// Its key, as it is stored.
+    /// The key, as stored.
     pub key: Bytes,
-    /// Its value, as it is stored.
+    /// The value, as stored.
     pub value: Bytes,
 }
 
 /// The snapshot handle passed through openraft: either local or received from the leader.
 #[derive(Debug)]
 pub enum SnapshotData {
-    /// A view of this store's own.
+    /// A frozen view of this store's data.
     Frozen(FrozenSnapshot),
-    /// All pieces of a leader's.
+    /// A complete snapshot from the leader.
     Received(ReceivedSnapshot),
 }
 
 impl SnapshotData {
-    /// Its records, in order. Reads from the disk while it is iterated. After an error it ends.
+    /// Returns the records in order. Iteration reads from disk, and ends after an error.
     pub fn into_records(
         self,
     ) -> Box<dyn Iterator<Item = Result<SnapshotItem, StorageError>> + Send> {
@@ -69,17 +69,18 @@ pub struct InFlightSnapshots(Arc<Mutex<Transfers>>);
 
 #[derive(Default)]
 struct Transfers {
-    /// Until when each counts.
+    /// The time until which each transfer blocks log compaction.
     until: BTreeMap<u64, Instant>,
     next: u64,
-    /// The log was to be shortened, and was not.
+    /// A log compaction was due, but was deferred.
     deferred: bool,
-    /// It has to be, whoever needs it.
+    /// The next log compaction must ignore transfers.
     forced: bool,
 }
 
 impl InFlightSnapshots {
-    /// One more, which counts only once it gets something across, and until what this gives is dropped.
+    /// Registers a transfer. It blocks log compaction only after it makes progress, and only until the returned guard
+    /// is dropped.
     pub fn begin(&self) -> InFlightSnapshot {
         InFlightSnapshot {
             all: self.clone(),
@@ -88,7 +89,7 @@ impl InFlightSnapshots {
         }
     }
 
-    /// Whether the log may be shortened now; if not, that is owed.
+    /// Whether the log may be compacted now. If not, the compaction is recorded as deferred.
     pub fn let_shorten(&self) -> bool {
         let mut ways = self.0.lock();
         let now = Instant::now();
@@ -97,7 +98,7 @@ impl InFlightSnapshots {
         !ways.deferred
     }
 
-    /// Whether the log is to be shortened that could not be before. Says so once.
+    /// Whether a deferred log compaction can now run. Returns `true` only once for each.
     pub fn is_owed(&self) -> bool {
         let mut ways = self.0.lock();
         let now = Instant::now();
@@ -106,7 +107,7 @@ impl InFlightSnapshots {
         is_owed
     }
 
-    /// The next time it is shortened all the same: the disk is full.
+    /// Allows the next log compaction despite any transfers, because the disk is full.
     pub fn force(&self) {
         self.0.lock().forced = true;
     }
@@ -127,13 +128,14 @@ pub struct InFlightSnapshot {
 }
 
 impl InFlightSnapshot {
-    /// It has got something across, and counts for so long.
+    /// Records progress, and blocks log compaction for `time` from now.
     pub fn goes_on_for(&self, time: Duration) {
         let until = Instant::now() + time;
         self.all.0.lock().until.insert(self.number, until);
     }
 
-    /// It is in place. What was written meanwhile comes out of the log, in no more time than it took to be written.
+    /// Records that the snapshot is installed. The log is retained for as long again as the transfer took, at least 5
+    /// s, so that the receiver can catch up on the entries written meanwhile.
     pub fn arrived(&self) {
         let took = self.began.elapsed().max(Duration::from_secs(5));
         let mut ways = self.all.0.lock();
@@ -168,8 +170,9 @@ impl fmt::Debug for FrozenSnapshot {
 }
 
 impl FrozenSnapshot {
-    /// A snapshot of `ranges` as `view` shows them. `id` names these bytes, also to the store that
-    /// receives them: no two snapshots that could differ may share it, not even across a restart.
+    /// Creates a snapshot of `ranges` in `view`.
+    /// `id` identifies its bytes, also to the receiver. Snapshots that could differ must never share an id, even across
+    /// a restart.
     pub fn new(
         id: impl Into<Arc<str>>,
         view: Arc<dyn View>,
@@ -183,7 +186,7 @@ impl FrozenSnapshot {
         }
     }
 
-    /// Has whoever sends it say so here.
+    /// Sets the registry in which senders of this snapshot record their transfers.
     #[must_use]
     pub fn telling(self, snapshots_in_flight: InFlightSnapshots) -> FrozenSnapshot {
         FrozenSnapshot { snapshots_in_flight, ..self }
@@ -199,23 +202,23 @@ impl FrozenSnapshot {
         }
     }
 
-    /// Where whoever sends it says so.
+    /// The registry in which senders record their transfers.
     pub fn snapshots_in_flight(&self) -> &InFlightSnapshots {
         &self.snapshots_in_flight
     }
 
-    /// Its id.
+    /// The id that identifies the snapshot's bytes.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// A reader of its stream, at the beginning.
+    /// Returns a reader at the start of the stream.
     pub fn reader(&self) -> SnapshotReader {
         SnapshotReader { snapshot: self.clone(), at: Position::start(&self.ranges), before: None }
     }
 
     fn into_records(self) -> impl Iterator<Item = Result<SnapshotItem, StorageError>> + Send {
-        // A scan borrows its view, so it is taken up again behind the last key of each handful.
+        // A scan borrows its view, so each batch starts a new scan after the previous batch's last key.
         const SCAN_BATCH_RECORDS: usize = 256;
         let mut at = Some(Position::start(&self.ranges));
         let mut handful = Vec::new().into_iter();
@@ -238,8 +241,8 @@ impl FrozenSnapshot {
         })
     }
 
-    /// Visits records from `at` on until `visit` says that the one it got was the last for now.
-    /// Answers where to go on; `None`: there is nothing more.
+    /// Visits records from `at` until `visit` returns `false`. Returns the position at which to resume, or `None` at
+    /// the end.
     fn walk(
         &self,
         mut at: Position,
@@ -264,14 +267,14 @@ impl FrozenSnapshot {
     }
 }
 
-/// A place in the stream, between two records.
+/// A position in the stream, between two records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Position {
-    /// In bytes of the stream.
+    /// The byte offset in the stream.
     offset: u64,
-    /// Which range comes next.
+    /// The index of the current range.
     range: usize,
-    /// The first key of it that is still to come.
+    /// The key at which that range resumes.
     key: Bytes,
 }
 
@@ -285,30 +288,32 @@ impl Position {
 /// A chunk of the snapshot stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
-    /// Where in the stream it begins.
+    /// The chunk's byte offset in the stream.
     pub offset: u64,
     /// Whole records.
     pub data: Bytes,
-    /// Whether it is the last.
+    /// Whether this is the last chunk.
     pub done: bool,
 }
 
 /// Reads a snapshot stream in chunks.
 pub struct SnapshotReader {
     snapshot: FrozenSnapshot,
-    /// Where the next piece begins.
+    /// The start of the next chunk.
     at: Position,
-    /// Where the last piece began: where a transfer goes on whose last piece was lost.
+    /// The start of the previous chunk, at which a transfer resumes if that chunk was lost.
     before: Option<Position>,
 }
 
 impl SnapshotReader {
-    /// The piece that begins at `offset`: some `max_bytes`, the last record may go beyond it. Reads
-    /// from the disk. To go on where the last piece ended, or at its beginning, costs one seek;
-    /// anywhere else costs reading all that comes before.
+    /// Reads the chunk at `offset` from disk. It has about `max_bytes`, which its last record may exceed. Returns
+    /// `None` if no chunk can start at `offset`.
+    ///
+    /// Reading at the start or end of the previous chunk costs one seek. Any other offset reads the stream from the
+    /// beginning.
     ///
     /// # Errors
-    /// The disk fails. `Ok(None)`: no piece ever began at this offset.
+    /// The disk read failed.
     pub fn read(&mut self, offset: u64, max_bytes: usize) -> Result<Option<Chunk>, StorageError> {
         let Some(start) = self.seek(offset)? else {
             return Ok(None);
@@ -340,8 +345,7 @@ impl SnapshotReader {
         Ok(found.filter(|position| position.offset == offset))
     }
 
-    /// As [`SnapshotReader::read`], on a thread where waiting for the disk holds up nobody. Gives
-    /// the reader back.
+    /// Like [`SnapshotReader::read`], but on a blocking thread. Also returns the reader.
     ///
     /// # Errors
     /// As [`SnapshotReader::read`], or the thread ended early.
@@ -379,7 +383,7 @@ impl ReceivedSnapshot {
         ReceivedSnapshot { id, stream }
     }
 
-    /// The bytes as they came, from where reading stands.
+    /// The raw stream, from the current read position.
     #[cfg(test)]
     pub(crate) fn into_stream(self) -> Box<dyn Read + Send + Sync> {
         self.stream
@@ -400,7 +404,7 @@ impl ReceivedSnapshot {
 }
 
 fn wire(item: &SnapshotItem) -> SnapshotRecord {
-    // Bytes are shared: this copies nothing.
+    // Cloning `Bytes` copies no data.
     SnapshotRecord {
         family: family_to_wire(item.family),
         key: item.key.clone(),
@@ -417,7 +421,7 @@ fn encode(item: &SnapshotItem, into: &mut BytesMut) {
     into.extend_from_slice(&wire(item).encode_length_delimited_to_vec());
 }
 
-/// The next record, or nothing at the end of the stream.
+/// Reads the next record, or `None` at the end of the stream.
 fn read_record(stream: &mut impl Read) -> Result<Option<SnapshotItem>, String> {
     let Some(len) = read_length(stream)? else {
         return Ok(None);
@@ -456,7 +460,7 @@ fn read_length(stream: &mut impl Read) -> Result<Option<u64>, String> {
     Err("unterminated record length".to_owned())
 }
 
-/// A family's number in a stream. Part of the wire format: it does not follow the order of the enum.
+/// A family's number in the stream. It is part of the wire format, and independent of the enum's order.
 fn family_to_wire(family: Family) -> u32 {
     match family {
         Family::Data => 1,
@@ -474,7 +478,7 @@ fn family(wire: u32) -> Option<Family> {
     Family::ALL.into_iter().find(|family| family_to_wire(*family) == wire)
 }
 
-/// The first key behind `key`.
+/// The first key after `key`.
 fn behind(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.extend_from_slice(key);

@@ -27,23 +27,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Temporary storage for incoming snapshots. Each store has one.
 pub trait SnapshotSpool: Send + Sync + 'static {
-    /// An empty place for the pieces of one snapshot.
+    /// Creates empty storage for the chunks of one snapshot.
     ///
     /// # Errors
-    /// The disk refuses.
+    /// Disk I/O failed.
     fn create(&self, region: RegionId) -> io::Result<Box<dyn Spooled>>;
 
-    /// The snapshot of a region that was finished last, from its beginning; `None`: there is none, or
-    /// it was forgotten.
+    /// Opens a region's last finished snapshot at its start. Returns `None` if there is none or it was deleted.
     ///
     /// # Errors
-    /// The disk refuses.
+    /// Disk I/O failed.
     fn finished(&self, region: RegionId) -> io::Result<Option<SnapshotStream>>;
 
-    /// Lets the finished snapshot of a region go, if there is one.
+    /// Deletes a region's finished snapshot, if there is one.
     ///
     /// # Errors
-    /// The disk refuses.
+    /// Disk I/O failed.
     fn forget(&self, region: RegionId) -> io::Result<()>;
 }
 
@@ -52,17 +51,16 @@ pub type SnapshotStream = Box<dyn Read + Send + Sync>;
 
 /// The spooled chunks of one snapshot. Dropping it unfinished deletes them.
 pub trait Spooled: Send {
-    /// Adds a piece.
+    /// Appends a chunk.
     ///
     /// # Errors
-    /// The disk refuses; the pieces are of no use any more.
+    /// Disk I/O failed. The spooled chunks are then unusable.
     fn append(&mut self, piece: &Bytes) -> io::Result<()>;
 
-    /// All pieces are there: makes them durable, as what [`SnapshotSpool::finished`] shows, in place of
-    /// an earlier one.
+    /// Makes the complete snapshot durable. It replaces any earlier one as the result of [`SnapshotSpool::finished`].
     ///
     /// # Errors
-    /// The disk refuses.
+    /// Disk I/O failed.
     fn finish(self: Box<Self>) -> io::Result<SnapshotStream>;
 }
 
@@ -70,17 +68,17 @@ pub trait Spooled: Send {
 #[derive(Debug)]
 pub struct FileSpool {
     dir: PathBuf,
-    /// Makes names unique: a new transfer may begin while an old one is still being installed.
+    /// A counter for unique file names, because a new transfer may begin while an old one is being installed.
     created: AtomicU64,
 }
 
-/// What the files of unfinished transfers are called.
+/// The file name prefix of unfinished transfers.
 const SPOOL_PREFIX: &str = "snapshot-";
-/// What those of finished ones are called. Others in the directory are left alone.
+/// The file name prefix of finished transfers. Files with other names are left alone.
 const FINISHED_PREFIX: &str = "install-";
 
 impl FileSpool {
-    /// Uses `dir`, which is created if it is not there, and removes what a crash left in it.
+    /// Creates `dir` if necessary, and deletes the unfinished transfers that a crash left in it.
     ///
     /// # Errors
     /// The directory cannot be created, read or cleaned.
@@ -229,18 +227,18 @@ impl Read for MemoryStream {
 /// The result of receiving a chunk.
 #[derive(Debug)]
 pub enum Received {
-    /// It was taken, or was not the one wanted: the next one begins at this offset.
+    /// The next expected offset, whether this chunk was stored or dropped.
     Next(u64),
-    /// All are there.
+    /// All chunks have arrived.
     Complete {
-        /// Of the leader that sent it.
+        /// The vote of the leader that sent the snapshot.
         vote: Vote,
-        /// To be installed.
+        /// The snapshot to install.
         snapshot: Snapshot,
     },
-    /// This very snapshot was installed before: its sender did not hear of it.
+    /// This snapshot is already installed, and its sender missed the response.
     Installed,
-    /// A leader with this vote is sending one already.
+    /// A leader with this higher vote is already sending a snapshot.
     HigherVote(Vote),
 }
 
@@ -249,7 +247,7 @@ pub struct SnapshotReceiver {
     region: RegionId,
     spool: Arc<dyn SnapshotSpool>,
     transfer: Option<Transfer>,
-    /// Whose last piece may come again.
+    /// The id of the last installed snapshot, whose final chunk may be resent.
     installed: Option<String>,
 }
 
@@ -262,16 +260,16 @@ struct Transfer {
 }
 
 impl SnapshotReceiver {
-    /// Nothing received yet.
+    /// Creates a receiver with no transfer in progress.
     pub fn new(region: RegionId, spool: Arc<dyn SnapshotSpool>) -> SnapshotReceiver {
         SnapshotReceiver { region, spool, transfer: None, installed: None }
     }
 
-    /// Takes a piece. Writes to the disk. Does not know the replica's own vote: whoever calls
-    /// refuses a leader that is none any more.
+    /// Receives a chunk and writes it to disk. The receiver does not know the replica's own vote, so the caller must
+    /// reject a deposed leader.
     ///
     /// # Errors
-    /// The message is not valid, or the disk refuses. The transfer begins anew after the latter.
+    /// The message is invalid, or disk I/O failed. After an I/O error, the transfer starts over.
     pub fn take(&mut self, chunk: raft::SnapshotChunk) -> Result<Received, Error> {
         const FIELD: &str = "snapshot_chunk";
         let invalid = |error: wire::WireError| Error::invalid(FIELD, error.to_string());
@@ -289,11 +287,11 @@ impl SnapshotReceiver {
             return Ok(Received::HigherVote(transfer.vote));
         }
 
-        // Out of its place until the piece is safe, so that a failed write ends the transfer.
+        // The transfer is put back only after the chunk is written, so that a failed write ends it.
         let mut transfer = match self.transfer.take_if(|transfer| transfer.id == *id) {
             Some(transfer) => transfer,
             None => {
-                self.transfer = None; // frees the place of the old one first
+                self.transfer = None; // free the old transfer's disk space first
                 let meta = wire::snapshot_meta(meta).map_err(invalid)?;
                 let spooled =
                     self.spool.create(self.region).map_err(|error| spool_error(&error))?;
@@ -319,18 +317,18 @@ impl SnapshotReceiver {
         Ok(Received::Complete { vote, snapshot: Snapshot { meta, snapshot } })
     }
 
-    /// Lets go of what has come of an unfinished snapshot. Says whether there was any.
+    /// Discards an unfinished transfer. Returns whether there was one.
     pub fn give_up(&mut self) -> bool {
         self.transfer.take().is_some()
     }
 
-    /// The snapshot with this id is in place: its pieces can go.
+    /// Records that the snapshot `id` is installed, and deletes its spooled copy.
     pub fn installed(&mut self, id: String) {
         self.installed = Some(id);
         self.forget();
     }
 
-    /// Lets go of a snapshot that was received as a whole.
+    /// Deletes the spooled copy of a complete snapshot.
     pub fn forget(&mut self) {
         if let Err(error) = self.spool.forget(self.region) {
             tracing::warn!(region = self.region.0, %error, "could not remove a received snapshot; the next one will replace it");
@@ -383,7 +381,7 @@ mod tests {
         (vote, snapshot.meta, text)
     }
 
-    /// The same through memory and through files; those of unfinished transfers go with them.
+    /// Runs `test` with a memory spool and a file spool, and checks that no unfinished files remain.
     fn each_spool(test: impl Fn(SnapshotReceiver)) {
         test(SnapshotReceiver::new(RegionId(2), Arc::new(MemorySpool::default())));
         let dir = tempfile::tempdir().unwrap();
@@ -410,7 +408,7 @@ mod tests {
     fn pieces_are_put_together_and_a_wrong_one_is_told_where_to_go_on() {
         each_spool(|mut receiver| {
             assert_eq!(next(receiver.take(chunk("a", 1, 0, "one ", false))), 4);
-            // Again, as after a lost answer; then one from the future.
+            // A duplicate, as after a lost response, and then a chunk beyond the expected offset.
             assert_eq!(next(receiver.take(chunk("a", 1, 0, "one ", false))), 4);
             assert_eq!(next(receiver.take(chunk("a", 1, 99, "late", true))), 4);
             assert_eq!(next(receiver.take(chunk("a", 1, 4, "two ", false))), 8);
@@ -435,7 +433,7 @@ mod tests {
             assert!(
                 matches!(lower, Ok(Received::HigherVote(vote)) if vote == Vote::new_committed(5, 1))
             );
-            // Another snapshot begins at its beginning, whatever it is asked to go on with.
+            // A new snapshot starts at offset 0, whatever offset its first chunk has.
             assert_eq!(next(receiver.take(chunk("c", 6, 4, "c", false))), 0);
             assert_eq!(complete(receiver.take(chunk("c", 6, 0, "ccc", true))).2, "ccc");
         });

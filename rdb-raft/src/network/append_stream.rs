@@ -21,7 +21,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
-/// How long the first request under way may have no answer.
+/// The timeout of the oldest request in flight.
 pub(crate) struct Timeouts {
     to: StoreId,
     each: Duration,
@@ -29,7 +29,7 @@ pub(crate) struct Timeouts {
 }
 
 impl Timeouts {
-    /// With a store, from now on.
+    /// Starts the timer for requests to store `to`.
     pub(crate) fn new(to: StoreId, each: Duration) -> Timeouts {
         let timer = Box::pin(sleep(each));
         Timeouts { to, each, timer }
@@ -49,11 +49,11 @@ impl Timeouts {
 
 /// See the [module](self).
 pub(crate) struct AppendStream<S, F> {
-    /// `None` once it has ended.
+    /// `None` once the input has ended.
     requests: Option<S>,
     send: F,
     window: usize,
-    /// `None`: each request has a deadline of its own.
+    /// `None` if each request has its own deadline.
     patience: Option<Timeouts>,
     under_way: FuturesOrdered<BoxFuture<'static, Answer>>,
     failed: bool,
@@ -64,7 +64,7 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     F: Fn(AppendEntriesRequest<TypeConfig>) -> BoxFuture<'static, Answer>,
 {
-    /// `send` hands a request over before it returns.
+    /// `send` must queue the request before it returns.
     pub(crate) fn new(
         requests: S,
         window: usize,
@@ -82,7 +82,7 @@ where
         }
     }
 
-    /// Sends what is ready to be sent and has room.
+    /// Sends ready requests until the window is full.
     fn fill(&mut self, context: &mut Context<'_>) {
         while self.under_way.len() < self.window
             && let Some(requests) = &mut self.requests
@@ -130,13 +130,13 @@ where
             Poll::Ready(Some(answer)) => {
                 this.failed = !matches!(answer, Ok(Ok(_)));
                 if this.failed {
-                    // Nobody waits for the others any more.
+                    // Abandon the remaining requests.
                     this.requests = None;
                     this.under_way = FuturesOrdered::new();
                 }
                 Poll::Ready(Some(answer))
             }
-            // Nothing is under way: done, if there is nothing more to send either.
+            // Nothing is in flight, so the stream ends if the input has ended.
             Poll::Ready(None) if this.requests.is_none() => Poll::Ready(None),
             Poll::Ready(None) | Poll::Pending => Poll::Pending,
         }
@@ -163,7 +163,7 @@ mod tests {
         }
     }
 
-    /// What was sent, each with the way to answer it.
+    /// The requests that were sent, each with the channel for its response.
     type Sent = Arc<Mutex<Vec<(u64, Option<oneshot::Sender<Answer>>)>>>;
 
     fn sender(
@@ -194,7 +194,7 @@ mod tests {
         assert!(stream.next().now_or_never().is_none());
         assert_eq!(sent_indexes(&sent), [0, 1, 2]);
 
-        // An answer that overtakes waits for those before it.
+        // An out-of-order response waits for the earlier ones.
         answer(&sent, 1, Ok(Some(log_id(1, 1))));
         assert!(stream.next().now_or_never().is_none());
         answer(&sent, 0, Ok(Some(log_id(1, 0))));

@@ -25,7 +25,7 @@ pub(super) struct Piggyback<S> {
     requests: futures::stream::Fuse<S>,
     held: Option<Request>,
     timer: Pin<Box<Sleep>>,
-    /// When the first notification since the last entries arrived.
+    /// The arrival time of the first notification since the last entries.
     notified_at: Option<Instant>,
     streak: u32,
 }
@@ -89,7 +89,7 @@ mod tests {
             Leader(sender, Piggyback::new(requests))
         }
 
-        /// Whether the request went out at once.
+        /// Submits a request, and returns whether it was sent immediately.
         fn sends(&mut self, entries: u64, committed: u64) -> bool {
             let entry = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
             let request = Request {

@@ -36,8 +36,8 @@ use std::time::Duration;
 
 type Failure = StreamingError<TypeConfig>;
 
-/// Sends `snapshot` to `to`. `install_timeout`: how long the receiver may take to put it in place
-/// once it was sent the last piece.
+/// Sends `snapshot` to `to`. `install_timeout` is the time that the receiver may take to install it after the last
+/// chunk.
 pub(crate) async fn send(
     outbound: &Outbound,
     to: StoreId,
@@ -47,7 +47,7 @@ pub(crate) async fn send(
     install_timeout: Duration,
 ) -> Result<SnapshotResponse<TypeConfig>, Failure> {
     let transfer = Transfer { outbound, to, vote, meta: snapshot.meta, install_timeout };
-    // In this order: a leader that is none any more should not send another piece.
+    // Poll `cancel` first, so that a deposed leader sends no further chunk.
     match select(pin!(cancel), pin!(transfer.run(snapshot.snapshot))).await {
         Either::Left((closed, _)) => Err(StreamingError::Closed(closed)),
         Either::Right((result, _)) => result,
@@ -71,7 +71,7 @@ impl Transfer<'_> {
         };
         let settings = &self.outbound.settings;
         let way = frozen.snapshots_in_flight().begin();
-        // By a receiver that loses again and again what it has: nobody's log is kept for that.
+        // Set once the receiver loses its progress. The log is not retained for a receiver that keeps restarting.
         let mut began_anew = false;
         let mut reader = frozen.reader();
         let mut id = frozen.id().to_owned();
@@ -85,7 +85,7 @@ impl Transfer<'_> {
             let (back, piece) = reader.read_async(offset, settings.snapshot_chunk_bytes).await;
             let piece = match piece {
                 Ok(piece) => piece,
-                // This replica gives up its lead, and the next leader sends what it holds itself.
+                // This replica gives up leadership, and the next leader sends its own data.
                 Err(error) if error.is_bad_read() => {
                     (self.outbound.on_corruption)(&error);
                     return Err(StreamingError::Unreachable(Unreachable::new(&error)));
@@ -94,7 +94,7 @@ impl Transfer<'_> {
             };
             reader = back.unwrap_or_else(|| frozen.reader());
             let Some(piece) = piece else {
-                // It has pieces that cannot be of this snapshot: from the beginning, as another one.
+                // The receiver's offset is not valid for this snapshot. Restart from the beginning under a new id.
                 restarts += 1;
                 id = format!("{}+{restarts}", frozen.id());
                 offset = 0;
@@ -137,14 +137,14 @@ impl Transfer<'_> {
                         pauses = settings.backoff();
                         continue;
                     }
-                    // It began anew, or did not take the piece.
+                    // The receiver restarted the transfer, or did not accept the chunk.
                     began_anew |= offset == 0;
                     let why =
                         format!("store {} wants offset {offset} after it was sent {end}", self.to);
                     StreamingError::Network(NetworkError::from_string(why))
                 }
                 Err(error) => {
-                    // It has all pieces, however long it takes to put them in place.
+                    // The receiver has all chunks, so a long install is not a stall.
                     if is_done
                         && let TransportError::Refused(refusal) = &error
                         && refusal.metadata.contains_key(INSTALLING)
@@ -163,7 +163,7 @@ impl Transfer<'_> {
         }
     }
 
-    /// Of the last entry in the snapshot.
+    /// The term of the last entry in the snapshot.
     fn meta_term(&self) -> Option<u64> {
         let last = self.meta.last_log_id.as_ref()?;
         Some(last.leader_id.term)
@@ -200,7 +200,7 @@ fn now() -> InstantOf<TypeConfig> {
     InstantOf::<TypeConfig>::now()
 }
 
-/// Our own snapshot cannot be read: openraft stops this replica, whose data cannot be trusted.
+/// The error for an unreadable local snapshot. openraft then stops this replica, whose data cannot be trusted.
 fn unreadable(why: impl ToString) -> Failure {
     StreamingError::StorageError(StorageError::read_snapshot(
         None,

@@ -3,7 +3,8 @@
 use super::*;
 use rdb_storage::{Engine, MemoryEngine, WriteBatch};
 
-/// 100 records in one family, 10 in another, none in a third, and some that do not belong.
+/// A snapshot with 100 records in one family, 10 in another and none in a third. The engine also has keys outside its
+/// ranges.
 fn frozen() -> FrozenSnapshot {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
@@ -22,7 +23,7 @@ fn frozen() -> FrozenSnapshot {
         (Family::Region, KeyRange::all()),
     ];
     let snapshot = FrozenSnapshot::new("s", engine.snapshot(), ranges);
-    // A frozen view does not change.
+    // A later write must not appear in the frozen view.
     let mut batch = WriteBatch::new();
     batch.put(Family::Data, vec![5, 0, 0], "later");
     engine.write(&batch).unwrap();
@@ -73,7 +74,7 @@ fn a_transfer_goes_on_at_any_offset_it_had_reached() {
     let whole = pieces(&mut frozen().reader(), 0, 300);
     assert!(whole.len() > 10);
     for (nth, piece) in whole.iter().enumerate() {
-        // Another reader, as after a restart of the sender; then a lost piece; then onwards.
+        // A new reader, as after a sender restart. It then rereads a lost chunk, and continues.
         let mut reader = frozen().reader();
         assert_eq!(reader.read(piece.offset, 300).unwrap().as_ref(), Some(piece));
         assert_eq!(reader.read(piece.offset, 300).unwrap().as_ref(), Some(piece));
