@@ -41,7 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-/// Bytes of rows in one batch of a filling, at most one record more.
+/// The size of one install batch. Its last record may exceed it.
 const FILL_BYTES: usize = 4 << 20;
 
 /// Installs snapshots into a region.
@@ -53,35 +53,34 @@ pub(crate) struct Installer {
     pub(crate) spool: Arc<dyn SnapshotSpool>,
 }
 
-/// What a snapshot will replace. Made before anything is changed.
+/// The data that a snapshot will replace, determined before anything is changed.
 #[derive(Debug)]
 pub(crate) struct Plan {
     meta: SnapshotMeta,
-    /// Where the finished snapshot lies.
+    /// The spool slot that holds the snapshot.
     slot: RegionId,
     /// Whether it is a new replica's first snapshot, which includes [`layout::local_ranges`].
     first: bool,
-    /// Eventual namespaces whose own data the replica goes on with.
+    /// Eventual namespaces whose local data is kept.
     kept: BTreeSet<NamespaceId>,
-    /// Namespaces of another eventual time here, the fence that it ended with, and what is known of the data
-    /// that comes.
+    /// Namespaces whose local eventual state is replaced by the snapshot's.
     replaced: BTreeMap<NamespaceId, Replaced>,
-    /// Namespaces that are known here and were deleted by then.
+    /// Local namespaces that the snapshot marks as deleted.
     dropped: BTreeSet<NamespaceId>,
 }
 
 #[derive(Debug)]
 struct Replaced {
-    /// Whether this replica may hold what the snapshot does not.
+    /// The fence that ended this replica's eventual period, if it may hold writes that the snapshot lacks.
     fence: Option<VersionVector>,
-    /// It was there until the last seal, and knows what was answered before.
+    /// Whether this replica took part until the last seal, and so has the earlier responses.
     was_there: bool,
-    /// The donor's.
+    /// The source's state.
     row: EventualState,
 }
 
 impl Plan {
-    /// Eventual namespaces that nobody may read or write here until the filling is done.
+    /// Eventual namespaces that must not be read or written here until the install completes.
     pub(crate) fn replacing(&self) -> BTreeSet<NamespaceId> {
         let replaced = self.replaced.keys();
         replaced.chain(&self.dropped).copied().collect()
@@ -93,12 +92,12 @@ impl Installer {
         RegionId(self.descriptor.id)
     }
 
-    /// Where a snapshot waits that this replica fetched by itself, beside one that a leader may be sending.
+    /// The spool slot for a snapshot that this replica fetches, separate from one that a leader may be sending.
     pub(crate) fn fetched_slot(&self) -> RegionId {
         RegionId(self.descriptor.id | 1 << 63)
     }
 
-    /// Goes on with a filling that a crash has left half-done, if there is one.
+    /// Completes an install that a crash interrupted, if there is one.
     pub(crate) async fn resume(&self) -> io::Result<Option<SnapshotMeta>> {
         let get = |key: Bytes| self.engine.get(Family::Region, &key).map_err(io::Error::other);
         let begun = get(store_keys::installing(self.region()))?;
@@ -143,10 +142,10 @@ impl Installer {
         ranges
     }
 
-    /// Puts a snapshot where a crash does not reach it, unless it lies there already.
+    /// Makes a snapshot durable in the spool, unless it is there already.
     pub(crate) async fn keep(&self, snapshot: SnapshotData) -> io::Result<()> {
         let SnapshotData::Frozen(frozen) = snapshot else {
-            return Ok(()); // the receiver has finished it
+            return Ok(()); // the receiver has spooled it
         };
         let (spool, region) = (self.spool.clone(), self.region());
         blocking(move || {
@@ -164,7 +163,7 @@ impl Installer {
         .await
     }
 
-    /// Reads the finished snapshot in a slot and says what it will replace. Changes nothing.
+    /// Validates the snapshot in a slot and determines what it will replace. Changes nothing.
     pub(crate) async fn plan(
         &self,
         meta: &SnapshotMeta,
@@ -191,7 +190,7 @@ impl Installer {
                     continue;
                 }
                 let fence = was_eventual.map(|known| {
-                    // A fence that is not remembered any more: all that the snapshot does not hold is set aside.
+                    // If the fence is no longer retained, everything that the snapshot lacks is quarantined.
                     let fence = switching::fence_after(known, state);
                     fence.map(|fence| fence.vector.clone()).unwrap_or_default()
                 });
@@ -209,8 +208,8 @@ impl Installer {
         .await
     }
 
-    /// Replaces the region by the finished snapshot. Nobody may write the namespaces of
-    /// [`Plan::replacing`] meanwhile. Durable when it returns.
+    /// Durably replaces the region with the snapshot. The namespaces of [`Plan::replacing`] must not be written
+    /// meanwhile.
     pub(crate) async fn fill(&self, plan: Plan) -> io::Result<()> {
         let mut mark = raft::InstallMark {
             meta: Some(wire::snapshot_meta_to_wire(&plan.meta, "")),
@@ -229,7 +228,7 @@ impl Installer {
             }
             if let Some(fence) = replaced.fence {
                 let mut beyond = FenceScan::new(&self.descriptor, namespace, fence, &here);
-                // Durably, before anything goes.
+                // Quarantine durably before anything is deleted.
                 self.walk(Durability::Synced, move |view| beyond.next_batch(view)).await?;
             }
             let row = match plan.first {
@@ -241,7 +240,7 @@ impl Installer {
         self.replace(mark).await
     }
 
-    /// Writes batch after batch, as long as there is one.
+    /// Commits the batches that `next` returns, until it returns `None`.
     async fn walk(
         &self,
         durability: Durability,
@@ -270,7 +269,7 @@ impl Installer {
         batch.delete(Family::Region, store_keys::received(region));
         let (view, mut gone) = (self.engine.as_ref(), Vec::new());
         for namespace in mark.own.keys() {
-            // Its logs say nothing of what is here from now on, and answers may be for what was set aside.
+            // The origin logs no longer describe the data, and stored responses may be for quarantined writes.
             let is_answered = mark.answered.contains(namespace);
             let namespace = NamespaceId(*namespace);
             gone.push((Family::OriginLog, own::all_entries(region, namespace)));
@@ -283,13 +282,13 @@ impl Installer {
             gone.extend(own.map_err(io::Error::other)?);
         }
         for (family, range) in ranges.iter().chain(&gone) {
-            // Every range of these has an end.
+            // All of these ranges are bounded.
             if let Some(end) = &range.end {
                 batch.delete_range(*family, range.start.clone(), end.clone());
             }
         }
-        // Not synced: the batches lie one behind the other in one write-ahead log, so a crash leaves a
-        // first part of them, and with any of them the mark.
+        // No sync is needed. The batches share one write-ahead log, so a crash leaves a prefix of them, and any
+        // non-empty prefix includes the marker.
         self.commit(batch, Durability::Written).await?;
         let mut records = self.records(slot)?;
         let ranges = Arc::new(ranges);
@@ -322,7 +321,7 @@ impl Installer {
         written.map_err(io::Error::other)
     }
 
-    /// The records of the finished snapshot in a slot, from the first one on.
+    /// Iterates over all records of the snapshot in a slot.
     fn records(&self, slot: RegionId) -> io::Result<Records> {
         let region = self.region();
         let stream = self.spool.finished(slot)?.ok_or_else(|| {
@@ -337,7 +336,7 @@ impl Installer {
 
 type Records = Box<dyn Iterator<Item = Result<SnapshotItem, StorageError>> + Send>;
 
-/// What a snapshot says of its namespaces.
+/// The namespace states in a snapshot.
 #[derive(Default)]
 struct Found {
     namespaces: BTreeMap<NamespaceId, NamespaceState>,
@@ -345,8 +344,7 @@ struct Found {
     own: BTreeMap<NamespaceId, EventualState>,
 }
 
-/// Reads everything and changes nothing: whether this is a whole snapshot of this region that ends at
-/// `last`.
+/// Verifies that the records are a complete snapshot of this region that ends at `last`. Changes nothing.
 fn check(
     region: RegionId,
     ranges: &[(Family, KeyRange)],
@@ -401,7 +399,7 @@ fn holds(ranges: &[(Family, KeyRange)], item: &SnapshotItem) -> bool {
     ranges.iter().any(|(family, range)| *family == item.family && range.contains(&item.key))
 }
 
-/// The next records that lie in the ranges, some [`FILL_BYTES`] of them; `None` after the last.
+/// Batches about [`FILL_BYTES`] of the next records within `ranges`. `None` at the end.
 fn next_batch(
     mut records: Records,
     ranges: &[(Family, KeyRange)],

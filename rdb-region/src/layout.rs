@@ -32,7 +32,7 @@ fn key(parts: &[&[u8]]) -> Bytes {
     key.freeze()
 }
 
-/// The region's own row, and the prefix of all that belongs to it outside `data`.
+/// The key of the region's own row, and the prefix of its rows outside `data`.
 pub fn region(region: RegionId) -> Bytes {
     key(&[&region.0.to_be_bytes()])
 }
@@ -47,7 +47,7 @@ pub fn namespace_of(key: &[u8]) -> Option<NamespaceId> {
     key.get(8..12)?.try_into().ok().map(|bytes| NamespaceId(u32::from_be_bytes(bytes)))
 }
 
-/// All ids of one generation of the table of request ids.
+/// The prefix of one generation of the request id table.
 pub fn request_ids(region: RegionId, generation: u64) -> Bytes {
     key(&[&region.0.to_be_bytes(), &generation.to_be_bytes()])
 }
@@ -90,7 +90,7 @@ pub(crate) fn expiring_through(
     KeyRange::new(prefix.freeze(), end.freeze())
 }
 
-/// The index rows of a region from a namespace on.
+/// A region's index rows, starting at a namespace.
 pub(crate) fn index_from(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange {
         start: key(&[&region.0.to_be_bytes(), &namespace.0.to_be_bytes()]),
@@ -98,7 +98,7 @@ pub(crate) fn index_from(region: RegionId, namespace: NamespaceId) -> KeyRange {
     }
 }
 
-/// Takes the key of an expiring record's row apart; `None` for any other row of the index.
+/// Parses an expiring record's index key. `None` for other kinds of index row.
 pub(crate) fn parse_expiring(key: &Bytes) -> Option<(u64, GlobalKey)> {
     if *key.get(12)? != EXPIRING {
         return None;
@@ -115,7 +115,7 @@ pub fn dead(region: RegionId, namespace: NamespaceId, dot: Dot) -> Bytes {
     key.freeze()
 }
 
-/// The dead of one origin up to and including `last`.
+/// The index rows of one origin's dead records, up to and including `last`.
 pub(crate) fn dead_through(
     region: RegionId,
     namespace: NamespaceId,
@@ -126,12 +126,12 @@ pub(crate) fn dead_through(
     KeyRange::new(at(0), at(last.saturating_add(1)))
 }
 
-/// All the dead of a namespace.
+/// The index rows of all of a namespace's dead records.
 pub(crate) fn all_dead(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange::prefix(&index_prefix(region, namespace, DEAD, 0))
 }
 
-/// The note that a key was removed.
+/// The key of a removal marker.
 pub fn removed(region: RegionId, global: &GlobalKey) -> Bytes {
     let bytes = global.as_bytes();
     let mut key = index_prefix(region, global.namespace(), REMOVED, bytes.len());
@@ -139,12 +139,12 @@ pub fn removed(region: RegionId, global: &GlobalKey) -> Bytes {
     key.freeze()
 }
 
-/// All such notes of a namespace.
+/// All of a namespace's removal markers.
 pub(crate) fn all_removed(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange::prefix(&index_prefix(region, namespace, REMOVED, 0))
 }
 
-/// The end of the global key space: the last namespace id is never given out.
+/// The end of the global key space. The last namespace id is never assigned.
 const KEY_SPACE_END: &[u8] = &[0xff; 4];
 
 /// The range of a region's data.
@@ -167,8 +167,7 @@ pub fn intersect(descriptor: &RegionDescriptor, range: &KeyRange) -> KeyRange {
     KeyRange { start: held.start.max(range.start.clone()), end }
 }
 
-/// The part of a range in each of these regions, which are in the order of their keys. `None`: something of the range is in
-/// none of them.
+/// Splits a range among `regions`, which must be in key order. `None` if they do not cover it.
 pub fn parts<'a>(
     regions: impl Iterator<Item = &'a RegionDescriptor>,
     range: &KeyRange,
@@ -185,8 +184,8 @@ pub fn parts<'a>(
     (reached >= end.min(KEY_SPACE_END)).then_some(parts)
 }
 
-/// Everything that a snapshot of the region holds, in the order of the stream. Installing one replaces all of
-/// it but what belongs to the namespaces in `kept`: eventual ones whose own data the replica goes on with.
+/// The ranges in a region's snapshot, in stream order. An install replaces all of them, except for the eventual
+/// namespaces in `kept`, whose local data stays.
 pub(crate) fn replicated_ranges(
     descriptor: &RegionDescriptor,
     kept: &BTreeSet<NamespaceId>,
@@ -222,7 +221,7 @@ pub fn local_ranges(id: RegionId) -> Vec<(Family, KeyRange)> {
     ]
 }
 
-/// What is left of a range without some others, which come in order.
+/// Subtracts the sorted ranges `without` from `whole`.
 fn cut_out(whole: KeyRange, without: impl Iterator<Item = KeyRange>) -> Vec<KeyRange> {
     let mut parts = Vec::new();
     let mut rest = Some(whole);
@@ -281,8 +280,8 @@ mod tests {
         assert!(!index_from(region, NamespaceId(8)).contains(&at(1)));
     }
 
-    /// Regression: seed 1000299 of 15 s. A store that had just been started answered a scan without the keys of a region that it
-    /// had not opened yet.
+    /// Regression (seed 1000299, 15 s): a newly started store answered a scan without the keys of a region that it had
+    /// not opened yet.
     #[test]
     fn a_range_is_cut_up_only_where_all_its_regions_are_there() {
         let region = |id, start: &str, end: &str| RegionDescriptor {
@@ -359,15 +358,15 @@ mod tests {
             assert_eq!(holds(&[2, 4], namespace), [others; 4]);
             assert_eq!(holds(&[1], namespace), [usize::from(namespace != 1); 4]);
         }
-        // One that the region does not hold changes nothing.
+        // Keeping a namespace outside the region changes nothing.
         assert_eq!(holds(&[0], 1), [1; 4]);
-        // The state of the region and of its namespaces in the log is always replaced.
+        // The replicated state of the region and its namespaces is always replaced.
         let ranges = replicated_ranges(&descriptor, &[NamespaceId(2)].into());
         let row = region_namespace(region, NamespaceId(2));
         assert!(
             ranges.iter().any(|(family, range)| *family == Family::Region && range.contains(&row))
         );
-        // So is the log's list of what was set aside, and never what a replica lists by itself.
+        // The replicated quarantine list is replaced too, but the local lists never are.
         let lists = own::lists_after(region, NamespaceId(2), None);
         let replaced = lists.map(|list| {
             let mut ranges = ranges.iter();

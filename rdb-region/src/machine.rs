@@ -31,7 +31,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-/// Entries that are applied with one batch at most.
+/// The maximum number of entries applied in one batch.
 const ENTRIES_PER_BATCH: usize = 256;
 
 /// Fetches a snapshot of the region from another replica.
@@ -57,7 +57,7 @@ pub struct RegionMachine {
     engine: Arc<dyn Engine>,
     committer: Committer,
     installer: Installer,
-    /// Where a fresh copy comes from, if there are other replicas at all.
+    /// The source for snapshot resyncs, if there are other replicas.
     source: Option<Box<dyn SnapshotSource>>,
     cell: Arc<SummaryCell>,
     snapshots_in_flight: InFlightSnapshots,
@@ -66,7 +66,7 @@ pub struct RegionMachine {
 }
 
 impl RegionMachine {
-    /// Goes on from what is on disk; a region that a crash left half-filled is filled first.
+    /// Opens the region from disk, first completing any interrupted install.
     pub async fn open(
         me: StoreId,
         descriptor: raft::RegionDescriptor,
@@ -87,7 +87,7 @@ impl RegionMachine {
         if let Some(meta) = interrupted {
             state.membership = meta.last_membership;
         }
-        // Either they are in place, or nothing of them was.
+        // A spooled snapshot is either fully installed by now, or was never started.
         spool.forget(state.id())?;
         spool.forget(installer.fetched_slot())?;
         let history = History::open(&state, |namespace| {
@@ -113,18 +113,18 @@ impl RegionMachine {
         self.state.applied
     }
 
-    /// What readers look at.
+    /// The summary that readers use.
     pub fn cell(&self) -> Arc<SummaryCell> {
         self.cell.clone()
     }
 
-    /// The snapshots that are on their way from here, for which the log is kept.
+    /// The outgoing snapshots in flight, for which the log is retained.
     pub fn snapshots_in_flight(&self) -> InFlightSnapshots {
         self.snapshots_in_flight.clone()
     }
 
-    /// Why this replica may not go on from what it holds when a seal takes effect; `None`: it may, or the
-    /// seal does not count.
+    /// The reason why this replica needs a resync before it applies a seal. `None` if it needs none, or if the step is
+    /// not a valid seal.
     fn refused_by(&self, step: &SwitchStep) -> io::Result<Option<String>> {
         let Some(Step::Seal(seal)) = &step.step else {
             return Ok(None);
@@ -141,8 +141,8 @@ impl RegionMachine {
         Ok(switching::may_go_on(state, self.me, seal, &own).err())
     }
 
-    /// Takes the region as another replica has it, which has applied `index` at least. Ends when it is in
-    /// place: until then this replica applies nothing.
+    /// Replaces the region with a snapshot from a replica that has applied at least `index`. Nothing is applied until
+    /// it completes.
     async fn resync(&mut self, why: &str, index: u64) -> io::Result<()> {
         let region = self.state.id();
         tracing::warn!(
@@ -184,7 +184,7 @@ impl RegionMachine {
         self.install(&meta, slot, wanted == Wanted::First).await
     }
 
-    /// Replaces the region by a finished snapshot.
+    /// Replaces the region with a spooled snapshot.
     async fn install(
         &mut self,
         meta: &SnapshotMeta,
@@ -213,9 +213,9 @@ impl RegionMachine {
         Ok(())
     }
 
-    /// The rows were replaced, but for eventual namespaces that this replica goes on with in its own.
+    /// Resets the watch history after an install, except for eventual namespaces that kept their local data.
     async fn break_history(&self, replaced: &BTreeSet<NamespaceId>) -> io::Result<()> {
-        // So that none of those is written between the reading of its row and the use of it.
+        // Block eventual writes between reading a namespace's state and using it.
         let _owner = self.cell.own().await;
         let states = self.state.namespaces.keys();
         let kept = states.filter(|namespace| !replaced.contains(namespace));
@@ -239,7 +239,7 @@ enum Decoded {
 }
 
 impl Decoded {
-    /// Whether it may take a namespace's data from the replica's own writer.
+    /// Whether the entry may take a namespace's data from the eventual writer.
     fn changes_owner(&self) -> bool {
         let dropped = match self {
             Decoded::Command(command) => {
@@ -305,7 +305,7 @@ impl StateMachine for RegionMachine {
             };
             let index = first.0.0.log_id.index;
             if self.state.applied.is_some_and(|applied| applied.index >= index) {
-                // A fresh copy went beyond it. Whoever asked hears that its fate is not known.
+                // A snapshot resync already covers this entry. The caller gets an unknown outcome.
                 if let Some(responder) = first.0.1 {
                     responder.send(Outcome::default());
                 }
@@ -313,7 +313,7 @@ impl StateMachine for RegionMachine {
             }
             let loaded = prefetch(&self.engine, &mut first.1.keys(), Readers::Many);
             loaded.await;
-            // A change of mode takes the namespace from one owner to the other.
+            // A mode switch transfers ownership of the namespace's data.
             let cell = self.cell.clone();
             let mut owner = None;
             if first.1.changes_owner() {
@@ -342,7 +342,7 @@ impl StateMachine for RegionMachine {
                     if let Some(responder) = responder {
                         answers.push((responder, outcome));
                     }
-                    // Only what is there already: a batch never waits for an entry.
+                    // Take only entries that are ready. A batch never waits for one.
                     if applier.entries() < ENTRIES_PER_BATCH
                         && let Some(Some(item)) = entries.next().now_or_never()
                     {
@@ -376,11 +376,10 @@ impl StateMachine for RegionMachine {
         force || self.snapshots_in_flight.let_shorten()
     }
 
-    /// Freezes the region as it is now. The rows that describe it are part of it, and so are those of
-    /// eventual namespaces.
+    /// Takes a snapshot of the region, including its metadata rows and eventual namespaces.
     ///
-    /// What the log made lies at one index always the same, and so is the id: a transfer that was given up
-    /// goes on where it was. What eventual namespaces hold is another thing each time.
+    /// Strong data is the same at a given index, and so is the snapshot id, which lets an interrupted transfer resume.
+    /// Eventual data can differ each time, so such snapshots get a random id.
     async fn snapshot(&self) -> io::Result<Snapshot> {
         let index = self.state.applied.map_or(0, |id| id.index);
         let mut id = format!("{}-{}-{index}", self.me, self.state.id());
@@ -414,7 +413,7 @@ impl StateMachine for RegionMachine {
     ) -> Result<(), io::Error> {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         if self.state.applied.is_some_and(|applied| applied.index >= index) {
-            // A fresh copy went beyond it meanwhile.
+            // A snapshot resync has passed this index meanwhile.
             return Ok(());
         }
         self.installer.keep(snapshot).await?;

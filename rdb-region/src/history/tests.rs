@@ -32,7 +32,7 @@ fn vector(parts: &[(u64, u64)]) -> VersionVector {
     parts.iter().map(|(id, at)| (store(*id), *at)).collect()
 }
 
-/// The change at this place in the log; its version is its revision.
+/// A change at this log position, with its revision as its version.
 fn logged(kind: Kind, index: u64, nth: u32, revision: u64) -> Change {
     let record = Record {
         stamp: Timestamp(revision),
@@ -119,20 +119,20 @@ fn a_watch_begins_at_what_is_next_and_ends_with_the_mode_after_all_that_came_bef
     let ended = ring.look(&mut cursor, &all(), head(4, 2)).unwrap_err();
     let (time, epoch) = (EVENTUAL, Epoch(2));
     assert_eq!(ended, Ended::Turned { time, epoch });
-    // From there it goes on without a gap.
+    // A watch resumed from that position misses nothing.
     let mut on = ring.watch_from(cursor.place).unwrap();
     assert_eq!(told(&ring, &mut on, head(4, 2)).unwrap(), [3]);
 }
 
-/// Regression: a watch from a revision before a switch there and back began in the present time, and told nothing of
-/// what lay in between.
+/// Regression: a watch from a revision before two switches started in the current period, and skipped the changes in
+/// between.
 #[test]
 fn a_revision_of_before_a_switch_is_followed_by_all_that_came_since() {
     const AGAIN: Time = Time { since: Epoch(3), eventual: false };
     let mut ring = strong([logged(Kind::Put, 1, 0, 1), logged(Kind::Put, 2, 0, 2)]);
     ring.is_in(EVENTUAL, Epoch(2), 2, Own::default);
     ring.push(own("k", 1, 1, 3));
-    // Other namespaces of the region are written to meanwhile.
+    // Writes to the region's other namespaces advance the revision meanwhile.
     ring.is_in(AGAIN, Epoch(4), 6, Own::default);
     let mut later = logged(Kind::Put, 9, 0, 7);
     (later.epoch, later.since) = (Epoch(4), AGAIN.since);
@@ -146,10 +146,10 @@ fn a_revision_of_before_a_switch_is_followed_by_all_that_came_since() {
     assert_eq!(from(&ring, 2).unwrap(), [3, 7]);
     assert_eq!(from(&ring, 6).unwrap(), [7]);
     assert_eq!(from(&ring, 7).unwrap(), [0; 0]);
-    // What its token says goes on there, too.
+    // The position, and so its token, names the earlier period.
     let place = ring.behind(1).unwrap();
     assert_eq!((place.time, place.epoch), (STRONG, Epoch(1)));
-    // What is not held any more is not passed over.
+    // Evicted changes are not skipped silently.
     ring.forget_one();
     ring.forget_one();
     assert_eq!(from(&ring, 1), None);
@@ -175,10 +175,10 @@ fn an_eventual_watch_is_not_told_older_than_what_it_was_told_of_a_key() {
         ring.push(change);
     }
     let seen = |vector| Position { vector, ..Position::after(EVENTUAL, Epoch(2), 0) };
-    // It was told of the second, which came elsewhere before the first.
+    // The client received the second write from a replica that applied it before the first.
     let mut cursor = ring.watch_from(seen(vector(&[(2, 1)]))).unwrap();
     assert_eq!(told(&ring, &mut cursor, head(0, 0)).unwrap(), [3]);
-    // What only comes here now is told, although it was elsewhere.
+    // A write that arrives now is delivered, although the client has seen it elsewhere.
     let mut cursor = ring.watch_from(seen(vector(&[(1, 2), (2, 2)]))).unwrap();
     ring.push(own("k", 2, 2, 9));
     assert_eq!(told(&ring, &mut cursor, head(0, 0)).unwrap(), [9]);
@@ -239,7 +239,7 @@ fn a_session_token_says_in_which_time_it_was() {
     }
     let eventual = NamespaceState::new(Mode::Eventual);
     assert_eq!(time(&token(1), &eventual), (0, true));
-    // Deleted, and created again: a resumed watch heard of nothing more.
+    // Regression: after a namespace was deleted and recreated, a resumed watch received nothing.
     let again = NamespaceState::installed(Mode::Strong, 7);
     assert_eq!(time_since(7, &token(7), &again), (0, false));
     let switched = NamespaceState::installed(Mode::Eventual, 8);
@@ -270,7 +270,7 @@ fn a_restart_loses_no_place_behind_the_last_change() {
         (Some((5, 2)), [((5, 1), false), ((5, 2), true), ((6, 0), true)]),
         // Nothing has changed yet.
         (Some((1, 0)), [((0, 0), false), ((1, 0), true), ((6, 0), true)]),
-        // Nobody knows.
+        // The position of the last change is unknown.
         (None, [((5, 2), false), ((9, 1), false), ((10, 0), true)]),
     ] {
         let state = NamespaceState { changed, ..NamespaceState::new(Mode::Strong) };
@@ -283,7 +283,8 @@ fn a_restart_loses_no_place_behind_the_last_change() {
     }
 }
 
-/// Regression: a scan's token does not name what a restart skipped, and a watch from there was told that it came too late.
+/// Regression: a scan's token does not cover the numbers that a restart skipped, so a watch from it failed as
+/// compacted.
 #[test]
 fn a_watch_from_a_scan_misses_nothing_of_what_a_restart_skipped() {
     let mut own =
@@ -317,7 +318,7 @@ fn memory_is_bounded_whatever_is_written() {
     assert_eq!(history.oldest(NamespaceId(9)).unwrap().revision, 89);
 }
 
-/// A replica that began to keep a history at an entry and keeps this many changes.
+/// A replica whose history starts at entry `began` and retains `most` changes.
 fn replica(changes: &[Change], began: u64, most: usize, upto: u64) -> (Ring, Head) {
     let before = changes.iter().filter(|change| entry(change) < began);
     let lost = Evicted {
@@ -346,7 +347,7 @@ fn entry(change: &Change) -> u64 {
 }
 
 proptest! {
-    /// However a strong watch goes from store to store, it is told every change once, or that one is gone.
+    /// However a strong watch moves between stores, it gets each change once, or learns that one was evicted.
     #[test]
     fn a_strong_watch_is_told_every_change_once(
         entries in prop::collection::vec(0u32..4, 1..12),
@@ -372,7 +373,7 @@ proptest! {
                 let piece = ring.look(&mut cursor, &all(), head).unwrap();
                 seen.extend(piece.changes.iter().map(|change| change.version));
             }
-            // It travels.
+            // Round-trip the position through a token.
             let token = WatchToken(vec![cursor.place.token(REGION, NAMESPACE)]).encode();
             let token = WatchToken::decode(&token).unwrap();
             let state = NamespaceState::new(Mode::Strong);
@@ -383,8 +384,8 @@ proptest! {
         prop_assert_eq!(seen, wanted);
     }
 
-    /// However an eventual watch goes from replica to replica, what it was told last of each key is what
-    /// is there in the end, once the last replica has it all.
+    /// However an eventual watch moves between replicas, its last change for each key is the final value, once the last
+    /// replica has every write.
     #[test]
     fn an_eventual_watch_ends_with_what_is_there(
         writes in prop::collection::vec((1u64..4, 0u8..3), 1..14),
@@ -406,7 +407,7 @@ proptest! {
             there.clear();
             let mut cursor = None;
             for (at, origin) in order.iter().enumerate() {
-                // Some of it is there before the watch comes, some comes later.
+                // Apply half of the writes before the watch starts, and the rest after.
                 if at == order.len() / 2 {
                     cursor = ring.watch_from(place.clone());
                 }

@@ -20,7 +20,7 @@ fn descriptor() -> RegionDescriptor {
 
 type Rows = Vec<(Family, Bytes, Bytes)>;
 
-/// Everything of the region, and its mark if there is one.
+/// All of the region's replicated rows, and its install marker if any.
 fn rows(view: &dyn View) -> Rows {
     let mut ranges = layout::replicated_ranges(&descriptor(), &BTreeSet::new());
     let mark = store_keys::installing(RegionId(2));
@@ -36,7 +36,7 @@ fn rows(view: &dyn View) -> Rows {
         .collect()
 }
 
-/// A region on its disk: so many records of 1 MiB, applied up to `last`.
+/// An engine with `records` records of 1 MiB, applied up to `last`.
 fn region(records: u8, filled_with: u8, last: LogId) -> Arc<MemoryEngine> {
     let engine = Arc::new(MemoryEngine::new());
     let mut batch = WriteBatch::new();
@@ -96,7 +96,7 @@ async fn an_accepted_snapshot_is_installed_despite_a_crash_at_any_moment() {
         let mut machine = open(&engine, &spool).await.unwrap();
         let accepted = machine.install_snapshot(&meta(log_id(2, 90)), frozen(&source)).await;
         accepted.unwrap();
-        // The last sync fails, so that nothing of the filling is safe; the crash keeps what it likes.
+        // Fail the last sync so that no install batch is durable. The crash may then keep any prefix.
         engine.fail_next_sync();
         assert!(machine.finish_install().await.is_err());
         assert_eq!(
@@ -134,11 +134,11 @@ async fn a_snapshot_that_is_none_of_this_region_changes_nothing() {
     let source = region(2, b'n', log_id(2, 90));
     let spool = MemorySpool::default();
     let mut machine = open(&engine, &spool).await.unwrap();
-    // It says that it ends elsewhere.
+    // The metadata names a different last index.
     let wrong_end = install(&mut machine, &meta(log_id(2, 91)), frozen(&source)).await;
     assert!(wrong_end.is_err());
     assert!(rows(engine.as_ref()) == old);
-    // It holds a row of another region.
+    // The snapshot contains a row that does not belong to the region.
     let ranges = vec![(Family::RaftLog, KeyRange::all())];
     source
         .write(&{
@@ -152,7 +152,7 @@ async fn a_snapshot_that_is_none_of_this_region_changes_nothing() {
     assert!(rows(engine.as_ref()) == old);
 }
 
-/// Also after a crash in the middle.
+/// This also holds after a crash during the install.
 #[tokio::test]
 async fn what_this_replica_held_of_a_namespace_that_was_deleted_goes_with_it() {
     let namespace = NamespaceId::DEFAULT;
@@ -193,7 +193,7 @@ async fn what_this_replica_held_of_a_namespace_that_was_deleted_goes_with_it() {
         assert_eq!(installed.is_err(), crash);
         if crash {
             drop(machine);
-            // The first batch is safe, and no other.
+            // Only the first batch survives.
             engine.crash(1);
             machine = open(&engine, &spool).await.unwrap();
         }
@@ -209,8 +209,8 @@ async fn what_this_replica_held_of_a_namespace_that_was_deleted_goes_with_it() {
     }
 }
 
-/// Regression: whatever snapshot a replica took, it forgot what had been answered in an eventual time, and a write that was
-/// repeated there was applied again, over newer ones.
+/// Regression: every snapshot install dropped the stored eventual responses, so a retried write was applied again over
+/// newer ones.
 #[tokio::test]
 async fn answers_stay_good_where_nothing_was_set_aside() {
     let namespace = NamespaceId::DEFAULT;
@@ -235,9 +235,9 @@ async fn answers_stay_good_where_nothing_was_set_aside() {
     write(&source, &sealed(vec![fence(2)]), &donor);
     for (here, answers, unanswered_ms) in [
         (sealed(vec![fence(2)]), 1, 0),
-        // It has slept through the eventual time.
+        // The replica missed the whole eventual period.
         (sealed(vec![]), 1, donor.last_stamp.unix_ms()),
-        // It was left out of the seal.
+        // The replica was left out of the seal.
         (NamespaceState::new(Mode::Eventual), 0, donor.last_stamp.unix_ms()),
     ] {
         let engine = region(2, b'o', log_id(1, 7));

@@ -29,20 +29,20 @@ const BY_STAMP: u8 = 0;
 const BY_KEY: u8 = 1;
 const UNREPORTED: u8 = 2;
 
-/// The region's other number, in families that hold rows of its log and of the replica: that of eventual namespaces'
-/// request ids, and that of the log's list of writes that were set aside.
+/// The region id with its top bit set. It prefixes the eventual request ids and the replicated quarantine list, in
+/// families that hold both replicated and local rows.
 pub fn beside(region: RegionId) -> RegionId {
     RegionId(region.0 | 1 << 63)
 }
 
-/// What is kept of all namespaces of a region begins with this.
+/// The prefix of the local state rows of a region's namespaces.
 pub fn states(region: RegionId) -> Bytes {
     let mut key = BytesMut::from(&rdb_runtime::store_keys::row(STATES)[..]);
     key.put_u64(region.0);
     key.freeze()
 }
 
-/// What is kept of a namespace.
+/// The key of a namespace's local state row.
 pub fn state(region: RegionId, namespace: NamespaceId) -> Bytes {
     let mut key = BytesMut::from(&states(region)[..]);
     key.put_u32(namespace.0);
@@ -51,14 +51,14 @@ pub fn state(region: RegionId, namespace: NamespaceId) -> Bytes {
 
 /// The namespace in the key of [`state`].
 pub fn namespace_of(key: &[u8]) -> Option<NamespaceId> {
-    // Region 0, the name, the region.
+    // Skip region 0, the row name and the region id.
     key.get(16 + STATES.len()..)?
         .try_into()
         .ok()
         .map(|bytes| NamespaceId(u32::from_be_bytes(bytes)))
 }
 
-/// Where the table of request ids stands.
+/// The key of the request id table's state row.
 pub fn ids(region: RegionId) -> Bytes {
     let mut key = BytesMut::from(&rdb_runtime::store_keys::row("eventual-ids/")[..]);
     key.put_u64(region.0);
@@ -97,7 +97,7 @@ pub fn sequence_of(key: &[u8]) -> Option<u64> {
     key.get(14..22)?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// What the key of an [`entry`] names.
+/// Parses the key of an [`entry`].
 pub fn entry_of(key: &[u8]) -> Option<(RegionId, NamespaceId, Dot)> {
     let region = key.get(..8)?.try_into().ok().map(u64::from_be_bytes)?;
     let namespace = key.get(8..12)?.try_into().ok().map(u32::from_be_bytes)?;
@@ -112,7 +112,7 @@ fn by_stamp_prefix(region: RegionId, namespace: NamespaceId) -> BytesMut {
     key
 }
 
-/// A write that lost, by its stamp.
+/// The key of a conflict row, ordered by timestamp.
 pub fn conflict(
     region: RegionId,
     namespace: NamespaceId,
@@ -125,13 +125,13 @@ pub fn conflict(
     key.freeze()
 }
 
-/// All writes that lost, the oldest first.
+/// All conflict rows, oldest first.
 pub fn conflicts(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange::prefix(&by_stamp_prefix(region, namespace))
 }
 
-/// The lists of a replica, from behind this write on: what the log says was set aside, what it does not say yet, and
-/// what the replica found. All are in the order of stamp and key.
+/// The ranges of a replica's three lists after a write: replicated quarantine, unreported quarantine and conflicts.
+/// Each is ordered by timestamp and key.
 pub(crate) fn lists_after(
     region: RegionId,
     namespace: NamespaceId,
@@ -151,7 +151,7 @@ pub(crate) fn lists_after(
     lists
 }
 
-/// The next key there can be.
+/// The smallest key greater than `key`.
 pub fn behind(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
@@ -159,13 +159,13 @@ pub fn behind(key: &[u8]) -> Bytes {
 fn by_key_prefix(region: RegionId, namespace: NamespaceId, user_key: &[u8]) -> BytesMut {
     let mut key = namespace_prefix(region, namespace, 13 + user_key.len());
     key.put_u8(BY_KEY);
-    // The length first, so that no key's rows are found under a key that begins like it.
+    // The length comes first, so that a key's range excludes longer keys with the same prefix.
     key.put_u32(user_key.len() as u32);
     key.put_slice(user_key);
     key
 }
 
-/// The index row of a write that lost, by its key.
+/// The key of a conflict's by-key index row.
 pub(crate) fn conflict_of_key(
     region: RegionId,
     namespace: NamespaceId,
@@ -186,13 +186,13 @@ pub(crate) fn conflicts_of_key(
     KeyRange::prefix(&by_key_prefix(region, namespace, user_key))
 }
 
-/// The stamp at the end of an index row's key.
+/// The timestamp at the end of an index row's key.
 pub(crate) fn stamp_of(key: &[u8]) -> Option<Timestamp> {
     let at = key.len().checked_sub(8)?;
     key.get(at..)?.try_into().ok().map(|bytes| Timestamp(u64::from_be_bytes(bytes)))
 }
 
-/// A write that was set aside, as the region's log says.
+/// The key of a row in the replicated quarantine list.
 pub fn set_aside(
     region: RegionId,
     namespace: NamespaceId,
@@ -202,17 +202,17 @@ pub fn set_aside(
     conflict(beside(region), namespace, stamp, user_key)
 }
 
-/// All writes that were set aside as the region's log says, the oldest first.
+/// A namespace's replicated quarantine list, oldest first.
 pub(crate) fn all_set_aside(region: RegionId, namespace: NamespaceId) -> KeyRange {
     conflicts(beside(region), namespace)
 }
 
-/// Those of all namespaces of a region.
+/// The replicated quarantine lists of all of a region's namespaces.
 pub(crate) fn set_aside_in(region: RegionId) -> KeyRange {
     KeyRange::prefix(&beside(region).0.to_be_bytes())
 }
 
-/// A write that was set aside here, which the region's log does not say yet.
+/// The key of a locally quarantined write that is not in the Raft log yet.
 pub fn untold(
     region: RegionId,
     namespace: NamespaceId,
@@ -226,20 +226,20 @@ pub fn untold(
     key.freeze()
 }
 
-/// All of these of a namespace, the oldest write first.
+/// All of a namespace's unreported quarantined writes, oldest first.
 pub fn all_untold(region: RegionId, namespace: NamespaceId) -> KeyRange {
     let mut key = namespace_prefix(region, namespace, 1);
     key.put_u8(UNREPORTED);
     KeyRange::prefix(&key)
 }
 
-/// Takes the key of [`untold`] apart.
+/// Parses a key made by [`untold`].
 pub fn parse_untold(key: &Bytes) -> Option<(Timestamp, Bytes)> {
     let stamp = key.get(13..21)?.try_into().ok().map(u64::from_be_bytes)?;
     Some((Timestamp(stamp), key.slice(21..)))
 }
 
-/// All rows of a namespace that are this replica's own: what it found, and what the log does not say yet.
+/// All of a namespace's local rows in `conflicts`: conflicts and unreported quarantined writes.
 pub(crate) fn all_conflicts(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange::prefix(&namespace_prefix(region, namespace, 0))
 }
