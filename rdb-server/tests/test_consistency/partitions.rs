@@ -11,13 +11,13 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// A minority answers NO_QUORUM within this.
+/// A minority returns `NO_QUORUM` within this time.
 const MINORITY_KNOWS: Duration = Duration::from_secs(5);
 
-/// And the majority writes again within this; 3 s is the aim, the rest is for a busy machine.
+/// The majority accepts writes again within this time. The target is 3 s, and the rest is slack for a busy machine.
 const MAJORITY_WRITES: Duration = Duration::from_secs(8);
 
-/// Reads a register at a store and records what came of it.
+/// Reads the register at a store and records the outcome.
 async fn recorded_read(
     recorder: Recorder,
     process: u64,
@@ -37,7 +37,7 @@ async fn recorded_read(
     }
 }
 
-/// Writes the register until a store of the majority takes it.
+/// Writes the register, retrying until a store of the majority accepts it.
 async fn recorded_write(recorder: &Recorder, process: u64, stores: &[Plain], value: u64) {
     let started = Instant::now();
     for turn in 0.. {
@@ -72,7 +72,7 @@ async fn minority_reads_are_never_stale() {
     let cluster = Cluster::start_meshed(3, &[]).await;
     let recorder = Recorder::new();
 
-    // Once the minority is the leader that does not know it yet, once a follower.
+    // The minority is first a leader that does not yet know it is isolated, and then a follower.
     for (round, minority_leads) in [(1, true), (2, false)] {
         let leader = cluster.leader_of(DATA).await;
         let minority = if minority_leads { leader } else { cluster.other_than(&[leader]) };
@@ -85,7 +85,7 @@ async fn minority_reads_are_never_stale() {
 
         cluster.mesh().isolate(minority);
         let isolated = Instant::now();
-        // Readers that never stop asking the minority, from before it can know.
+        // Readers query the minority continuously, starting before it can detect the partition.
         let mut readers = JoinSet::new();
         for process in 10..14 {
             let (recorder, store) = (recorder.clone(), store.clone());
@@ -93,7 +93,7 @@ async fn minority_reads_are_never_stale() {
                 let (mut refusals, mut knew_after) = (0u32, None);
                 while isolated.elapsed() < Duration::from_secs(5) {
                     match recorded_read(recorder.clone(), process, store.clone()).await {
-                        // Before the cut took effect, or wrong: the checker knows.
+                        // Either the partition had not taken effect yet, or the read is stale. The checker decides.
                         Ok(_) => tokio::time::sleep(Duration::from_millis(1)).await,
                         Err(refusal) => {
                             refusal.is(Code::Unavailable, "NO_QUORUM");
@@ -106,14 +106,14 @@ async fn minority_reads_are_never_stale() {
                 (refusals, knew_after)
             });
         }
-        // The majority goes on.
+        // The majority keeps serving.
         recorded_write(&recorder, 1, &majority, old + 1).await;
         let written = Instant::now();
         println!("round {round}: the majority writes again {:?} after the cut", isolated.elapsed());
         assert!(isolated.elapsed() < MAJORITY_WRITES, "the majority took {:?}", isolated.elapsed());
         assert_ne!(cluster.leader_among(DATA, &rest).await, minority);
 
-        // Until the minority knows, and longer: a stale read is old, and says so.
+        // Before and after the minority detects the partition, a stale read's bound must cover its age.
         let mut old_ones = 0;
         while isolated.elapsed() < Duration::from_secs(4) {
             let asked = Instant::now();
@@ -177,15 +177,15 @@ async fn paused_leader_serves_nothing_stale_when_it_wakes() {
         let paused = Instant::now();
         recorded_write(&recorder, 1, &majority, old + 1).await;
         println!("round {round}: writes again {:?} after the leader stood still", paused.elapsed());
-        // These reach the frozen store before it wakes: it finds them in its sockets, and believes for
-        // a moment that it still leads.
+        // These requests reach the suspended store's sockets. It reads them on resuming, while it still believes that
+        // it leads.
         let mut readers = JoinSet::new();
         for process in 10..40 {
             readers.spawn(recorded_read(recorder.clone(), process, frozen.clone()));
         }
         tokio::time::sleep(Duration::from_secs(3).saturating_sub(paused.elapsed())).await;
         cluster.resume(leader);
-        // And these find it just awake.
+        // These arrive just after it resumes.
         for process in 40..70 {
             readers.spawn(recorded_read(recorder.clone(), process, frozen.clone()));
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -213,8 +213,8 @@ async fn paused_leader_serves_nothing_stale_when_it_wakes() {
     judge(recorder);
 }
 
-/// The leader is cut off, made mute, frozen, and a follower cut off, under load; each time the rest
-/// goes on.
+/// Under load, the leader is isolated, muted and suspended, and then a follower is isolated. The other stores keep
+/// serving each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_cut_off_muted_and_frozen_under_load_lose_nothing() {
     let cluster = Cluster::start_meshed(3, &[]).await;
@@ -246,7 +246,7 @@ async fn leaders_cut_off_muted_and_frozen_under_load_lose_nothing() {
     assert_replicas_agree(&cluster, DATA).await;
 }
 
-/// A leader and a follower do not hear each other, and both hear the third: nobody is elected for that.
+/// A partition between the leader and one follower causes no election while both reach the third store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cut_between_two_stores_leaves_a_stable_leader() {
     let cluster = Cluster::start_meshed(3, &SLOW_ELECTIONS).await;
@@ -257,7 +257,8 @@ async fn a_cut_between_two_stores_leaves_a_stable_leader() {
     cluster.mesh().partition(leader, other);
     let cut = Instant::now();
 
-    // Leader and bridge go on; who does not hear the leader says so, and deposes nobody.
+    // The leader and the bridge keep serving. The partitioned follower returns an error, and does not depose the
+    // leader.
     let serving = [Plain::on(&cluster, leader).await, Plain::on(&cluster, bridge).await];
     let deaf = Plain::on(&cluster, other).await;
     let refusal =

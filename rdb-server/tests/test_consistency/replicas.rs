@@ -20,7 +20,8 @@ pub(crate) async fn assert_replicas_agree(cluster: &Cluster, region: u64) {
     let mut reports = cluster.wait_caught_up(region).await.unwrap();
     let mut replicas = Vec::new();
     for (store, report) in reports.iter_mut().enumerate() {
-        // What a leader knows of the others is no part of its copy, nor is what a restart forgets.
+        // The leader's view of other replicas is not replica state, and neither is the checkpoint, which a restart
+        // loses.
         for namespace in &mut report.namespaces {
             namespace.lags.clear();
             namespace.checkpoint = None;
@@ -56,7 +57,7 @@ async fn replicas_agree_on_digests() {
     cluster.restart(follower).await;
     load.stop().await.check(&cluster).await;
     assert_replicas_agree(&cluster, DATA).await;
-    // A digest is about content: it changes with a write, and comes back with the content.
+    // A digest depends only on content: a write changes it, and undoing the write restores it.
     let digest = async |cluster: &Cluster| {
         let report = cluster.report(0, DATA).await.unwrap();
         report.namespaces.into_iter().map(|namespace| namespace.digest).collect::<Vec<_>>()
@@ -83,7 +84,7 @@ fn get_op(id: u64, key: &str) -> kv::BatchRequest {
     kv::BatchRequest { id, op: Some(batch_request::Op::Get(get)), ..Default::default() }
 }
 
-/// Sends one message with all operations, and gives the answers by id.
+/// Sends all operations in one message, and returns the responses by id.
 async fn batch(
     store: &Plain,
     mut ops: Vec<kv::BatchRequest>,
@@ -119,19 +120,19 @@ async fn two_data_regions_in_one_cluster() {
     assert_eq!(status.regions.len(), 3, "tables, left, right: {:?}", status.regions);
     let store = Plain::on(&cluster, 0).await;
 
-    // Every key goes to its region, the split key itself to the right one.
+    // Every key goes to its region. The split key belongs to the right-hand one.
     for (key, region) in [("a", left), ("lzzz", left), ("m", right), ("z", right)] {
         let put = store.put(key, key).await.unwrap();
         assert_eq!(put.receipt.unwrap().region_id, region, "{key}");
         let got = store.get(key).await.unwrap();
         assert_eq!((text(&got).as_deref(), got.receipt.unwrap().region_id), (Some(key), region));
     }
-    // Leaders of their own.
+    // Each region has its own leader.
     cluster.move_leader(left, 0).await;
     cluster.move_leader(right, 1).await;
     assert_eq!((cluster.leader_of(left).await, cluster.leader_of(right).await), (0, 1));
 
-    // One batch for both, at a store that leads one of them, and at one that leads none.
+    // One batch for both regions, at a store that leads one of them, and at one that leads neither.
     for (at, name) in [(0, "first"), (2, "second")] {
         let store = Plain::on(&cluster, at).await;
         let keys =
@@ -190,7 +191,7 @@ async fn two_data_regions_in_one_cluster() {
         let only_right = kv::ScanRequest { prefix: "y".into(), ..Default::default() };
         assert_eq!(keys(store.scan(only_right).await.unwrap().0), ["y-first", "y-second"]);
     }
-    // A namespace made by its first write is in both regions at once.
+    // A namespace created by its first write is usable in both regions at once.
     let both = Plain::on(&cluster, 2).await.namespace("both");
     both.put("a", "x").await.unwrap();
     both.put("z", "x").await.unwrap();
@@ -199,7 +200,7 @@ async fn two_data_regions_in_one_cluster() {
         2
     );
 
-    // One leader dies; the other region does not notice, and its own elects another.
+    // One leader dies. Its region elects another, and the other region is unaffected.
     cluster.kill(1);
     let store = Plain::on(&cluster, 0).await;
     store.put("a", "still led").await.unwrap();
@@ -217,7 +218,7 @@ async fn two_data_regions_in_one_cluster() {
     assert_replicas_agree(&cluster, right).await;
 }
 
-/// A follower that hears its leader and cannot catch up: it needs a snapshot, and has nowhere to put it.
+/// A follower hears from its leader but cannot catch up: it needs a snapshot, and its snapshot directory is missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_is_far_behind_says_so_and_lets_nobody_wait() {
     let cluster = Cluster::start(3, &["--snapshot-after", "100"]).await;
@@ -228,8 +229,8 @@ async fn a_follower_that_is_far_behind_says_so_and_lets_nobody_wait() {
     cluster.pause(follower);
     std::fs::rename(&snapshots, &aside).unwrap();
     let store = Plain::on(&cluster, leader).await;
-    // More than the connection to it holds, and several snapshots' worth of log: it catches up neither from
-    // what is on the way nor from what the leader keeps.
+    // More than the connection buffers, and several snapshots' worth of log. Neither the in-flight messages nor the
+    // retained log let the follower catch up.
     let large = "x".repeat(8 << 10);
     for number in 0..1200 {
         store.put(&format!("k{number}"), &large).await.unwrap();
@@ -256,7 +257,7 @@ async fn a_follower_that_is_far_behind_says_so_and_lets_nobody_wait() {
         assert_eq!(refusal.meta("region"), "2", "{refusal:?}");
         assert!(asked.elapsed() < Duration::from_secs(3), "{:?}", asked.elapsed());
     }
-    // The client library asks another one.
+    // The client library fails over to another store.
     let client = Client::new(ClientOptions::new(cluster.endpoints_from(follower))).unwrap();
     let asked = Instant::now();
     let got = client.get("default", "k299", ReadOptions::default()).await;
@@ -285,7 +286,7 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
     store.put("deleted later", "x").await.unwrap();
     cluster.kill(follower);
 
-    // Several snapshots' worth of log, with all that a snapshot has to carry.
+    // Several snapshots' worth of log, with every kind of state that a snapshot must carry.
     let with = |key: String, ttl_ms, id: String| kv::PutRequest {
         key: key.into(),
         value: vec![7; 200].into(),
@@ -313,7 +314,7 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
     let away_by = cluster.report(leader, DATA).await.unwrap().last_index;
     assert!(away_by > 800, "the log has to be longer than what is kept of it: {away_by}");
 
-    // Whoever asks is told how much it lacks, and for how long.
+    // The replication status shows the follower's lag in writes and in time.
     let status = ReplicationStatusRequest::default();
     let status = RaftServiceClient::new(channel(cluster.addr(leader)).await)
         .replication_status(status)
@@ -338,7 +339,7 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
     cluster.says_after(follower, log_before, "installed a snapshot").await;
     assert_replicas_agree(&cluster, DATA).await;
 
-    // It can lead, and knows the ids of writes that it never saw in a log.
+    // It can lead, and knows the request ids of writes that were never in its log.
     cluster.move_leader(DATA, follower).await;
     let again = back.put_as(with("once".into(), 0, "id-once".into())).await.unwrap();
     assert_eq!(again.version, once.version);
@@ -353,7 +354,7 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
         .unwrap()
         .0;
     assert!(entry[0].expires_at_ms > 0, "expiry came along: {entry:?}");
-    // And once more from disk.
+    // Check again after reloading from disk.
     cluster.kill(follower);
     cluster.restart(follower).await;
     assert_replicas_agree(&cluster, DATA).await;

@@ -20,8 +20,8 @@ fn number(answer: &GetResponse) -> u64 {
     if answer.found { text.parse().unwrap() } else { 0 }
 }
 
-/// What a session does until it is told to stop: writes a number, reads it at another store, and goes on from
-/// there, so that its next write is stamped behind this one. Gives how often it was served in each mode.
+/// Runs a session until stopped. It writes a number, reads it at another store and writes next at that store, so that
+/// the next timestamp is later. Returns the number of reads served in each mode.
 async fn live(session: Client, key: String, stop: Arc<AtomicBool>) -> BTreeMap<i32, u64> {
     let mut served = BTreeMap::new();
     let (mut at, mut shared, mut version) = (0, 0, 0);
@@ -89,7 +89,7 @@ async fn a_session_reads_its_own_writes_and_never_goes_back_across_switches() {
     }
 }
 
-/// Each caller repeats a call once, at most.
+/// Each caller retries a call at most once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_with_one_retry_sees_no_error_from_strong_to_eventual_under_load() {
     let cluster = declared("strong", &SLOW_ELECTIONS).await;
@@ -97,7 +97,7 @@ async fn a_client_with_one_retry_sees_no_error_from_strong_to_eventual_under_loa
     let mut callers = JoinSet::new();
     for number in 0..8 {
         let client = with_one_retry(&cluster);
-        // Some go where the client finds it best, some stay at one store.
+        // Some callers let the client choose the store, and some are pinned to one.
         let client = match number % 4 {
             3 => client,
             store => client.on_endpoint(store),
@@ -137,7 +137,7 @@ fn with_one_retry(cluster: &Cluster) -> Client {
     Client::new(options).unwrap()
 }
 
-/// Writes that were set aside are not silently missing from a session that has seen them.
+/// A session that has seen quarantined writes gets an error, so they are not silently missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_whose_writes_were_set_aside_is_told_once_and_goes_on() {
     let cluster = declared_meshed("eventual", &[]).await;
@@ -152,7 +152,7 @@ async fn a_session_whose_writes_were_set_aside_is_told_once_and_goes_on() {
     let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
     let (changes, ended) = update(&cluster, 0, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
-    // It goes on writing; only a read can tell.
+    // Writes still succeed. Only a read reports the loss.
     put(late.on_endpoint(0), "after").await;
     let read = |client: Client, key| async move {
         let read = client.get(NAME, key, ReadOptions::default()).await;
@@ -164,14 +164,14 @@ async fn a_session_whose_writes_were_set_aside_is_told_once_and_goes_on() {
     assert!(error.fresh_session().is_some());
     assert!(!read(late.on_endpoint(0), "late").await.unwrap());
     assert!(read(late.on_endpoint(1), "after").await.unwrap());
-    // What was taken along is there for its session, on any store.
+    // A write that the seal included is visible to its session on any store.
     for store in [0, 1] {
         assert!(read(other.on_endpoint(store), "other").await.unwrap());
     }
     cluster.mesh().heal();
     let back = cluster.client().session();
     let found = tokio::time::timeout(Duration::from_secs(20), async {
-        // The store that was left behind waits for its fresh copy, and is asked until it has it.
+        // Retry until the excluded store has finished its snapshot resync.
         loop {
             match read(back.on_endpoint(2), "after").await {
                 Ok(true) => return,

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Far beyond what it takes to meet another store.
+/// Far longer than it takes to contact another store.
 const ENDS: Duration = Duration::from_secs(30);
 
-/// Copies what lies in a directory, as an operator does.
+/// Copies a directory, as an operator would.
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
     assert!(copied.unwrap().success());
@@ -26,7 +26,7 @@ fn copy_of(cluster: &Cluster, store: usize) -> PathBuf {
     to
 }
 
-/// Writes that are acknowledged: by whom is up to the test.
+/// Writes five keys, retrying each until it is acknowledged.
 async fn put_all(cluster: &Cluster, store: usize, what: &str) {
     let plain = Plain::on(cluster, store).await.timeout(PATIENT);
     for number in 1..=5 {
@@ -73,7 +73,7 @@ async fn an_older_copy_of_a_data_directory_is_refused_and_nothing_is_lost() {
     assert!(cluster.is_running(2));
     cluster.says(2, "older copy").await;
 
-    // The right one is accepted, and holds what was acknowledged.
+    // The current directory is accepted, and holds the acknowledged writes.
     cluster.node_mut(1).set_data_dir(right);
     cluster.restart(1).await;
     cluster.wait_ready(2).await;
@@ -84,8 +84,8 @@ async fn an_older_copy_of_a_data_directory_is_refused_and_nothing_is_lost() {
     cluster.restart(0).await;
 }
 
-/// A copy of the very run that the others saw last cannot be told from it, so acknowledged writes can be lost
-/// with it. Who still has them does not give them up without a word.
+/// A copy of the incarnation that the others saw last is undetectable, so it can lose acknowledged writes. A store that
+/// still has them stops with an error and does not discard them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_whose_leader_contradicts_what_it_applied_stops_and_says_so() {
     let mut cluster = Cluster::start(3, &[]).await;

@@ -54,7 +54,7 @@ async fn holds_all(cluster: &Cluster, acknowledged: &BTreeSet<String>) {
     }
 }
 
-/// Strong to eventual and back, ten times, while all stores take writes.
+/// Strong to eventual and back, ten times, while all stores accept writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_switches_there_and_back_under_load_lose_nothing() {
     let cluster = declared("strong", &[]).await;
@@ -82,13 +82,13 @@ async fn ten_switches_there_and_back_under_load_lose_nothing() {
     assert!(is_stable(&mode, STRONG), "{mode:#?}");
 }
 
-/// The leader of the region is killed at some moment of a switch: it is done or undone, and nothing is lost.
+/// The region's leader is killed at various points of a switch. The switch completes, and nothing is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_killed_at_any_moment_of_a_switch_loses_nothing() {
     let mut cluster = declared("eventual", &["--switch-timeout", "20s"]).await;
     let mut all = BTreeSet::new();
     for (round, after_ms) in [0, 5, 10, 20, 40, 80].into_iter().enumerate() {
-        // To strong, every time: where a replica is asked, and all have to promise.
+        // Each round tests a switch to strong, which needs a promise from every replica.
         switch(&cluster, 0, EVENTUAL).await;
         let leader = cluster.leader_of(DATA).await;
         let other = cluster.other_than(&[leader]);
@@ -110,7 +110,7 @@ async fn a_leader_killed_at_any_moment_of_a_switch_loses_nothing() {
     }
 }
 
-/// Resolves as soon as a store has logged a line once more.
+/// Waits until a store has logged `line` more than `before` times.
 async fn logs_again(cluster: &Cluster, store: usize, line: &str, before: usize) {
     let give_up = Instant::now() + PATIENT;
     while cluster.log(store).matches(line).count() <= before {
@@ -119,11 +119,11 @@ async fn logs_again(cluster: &Cluster, store: usize, line: &str, before: usize) 
     }
 }
 
-/// What the driver of a region says when a seal has begun.
+/// The line that a region's switch driver logs when a seal begins.
 const BEING_SEALED: &str = "the namespace is being sealed";
 
-/// Whoever drives a switch, in the meta region and in the data's, is killed as soon as it says that a step was taken:
-/// the switch is done all the same, and nothing is lost. At least once that is between the begin of a seal and the seal.
+/// The leader of the meta and data regions is killed as soon as it logs a step of a switch. The switch still completes,
+/// and nothing is lost. At least one kill falls between the start of a seal and its commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
     let mut cluster = declared("strong", &["--switch-timeout", "30s"]).await;
@@ -131,9 +131,9 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
     let there = ["mode switch started", "the namespace becomes eventual", "mode switch complete"];
     let back = [
         "mode switch started",
-        // While it waits for a store that sleeps.
+        // Killed while it waits for a suspended store.
         "",
-        // As often as it takes to come before the seal is committed.
+        // Repeated until a kill comes before the seal is committed.
         BEING_SEALED,
         BEING_SEALED,
         BEING_SEALED,
@@ -186,7 +186,7 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
             cluster.node(sleeps).signal("CONT").unwrap();
         }
         if step == BEING_SEALED {
-            // Without the one that was killed no seal is committed: either it was, or a seal is under way.
+            // No seal can commit without the killed store, so the seal has either committed or is still in progress.
             let what = "a seal is under way, or was committed";
             let mode = settles(&cluster, asked, what, |mode| {
                 mode.state == State::Sealing as i32 || is_stable(mode, target)
@@ -202,8 +202,8 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
     assert!(between_begin_and_seal, "every seal was committed before its coordinator died");
 }
 
-/// Ten switches while stores are killed with -9 and started again, one after the other, each at a moment of
-/// its own: every switch is done in the end, and nothing that was acknowledged is lost.
+/// Ten switches, with a different store killed and restarted at a different point of each. Every switch eventually
+/// completes, and no acknowledged write is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_switches_under_kill_9_lose_nothing() {
     let mut cluster = declared("strong", &["--switch-timeout", "30s"]).await;
@@ -217,7 +217,7 @@ async fn ten_switches_under_kill_9_lose_nothing() {
             ended.map_err(|status| status.to_string())
         })
         .await;
-        // From the first of its steps to well behind the last one.
+        // The delays range from the switch's first step to well after its last.
         tokio::time::sleep(Duration::from_millis([0, 3, 8, 15, 30][round / 2])).await;
         cluster.kill(victim);
         tokio::time::sleep(Duration::from_millis(400)).await;
@@ -245,8 +245,8 @@ async fn set_aside(cluster: &Cluster, store: usize) -> Result<Vec<Conflict>, Str
     Ok(found)
 }
 
-/// A store that a switch left behind comes back: what only it held is set aside, write by write, nothing of it
-/// is in the namespace, and it can be restored.
+/// A store that a switch excluded returns. Each write that only it held is quarantined, is absent from the namespace,
+/// and can be restored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restored() {
     let cluster = declared_meshed("eventual", &[]).await;
@@ -281,7 +281,7 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
         if found.len() == 7 { Ok(found) } else { Err(format!("{found:#?}")) }
     })
     .await;
-    // The namespace is strong, and its log is watched all the same.
+    // The conflict log is reported although the namespace is strong.
     eventually(PATIENT, "the metrics count them", async || {
         let line = format!("flaredb_conflicts_listed{{namespace=\"{NAME}\"}} 7");
         metric(&cluster, 0, &line).await
@@ -298,8 +298,8 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
         }
     })
     .await;
-    // Its client repeats the request: what was set aside is not known any more, so it is a new write. Whoever
-    // restores it on top is told.
+    // The client retries. A quarantined write's request id is not retained, so the retry is a new write. Restoring the
+    // original on top of it gives a warning.
     late.put_as(asked).await.unwrap();
     let id = found.iter().find(|row| row.key == "asked").unwrap().id.clone();
     let of_the_repeated =
@@ -309,7 +309,7 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
     assert_eq!(restored.restored, 1);
     let warned = |warning: &String| warning.contains("its request was retried");
     assert!(restored.warnings.iter().any(warned), "{restored:?}");
-    // That another key is deleted meanwhile says nothing of these.
+    // Deleting another key does not make these keys count as touched.
     one.put("another", "v").await.unwrap();
     assert!(one.delete("another", "").await.unwrap().existed);
     for (prefix, came) in [("late/0", (1, 0)), ("", (4, 1))] {
@@ -332,8 +332,8 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
     assert_eq!(text(&late.get("shared").await.unwrap()).as_deref(), Some("after"));
 }
 
-/// A store comes back when the namespace has become strong without it, and is eventual again: what only it held is
-/// told to all in this time, too, so the store may be lost for good. It is restored there, and then nobody lists it.
+/// An excluded store returns after the namespace became strong and then eventual again. Its unreplicated writes are
+/// still reported to all stores, so they survive its loss. Once they are restored, no store lists them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventual_again() {
     let cluster = declared_meshed("eventual", &[]).await;
@@ -373,7 +373,7 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     })
     .await;
     assert!(restored.restored <= 3, "{restored:?}");
-    // Store 3 lists them until it has applied that they were restored.
+    // Store 3 lists them until it has applied the restore.
     eventually(PATIENT, "nobody lists them", async || {
         ensure(set_aside(&cluster, 1).await?.is_empty(), "somebody does")
     })
@@ -384,8 +384,8 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     }
 }
 
-/// Regression: what was restored together became one entry of the log, and one that no follower took: nobody could write
-/// to the region any more. And of many writes to one key the later ones were taken for somebody else's.
+/// Regression: writes restored together became one log entry that no follower accepted, which blocked all writes to the
+/// region. Also, when restoring many writes to one key, the later ones mistook the earlier ones for another client's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_late_writes_are_all_restored_and_the_newest_of_a_key_stands() {
     let cluster = declared_meshed("eventual", &[]).await;
@@ -422,8 +422,8 @@ async fn large_late_writes_are_all_restored_and_the_newest_of_a_key_stands() {
     assert!(read.value == value(19).as_bytes(), "{:?}", &read.value[..2]);
 }
 
-/// Regression: a write was set aside, and the namespace was eventual again. The key was written and deleted there, and
-/// once all had seen that, nothing of it was left: `if_untouched` brought back what was deleted.
+/// Regression: a write was quarantined, and the namespace became eventual again. The key was then written and deleted.
+/// Once the tombstone was collected, `if_untouched` restored the deleted key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_was_deleted_after_a_write_was_set_aside_is_not_brought_back_unasked() {
     let cluster = declared_meshed("eventual", &[]).await;
@@ -445,7 +445,8 @@ async fn a_key_that_was_deleted_after_a_write_was_set_aside_is_not_brought_back_
     switch(&cluster, 1, EVENTUAL).await;
     one.put("k", "new").await.unwrap();
     assert!(one.delete("k", "").await.unwrap().existed);
-    // Until all have seen the deletion its tombstone says it; afterwards the floor does. Either way, and in between.
+    // The tombstone shows the deletion until it is collected, and the GC watermark afterwards. The restore must skip
+    // the key throughout.
     for _ in 0..20 {
         let restore = RestoreConflictRequest {
             namespace: NAME.to_owned(),
@@ -461,9 +462,9 @@ async fn a_key_that_was_deleted_after_a_write_was_set_aside_is_not_brought_back_
     assert!(!one.get("k").await.unwrap().found);
 }
 
-/// A store sleeps through a switch that was allowed to leave it behind. It is listed by what it said last; to whoever
-/// knows of nothing newer it serves on in the time that has ended; and when it is back nothing of that time is in the
-/// namespace, neither a write that it took alone nor a request that lay at its door while it slept.
+/// A store misses a switch that was allowed to exclude it. It is listed by its last report, and keeps serving the old
+/// epoch to clients that know no newer one. After it returns, the namespace has no write of that epoch: neither one
+/// that it accepted alone, nor one that was queued while it was suspended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
     let cluster = created_meshed(&["--mismatch-after", "1s"]).await;
@@ -479,7 +480,7 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
         UpdateNamespaceModeRequest { accept_missing: vec![away as u32 + 1], ..request(STRONG) };
     let (changes, ended) = update(&cluster, leader, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
-    // A client that still is in the old time is served in the new one, and told so.
+    // A client that last saw the old epoch is served in the new one, which the receipt reports.
     let from_old = kv::PutRequest {
         key: "from the old time".into(),
         value: "v".into(),
@@ -490,7 +491,7 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
     let new = there.put_as(from_old.clone()).await.unwrap();
     let new = new.receipt.unwrap().epoch;
     assert!(new > old, "{new} and {old}");
-    // One that counts on the old time is not.
+    // A write that requires the old epoch is rejected.
     let only_old = kv::PutRequest {
         key: "only in the old time".into(),
         request_id: "only in the old time".into(),
@@ -506,13 +507,13 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
     })
     .await;
     let listed = &odd.stores[away];
-    // It was last asked up to a second before the cut, when it may not have known of the namespace yet.
+    // Its last report is from up to a second before the partition, when it may not have known the namespace yet.
     let last = (listed.applied, listed.epoch);
     assert!([(EVENTUAL, old), (0, 0)].contains(&last), "{odd:#?}");
     assert!(!listed.reachable && listed.mismatched_since_ms > 0, "{odd:#?}");
     assert!(is_stable(&odd, STRONG), "{odd:#?}");
 
-    // Who has seen the new time goes to another store; who has not is taken for what he is.
+    // A client that has seen the new epoch is sent to another store. One that has not is served in the old epoch.
     let seen_new = kv::PutRequest {
         key: "from the new time".into(),
         request_id: "seen the new time".into(),
@@ -526,7 +527,7 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
     let late = here.put("late", "v").await.unwrap().receipt.unwrap();
     assert_eq!((late.mode, late.epoch), (EVENTUAL, old));
 
-    // It sleeps, its links are mended, and requests wait for it to wake.
+    // Suspend the store, heal its links and queue requests for it.
     cluster.node(away).signal("STOP").unwrap();
     cluster.mesh().heal();
     let mut asleep = JoinSet::new();
@@ -554,7 +555,7 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
                 assert_eq!((receipt.mode, receipt.epoch), (STRONG, new));
                 in_new.insert(key)
             }
-            // Not acknowledged: it may be anywhere, or nowhere.
+            // An unacknowledged write may be in either epoch, or in neither.
             Err(_) => false,
         };
     }
