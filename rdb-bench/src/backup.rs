@@ -113,7 +113,7 @@ pub async fn measure(args: &Args, print: impl Fn(String)) -> Result<(), Error> {
 struct Cost {
     took: Duration,
     store_bytes: u64,
-    /// Of the backup command or the joining store.
+    /// Peak memory of the backup command or the joining store.
     command_bytes: u64,
 }
 

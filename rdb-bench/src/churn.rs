@@ -193,7 +193,7 @@ async fn disk_bytes(cluster: &FlareDb) -> Result<f64, Error> {
     mean(cluster, "flaredb_storage_disk_bytes").await
 }
 
-/// How fast a counter grows over `period`, per second.
+/// A counter's increase per second over `period`.
 async fn rate(cluster: &FlareDb, series: &str, period: Duration) -> Result<f64, Error> {
     let (before, began) = (mean(cluster, series).await?, Instant::now());
     sleep(period).await;

@@ -65,7 +65,7 @@ impl Failovers {
         );
     }
 
-    /// The time that `share` of all (0 to 1) did not exceed: the nearest rank.
+    /// The nearest-rank quantile. `share` is between 0 and 1.
     fn quantile(&self, share: f64) -> Duration {
         let rank = (share * self.times.len() as f64).ceil() as usize;
         self.times[rank.clamp(1, self.times.len()) - 1]

@@ -47,7 +47,7 @@ impl Server {
     }
 }
 
-/// What a cluster has beyond the defaults.
+/// Optional cluster features.
 #[derive(Default)]
 pub(crate) struct Setup {
     /// The round trip between stores. Clients are not delayed.

@@ -53,7 +53,7 @@ pub(crate) struct Servers {
     pub(crate) name: String,
     pub(crate) version: String,
     pub(crate) durability: &'static str,
-    /// Of each process, as of its last sample.
+    /// One value per process, as of the last sample.
     pub(crate) peak_resident_bytes: Vec<u64>,
     #[serde(skip)]
     pub(crate) pids: Vec<u32>,
@@ -79,16 +79,16 @@ impl Servers {
 /// One measurement of one system.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Sample {
-    /// From 1.
+    /// Starts at 1.
     pub(crate) round: u32,
     /// Samples of the same workload are compared with each other.
     pub(crate) workload: String,
     pub(crate) system: String,
     #[serde(flatten)]
     pub(crate) measured: Measurement,
-    /// Of all the system's servers together. `None` without `/proc`, or if nothing succeeded.
+    /// Summed over the system's servers. `None` without `/proc`, or if nothing succeeded.
     pub(crate) cpu_us_per_op: Option<f64>,
-    /// Likewise.
+    /// Summed like `cpu_us_per_op`, and `None` in the same cases.
     pub(crate) disk_bytes_per_op: Option<f64>,
 }
 

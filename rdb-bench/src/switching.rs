@@ -17,25 +17,24 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// Callers that write while the mode changes.
+/// The number of callers that write during a switch.
 const WRITERS: u64 = 16;
-/// Keys that each of them writes in turn.
+/// The number of keys that each writer cycles through.
 const KEYS: u64 = 1000;
 /// Writes in flight while keys are loaded.
 const LOADERS: u64 = 256;
-/// Between two switches.
+/// The pause between two switches.
 const CALM: Duration = Duration::from_millis(500);
-/// How long a write may take before it counts as failed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const NAMESPACE: &str = "switched";
 
-/// What one switch cost.
+/// The cost of one switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Switched {
     to: Mode,
     /// The longest time between two acknowledgements of one caller.
     gap: Duration,
-    /// How long the stores took no writes.
+    /// The write pause that the stores reported.
     pause: Duration,
 }
 
@@ -168,12 +167,12 @@ async fn switches(
     Ok(Switches { keys, switches, acknowledged })
 }
 
-/// How long callers waited from one acknowledgement to the next.
+/// Tracks the gaps between each caller's acknowledgements.
 struct Waits {
     began: Instant,
-    /// Since [`Waits::begin`].
+    /// The longest gap since [`Waits::begin`].
     longest_us: AtomicU64,
-    /// When each caller heard its last one, since `began`.
+    /// The time of each caller's last acknowledgement, relative to `began`.
     last_us: [AtomicU64; WRITERS as usize],
 }
 
@@ -198,7 +197,7 @@ impl Waits {
         }
     }
 
-    /// The longest, of those who still wait, too.
+    /// The longest gap, including those of callers that are still waiting.
     fn longest(&self) -> Duration {
         let now_us = self.now_us();
         let lasts = self.last_us.iter().map(|at| at.load(Ordering::Relaxed));
@@ -208,7 +207,7 @@ impl Waits {
     }
 }
 
-/// Callers that write one key after the other.
+/// Closed-loop writers.
 struct Writers {
     stop: Arc<AtomicBool>,
     waits: Arc<Waits>,
@@ -234,7 +233,8 @@ impl Writers {
         Writers { stop, waits, writers }
     }
 
-    /// Ends the load; the number of writes that were acknowledged. The last one of each key is there.
+    /// Stops the load and checks that every key has its last acknowledged value. Returns the number of acknowledged
+    /// writes.
     async fn stop(mut self, client: &Client) -> Result<u64, Error> {
         self.stop.store(true, Ordering::Relaxed);
         let mut acknowledged = 0;
@@ -253,7 +253,7 @@ impl Writers {
     }
 }
 
-/// Reads what a writer wrote last to each of its keys.
+/// Checks that each of a writer's keys has the last value written to it.
 async fn check(client: Client, writer: u64, count: u64) -> Result<(), Error> {
     for number in count.saturating_sub(KEYS)..count {
         let key = key(writer, number);
@@ -270,12 +270,12 @@ async fn check(client: Client, writer: u64, count: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// A key is written again and again, so that the number of keys stays.
+/// Keys are reused, so that the size of the namespace stays constant.
 fn key(writer: u64, number: u64) -> String {
     format!("load/{writer}/{}", number % KEYS)
 }
 
-/// Says which write it is of.
+/// A value that starts with the write's number.
 fn value(number: u64, bytes: usize) -> Bytes {
     let mut value = number.to_be_bytes().to_vec();
     value.resize(bytes.max(value.len()), b'x');

@@ -24,16 +24,16 @@ use tokio::time::Instant;
 
 pub use partition::Shape;
 
-/// A step of a fault; its result is for the reader of the run.
+/// The future returned by a step of a fault.
 pub type Step<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + 'a>>;
 
 /// The cluster and workloads that a fault acts on.
 pub struct Context<'a> {
-    /// The stores.
+    /// The cluster under test.
     pub cluster: &'a mut Testbed,
-    /// The load on them.
+    /// The workload on the strong namespace.
     pub load: &'a Load,
-    /// That on an eventual namespace: client N writes at store N alone, counted from 0.
+    /// The workload on the eventual namespace. Client N writes only to store N, counting from 0.
     pub eventual: &'a Load,
     /// Like `eventual`, on the namespace that switches modes.
     pub switched: &'a Load,
@@ -41,7 +41,7 @@ pub struct Context<'a> {
 
 /// The result of injecting a fault.
 pub struct Injected {
-    /// When it began: writes are out from here on, if at all.
+    /// The injection time, from which write unavailability is measured.
     pub at: Instant,
     /// Describes what was done, for the report.
     pub description: String,
@@ -62,7 +62,7 @@ pub(crate) const QUORUM_LEFT: RecoveryTargets =
 
 /// A fault, with all its choices made.
 pub trait Fault {
-    /// What it is going to do, for the schedule.
+    /// Describes the fault for the schedule.
     fn plan(&self) -> String;
     /// Fails with the reason if this machine does not support the fault.
     fn possible(&self, _cluster: &Testbed) -> Result<(), String> {
@@ -72,7 +72,7 @@ pub trait Fault {
     fn targets(&self) -> RecoveryTargets {
         QUORUM_LEFT
     }
-    /// How long it lasts.
+    /// The time between injection and healing.
     fn lasts(&self) -> Duration;
     /// Injects the fault.
     fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected>;
@@ -120,7 +120,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All of them.
+    /// Every kind.
     pub const ALL: [Kind; 15] = [
         Kind::KillOne,
         Kind::KillLeader,
@@ -139,7 +139,7 @@ impl Kind {
         Kind::JoinRemove,
     ];
 
-    /// Its name, as `--only` takes it.
+    /// The name that `--only` accepts.
     pub fn name(self) -> &'static str {
         match self {
             Kind::KillOne => "kill-one",
@@ -160,7 +160,8 @@ impl Kind {
         }
     }
 
-    /// One of this kind, that lasts no longer than `longest`.
+    /// Creates a random fault of this kind. `longest` caps the duration of freezes, partitions and interrupted
+    /// membership changes.
     pub fn make(self, rng: &mut Rng, longest: Duration) -> Box<dyn Fault> {
         match self {
             Kind::KillOne => Box::new(kill::Kill::one(rng)),
@@ -182,7 +183,7 @@ impl Kind {
     }
 }
 
-/// Milliseconds drawn evenly.
+/// A uniformly random duration between `low` and `high` milliseconds.
 fn millis(rng: &mut Rng, low: u64, high: u64) -> Duration {
     Duration::from_millis(rng.between(low, high))
 }

@@ -54,7 +54,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Judges each file, going on after one that cannot be judged; whether all went well.
+/// Checks every file, continuing after failures. Returns whether all succeeded.
 fn judge_files(files: &[PathBuf], expect: Option<Expected>, explain: bool) -> io::Result<bool> {
     let (mut out, mut err) = (io::stdout().lock(), io::stderr().lock());
     let mut all_well = true;

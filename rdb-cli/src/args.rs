@@ -254,13 +254,13 @@ impl Shared {
         self.has_namespace.then_some(&self.namespace)
     }
 
-    /// The client that the flags describe. It sends each request as a call of its own and, unlike a
-    /// program, does not wait for stores to be started.
+    /// Builds a client from the flags. It sends each request as a separate call and, unlike an application's client,
+    /// does not wait for stores to start.
     pub(crate) fn client(&self) -> Result<Client, Error> {
         self.client_of(self.endpoints.clone())
     }
 
-    /// As [`Shared::client`], of these stores.
+    /// Like [`Shared::client`], but for the given endpoints.
     pub(crate) fn client_of(&self, endpoints: Vec<String>) -> Result<Client, Error> {
         self.connect(self.options(endpoints))
     }
@@ -326,7 +326,7 @@ pub(crate) struct Consistency {
 }
 
 impl Consistency {
-    /// Whether the answer may be old.
+    /// Whether a stale read was requested.
     pub(crate) fn is_stale(&self) -> bool {
         self.stale
     }

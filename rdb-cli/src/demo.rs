@@ -60,17 +60,17 @@ pub(crate) struct Demo {
     seconds: u64,
 }
 
-/// What the demo came to.
+/// The outcome of the demo.
 enum Ended {
     /// The scenario completed and was checked.
     Checked { held: bool },
-    /// A signal: its exit code.
+    /// Interrupted by a signal, with the exit code.
     Interrupted(u8),
     /// Standard output was closed before the checks ran.
     Unread,
 }
 
-/// The names of the stores' log, below the data.
+/// The name of the stores' log file in the data directory.
 const LOG: &str = "stores.log";
 
 impl Demo {
@@ -139,7 +139,7 @@ impl Demo {
     }
 }
 
-/// The table, the explanations of what broke, and the verdict. Answers it.
+/// Prints the results table, the violations and the verdict. Returns whether every guarantee held.
 fn report_verdict(screen: &Screen, findings: &[Finding]) -> Result<bool, Error> {
     let broken: Vec<(&Finding, &String)> =
         findings.iter().filter_map(|finding| Some((finding, finding.broken.as_ref()?))).collect();
@@ -165,13 +165,12 @@ fn report_verdict(screen: &Screen, findings: &[Finding]) -> Result<bool, Error> 
     Ok(broken.is_empty())
 }
 
-/// A step of the demo that could not be made.
+/// An error for a step of the demo that failed.
 fn failed(what: impl ToString) -> Error {
     Error::Io(what.to_string())
 }
 
-/// In the demo a store that refuses what it should not is no matter of the caller's: all failures are
-/// 1, whatever a command on a cluster of somebody else's would say.
+/// Maps every failure to exit code 1. The demo owns its cluster, so a rejected request is never the user's fault.
 fn as_failure(error: Error) -> Error {
     match error {
         Error::BrokenPipe => Error::BrokenPipe,
@@ -179,10 +178,10 @@ fn as_failure(error: Error) -> Error {
     }
 }
 
-/// Where the data live.
+/// The demo's data directory.
 struct DataDir {
     path: PathBuf,
-    /// To be removed at the end.
+    /// Set if the directory is to be removed at the end.
     temporary: Option<TempDir>,
 }
 
@@ -209,7 +208,7 @@ impl DataDir {
         &self.path
     }
 
-    /// From now on the data stay.
+    /// Keeps the directory after exit.
     fn keep(&mut self) {
         if let Some(temporary) = self.temporary.take() {
             self.path = temporary.keep();
@@ -235,7 +234,7 @@ impl DataDir {
     }
 }
 
-/// What the stores say goes to a file: the screen belongs to the story.
+/// Sends the stores' log to a file, which keeps the screen free for the demo.
 fn start_log(path: &Path) -> Result<(), Error> {
     let file = File::create(path)
         .map_err(|error| Error::io(&format!("cannot write {}", path.display()), &error))?;

@@ -27,7 +27,7 @@ impl Key {
     }
 }
 
-/// An argument's bytes.
+/// Returns an argument's bytes, decoding base64 if requested.
 pub(crate) fn argument(name: &str, text: &str, is_base64: bool) -> Result<Bytes, Error> {
     if !is_base64 {
         return Ok(Bytes::copy_from_slice(text.as_bytes()));
@@ -47,7 +47,7 @@ pub(crate) fn insert(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) 
     };
 }
 
-/// Bytes for a cell of a table: on one line, nothing that moves the cursor.
+/// Formats bytes for a table cell, with control characters escaped.
 pub(crate) fn cell(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if text.chars().any(char::is_control) => text.escape_debug().to_string(),

@@ -296,11 +296,11 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
     }
 }
 
-/// Failing seeds of a search whose plans are made smaller, and the runs that each may take.
+/// The number of failing seeds that a search shrinks, and the run limit for each.
 const SHRUNK: usize = 3;
 const RUNS_TO_SHRINK: usize = 50;
 
-/// Leaves out faults of a failing run, and prints what is left of it. Whether everything held.
+/// Minimizes the faults of a failing run and prints the rest. Returns whether all invariants held.
 fn say_smallest(failing: &RunOptions, runs: usize, size: &Size) -> std::io::Result<bool> {
     let smallest = shrink(failing, runs)?;
     let report = run(&smallest)?;
@@ -325,7 +325,7 @@ fn print_logs() {
         .init();
 }
 
-/// Runs seeds over simulated TCP. Whether everything held.
+/// Runs seeds over simulated TCP. Returns whether all invariants held.
 fn tonic(seeds: u64, base: &tcp::Options) -> bool {
     let (mut failed, mut simulated_ms, began) = (0_u64, 0, Instant::now());
     for seed in (base.seed..).take(usize::try_from(seeds).unwrap_or(usize::MAX)) {
@@ -367,7 +367,7 @@ fn tonic(seeds: u64, base: &tcp::Options) -> bool {
     failed == 0 && seeds > 0
 }
 
-/// Plants each bug of that mode. Whether every one was caught.
+/// Plants each TCP bug. Returns whether all were caught.
 fn tonic_controls(seeds: u64, base: &tcp::Options) -> bool {
     let mut all_caught = true;
     println!("{:<28} {:>6}  caught by", "bug", "seeds");
@@ -393,8 +393,8 @@ fn tonic_controls(seeds: u64, base: &tcp::Options) -> bool {
     all_caught
 }
 
-/// Plants each bug in a process of its own, as many at a time as there are cores: a run owns its process, for
-/// it listens to panics. Lines come in the order of the list.
+/// Plants each bug in its own process, one per core, because a run installs a process-wide panic hook. Prints the
+/// results in list order.
 fn bugs(seeds: u64, known: Option<&Path>, size: &Size) -> std::io::Result<ExitCode> {
     println!("{BUGS_HEADING}");
     let me = std::env::current_exe()?;
@@ -444,7 +444,7 @@ fn bugs(seeds: u64, known: Option<&Path>, size: &Size) -> std::io::Result<ExitCo
     Ok(code(all_caught))
 }
 
-/// The seed that stands behind this bug in a file of lines of both.
+/// Looks up the seed for `bug` in a file of `bug seed` lines.
 fn caught_by<'a>(noted: &'a str, bug: &str) -> Option<&'a str> {
     let mut lines = noted.lines().filter_map(|line| line.split_once(' '));
     let seed = lines.find(|(name, _)| *name == bug)?.1;
@@ -459,7 +459,8 @@ fn name(bug: Bug) -> String {
         .map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-/// Plants one bug, in the seed `first` and then in those from 1 on, until it is caught. Without it all has to hold there.
+/// Plants one bug, and tries seed `first` and then seeds from 1 until it is caught. That seed must pass without the
+/// bug.
 fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Result<ExitCode> {
     let size =
         &Size { members: bug.is_about_members(), bank: bug.is_about_transactions(), ..*size };

@@ -77,7 +77,7 @@ impl fmt::Debug for CredentialArgs {
 }
 
 impl super::Shared {
-    /// What the flags say, or why they cannot be used. Commands that need no cluster never ask.
+    /// The credentials from the flags, or a usage error. Commands that need no cluster never call this.
     pub(crate) fn credentials(&self) -> Result<Credentials, Error> {
         let credentials = self.credentials.clone().transpose().map_err(Error::Usage)?;
         Ok(credentials.unwrap_or_default())

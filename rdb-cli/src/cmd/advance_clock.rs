@@ -91,7 +91,7 @@ fn behind(status: &ClusterStatusResponse, unix_ms: u64) -> usize {
     timestamps(status).filter(|(_, hybrid_ms, _)| hybrid_ms.is_some_and(|ms| ms < unix_ms)).count()
 }
 
-/// What the stores say once all have followed, or time is up.
+/// Polls until all stores have advanced or the timeout expires, and returns the last status.
 async fn followed(
     client: &Client,
     to_unix_ms: u64,

@@ -39,8 +39,8 @@ impl Completion {
     }
 }
 
-/// Shells complete file names where nothing else is known. Here only paths are paths: an argument that
-/// is no [`std::path::PathBuf`] has its own words completed, or nothing.
+/// Disables the shells' fallback to file names. An argument that is not a [`std::path::PathBuf`] completes to its
+/// possible values, or to nothing.
 fn files_only_where_meant(command: Command) -> Command {
     command
         .mut_args(|arg| {
@@ -54,7 +54,7 @@ fn files_only_where_meant(command: Command) -> Command {
         .mut_subcommands(files_only_where_meant)
 }
 
-/// Lines for fish that complete the words of arguments that have no name.
+/// Appends fish completions for the possible values of positional arguments.
 fn fish_words(command: &Command, path: &[&str], script: &mut Vec<u8>) {
     let condition = match path {
         [] => "__fish_flaredb_needs_command".to_owned(),

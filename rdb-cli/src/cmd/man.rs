@@ -29,7 +29,7 @@ impl Man {
     }
 }
 
-/// roff fills paragraphs, and begins a line only where one begins with a space.
+/// Indents list items, because roff joins lines unless they start with a space.
 fn lists_stay_lists(command: Command) -> Command {
     command
         .mut_args(|arg| match arg.get_long_help().map(ToString::to_string) {

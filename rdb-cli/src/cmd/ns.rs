@@ -17,13 +17,13 @@ use set_mode::SetMode;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// A mode: one of a few words, which shells complete.
+/// Parses a mode. Listing the values lets shells complete them.
 pub(super) fn mode_parser() -> impl TypedValueParser<Value = Mode> {
     let words = [Mode::Strong, Mode::Eventual].map(|mode| mode.as_str());
     PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
 }
 
-/// `none` is no time at all.
+/// Parses a duration, or `none` as zero.
 fn duration_or_none(text: &str) -> Result<Duration, String> {
     match text.trim().eq_ignore_ascii_case("none") {
         true => Ok(Duration::ZERO),
@@ -68,7 +68,7 @@ fn log_size(text: &str) -> Result<ByteSize, String> {
     }
 }
 
-/// As [`mode_parser`].
+/// Like [`mode_parser`], for a durability.
 pub(super) fn durability_parser() -> impl TypedValueParser<Value = Durability> {
     let words = [Durability::Sync, Durability::Relaxed].map(|durability| durability.as_str());
     PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())

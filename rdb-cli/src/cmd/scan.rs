@@ -106,7 +106,7 @@ impl Scan {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// `receipt`: of the page, where the read may be stale.
+    /// `receipt` is the page's receipt if the read may be stale.
     fn item(&self, entry: &KeyValue, receipt: Option<&Receipt>) -> Item {
         let mut json = Map::new();
         text::insert(&mut json, "key", &entry.key);
@@ -137,7 +137,7 @@ impl Scan {
 struct ScanReceipt {
     /// The first page's, with the highest staleness of any.
     receipt: Option<Receipt>,
-    /// Pages came from more than one region, and a token is of one.
+    /// Whether the pages came from several regions. A session token covers only one.
     spans_regions: bool,
 }
 

@@ -37,13 +37,13 @@ pub(crate) struct Top {
     interval: Duration,
 }
 
-/// What a key means.
+/// The action for an input event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Press {
     Quit,
     Up(usize),
     Down(usize),
-    /// The terminal has another size.
+    /// The terminal was resized.
     Redraw,
 }
 
@@ -149,7 +149,7 @@ impl Monitor {
     }
 }
 
-/// Asks again and again, until nobody listens.
+/// Polls the status until the receiver is dropped.
 async fn look(
     shared: Shared,
     client: Client,
@@ -167,12 +167,12 @@ async fn look(
     }
 }
 
-/// On one line.
+/// Formats an error on one line.
 fn why(error: &ClientError) -> String {
     error.to_string().replace('\n', " ")
 }
 
-/// Waits for keys, on a thread of its own.
+/// Reads key presses. Runs on a blocking thread.
 fn listen(wanted: &AtomicBool, pressed: &mpsc::Sender<Press>) {
     while wanted.load(Ordering::Relaxed) {
         let event = match event::poll(KEYS) {

@@ -50,7 +50,7 @@ impl ValueArg {
     }
 }
 
-/// `None`: there is more than is read.
+/// Reads to the end. `None` if the input exceeds `MAX_READ_BYTES`.
 async fn bounded(from: impl AsyncRead + Unpin) -> std::io::Result<Option<Bytes>> {
     let mut bytes = Vec::new();
     from.take(MAX_READ_BYTES + 1).read_to_end(&mut bytes).await?;

@@ -31,7 +31,6 @@ pub(crate) struct Verify {
     deep: bool,
 }
 
-/// Between two looks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The last column appears only with `--deep`.
@@ -117,7 +116,7 @@ impl Verify {
     }
 }
 
-/// Stores that have met damage in the namespace's regions, since they were started.
+/// The replicas of the namespace's regions that have detected corruption since their store started.
 fn corrupt(status: &ClusterStatusResponse, comparison: &Comparison) -> Vec<String> {
     let compared = |id: u64| comparison.regions.iter().any(|region| region.id == id);
     let stores = status.stores.iter();
@@ -131,7 +130,7 @@ fn corrupt(status: &ClusterStatusResponse, comparison: &Comparison) -> Vec<Strin
         .collect()
 }
 
-/// Asks until all replicas can be compared, or the time is up.
+/// Polls until all replicas are comparable, or the timeout expires.
 async fn poll(client: &Client, name: &str, timeout: Duration) -> Result<Comparison, Error> {
     let give_up = Instant::now() + timeout;
     let mut before = None;

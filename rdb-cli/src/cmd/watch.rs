@@ -114,7 +114,7 @@ impl Watch {
     }
 }
 
-/// Waits until somebody wants this to end, from the keyboard or with `kill`: a list in JSON has its end then, too.
+/// Waits for SIGINT or SIGTERM, so that a JSON array is closed in either case.
 async fn interrupted() {
     match signal(SignalKind::terminate()) {
         Ok(mut terminated) => {
@@ -127,8 +127,8 @@ async fn interrupted() {
     }
 }
 
-/// Waits until nobody reads stdout any more: a quiet namespace gives nothing to write that would tell. Never, where
-/// the system does not say it: of a file.
+/// Waits until stdout's reader is gone, which an idle watch would not notice by writing. Never returns if the system
+/// cannot report that, as for a file.
 async fn reader_gone() {
     // The descriptor is only polled for errors, so it may be blocking and need not be a pipe.
     let stdout = io::stdout().as_fd().try_clone_to_owned();
@@ -140,7 +140,7 @@ async fn reader_gone() {
     std::future::pending().await
 }
 
-/// A refusal, with how to go on where what was asked for is not held any more.
+/// Converts an error, adding recovery advice if the requested changes were compacted.
 fn refused(mut error: ClientError) -> Error {
     if error.reason == Some(Reason::Compacted) {
         let held = [("oldest_revision", "--from-revision"), ("oldest_session", "--session")];
@@ -159,7 +159,7 @@ fn refused(mut error: ClientError) -> Error {
     error.into()
 }
 
-/// Ends the output; lines of a table have gone out one by one.
+/// Ends the output. Table rows were already printed one by one.
 fn close(mut out: Output) -> Result<(), Error> {
     match out.is_table() {
         true => out.flush(),
@@ -167,14 +167,14 @@ fn close(mut out: Output) -> Result<(), Error> {
     }
 }
 
-/// Says how to go on where this ended.
+/// Prints the token to resume from.
 fn going_on(token: &[u8]) {
     if !token.is_empty() {
         exit::note(&format!("flaredb: to resume: --session {}", STANDARD.encode(token)));
     }
 }
 
-/// Columns that are as wide as most of what stands in them: nobody knows what is still to come.
+/// Formats a row with fixed widths that fit most cells, since later rows are unknown.
 fn line(cells: &[&str]) -> String {
     let widths = [6, 24, 19, 0];
     let cells = cells.iter().zip(widths);

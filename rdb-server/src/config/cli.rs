@@ -250,7 +250,7 @@ Example:
     --namespace-mode logs=eventual";
 
 impl Cli {
-    /// Each flag that stands for one key: flag, section, key, and what was given.
+    /// The flags that each set one key, as (flag, section, key, given value).
     #[rustfmt::skip]
     pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 48] {
         [
@@ -305,7 +305,7 @@ impl Cli {
         ]
     }
 
-    /// All that the flags say.
+    /// Converts the flags to a configuration layer.
     pub(crate) fn layer(&self) -> Layer {
         let mut layer = Layer::default();
         for (flag, section, key, value) in self.single_flags() {
@@ -344,7 +344,7 @@ impl Cli {
     }
 }
 
-/// The origin of a flag that may be repeated: with its value, so that one knows which it is.
+/// The origin of a repeatable flag. It includes the value, to identify the occurrence.
 fn typed(flag: &str, value: &str) -> Origin {
     const SHOWN_CHARS: usize = 100;
     let shown: String = value.chars().filter(|c| !c.is_control()).take(SHOWN_CHARS).collect();

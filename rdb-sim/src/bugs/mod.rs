@@ -139,18 +139,18 @@ impl Bug {
 #[derive(Clone)]
 pub struct Bugs {
     bug: Option<Bug>,
-    /// What each store wrote since its last sync.
+    /// The batches that each store has written since its last sync.
     unsynced: Arc<Mutex<BTreeMap<StoreId, Vec<WriteBatch>>>>,
     disks: promises::Disks,
 }
 
 impl Bugs {
-    /// With one bug, or none.
+    /// Creates adapters that inject `bug`, if any.
     pub fn new(bug: Option<Bug>) -> Bugs {
         Bugs { bug, unsynced: Arc::default(), disks: Arc::default() }
     }
 
-    /// What `store` gets as its engine.
+    /// Returns the engine for `store`, wrapped if a bug is selected.
     pub fn engine(&self, store: StoreId, real: Arc<MemoryEngine>) -> Arc<dyn Engine> {
         self.disks.lock().insert(store, real.clone());
         match self.bug {
@@ -161,12 +161,12 @@ impl Bugs {
         }
     }
 
-    /// Whether a switch is asked for as if it were allowed to leave a store out.
+    /// Whether switch requests should allow excluding a store although the plan does not.
     pub fn leaves_out_unasked(&self) -> bool {
         self.bug == Some(Bug::LeftOutUnasked)
     }
 
-    /// What looks at the network's messages.
+    /// Returns the network taps that inject the bug.
     pub fn taps(&self) -> Vec<Arc<dyn Tap>> {
         match self.bug {
             None => Vec::new(),
@@ -177,7 +177,7 @@ impl Bugs {
         }
     }
 
-    /// Called when a store has crashed, with what survived of its unsynced batches.
+    /// Applies the bug to the disk of a crashed store. `kept` is the number of unsynced batches that survived.
     pub fn crashed(&self, store: StoreId, disk: &MemoryEngine, kept: usize) {
         let unsynced = self.unsynced.lock().remove(&store).unwrap_or_default();
         if let Some(bug) = self.bug {

@@ -124,7 +124,8 @@ impl SetMode {
     }
 }
 
-/// Asks any store. What one that fell silent made of it does not matter: asked again for the same, another joins it.
+/// Sends the request to any store. Retrying is safe: a repeated request joins a switch that a failed store may have
+/// started.
 async fn ask(
     client: &Client,
     request: &UpdateNamespaceModeRequest,
@@ -145,7 +146,7 @@ async fn ask(
     }
 }
 
-/// Asks again while stores are lost, until one answers or `until` has come.
+/// Retries after store failures until a store responds or `until` passes.
 async fn ask_until(
     client: &Client,
     request: &UpdateNamespaceModeRequest,
@@ -161,12 +162,12 @@ async fn ask_until(
     }
 }
 
-/// Whether the store that was asked failed, and not what it was asked for.
+/// Whether the store failed, as opposed to the switch.
 fn is_store_lost(error: &ClientError) -> bool {
     error.kind == ErrorKind::Broken || matches!(error.code, Code::Unavailable | Code::Cancelled)
 }
 
-/// A failure that leaves open whether the switch is recorded, in words for a switch: it is no write.
+/// Rewords an unknown outcome in terms of a switch instead of a write.
 fn may_be_asked_for(error: ClientError) -> ClientError {
     match error.outcome {
         Outcome::Unknown => with(
@@ -177,12 +178,12 @@ fn may_be_asked_for(error: ClientError) -> ClientError {
     }
 }
 
-/// Nobody can be asked any more how far a switch is that was recorded.
+/// Notes that the switch was recorded and continues, although no store can report its progress.
 fn goes_on(error: ClientError) -> ClientError {
     with(error, "the switch was requested and continues: `flaredb ns modes` shows its progress")
 }
 
-/// An error that says itself what became of the switch; what became of the last question does not matter.
+/// Appends the switch's status to an error, and drops the last request's outcome, which is irrelevant.
 fn with(mut error: ClientError, what: &str) -> ClientError {
     error.outcome = Outcome::NotAWrite;
     error.metadata.remove("outcome");
@@ -190,13 +191,13 @@ fn with(mut error: ClientError, what: &str) -> ClientError {
     error
 }
 
-/// Where the changes go.
+/// Displays the progress of a switch.
 struct Screen {
     out: Output,
     bar: Option<ProgressBar>,
-    /// What was told, and when, where there is no bar.
+    /// The last reported change and its time. Unused with a spinner.
     reported: Option<(ModeChange, Instant)>,
-    /// The last one, where only that is the result.
+    /// The latest change, which becomes the result.
     last: Option<ModeChange>,
 }
 
@@ -229,7 +230,7 @@ impl Screen {
         Ok(())
     }
 
-    /// Whether the last word was that the switch is done.
+    /// Whether the latest change says that the switch is done.
     fn is_done(&self) -> bool {
         self.last.as_ref().is_some_and(|last| last.step == "done" || last.nothing_to_cancel)
     }
@@ -255,7 +256,7 @@ impl Screen {
     }
 }
 
-/// Whether a change is worth a line: another step, other stores that are waited for, or again after a while.
+/// Whether to report a change: it is a new step, it waits for different stores, or the last report is old.
 fn is_news(reported: Option<&(ModeChange, Instant)>, change: &ModeChange, now: Instant) -> bool {
     reported.is_none_or(|(reported, at)| {
         let since = now.duration_since(*at);
@@ -265,7 +266,7 @@ fn is_news(reported: Option<&(ModeChange, Instant)>, change: &ModeChange, now: I
     })
 }
 
-/// A change in a line.
+/// Formats a change as one line.
 fn progress_line(change: &ModeChange) -> String {
     if change.nothing_to_cancel {
         return change.why.clone();
@@ -335,7 +336,7 @@ fn plan_rows(change: &ModeChange, plan: &Plan) -> Vec<Vec<String>> {
     rows.map(|(what, is)| vec![what.to_owned(), is]).collect()
 }
 
-/// 0: there was none, or the store that had measured it is gone.
+/// Zero means that there was no pause, or that the store that measured it is gone.
 fn pause_text(pause: Duration) -> String {
     match pause {
         Duration::ZERO => "-".to_owned(),

@@ -262,7 +262,7 @@ pub(super) async fn delete(
     Ok((headers, Json(body)).into_response())
 }
 
-/// A write, but for its value.
+/// A parsed write request, without its value.
 struct Write {
     call: HttpRequest,
     preconditions: Preconditions,
@@ -272,7 +272,7 @@ struct Write {
 }
 
 impl Write {
-    /// `has_value`: it is a PUT, so it may create, and may expire.
+    /// Parses the request. `has_value` is true for a PUT, which may set a TTL.
     fn of(api: &Api, request: Request, has_value: bool) -> Result<Write, Problem> {
         let parse = || -> Result<Write, Error> {
             let mut call = HttpRequest::of(api, request)?;

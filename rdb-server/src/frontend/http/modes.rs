@@ -99,7 +99,7 @@ pub(super) async fn switch(
     })
 }
 
-/// A store's id as the service takes it, which has fewer numbers than JSON.
+/// Checks that a JSON number is a valid store id.
 fn store_id(Number(number): Number) -> Result<u32, Error> {
     let id = StoreId::new(number).ok_or_else(|| {
         let text = format!("{number} is not a store id: ids range from 1 to {}", StoreId::MAX);
@@ -136,7 +136,7 @@ pub(super) async fn cancel(
     Ok(accepted(update_mode(&api, &call, message).await?))
 }
 
-/// Asks without waiting for the end: one message comes back.
+/// Starts the change without waiting for it to finish, and returns the single response message.
 async fn update_mode(
     api: &Api,
     call: &HttpRequest,

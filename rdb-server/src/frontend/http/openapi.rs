@@ -135,7 +135,7 @@ pub(super) struct SessionHeader {
 /// The error responses of every route.
 pub(super) struct CommonErrors;
 
-/// Status and what it means.
+/// Status codes and their descriptions.
 const COMMON_ERRORS: [(u16, &str); 13] = [
     (400, "INVALID_ARGUMENT: `field` names the invalid input"),
     (
@@ -178,7 +178,7 @@ fn problem(meaning: &str) -> ResponseBuilder {
     ResponseBuilder::new().description(meaning).content(MEDIA_TYPE, content)
 }
 
-/// What the macros cannot say.
+/// Adds the parts of the document that the macros cannot express.
 struct Common;
 
 impl Modify for Common {
@@ -242,7 +242,7 @@ impl Modify for Common {
     }
 }
 
-/// The document.
+/// Renders the document as JSON.
 pub(super) fn text() -> String {
     // Serialization cannot fail, and an empty document would be noticed at once.
     let mut text = ApiDoc::openapi().to_pretty_json().unwrap_or_default();
@@ -250,12 +250,12 @@ pub(super) fn text() -> String {
     text
 }
 
-/// `/openapi.json`.
+/// Serves `/openapi.json`.
 pub(super) async fn document() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], text()).into_response()
 }
 
-/// `/docs`: one page that holds all that it needs, so it works without the internet, too.
+/// Serves `/docs`, a self-contained page that works without internet access.
 pub(super) async fn page() -> Response {
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),

@@ -102,7 +102,7 @@ impl Problem {
         Problem::of(&error.outcome(Outcome::NotApplied))
     }
 
-    /// The key is not there.
+    /// 404 for a missing key.
     pub(super) fn no_key(namespace: &str) -> Problem {
         let namespace = match namespace {
             "" => "default",
@@ -116,7 +116,7 @@ impl Problem {
         .with("namespace", namespace)
     }
 
-    /// A precondition does not hold: what is there has another version (0: nothing is there).
+    /// 412 for a failed precondition on a key. `current_version` is 0 if the key does not exist.
     pub(super) fn precondition(current_version: u64) -> Problem {
         let there = match current_version {
             0 => "the key does not exist".to_owned(),
@@ -134,7 +134,7 @@ impl Problem {
         problem
     }
 
-    /// A precondition does not hold for a resource that has no entity tag.
+    /// 412 for a resource that has no entity tag.
     pub(super) fn unversioned() -> Problem {
         Problem::new(
             StatusCode::PRECONDITION_FAILED,
@@ -143,7 +143,7 @@ impl Problem {
         )
     }
 
-    /// The body has a content coding, such as gzip.
+    /// 415 for a body with a content coding, such as gzip.
     pub(super) fn encoded(coding: &str) -> Problem {
         Problem::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -157,7 +157,7 @@ impl Problem {
         .header(header::ACCEPT_ENCODING, "identity")
     }
 
-    /// There is no such route.
+    /// 404 for an unknown route.
     pub(super) fn no_route(path: &str) -> Problem {
         Problem::new(
             StatusCode::NOT_FOUND,
@@ -166,7 +166,7 @@ impl Problem {
         )
     }
 
-    /// The route is for other methods; axum adds which.
+    /// 405 for an unsupported method. axum adds the `Allow` header.
     pub(super) fn no_method(method: &str, path: &str) -> Problem {
         Problem::new(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -177,7 +177,7 @@ impl Problem {
         )
     }
 
-    /// The body is not JSON by its header.
+    /// 415 for a `Content-Type` other than JSON.
     pub(super) fn not_json(got: &str) -> Problem {
         let got = match got {
             "" => "no Content-Type".to_owned(),
@@ -195,7 +195,7 @@ impl Problem {
         .with("outcome", Outcome::NotApplied.as_str())
     }
 
-    /// The body is larger than it may be. Nothing of it was kept.
+    /// 413 for a body over the limit. The body is discarded.
     pub(super) fn too_large(field: &str, key: &str, limit: u64) -> Problem {
         // Some limits are not configurable.
         let or = match key.contains('.') {
@@ -209,14 +209,14 @@ impl Problem {
         Problem::rejected(error).status(StatusCode::PAYLOAD_TOO_LARGE)
     }
 
-    /// The body did not arrive in time.
+    /// 408 for a body that did not arrive in time.
     pub(super) fn too_slow() -> Problem {
         let text = "the body did not arrive within consistency.request_timeout; nothing was applied: send it faster, or in smaller pieces";
         Problem::rejected(Error::new(Reason::DeadlineExceeded, text))
             .status(StatusCode::REQUEST_TIMEOUT)
     }
 
-    /// The body.
+    /// Builds the response body.
     pub(super) fn document(&self) -> Document {
         let Inner { status, reason, detail, retry_after, .. } = &*self.0;
         let mut metadata = self.0.metadata.clone();
@@ -246,7 +246,7 @@ impl Problem {
         self
     }
 
-    /// Adds a header, if it can be one.
+    /// Adds a header, unless `value` is invalid in one.
     #[must_use]
     pub(super) fn header(mut self, name: HeaderName, value: &str) -> Problem {
         if let Ok(value) = HeaderValue::from_str(value) {
@@ -285,7 +285,7 @@ impl From<ApiError> for Problem {
     }
 }
 
-/// The table: a gRPC code as HTTP's. Reasons that HTTP has a better word for come first.
+/// Maps a reason to an HTTP status through its gRPC code, unless HTTP has a more specific status.
 fn status_of(reason: Reason) -> StatusCode {
     if reason == Reason::NoSpace {
         return StatusCode::INSUFFICIENT_STORAGE;
