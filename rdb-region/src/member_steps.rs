@@ -48,7 +48,7 @@ pub enum Health {
     Unreachable,
     /// It is fetching or installing a snapshot.
     Resyncing,
-    /// By this many log entries.
+    /// It lags by this many log entries.
     Behind(u64),
     /// It holds quarantined writes that no other replica lists yet.
     Unreported,

@@ -3,12 +3,12 @@
 use rdb_types::StoreId;
 use std::collections::BTreeSet;
 
-/// Who replicates a region.
+/// The stores that replicate a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Who counts for a quorum.
+    /// The stores that count toward a quorum.
     pub voters: BTreeSet<StoreId>,
-    /// Learners, too.
+    /// Voters and learners.
     pub all: BTreeSet<StoreId>,
 }
 

@@ -32,9 +32,9 @@ const STORE: &[u8] = b"store/";
 pub struct MetaState {
     /// `None` until the cluster was initialised.
     pub cluster: Option<raft::ClusterRow>,
-    /// By id, deleted ones too.
+    /// Namespaces by id, including deleted ones.
     pub namespaces: BTreeMap<NamespaceId, raft::NamespaceRow>,
-    /// By name; deleted ones too.
+    /// Namespace ids by name, including deleted ones.
     pub by_name: BTreeMap<String, NamespaceId>,
     /// The members, including those that are joining or leaving.
     pub stores: BTreeMap<StoreId, raft::StoreRow>,
@@ -48,7 +48,7 @@ pub struct MetaState {
 pub type Rows = Vec<(Bytes, Bytes)>;
 
 impl MetaState {
-    /// Reads the rows.
+    /// Loads the tables from their rows.
     pub fn load(view: &dyn View) -> Result<MetaState, StorageError> {
         let mut state = MetaState::default();
         let range = KeyRange {
@@ -90,7 +90,7 @@ impl MetaState {
         Ok(())
     }
 
-    /// The namespace of a name, unless it was deleted.
+    /// Looks up a live namespace by name.
     pub fn namespace(&self, name: &str) -> Option<&raft::NamespaceRow> {
         self.by_name.get(name).and_then(|id| self.namespaces.get(id)).filter(|row| !row.deleted)
     }
@@ -122,8 +122,8 @@ impl MetaState {
         self.cluster = Some(row);
     }
 
-    /// Writes what the cluster starts from: stores, regions, `default`, declared namespaces. Does
-    /// nothing when that was done before.
+    /// Writes the initial stores, regions, `default` and declared namespaces. Does nothing if the cluster is already
+    /// initialised.
     pub fn init_cluster(&mut self, plan: &raft::ClusterPlan) -> Rows {
         let mut rows = Rows::new();
         if self.cluster.is_some() {
@@ -188,8 +188,8 @@ impl MetaState {
         rows
     }
 
-    /// Creates a namespace. A first write (`from_default`) finds one that is there already; a request
-    /// to create it is refused, unless it asks for just what is there.
+    /// Creates a namespace. If it exists, a first write (`from_default`) gets the existing one, and an explicit request
+    /// fails unless its settings match.
     pub fn create_namespace(
         &mut self,
         command: &raft::CreateNamespaceCommand,
@@ -253,7 +253,7 @@ impl MetaState {
         Ok((row, rows))
     }
 
-    /// The mode that the configurations of all members declare for a name, and the policies where they agree on those, too.
+    /// The mode that every member's configuration declares for a name, with the policies if those agree too.
     pub fn declared_by_all(&self, name: &str) -> Option<(i32, Option<raft::Policies>)> {
         let of = |row: &'_ raft::StoreRow| row.declared.iter().find(|it| it.name == name).cloned();
         let all: Vec<_> = self.stores.values().map(of).collect::<Option<_>>()?;
@@ -297,8 +297,7 @@ impl MetaState {
         Ok(rows)
     }
 
-    /// Deletes a namespace: its name stands for nothing from here on, and regions let go of what they hold
-    /// of it.
+    /// Deletes a namespace. Its name stops resolving, and the regions then drop its data.
     pub fn delete_namespace(
         &mut self,
         command: &raft::DeleteNamespaceCommand,
@@ -331,8 +330,8 @@ impl MetaState {
         mode.and_then(convert::mode).unwrap_or_default()
     }
 
-    /// Refuses what a store of this cluster would find in a log and not know. For whoever proposes it: once it
-    /// stands in the log it is too late.
+    /// Checks that every store supports a command of this wire version. Call it before proposing, because a store
+    /// cannot skip an entry that is already in the log.
     pub fn all_know(&self, wire_minor: u32, what: &str) -> Result<(), Error> {
         let older: Vec<String> = self
             .stores
@@ -363,7 +362,7 @@ impl MetaState {
         rows
     }
 
-    /// Notes that all regions have let go of a deleted namespace. Its name can be used again.
+    /// Records that all regions have dropped a deleted namespace, so that its name can be reused.
     pub(crate) fn settle_deletion(
         &mut self,
         settle: &raft::SettleDeletion,
@@ -382,9 +381,8 @@ impl MetaState {
         Ok((row, rows))
     }
 
-    /// Records what a store says of itself: where it is, what its configuration declares. Its UUID is
-    /// never changed by this: another disk under the same id is refused. Once a store has spoken for
-    /// itself, a change of what it declares is a vote.
+    /// Records a store's address and declared namespaces. Its UUID never changes, so another data directory under the
+    /// same id is rejected. After the first registration, a changed declaration is a vote.
     pub fn register_store(&mut self, command: &raft::RegisterStore) -> Result<Rows, Error> {
         let member = command.member.clone().unwrap_or_default();
         let id = StoreId::new(u64::from(member.store_id)).ok_or_else(|| {
@@ -444,7 +442,7 @@ pub fn updated_policies(
     })
 }
 
-/// Whether two sets of policies ask for the same; none at all asks for the defaults.
+/// Whether two sets of policies are equivalent. `None` means the defaults.
 fn same_policies(a: Option<&raft::Policies>, b: Option<&raft::Policies>) -> bool {
     match (convert::policies(a), convert::policies(b)) {
         (Ok(a), Ok(b)) => a == b,
@@ -452,13 +450,13 @@ fn same_policies(a: Option<&raft::Policies>, b: Option<&raft::Policies>) -> bool
     }
 }
 
-/// Nothing is in the tables yet.
+/// The error for tables that are not initialised yet.
 pub fn not_initialised() -> Error {
     Error::new(Reason::NotReady, "the cluster is still being initialised; try again")
         .outcome(Outcome::NotApplied)
 }
 
-/// There is no such namespace.
+/// The error for an unknown namespace.
 pub fn not_found(name: &str) -> Error {
     Error::new(
         Reason::NamespaceNotFound,
@@ -559,7 +557,7 @@ mod tests {
         );
     }
 
-    /// The store of the plan says what it is.
+    /// Registers the only store with this wire version.
     fn runs(state: &mut MetaState, wire_minor: u32) {
         let register =
             raft::RegisterStore { member: plan().members.pop(), wire_minor, ..Default::default() };
@@ -618,7 +616,7 @@ mod tests {
         assert_eq!((deleted.id, rows.len()), (2, 1));
         assert!(state.namespace("logs").is_none());
         for (command, reason) in [
-            // A late writer does not bring it back; and it is not created while regions hold the old one.
+            // A late write does not recreate the namespace, and neither does a create while regions hold the old one.
             (create("logs", true), Reason::NamespaceNotFound),
             (eventual.clone(), Reason::NotReady),
         ] {
@@ -635,7 +633,7 @@ mod tests {
         let (again, _) = state.create_namespace(&eventual).unwrap();
         assert_eq!((again.id, again.first_epoch), (3, 8));
         assert_eq!(state.namespace("logs"), Some(&again));
-        // A delayed word about the old one changes nothing of the new one.
+        // A delayed `SettleDeletion` cannot affect the new namespace.
         assert!(state.settle_deletion(&settle(3, 9)).is_err());
     }
 

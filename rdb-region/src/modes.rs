@@ -15,7 +15,7 @@ use rdb_proto::raft::{ClusterRow, NamespaceReport, RegionReport, State, SwitchPr
 use rdb_types::{Mode, NamespaceId, RegionId};
 use std::collections::BTreeMap;
 
-/// A mode of the wire, in words.
+/// The name of a wire-encoded mode.
 pub fn text_of(mode: i32) -> &'static str {
     convert::mode(mode).map_or("nothing", Mode::as_str)
 }
@@ -27,30 +27,29 @@ pub fn data_regions(cluster: Option<&ClusterRow>) -> Vec<RegionId> {
     ids.filter(|region| *region != RegionId::META).collect()
 }
 
-/// A region of a namespace, as the newest reports of it say.
+/// A namespace's state in one region, according to the newest reports.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RegionView {
-    /// As on the wire; 0: the region has not heard of the namespace, or nobody reports it.
+    /// The wire-encoded mode. 0 if the namespace is not installed in the region, or no store reports it.
     pub mode: i32,
-    /// The newest.
+    /// The newest epoch reported.
     pub epoch: u64,
-    /// The highest that the region was told.
+    /// The highest switch attempt that the region has received.
     pub attempt: u64,
-    /// It is taking no writes while its replicas come to agree.
+    /// Whether writes are paused while the replicas converge.
     pub sealing: bool,
-    /// From the store that leads it, of its newest attempt.
+    /// The leader's progress in the newest attempt.
     pub progress: Option<SwitchProgress>,
-    /// The longest that any replica, of those at the newest epoch, took no writes in the last change of
-    /// mode.
+    /// The longest write pause of the last mode change, among replicas at the newest epoch.
     pub write_pause_us: u64,
-    /// Replicas that report it at all, and those of them that are at the newest epoch.
+    /// The number of replicas that report the namespace.
     pub replicas: usize,
-    /// See [`RegionView::replicas`].
+    /// The number of those [`RegionView::replicas`] that are at the newest epoch.
     pub replicas_there: usize,
 }
 
 impl RegionView {
-    /// Whether the region is where this attempt leads.
+    /// Whether the region has completed this attempt.
     pub fn followed(&self, target: i32, attempt: u64) -> bool {
         self.mode == target && self.attempt >= attempt && !self.sealing
     }
@@ -73,7 +72,7 @@ impl RegionView {
             self.sealing = report.sealing;
         }
         let known = self.progress.as_ref().map_or(0, |progress| progress.attempt);
-        // A store that led the region before may still tell of an earlier attempt.
+        // A former leader may still report an earlier attempt.
         if let Some(progress) = &report.progress
             && progress.attempt >= known
         {
@@ -82,7 +81,7 @@ impl RegionView {
     }
 }
 
-/// What is known of a namespace's regions. Those that nobody reports are there, too.
+/// Merges reports into a view of each expected region. A region without reports gets the default view.
 pub fn regions<'r>(
     namespace: NamespaceId,
     expected: &[RegionId],
@@ -102,8 +101,8 @@ pub fn regions<'r>(
     views
 }
 
-/// For how long a namespace took no writes when it became so. Only a seal makes anybody wait: what regions
-/// report in an eventual namespace is of the last one.
+/// The write pause of the switch into the current mode. Only a seal pauses writes, so this is 0 for an eventual
+/// namespace, whose regions still report the previous seal.
 pub fn write_pause_us(mode: i32, regions: &BTreeMap<RegionId, RegionView>) -> u64 {
     if convert::mode(mode) != Some(Mode::Strong) {
         return 0;
@@ -112,7 +111,7 @@ pub fn write_pause_us(mode: i32, regions: &BTreeMap<RegionId, RegionView>) -> u6
     pauses.max().unwrap_or(0)
 }
 
-/// What people are told of a namespace's state.
+/// The namespace's state as shown to users.
 pub fn state(under_way: bool, regions: &BTreeMap<RegionId, RegionView>) -> State {
     if regions.values().any(|region| region.sealing) {
         State::Sealing
@@ -148,7 +147,7 @@ mod tests {
     #[test]
     fn the_newest_report_counts_whoever_brings_it() {
         let sealing = NamespaceReport { sealing: true, ..report(3, 4, 2) };
-        // Of one epoch the higher attempt is the later.
+        // Within an epoch, the higher attempt is newer.
         let told = report(3, 5, 2);
         for order in
             [[report(2, 3, 1), sealing.clone(), told.clone()], [told, report(2, 3, 1), sealing]]

@@ -10,7 +10,7 @@ use rdb_types::NamespaceId;
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
-/// What readers see of a region: its [`Summary`], the applied index to wait on, and its last changes.
+/// The readers' view of a region: its [`Summary`], the applied index to wait on, and its recent changes.
 pub struct SummaryCell {
     summary: RwLock<Summary>,
     applied: watch::Sender<u64>,
@@ -20,7 +20,7 @@ pub struct SummaryCell {
 
 impl SummaryCell {
     pub(super) fn new(mut summary: Summary, history: History) -> SummaryCell {
-        // A seal that is under way since before this start is not waited for without end.
+        // Start the timeout of any seal that was in progress before this restart.
         let sealing = summary.namespaces.iter();
         let sealing = sealing.filter(|(_, state)| state.sealing.is_some());
         let sealing: Vec<_> = sealing.map(|(namespace, _)| *namespace).collect();
@@ -36,23 +36,23 @@ impl SummaryCell {
         }
     }
 
-    /// Held while the data of an eventual namespace is changed, and while such a namespace goes from one
-    /// owner to the other: so neither the log nor the replica's own writer changes what is the other's.
+    /// Locks ownership of eventual data. Held while writing it and while a namespace changes owner, so that the log and
+    /// the eventual writer never modify each other's data.
     pub async fn own(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.owner.lock().await
     }
 
-    /// The last changes of the region.
+    /// The region's recent changes.
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// Tells of every change of the applied index.
+    /// Returns a receiver of the applied index.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
-    /// Looks at the summary. `read` must be short: apply waits for it.
+    /// Reads the summary. `read` must be brief, because it blocks apply.
     pub fn with<T>(&self, read: impl FnOnce(&Summary) -> T) -> T {
         read(&self.summary.read())
     }
@@ -62,11 +62,10 @@ impl SummaryCell {
         *self.applied.borrow()
     }
 
-    /// Resolves once the entry at `index` was applied. Pending for ever if it never is: callers bring
-    /// a deadline.
+    /// Resolves once the entry at `index` is applied. That may never happen, so callers need a deadline.
     pub async fn wait_applied(&self, index: u64) {
         let mut applied = self.applied.subscribe();
-        // An error means that the region is gone; whoever waits is dropped with it.
+        // An error means that the region is gone, and its waiters are dropped with it.
         while *applied.borrow() < index && applied.changed().await.is_ok() {}
     }
 
@@ -119,25 +118,25 @@ impl SummaryCell {
             summary.meta.clone_from(&state.meta);
             summary.checkpoints.clone_from(&state.checkpoints);
         }
-        // Last, so that a watch which began before this is told.
+        // Do this last, so that a watch that started before now is ended too.
         let gone = touched.iter();
         self.history.forget(gone.filter(|namespace| state.dropped.contains_key(namespace)));
         self.announce(state);
     }
 
-    /// From here on the rows are not to be read, and not even eventual namespaces of these be written.
+    /// Blocks reads of the region's rows, and eventual writes to the namespaces in `replacing`.
     pub(super) fn begin_installing(&self, replacing: BTreeSet<NamespaceId>) {
         let mut summary = self.summary.write();
         summary.installs += 1;
         summary.replacing = replacing;
     }
 
-    /// This replica serves nothing until it has a fresh copy.
+    /// Stops serving until a snapshot resync completes.
     pub(super) fn begin_resync(&self, why: &str) {
         self.summary.write().fresh_copy = Some(why.to_owned());
     }
 
-    /// The rows are those of `state` now.
+    /// Ends an install and publishes the new state.
     pub(super) fn replace(&self, state: &RegionState) {
         let mut summary = self.summary.write();
         let installs = summary.installs + 1;
@@ -156,7 +155,7 @@ impl SummaryCell {
     }
 }
 
-/// Measures how long a namespace takes no writes.
+/// Tracks how long a namespace's writes are paused.
 fn note_pause(summary: &mut Summary, namespace: NamespaceId, refuses: bool) {
     let known = summary.pauses.get(&namespace).copied().unwrap_or_default();
     let pause = match (known.since, refuses) {

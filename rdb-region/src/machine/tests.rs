@@ -27,9 +27,8 @@ async fn open(engine: Arc<MemoryEngine>) -> RegionMachine {
     opened.await.unwrap()
 }
 
-/// Regression: a store was killed in the middle of a seal and led the region after its start. What the seal needed was in no
-/// log any more; the leader's patience with it had never begun, so it was not given up, and nobody could write again.
-/// Found by seed 300116.
+/// Regression (seed 300116): a store was killed during a seal and led the region after restarting. The writes that the
+/// seal needed were in no log, but its timeout had never started. It was never aborted, and writes stayed blocked.
 #[tokio::test]
 async fn a_seal_that_is_under_way_at_a_start_is_waited_for_from_then_on() {
     let engine = Arc::new(MemoryEngine::new());
@@ -55,8 +54,7 @@ async fn a_seal_that_is_under_way_at_a_start_is_waited_for_from_then_on() {
     assert!(since(3).is_some() && since(4).is_none());
 }
 
-/// Whoever forgets something asks who has to have seen it, as of the index that it has applied: who was a
-/// member then, no earlier and no later. A list from elsewhere could be older than the index.
+/// Garbage collection needs the members as of exactly the applied index. A list from elsewhere could be older.
 #[tokio::test]
 async fn the_members_are_those_as_of_the_applied_index() {
     let mut machine = open(Arc::new(MemoryEngine::new())).await;
@@ -67,7 +65,7 @@ async fn the_members_are_those_as_of_the_applied_index() {
     for (index, joins) in [(1, 1), (2, 3), (3, 2)] {
         all.insert(joins);
         let nodes = all.iter().map(|id| (*id, StoreNode::default()));
-        // The first one votes, the others learn.
+        // The first store is a voter and the others are learners.
         let members = Membership::new(vec![[1].into()], nodes.collect::<BTreeMap<_, _>>());
         let entry =
             Entry { log_id: log_id(1, index), payload: EntryPayload::Membership(members.unwrap()) };
@@ -77,7 +75,7 @@ async fn the_members_are_those_as_of_the_applied_index() {
     }
 }
 
-/// Regression: the log was shortened while a replica put a snapshot in place, which then needed another one, and so on.
+/// Regression: the log was compacted while a replica installed a snapshot, so it needed another one, repeatedly.
 #[tokio::test(start_paused = true)]
 async fn the_log_is_not_shortened_while_a_snapshot_is_on_its_way() {
     let machine = open(Arc::new(MemoryEngine::new())).await;
@@ -91,11 +89,11 @@ async fn the_log_is_not_shortened_while_a_snapshot_is_on_its_way() {
     way.goes_on_for(std::time::Duration::from_secs(60));
     assert!(!machine.may_compact_log(false));
     assert!(machine.may_compact_log(true));
-    // A full disk comes first.
+    // A full disk takes priority.
     ways.force();
     assert!(machine.may_compact_log(false));
     assert!(!machine.may_compact_log(false));
-    // The receiver has to catch up, which takes it as long at the most.
+    // The receiver gets as long as the transfer took to catch up.
     second(20).await;
     way.arrived();
     drop(way);
@@ -104,7 +102,7 @@ async fn the_log_is_not_shortened_while_a_snapshot_is_on_its_way() {
     second(1).await;
     assert!(ways.is_owed() && !ways.is_owed());
     assert!(machine.may_compact_log(false));
-    // One that is given up counts no more.
+    // An abandoned transfer no longer holds the log.
     let way = frozen.snapshots_in_flight().begin();
     way.goes_on_for(std::time::Duration::from_secs(60));
     drop(way);

@@ -29,14 +29,14 @@ const MAX_GRANT_BYTES: usize = 4 << 10;
 /// A token with its grants parsed.
 #[derive(Debug, PartialEq)]
 pub struct Token {
-    /// As stored.
+    /// The stored row.
     pub row: TokenRow,
-    /// Without any that this release does not know.
+    /// The grants, omitting any that this release does not know.
     pub grants: Vec<Grant>,
 }
 
 impl Token {
-    /// Whether its time to live is over.
+    /// Whether the token's TTL has elapsed.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         (1..=now_ms).contains(&self.row.expires_at_ms)
     }

@@ -26,22 +26,22 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, NamespaceId, Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Why a switch that was cancelled is not done.
+/// The reason recorded for a cancelled switch.
 pub(crate) const CANCELLED: &str = "it was cancelled";
 
-/// Whether regions are still to follow what was asked for, or to go back.
+/// Whether a switch, or its rollback, is in progress.
 pub fn under_way(row: &NamespaceRow) -> bool {
     row.attempt > row.settled_attempt
 }
 
-/// Whether a switch that was given up or cancelled is being undone.
+/// Whether an aborted or cancelled switch is being rolled back.
 pub fn being_undone(row: &NamespaceRow) -> bool {
     under_way(row) && row.target == row.mode
 }
 
 impl MetaState {
-    /// Asks for a mode. Nothing changes where the namespace has it, or is on its way to it with no fewer
-    /// stores missing.
+    /// Requests a mode. Nothing changes if the namespace is in that mode, or is already switching to it without at
+    /// least these stores.
     pub fn set_target(&mut self, command: &raft::SetTarget) -> Result<(NamespaceRow, Rows), Error> {
         let row = self.namespace(&command.name).cloned();
         let row = row.ok_or_else(|| not_found(&command.name))?;
@@ -70,14 +70,14 @@ impl MetaState {
         }
         missing.extend(known);
         self.may_be_missing(convert::mode(wanted).unwrap_or_default(), &missing)?;
-        // What was done under the old number was done with all stores; the new one goes on from there.
+        // Work done under the old attempt included those stores, so the new attempt continues from it.
         Ok(self.begin(row, wanted, missing))
     }
 
-    /// Whether a namespace may switch to `wanted` without these stores.
+    /// Checks that a namespace may switch to `wanted` without these stores.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`: in words, why not.
+    /// `INVALID_ARGUMENT`, with the reason in its message.
     pub fn may_be_missing(&self, wanted: Mode, missing: &BTreeSet<u32>) -> Result<(), Error> {
         let refused = |text: String| {
             let error = Error::invalid("accept_missing", text);
@@ -154,7 +154,7 @@ impl MetaState {
         (row, rows)
     }
 
-    /// Ends an attempt, unless it has ended: all regions have followed it, or it is given up.
+    /// Ends an attempt that all regions have completed, or aborts it. Does nothing if it has already ended.
     pub fn settle_target(
         &mut self,
         command: &raft::SettleTarget,
@@ -167,7 +167,7 @@ impl MetaState {
         }
         if !command.why.is_empty() {
             if being_undone(&row) {
-                // There is nothing else to go back to.
+                // A rollback cannot be aborted.
                 return Ok((row, Rows::new()));
             }
             return Ok(self.turn_back(row, &command.why, command.waiting_for.clone()));
@@ -189,8 +189,7 @@ impl MetaState {
         }))
     }
 
-    /// Takes up what a store declares now, where that is not what it declared before: its vote, or the
-    /// end of one. The last vote starts the switch.
+    /// Adds or withdraws a store's votes where its declarations have changed. The last vote starts the switch.
     pub(super) fn count_votes(
         &mut self,
         rows: &mut Rows,
@@ -234,8 +233,7 @@ impl MetaState {
     }
 }
 
-/// The row with this vote in place of the store's earlier one. None at all, and one for the mode in force,
-/// takes the earlier one back.
+/// The row with the store's vote replaced. `None`, or a vote for the current mode, withdraws it.
 fn with_vote(row: &NamespaceRow, store: StoreId, mode: Option<i32>) -> NamespaceRow {
     let mut row = row.clone();
     let store_id = u32::from(store.get());
@@ -256,7 +254,7 @@ fn text_of(mode: i32) -> &'static str {
     convert::mode(mode).map_or("unknown", Mode::as_str)
 }
 
-/// Another switch is under way.
+/// The error for a request that conflicts with a switch in progress.
 pub(super) fn in_progress(row: &NamespaceRow) -> Error {
     let (name, mode, target) = (&row.name, text_of(row.mode), text_of(row.target));
     let (to, text) = if being_undone(row) {

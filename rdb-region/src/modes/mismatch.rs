@@ -15,23 +15,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What a store has of a namespace.
+/// A store's declared and applied mode of a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedMode {
-    /// As on the wire; 0: its configuration says nothing.
+    /// The wire-encoded mode in its configuration, or 0 if it declares none.
     pub declared: i32,
-    /// 0: it does not know the namespace.
+    /// The wire-encoded mode that it applies, or 0 if it does not know the namespace.
     pub applied: i32,
-    /// The highest of its regions.
+    /// The highest epoch among its regions.
     pub epoch: u64,
-    /// A region in which it is not where the cluster is: that region's epoch here and there.
+    /// A region in which the store lags, with the store's epoch and the cluster's.
     pub behind: Option<(RegionId, u64, u64)>,
-    /// It waits for a fresh copy, and serves nothing until then.
+    /// Whether it serves nothing until a snapshot resync.
     pub fresh_copy_needed: bool,
 }
 
 impl ObservedMode {
-    /// From what a store reports of its regions, measured against the newest that is known of each.
+    /// Compares a store's region reports with the newest known state of each region.
     pub fn of(
         row: &NamespaceRow,
         declared: i32,
@@ -53,7 +53,7 @@ impl ObservedMode {
 
     fn add(&mut self, region: RegionId, own: Option<&NamespaceReport>, newest: &RegionView) {
         let (mode, epoch) = own.map_or((0, 0), |own| (own.mode, own.epoch));
-        // Of regions that differ the mode of the one that is ahead is told.
+        // If regions differ, report the mode of the one with the highest epoch.
         if epoch >= self.epoch && mode != 0 {
             self.applied = mode;
         }
@@ -64,13 +64,12 @@ impl ObservedMode {
         }
     }
 
-    /// Whether its configuration says something else than the namespace is, or is on its way to. Which of
-    /// the two it will be is not known before the switch has ended.
+    /// Whether the declared mode is neither the current nor the target mode. Either may be final until the switch ends.
     pub fn declares_another(&self, row: &NamespaceRow) -> bool {
         self.declared != 0 && self.declared != row.target && self.declared != row.mode
     }
 
-    /// Whether it is not where the cluster is. While a namespace switches its regions may be in either mode.
+    /// Whether the applied state differs from the cluster's. During a switch, regions may be in either mode.
     pub fn applies_another(&self, row: &NamespaceRow) -> bool {
         let switching = row.attempt > row.settled_attempt;
         self.behind.is_some()
@@ -78,7 +77,7 @@ impl ObservedMode {
             || (!switching && self.applied != 0 && self.applied != row.mode)
     }
 
-    /// What of it is not the cluster's, in words.
+    /// Describes how the store differs from the cluster.
     pub fn differs(&self, row: &NamespaceRow) -> String {
         let mut words = Vec::new();
         if self.declares_another(row) {
@@ -90,7 +89,7 @@ impl ObservedMode {
         words.join(" and ")
     }
 
-    /// What it applies that is not the cluster's, in words.
+    /// Describes the mode and epoch that the store applies.
     pub fn applies(&self) -> String {
         let copy =
             if self.fresh_copy_needed { ", and is waiting for a snapshot resync" } else { "" };
@@ -107,15 +106,15 @@ impl ObservedMode {
 /// A mismatch that began or ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Of which namespace.
+    /// The namespace.
     pub namespace: NamespaceId,
-    /// At which store.
+    /// The store that differs.
     pub store: StoreId,
-    /// As it is now.
+    /// The store's current modes.
     pub has: ObservedMode,
-    /// It began; else it ended.
+    /// Whether the mismatch began, rather than ended.
     pub began: bool,
-    /// What of it is not the cluster's, in words.
+    /// A description of the difference.
     pub differs: String,
 }
 
@@ -124,7 +123,7 @@ struct Since {
     at: Instant,
     unix_ms: u64,
     told: bool,
-    /// As it was when it was last looked at, and what of it is not applied as the cluster has it.
+    /// The last observation. `applies` describes any difference in the applied mode.
     has: ObservedMode,
     applies: String,
 }
@@ -134,7 +133,7 @@ struct Since {
 pub struct Mismatches(BTreeMap<(NamespaceId, StoreId), Since>);
 
 impl Mismatches {
-    /// Takes note of what a store has now; says whether a mismatch began or ended by that.
+    /// Records a store's modes, and returns a change if a mismatch began or ended.
     pub fn observe(
         &mut self,
         row: &NamespaceRow,
@@ -174,13 +173,12 @@ impl Mismatches {
         Some(change(true, has))
     }
 
-    /// Forgets all that is not said to be worth keeping: namespaces that are gone, stores that somebody
-    /// else looks after.
+    /// Drops the entries that `keep` rejects, such as deleted namespaces or stores that another store tracks.
     pub fn retain(&mut self, keep: impl Fn(NamespaceId, StoreId) -> bool) {
         self.0.retain(|(namespace, store), _| keep(*namespace, *store));
     }
 
-    /// Those that count, for other stores.
+    /// Encodes the reported mismatches for other stores.
     pub fn to_wire(&self) -> Vec<ModeMismatch> {
         let told = self.0.iter().filter(|(_, since)| since.told);
         told.map(|((namespace, store), since)| ModeMismatch {
@@ -250,7 +248,7 @@ mod tests {
             (&settled, 0, says(EVENTUAL, 4), false, true),
             (&settled, 0, says(EVENTUAL, 5), false, true),
             (&settled, 0, RegionReport { region_id: 2, ..Default::default() }, false, true),
-            // On the way there either mode is applied somewhere, and either may be declared.
+            // During a switch, either mode may be applied or declared.
             (&switching, EVENTUAL, says(EVENTUAL, 5), false, false),
             (&switching, STRONG, says(STRONG, 5), false, false),
             (&switching, 0, says(STRONG, 4), false, true),
@@ -303,7 +301,7 @@ mod tests {
         assert_eq!(look(behind.clone(), 14), (None, vec![]));
         assert_eq!(look(behind.clone(), 15), (Some(true), lags(1005)));
         assert_eq!(look(ObservedMode::default(), 16), (Some(false), vec![]));
-        // It caught up in time: nobody is told.
+        // A store that catches up within the grace period is not reported.
         assert_eq!(look(behind, 17), (None, vec![]));
         assert_eq!(look(ObservedMode::default(), 18), (None, vec![]));
     }

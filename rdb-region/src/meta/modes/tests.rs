@@ -8,7 +8,7 @@ use rdb_proto::raft::{
 const STRONG: i32 = 1;
 const EVENTUAL: i32 = 2;
 
-/// Three stores, which have spoken for themselves, and the namespace `logs`, which is strong.
+/// Three registered stores and the strong namespace `logs`.
 fn three() -> MetaState {
     let mut state = MetaState::default();
     state.init_cluster(&ClusterPlan {
@@ -91,7 +91,7 @@ fn a_switch_is_asked_for_and_ends() {
     assert_eq!(rows.len(), 1);
     let end = done.last_switch.clone().unwrap();
     assert_eq!((end.attempt, end.from, end.to, end.done), (1, STRONG, EVENTUAL, true));
-    // What is repeated, and what comes late, changes nothing.
+    // Repeated and late commands change nothing.
     assert!(state.settle_target(&command).unwrap().1.is_empty());
     let late = settle(&state, 1, "too late");
     assert!(state.settle_target(&late).unwrap().1.is_empty());
@@ -160,10 +160,10 @@ fn a_larger_set_of_missing_stores_is_a_new_attempt_and_a_smaller_one_joins() {
         let (again, rows) = state.set_target(&ask(STRONG, missing)).unwrap();
         assert_eq!((again, rows.len()), (without.clone(), 0));
     }
-    // Together with what is missing already it would leave no majority.
+    // Combined with the stores already missing, this would leave no majority.
     let error = state.set_target(&ask(STRONG, &[2])).unwrap_err();
     assert_eq!(error.reason, Reason::InvalidArgument);
-    // The end of an attempt that is not the present one is none.
+    // Settling an outdated attempt does nothing.
     let command = settle(&state, 2, "");
     assert!(state.settle_target(&command).unwrap().1.is_empty());
     let command = settle(&state, 3, "");
@@ -197,7 +197,7 @@ fn a_cancelled_switch_is_undone_by_an_attempt_of_its_own() {
     assert!(back.accept_missing.is_empty());
     let end = back.last_switch.clone().unwrap();
     assert_eq!((end.attempt, end.done, end.why.as_str()), (2, false, CANCELLED));
-    // Nothing more can be asked of it but to go where it goes.
+    // During the rollback, only requests for its target are accepted.
     for command in [cancel(), ask(EVENTUAL, &[])] {
         let (again, rows) = state.set_target(&command).unwrap();
         assert_eq!((again, rows.len()), (back.clone(), 0));
@@ -210,7 +210,7 @@ fn a_cancelled_switch_is_undone_by_an_attempt_of_its_own() {
     let (settled, _) = state.settle_target(&command).unwrap();
     assert_eq!(where_it_is(&settled), (EVENTUAL, EVENTUAL, 3, 3));
     assert_eq!(settled.last_switch, back.last_switch);
-    // From here on it may be asked for again, under a number of its own.
+    // The switch can now be requested again, as a new attempt.
     let (asked, _) = state.set_target(&ask(STRONG, &[])).unwrap();
     assert_eq!(where_it_is(&asked), (EVENTUAL, STRONG, 4, 3));
 }
@@ -260,7 +260,7 @@ fn what_a_store_declares_first_is_no_vote() {
         assert_eq!(where_it_is(&after), (STRONG, STRONG, 0, 0));
         assert!(after.votes.is_empty());
     }
-    // Nor is what it declares again, as every start does.
+    // Repeating a declaration, as every start does, is not a vote either.
     assert!(register(&mut state, 1, Some(EVENTUAL)).votes.is_empty());
 }
 
@@ -268,7 +268,7 @@ fn what_a_store_declares_first_is_no_vote() {
 fn the_last_vote_starts_the_switch() {
     let mut state = three();
     assert_eq!(register(&mut state, 1, Some(EVENTUAL)).votes, [vote(1)]);
-    // Said twice is not voted twice.
+    // A repeated declaration does not vote twice.
     assert_eq!(register(&mut state, 1, Some(EVENTUAL)).votes, [vote(1)]);
     let two = register(&mut state, 3, Some(EVENTUAL));
     assert_eq!(two.votes, [vote(1), vote(3)]);
@@ -286,7 +286,7 @@ fn a_declaration_that_is_added_counts_and_one_that_is_removed_or_agrees_takes_th
     assert!(register(&mut state, 1, None).votes.is_empty());
     assert_eq!(register(&mut state, 1, Some(EVENTUAL)).votes, [vote(1)]);
     assert!(register(&mut state, 1, Some(STRONG)).votes.is_empty());
-    // So the other two are not all.
+    // The other two votes are therefore not unanimous.
     register(&mut state, 2, Some(EVENTUAL));
     let after = register(&mut state, 3, Some(EVENTUAL));
     assert_eq!(after.votes, [vote(2), vote(3)]);
@@ -300,9 +300,9 @@ fn every_switch_clears_the_votes_and_none_is_taken_while_one_is_under_way() {
     register(&mut state, 2, Some(EVENTUAL));
     let (asked, _) = state.set_target(&ask(EVENTUAL, &[])).unwrap();
     assert!(asked.votes.is_empty());
-    // The last file to be edited agrees with what is being done.
+    // The last configuration to be edited agrees with the switch.
     assert_eq!(register(&mut state, 3, Some(EVENTUAL)), asked);
-    // One that does not changes nothing either: who comes last is not counted alone.
+    // A disagreeing one changes nothing either, so a late change is never counted on its own.
     assert_eq!(register(&mut state, 2, Some(STRONG)), asked);
     let command = settle(&state, 1, "");
     let (done, _) = state.settle_target(&command).unwrap();
@@ -324,7 +324,7 @@ fn a_store_alone_switches_with_its_own_vote() {
     assert_eq!(where_it_is(&after), (STRONG, EVENTUAL, 1, 0));
 }
 
-/// What is written is what is held: the rows, read again, are the state.
+/// Reading the written rows back reproduces the in-memory state.
 #[test]
 fn the_rows_written_are_the_state_held() {
     let mut state = three();
