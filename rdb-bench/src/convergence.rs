@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_of_all_stores_are_added_and_told_by_their_bounds() {
+    fn buckets_sum_over_stores_and_quantiles_are_upper_bounds() {
         let text = |counts: [u64; 3]| {
             let mut text = String::from("# TYPE flaredb_convergence_seconds histogram\n");
             for (bound, count) in ["0.0125", "0.05", "+Inf"].iter().zip(counts) {

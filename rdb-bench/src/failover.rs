@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// How long a write may take before it counts as failed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a restarted store may take until it has what it missed.
-const CATCH_UP: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between a store's return and the next kill; drawn, so that kills meet every phase of a heartbeat.
 const CALM_MS: std::ops::Range<u64> = 1000..1500;
 /// Between two attempts of etcd's timed write.
@@ -106,7 +106,7 @@ async fn flaredb(server: &Server, times: u32) -> Result<String, Error> {
     let mut stores = FlareDb::start(server).await?;
     let version = stores.servers("FlareDB").version;
     let cluster = &mut stores.cluster;
-    cluster.timeout = CATCH_UP;
+    cluster.timeout = CATCH_UP_TIMEOUT;
     let client = security::client(ClientOptions {
         request_timeout: WRITE_TIMEOUT,
         ..ClientOptions::new(cluster.endpoints())
@@ -146,7 +146,7 @@ async fn flaredb(server: &Server, times: u32) -> Result<String, Error> {
 
 async fn etcd(program: &Path, times: u32) -> Result<String, Error> {
     let mut etcd = Etcd::start(program).await?;
-    etcd.cluster.timeout = CATCH_UP;
+    etcd.cluster.timeout = CATCH_UP_TIMEOUT;
     let callers = etcd.caller_at_each_node().await?;
     let mut writers = JoinSet::new();
     for (writer, caller) in callers.iter().cloned().cycle().take(WRITERS).enumerate() {
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_the_ninetieth_of_a_hundred_and_the_worst() {
+    fn reports_median_p90_and_worst() {
         let failovers = |count: u64| Failovers {
             times: (1..=count).map(|n| Duration::from_millis(n * 100)).collect(),
         };

@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_tells_both_directions() {
+    fn summary_covers_both_directions() {
         let switched = |to, gap, pause| Switched {
             to,
             gap: Duration::from_millis(gap),

@@ -123,7 +123,7 @@ fn every_installed_peer_gets_a_ratio() {
 }
 
 #[test]
-fn what_cannot_be_run_is_said_and_ends_with_1() {
+fn startup_failure_is_reported_and_exits_with_1() {
     let missing = bench(&["--target=flaredb", "--rdb-server=/no/such/rdb-server"]);
     let err = String::from_utf8_lossy(&missing.stderr);
     assert_eq!(missing.status.code(), Some(1), "{err}");
@@ -145,7 +145,7 @@ fn what_cannot_be_run_is_said_and_ends_with_1() {
 }
 
 #[test]
-fn a_wrong_command_line_ends_with_2() {
+fn usage_error_exits_with_2() {
     for args in [
         &["--seconds=0"][..],
         &["--callers=0"],

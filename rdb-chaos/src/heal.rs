@@ -30,10 +30,10 @@ const SHARED: u64 = 10;
 /// The timeout of a write or of a page of the final scan. It allows for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between progress reports while writing.
-const LOOK: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The polling interval for lag. A report is printed when the time since healing has grown by a factor of
 /// `REPORT_BACKOFF`.
-const LOOK_HEALED: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_BACKOFF: f64 = 1.05;
 
 /// The parameters of a run.
@@ -110,13 +110,13 @@ async fn on_cluster(
     cluster.heal()?;
     let healed = Instant::now();
     progress("healed; writes missing at each store, and its resident memory:".to_owned());
-    let mut told = 0.0;
+    let mut last_report = 0.0;
     let replica = loop {
         let replicas = replicas(cluster).await;
         memory.look(cluster);
         let (same, since) = (same(&replicas, &all), healed.elapsed().as_secs_f64());
-        if same.is_ok() || since >= told * REPORT_BACKOFF {
-            told = since;
+        if same.is_ok() || since >= last_report * REPORT_BACKOFF {
+            last_report = since;
             progress(format!("{since:>7.2} s  {}  {}", lags(&replicas, &all), memory.now()));
         }
         match same {
@@ -127,7 +127,7 @@ async fn on_cluster(
                     options.within
                 )));
             }
-            Err(_) => sleep(LOOK_HEALED).await,
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
     };
     let equal_after = healed.elapsed();
@@ -144,13 +144,13 @@ async fn on_cluster(
             replica.keys
         )));
     }
-    let over = |limit| memory.most.iter().find(|most| **most > limit);
-    if let Some(most) = options.resident_mib.and_then(over) {
-        return Err(Error::Broken(format!("a store held {most} MiB of memory")));
+    let over = |limit| memory.peak.iter().find(|peak| **peak > limit);
+    if let Some(peak) = options.resident_mib.and_then(over) {
+        return Err(Error::Broken(format!("a store held {peak} MiB of memory")));
     }
     Ok(Healed {
         equal_after,
-        resident_mib: memory.most,
+        resident_mib: memory.peak,
         keys: read,
         conflicts: (replica.conflicts, replica.conflicts_dropped),
     })
@@ -233,9 +233,9 @@ async fn write(
             }
         });
     }
-    let (began, mut told) = (Instant::now(), Instant::now());
+    let (began, mut last_report) = (Instant::now(), Instant::now());
     loop {
-        match tokio::time::timeout(LOOK_HEALED, callers.join_next()).await {
+        match tokio::time::timeout(POLL_INTERVAL, callers.join_next()).await {
             Ok(None) => break,
             Ok(Some(ended)) => {
                 let ended: Result<(), rdb_client::ClientError> =
@@ -249,8 +249,8 @@ async fn write(
             Err(_) => {}
         }
         memory.look(cluster);
-        if told.elapsed() >= LOOK {
-            told = Instant::now();
+        if last_report.elapsed() >= REPORT_INTERVAL {
+            last_report = Instant::now();
             let [one, two] = [0, 1].map(|side| sides[side].acknowledged.load(Ordering::Relaxed));
             progress(format!(
                 "{:>7.2} s  written {one:>9} | {two:>9}  {}",
@@ -389,7 +389,7 @@ async fn read(
 #[derive(Default)]
 struct Memory {
     last: [u64; STORES],
-    most: [u64; STORES],
+    peak: [u64; STORES],
 }
 
 impl Memory {
@@ -397,7 +397,7 @@ impl Memory {
         for store in 0..STORES {
             let bytes = cluster.node(store).resident_bytes();
             self.last[store] = bytes.unwrap_or(0) >> 20;
-            self.most[store] = self.most[store].max(self.last[store]);
+            self.peak[store] = self.peak[store].max(self.last[store]);
         }
     }
 
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_are_the_same_when_nothing_is_missing_and_nothing_differs() {
+    fn replicas_match_only_when_caught_up_and_equal() {
         let whole = || replica(&[(1, 5), (2, 8)], b"d");
         assert_eq!(same(&[whole(), whole(), whole()], &all()).unwrap().keys, 7);
         for other in [
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn one_key_in_ten_is_written_on_both_sides_with_values_that_tell_them_apart() {
+    fn shared_keys_get_a_different_value_on_each_side() {
         let (one, two) = (record(0, 20, 30), record(1, 20, 30));
         assert_eq!((&one.0, one.1.len()), (&two.0, 30));
         assert_ne!(one.1, two.1);

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 const PORT: u16 = 50051;
 const HTTP_PORT: u16 = 50052;
 /// An unused, locally administered MAC address.
-const NOBODY: &str = "02:00:00:00:de:ad";
+const BLACKHOLE_MAC: &str = "02:00:00:00:de:ad";
 
 /// A set of bridged network namespaces, removed on drop.
 pub struct Namespaces {
@@ -48,10 +48,10 @@ impl Namespaces {
         command(&format!("ip link set {bridge} up"))?;
         for store in 0..self.count {
             let (namespace, number) = (namespace(store), store + 1);
-            let cable = format!("{bridge}v{number}");
+            let veth = format!("{bridge}v{number}");
             command(&format!("ip netns add {namespace}"))?;
-            command(&format!("ip link add {cable} type veth peer name eth0 netns {namespace}"))?;
-            command(&format!("ip link set {cable} master {bridge} up"))?;
+            command(&format!("ip link add {veth} type veth peer name eth0 netns {namespace}"))?;
+            command(&format!("ip link set {veth} master {bridge} up"))?;
             command(&format!("ip -n {namespace} addr add {net}.{number}/24 dev eth0"))?;
             command(&format!("ip -n {namespace} link set eth0 up"))?;
             command(&format!("ip -n {namespace} link set lo up"))?;
@@ -88,7 +88,7 @@ impl Namespaces {
     pub fn block(&self, from: usize, to: usize) -> Result<(), Error> {
         let (namespace, ip) = (namespace(from), self.at(to, 0).ip());
         command(&format!(
-            "ip -n {namespace} neigh replace {ip} lladdr {NOBODY} dev eth0 nud permanent"
+            "ip -n {namespace} neigh replace {ip} lladdr {BLACKHOLE_MAC} dev eth0 nud permanent"
         ))
         .map(drop)
         .map_err(Error::Harness)

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 /// The number of acknowledged writes to wait for before a fault and after healing it.
 const CALM_WRITES: usize = 60;
 /// The scan timeout. A serving store responds at once; the margin is for a busy machine.
-const SCAN: Duration = Duration::from_secs(30);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -343,7 +343,7 @@ async fn one_round(
     // Every store must have every write acknowledged so far.
 
     for (store, reader) in (1..).zip(&readers(ctx.cluster, ctx.load)?) {
-        let lost = eventually(SCAN, "a scan of what was acknowledged", async || {
+        let lost = eventually(SCAN_TIMEOUT, "a scan of what was acknowledged", async || {
             ctx.load.missing(reader).await
         })
         .await?;

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_run_left_is_removed_and_what_is_kept_or_in_use_is_not() {
+    fn sweep_removes_only_unkept_directories_of_dead_runs() {
         let parent = tempfile::tempdir().unwrap();
         // Larger than any Linux process id.
         let [dead, kept] = [DIR, DIR].map(|prefix| format!("{prefix}4194999"));

@@ -48,13 +48,13 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_is_a_schedule() {
+    fn seed_determines_the_schedule() {
         assert_eq!(plans(5, 40), plans(5, 40));
         assert_ne!(plans(5, 40), plans(6, 40));
     }
 
     #[test]
-    fn every_kind_comes_before_any_comes_again() {
+    fn every_kind_occurs_before_any_repeats() {
         let mut kinds: Vec<Kind> =
             plans(9, Kind::ALL.len()).into_iter().map(|(kind, _)| kind).collect();
         kinds.sort();
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_lasts_longer_than_it_may() {
+    fn durations_respect_the_cap() {
         let longest = Duration::from_secs(8);
         let open = [Kind::FreezeLeader, Kind::CutLeader, Kind::CutAll];
         let all = Schedule::new(3, &open, longest).take(60);

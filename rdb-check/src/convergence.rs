@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_not_made_is_a_failure() {
+    fn incomplete_comparison_fails() {
         assert_eq!(problems(&[]), [Problem::NothingToCompare { replicas: 0 }]);
         let one = replica("one", 9, &[]);
         assert_eq!(
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_out_of_order_or_with_a_key_twice_is_not_trusted() {
+    fn unordered_or_duplicate_keys_are_rejected() {
         for scan in [[("b", 1), ("a", 1)], [("a", 1), ("a", 1)]] {
             let found = problems(&[replica("one", 9, &scan), replica("two", 9, &scan)]);
             let unordered =

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bounds_are_sharp() {
+    fn bounds_are_exact() {
         let table = [
             ((0, 0, 0), true),
             ((0, 0, 1), false),
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_violation_says_which_way() {
+    fn violation_distinguishes_lost_from_extra_increments() {
         let lost = check(5, 2, 3).expect_err("two are missing").to_string();
         assert!(lost.contains("2 acknowledged increments are lost"), "{lost}");
         let extra = check(5, 2, 10).expect_err("three too many").to_string();

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_returns_before_being_invoked() {
+    fn return_before_invocation_is_invalid() {
         let mut early = call(Op::Read, Outcome::Read(None));
         early.returned_ns = Some(4);
         let why = early.validate().expect_err("it returned at 4 and was invoked at 5");

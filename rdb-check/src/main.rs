@@ -46,7 +46,7 @@ enum Expected {
 
 fn main() -> ExitCode {
     let Command::Jepsen { files, expect, explain } = Cli::parse().command;
-    match judge_files(&files, expect, explain) {
+    match check_files(&files, expect, explain) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         // The output is closed or unwritable, so there is nowhere to report the error.
@@ -55,15 +55,15 @@ fn main() -> ExitCode {
 }
 
 /// Checks every file, continuing after failures. Returns whether all succeeded.
-fn judge_files(files: &[PathBuf], expect: Option<Expected>, explain: bool) -> io::Result<bool> {
+fn check_files(files: &[PathBuf], expect: Option<Expected>, explain: bool) -> io::Result<bool> {
     let (mut out, mut err) = (io::stdout().lock(), io::stderr().lock());
-    let mut all_well = true;
+    let mut all_ok = true;
     for file in files {
         let calls = match jepsen::read_file(file) {
             Ok(calls) => calls,
             Err(error) => {
                 writeln!(err, "rdb-check: {error}")?;
-                all_well = false;
+                all_ok = false;
                 continue;
             }
         };
@@ -78,7 +78,7 @@ fn judge_files(files: &[PathBuf], expect: Option<Expected>, explain: bool) -> io
             }
             Verdict::Undecided { why } => {
                 writeln!(err, "rdb-check: {file}: undecided: {why}")?;
-                all_well = false;
+                all_ok = false;
                 continue;
             }
         };
@@ -87,8 +87,8 @@ fn judge_files(files: &[PathBuf], expect: Option<Expected>, explain: bool) -> io
             Expected::NotLinearizable => "not_linearizable",
         };
         writeln!(out, "{file} {name}")?;
-        all_well &= expect.is_none_or(|expected| expected == found);
+        all_ok &= expect.is_none_or(|expected| expected == found);
     }
     out.flush()?;
-    Ok(all_well)
+    Ok(all_ok)
 }

@@ -125,7 +125,7 @@ mod tests {
     use crate::check_linearizable;
 
     #[test]
-    fn times_go_up_though_the_clock_stands_still() {
+    fn times_increase_while_the_clock_is_paused() {
         let recorder = Recorder::with_clock(|| 7);
         let write = recorder.invoke(1, 0, Op::Write(4));
         recorder.complete(write, Outcome::Done);

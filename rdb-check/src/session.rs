@@ -164,7 +164,7 @@ mod tests {
     }
 
     /// The indexes of the events that are violations.
-    fn judge(events: &[Seen]) -> Vec<usize> {
+    fn violation_indexes(events: &[Seen]) -> Vec<usize> {
         check(events).err().unwrap_or_default().iter().map(|violation| violation.index).collect()
     }
 
@@ -189,34 +189,34 @@ mod tests {
         ];
         for (events, expected) in table {
             let events: Vec<_> = events.iter().map(|event| seen(1, 1, *event)).collect();
-            assert_eq!(judge(&events), expected, "{events:?}");
+            assert_eq!(violation_indexes(&events), expected, "{events:?}");
         }
     }
 
     #[test]
-    fn sessions_and_keys_are_judged_apart() {
+    fn sessions_and_keys_are_independent() {
         let events = [
             seen(1, 1, Event::Found(9)),
             seen(2, 1, Event::Found(3)),
             seen(1, 2, Event::Found(3)),
             seen(2, 1, Event::Found(2)),
         ];
-        assert_eq!(judge(&events), [3]);
+        assert_eq!(violation_indexes(&events), [3]);
     }
 
     #[test]
     fn a_delete_by_another_session_explains_absence_from_its_version_on() {
         let deleted = seen(2, 1, Event::Deleted(Some(7)));
         let absent = seen(1, 1, Event::Absent);
-        assert_eq!(judge(&[seen(1, 1, Event::Found(5)), absent, deleted]), []);
-        assert_eq!(judge(&[seen(1, 1, Event::Found(8)), absent, deleted]), [1]);
+        assert_eq!(violation_indexes(&[seen(1, 1, Event::Found(5)), absent, deleted]), []);
+        assert_eq!(violation_indexes(&[seen(1, 1, Event::Found(8)), absent, deleted]), [1]);
         // After observing the delete, the session must not read the deleted version.
         let back = seen(1, 1, Event::Found(5));
-        assert_eq!(judge(&[seen(1, 1, Event::Found(5)), absent, back, deleted]), [2]);
+        assert_eq!(violation_indexes(&[seen(1, 1, Event::Found(5)), absent, back, deleted]), [2]);
     }
 
     #[test]
-    fn a_violation_can_be_read() {
+    fn violation_message_names_session_key_and_versions() {
         let events = [seen(4, 2, Event::Wrote(5)), seen(4, 2, Event::Found(3))];
         let violations = check(&events).expect_err("the session does not see its own write");
         assert_eq!(

@@ -106,13 +106,13 @@ impl Writes {
 mod tests {
     use super::*;
 
-    fn judge(acknowledged: &[u64], unknown: &[u64], found: &[u64]) -> Report<u64> {
+    fn check_slices(acknowledged: &[u64], unknown: &[u64], found: &[u64]) -> Report<u64> {
         let set = |elements: &[u64]| elements.iter().copied().collect();
         check(&set(acknowledged), &set(unknown), &set(found))
     }
 
     #[test]
-    fn each_kind_of_element_is_told_apart() {
+    fn classifies_missing_unexpected_and_recovered() {
         //                 acknowledged, unknown, found -> missing, unexpected, recovered
         type Three = [&'static [u64]; 3];
         let table: [(Three, Three); 8] = [
@@ -126,7 +126,7 @@ mod tests {
             ([&[1, 2], &[3], &[3, 4]], [&[1, 2], &[4], &[3]]),
         ];
         for ([acknowledged, unknown, found], expected) in table {
-            let report = judge(acknowledged, unknown, found);
+            let report = check_slices(acknowledged, unknown, found);
             let kinds = [&report.missing, &report.unexpected, &report.recovered];
             let kinds = kinds.map(|kind| kind.iter().copied().collect::<Vec<_>>());
             assert_eq!(kinds, expected, "{acknowledged:?} {unknown:?} {found:?}");
@@ -136,9 +136,9 @@ mod tests {
     }
 
     #[test]
-    fn a_long_loss_is_cut_short() {
+    fn long_lists_are_truncated() {
         let all: Vec<u64> = (0..50).collect();
-        let text = judge(&all, &[], &[77]).to_string();
+        let text = check_slices(&all, &[], &[77]).to_string();
         assert!(text.contains("50 of them missing ([0, 1, 2"), "{text}");
         assert!(!text.contains("10,") && text.contains("the first ones"), "{text}");
         assert!(text.contains("1 found that nobody added ([77])"), "{text}");

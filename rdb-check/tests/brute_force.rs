@@ -112,7 +112,7 @@ fn nearly_right_histories_get_the_verdict_of_brute_force() {
 
 /// The calls that returned before the stuck call can be ordered, but not together with it.
 #[test]
-fn explanations_name_the_first_call_that_cannot_be() {
+fn explanation_blames_the_first_impossible_call() {
     // A search that stops at the first hopeless state would blame the wrong call.
     let mut explained = 0;
     for seed in 0..3000 {

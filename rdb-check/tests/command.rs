@@ -31,7 +31,7 @@ fn run(arguments: &[&str]) -> (Option<i32>, String, String) {
 }
 
 #[test]
-fn one_line_for_each_file_and_a_violation_is_a_result() {
+fn prints_a_verdict_per_file_and_exits_with_0() {
     let (code, out, err) = run(&["jepsen", GOOD, BAD, GOOD]);
     let expected = format!("{GOOD} linearizable\n{BAD} not_linearizable\n{GOOD} linearizable\n");
     assert_eq!((code, out.as_str(), err.as_str()), (Some(0), expected.as_str(), ""));
@@ -64,7 +64,7 @@ fn an_explanation_goes_to_standard_error() {
 }
 
 #[test]
-fn wrong_usage_is_told_apart() {
+fn usage_error_exits_with_2() {
     for arguments in [&[][..], &["jepsen"], &["jepsen", "--no-such-flag", GOOD], &["etcd", GOOD]] {
         let (code, out, err) = run(arguments);
         assert_eq!((code, out.as_str()), (Some(2), ""), "{arguments:?}");

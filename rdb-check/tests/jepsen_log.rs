@@ -56,7 +56,7 @@ fn every_kind_of_event_is_understood() {
 }
 
 #[test]
-fn a_bad_line_is_refused_with_its_place_and_the_reason() {
+fn bad_line_is_rejected_with_location_and_reason() {
     let table = [
         ("hello", "\"hello\" is no process number"),
         ("INFO  jepsen.core - Running test", "\"Running\" is no process number"),
@@ -98,7 +98,7 @@ fn a_bad_line_is_refused_with_its_place_and_the_reason() {
 }
 
 #[test]
-fn a_log_without_events_is_no_good_history() {
+fn log_without_events_is_rejected() {
     for text in ["", "\n \n", ":nemesis :info :start nil\n"] {
         let error = parse("x.log", text).expect_err("nothing in it");
         assert!(matches!(error, Error::Empty { .. }), "{error}");
@@ -107,7 +107,7 @@ fn a_log_without_events_is_no_good_history() {
 }
 
 #[test]
-fn a_file_that_is_missing_or_no_text_is_refused_by_name() {
+fn missing_or_binary_file_is_rejected_by_name() {
     let directory = tempfile::tempdir().expect("a directory");
     let binary = directory.path().join("binary.log");
     std::fs::write(&binary, [0xff, 0xfe, 0x00]).expect("written");
@@ -121,7 +121,7 @@ fn a_file_that_is_missing_or_no_text_is_refused_by_name() {
 /// A log truncated at any byte is parsed or rejected, never misread as complete. Calls in flight at that point are
 /// unknown.
 #[test]
-fn a_log_that_was_cut_is_read_as_far_as_it_goes() {
+fn truncated_log_is_parsed_as_a_prefix() {
     let text = "0 :invoke :write 1\n0 :ok :write 1\n1 :invoke :read nil\n1 :ok :read 1\n";
     let whole = good(text);
     for end in 1..text.len() {
@@ -130,9 +130,9 @@ fn a_log_that_was_cut_is_read_as_far_as_it_goes() {
         };
         assert!(calls.len() <= whole.len());
         for (cut, call) in calls.iter().zip(&whole) {
-            let as_it_was = cut == call;
-            let under_way = cut.outcome == Outcome::Unknown && cut.op == call.op;
-            assert!(as_it_was || under_way, "cut at {end}: {cut:?}");
+            let unchanged = cut == call;
+            let in_flight = cut.outcome == Outcome::Unknown && cut.op == call.op;
+            assert!(unchanged || in_flight, "cut at {end}: {cut:?}");
         }
     }
 }

@@ -8,7 +8,7 @@ const READ: Op = Op::Read;
 const DONE: Outcome = Outcome::Done;
 const LOST: Outcome = Outcome::CasLost;
 const UNKNOWN: Outcome = Outcome::Unknown;
-const REFUSED: Outcome = Outcome::NotApplied;
+const REJECTED: Outcome = Outcome::NotApplied;
 const NIL: Outcome = Outcome::Read(None);
 
 const fn write(value: u64) -> Op {
@@ -51,7 +51,7 @@ fn verdict_is(good: bool, rows: &[Row]) {
 }
 
 #[test]
-fn nothing_happened() {
+fn empty_history_is_linearizable() {
     verdict_is(true, &[]);
 }
 
@@ -103,7 +103,7 @@ fn a_done_cas_needs_its_value() {
 }
 
 #[test]
-fn of_two_overlapping_cas_from_one_value_one_loses() {
+fn only_one_of_two_overlapping_cas_wins() {
     let start = (1, 2, write(1), DONE);
     verdict_is(false, &[start, (3, 6, cas(1, 2), DONE), (4, 5, cas(1, 3), DONE)]);
     verdict_is(true, &[start, (3, 6, cas(1, 2), DONE), (4, 5, cas(1, 3), LOST)]);
@@ -113,7 +113,7 @@ fn of_two_overlapping_cas_from_one_value_one_loses() {
 }
 
 #[test]
-fn a_lost_cas_tells_that_its_value_was_not_there() {
+fn lost_cas_implies_a_different_value() {
     verdict_is(true, &[(1, 2, write(1), DONE), (3, 4, cas(2, 3), LOST), (5, 6, READ, saw(1))]);
     verdict_is(false, &[(1, 2, write(1), DONE), (3, 4, cas(1, 3), LOST)]);
     verdict_is(false, &[(1, 2, cas(2, 3), LOST), (3, 4, READ, saw(3))]);
@@ -146,18 +146,18 @@ fn a_lost_cas_tells_that_its_value_was_not_there() {
 }
 
 #[test]
-fn what_was_not_applied_tells_nothing() {
+fn unapplied_calls_are_ignored() {
     for op in [write(1), create(1), Op::Delete, READ] {
-        verdict_is(true, &[(1, 2, op, REFUSED), (3, 4, READ, NIL)]);
-        verdict_is(false, &[(1, 2, op, REFUSED), (3, 4, READ, saw(1))]);
-        verdict_is(true, &[(1, 2, write(7), DONE), (3, 4, op, REFUSED), (5, 6, READ, saw(7))]);
+        verdict_is(true, &[(1, 2, op, REJECTED), (3, 4, READ, NIL)]);
+        verdict_is(false, &[(1, 2, op, REJECTED), (3, 4, READ, saw(1))]);
+        verdict_is(true, &[(1, 2, write(7), DONE), (3, 4, op, REJECTED), (5, 6, READ, saw(7))]);
     }
     // Unlike a lost swap, a rejected one says nothing about the register's value.
-    verdict_is(true, &[(1, 2, write(1), DONE), (3, 4, cas(1, 2), REFUSED)]);
+    verdict_is(true, &[(1, 2, write(1), DONE), (3, 4, cas(1, 2), REJECTED)]);
 }
 
 #[test]
-fn what_is_unknown_applies_late_or_never_but_once_and_not_early() {
+fn unknown_call_applies_at_most_once_after_its_invocation() {
     let late = (1, 2, write(1), UNKNOWN);
     verdict_is(true, &[late, (3, 4, READ, NIL), (5, 6, READ, saw(1)), (7, 8, READ, saw(1))]);
     verdict_is(true, &[late, (3, 4, READ, NIL), (5, 6, READ, NIL)]);
@@ -206,7 +206,7 @@ fn every_link_of_a_chain_is_used_once() {
 }
 
 #[test]
-fn keys_are_registers_of_their_own() {
+fn keys_are_independent_registers() {
     let mut calls = history(&[(1, 2, write(1), DONE), (3, 4, READ, NIL)]);
     assert!(!check_linearizable(&calls).is_linearizable());
     calls[1].key = 7;
@@ -214,7 +214,7 @@ fn keys_are_registers_of_their_own() {
 }
 
 #[test]
-fn a_call_that_cannot_be_is_undecided() {
+fn malformed_call_is_undecided() {
     let bad: [Row; 5] = [
         (1, 2, READ, DONE),
         (1, 2, write(1), NIL),
@@ -255,7 +255,7 @@ fn an_exhausted_budget_is_undecided_and_hides_no_violation() {
 }
 
 #[test]
-fn an_explanation_can_be_read() {
+fn explanation_lists_the_relevant_calls() {
     let mut calls = history(&[
         (1, 2, write(1), DONE),
         (3, 4, write(2), DONE),

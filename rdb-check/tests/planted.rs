@@ -16,7 +16,7 @@ use support::{Random, Workload, simulate};
 
 /// A check takes about 50 ms. This limit tolerates a busy machine, but is far below the time of a search without
 /// reductions.
-const SOON: Duration = Duration::from_secs(5);
+const TIME_LIMIT: Duration = Duration::from_secs(5);
 
 fn recorded(seed: u64) -> Vec<Call> {
     simulate(&Workload {
@@ -30,16 +30,16 @@ fn recorded(seed: u64) -> Vec<Call> {
 }
 
 #[track_caller]
-fn judge(calls: &[Call]) -> Verdict {
+fn check_timed(calls: &[Call]) -> Verdict {
     let start = Instant::now();
     let verdict = check_linearizable(calls);
-    assert!(start.elapsed() < SOON, "took {:?}", start.elapsed());
+    assert!(start.elapsed() < TIME_LIMIT, "took {:?}", start.elapsed());
     verdict
 }
 
 #[track_caller]
 fn violation(calls: &[Call]) -> Box<Explanation> {
-    match judge(calls) {
+    match check_timed(calls) {
         Verdict::NotLinearizable(explanation) => explanation,
         other => panic!("the planted violation was not found: {other}"),
     }
@@ -63,7 +63,7 @@ fn good_histories_pass() {
         let calls = recorded(seed);
         let unknown = calls.iter().filter(|call| call.outcome == Outcome::Unknown).count();
         assert!(unknown > 30, "only {unknown} unknown outcomes");
-        assert_eq!(judge(&calls), Verdict::Linearizable, "seed {seed}");
+        assert_eq!(check_timed(&calls), Verdict::Linearizable, "seed {seed}");
     }
 }
 
@@ -79,7 +79,7 @@ fn good_histories_with_few_values_pass() {
             values: Some(5),
             ..Workload::default()
         });
-        assert_eq!(judge(&calls), Verdict::Linearizable, "seed {seed}");
+        assert_eq!(check_timed(&calls), Verdict::Linearizable, "seed {seed}");
     }
 }
 
@@ -93,7 +93,7 @@ fn many_processes_on_one_key_are_decided() {
             unknown_permille: 10,
             ..Workload::default()
         });
-        assert_eq!(judge(&calls), Verdict::Linearizable, "seed {seed}");
+        assert_eq!(check_timed(&calls), Verdict::Linearizable, "seed {seed}");
     }
 }
 
@@ -167,7 +167,7 @@ fn two_winners_of_one_cas_are_found() {
 }
 
 #[test]
-fn a_value_from_nowhere_is_found() {
+fn read_of_an_unwritten_value_is_found() {
     let mut calls = recorded(9);
     let read = |call: &Call| matches!(call.outcome, Outcome::Read(_));
     let index = calls.iter().rposition(read).expect("half of them are reads");

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tilde_that_the_shell_left_is_the_home_directory() {
+    fn unexpanded_tilde_is_the_home_directory() {
         let args = Args::parse_from(["flaredb", "put", "k", "--file=~/value"]);
         let expected = std::env::home_dir().unwrap().join("value");
         assert!(format!("{args:?}").contains(&format!("{expected:?}")), "{args:?}");

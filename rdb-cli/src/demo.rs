@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_temporary_directory_goes_unless_it_is_kept_and_a_given_one_stays() {
+    async fn only_an_unkept_temporary_directory_is_removed() {
         let gone = DataDir::choose(None).unwrap();
         let path = gone.path().to_owned();
         fs::create_dir(path.join("store-1")).unwrap();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_promise_is_no_success() {
+    fn violation_fails_the_verdict() {
         let finding = |broken: Option<&str>| Finding {
             promise: "p",
             seen: "s".into(),

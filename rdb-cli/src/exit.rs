@@ -84,7 +84,7 @@ impl fmt::Display for Error {
                         "\n  or ask another store with --endpoints HOST:PORT,... (or FLAREDB_ENDPOINTS)"
                     )?;
                 }
-                if let Some(outcome) = unsaid_outcome(&said, &error.metadata) {
+                if let Some(outcome) = outcome_hint(&said, &error.metadata) {
                     write!(f, "\n  {outcome}")?;
                 }
                 let id = error.request_id.as_deref().and_then(|id| std::str::from_utf8(id).ok());
@@ -102,7 +102,7 @@ impl fmt::Display for Error {
 }
 
 /// Describes the outcome of a write, if the store reported one and `message` does not mention it.
-fn unsaid_outcome(message: &str, metadata: &BTreeMap<String, String>) -> Option<&'static str> {
+fn outcome_hint(message: &str, metadata: &BTreeMap<String, String>) -> Option<&'static str> {
     let outcome = metadata.get("outcome")?;
     if message.contains("applied") {
         return None;
@@ -165,15 +165,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_became_of_a_change_is_said_once() {
+    fn write_outcome_is_reported_once() {
         let said = |message: &str, outcome: &str| {
             let metadata = [("outcome".to_owned(), outcome.to_owned())];
-            unsaid_outcome(message, &BTreeMap::from(metadata))
+            outcome_hint(message, &BTreeMap::from(metadata))
         };
         let no_quorum = "region 1 has had no leader with a quorum for 3.0 s";
         assert_eq!(said(no_quorum, "not_applied"), Some("Nothing was applied."));
         assert!(said(no_quorum, "unknown").is_some_and(|it| it.contains("may have been applied")));
         assert_eq!(said("so the write was not applied", "not_applied"), None);
-        assert_eq!(unsaid_outcome(no_quorum, &BTreeMap::new()), None, "a read");
+        assert_eq!(outcome_hint(no_quorum, &BTreeMap::new()), None, "a read");
     }
 }

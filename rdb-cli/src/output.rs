@@ -10,13 +10,13 @@ use serde_json::Value;
 use std::io::{self, BufWriter, IsTerminal, Write};
 
 /// Rows per table. A longer result is printed as several tables, so that it streams and is never held in memory whole.
-const ROWS_TOGETHER: usize = 1000;
+const ROWS_PER_TABLE: usize = 1000;
 
 /// The maximum number of characters shown in a cell.
-const CELL: usize = 1000;
+const MAX_CELL_CHARS: usize = 1000;
 
 /// The width assumed for a terminal that does not report one.
-const UNKNOWN_COLUMNS: u16 = 80;
+const FALLBACK_COLUMNS: u16 = 80;
 
 /// Writes a command's results to stdout.
 pub(crate) struct Output {
@@ -87,7 +87,7 @@ impl Output {
         let done = match self.format {
             Format::Table => {
                 self.rows.push(item.row.into_iter().map(shortened).collect());
-                if self.rows.len() == ROWS_TOGETHER { self.flush_table() } else { Ok(()) }
+                if self.rows.len() == ROWS_PER_TABLE { self.flush_table() } else { Ok(()) }
             }
             Format::Jsonl => writeln!(self.out, "{}", item.json),
             Format::Json if self.is_list => {
@@ -120,7 +120,7 @@ impl Output {
 
 /// Truncates a long cell, because layout time is quadratic in its length.
 fn shortened(cell: String) -> String {
-    match cell.char_indices().nth(CELL) {
+    match cell.char_indices().nth(MAX_CELL_CHARS) {
         None => cell,
         Some((end, _)) => {
             let more = cell[end..].chars().count();
@@ -155,7 +155,7 @@ fn table_within(terminal_columns: Option<u16>, header: &[&str], rows: Vec<Vec<St
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     match terminal_columns {
         // Some container and editor terminals report a width of 0, which would wrap after every character.
-        Some(0) => drop(table.set_width(UNKNOWN_COLUMNS)),
+        Some(0) => drop(table.set_width(FALLBACK_COLUMNS)),
         Some(columns) => drop(table.set_width(columns)),
         None => {}
     }
@@ -185,14 +185,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_cell_says_how_much_more_there_is() {
-        assert_eq!(shortened("é".repeat(CELL)), "é".repeat(CELL));
-        let long = shortened("é".repeat(CELL + 7));
+    fn truncated_cell_shows_omitted_length() {
+        assert_eq!(shortened("é".repeat(MAX_CELL_CHARS)), "é".repeat(MAX_CELL_CHARS));
+        let long = shortened("é".repeat(MAX_CELL_CHARS + 7));
         assert!(long.ends_with("é... (7 more; `-o json` has all)"), "{long}");
     }
 
     #[test]
-    fn a_terminal_that_does_not_know_its_width_is_80_columns_wide() {
+    fn zero_terminal_width_falls_back_to_80_columns() {
         let table = |columns| {
             let row = ["region 2", &"leads ".repeat(30)].map(str::to_owned).to_vec();
             table_within(columns, &["WHAT", "STATE"], vec![row])

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_stays_text_and_bytes_say_what_they_are() {
+    fn utf8_prints_as_text_and_binary_as_labelled_base64() {
         let mut object = Map::new();
         insert(&mut object, "key", "käse".as_bytes());
         insert(&mut object, "value", &[0xFF, 0x00]);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_as_base64_can_be_given_back() {
+    fn base64_arguments_are_decoded() {
         assert_eq!(&argument("KEY", "/wA=", true).unwrap()[..], &[0xFF, 0x00]);
         assert_eq!(&argument("KEY", "/wA=", false).unwrap()[..], b"/wA=");
         assert!(argument("KEY", "???", true).is_err());

@@ -93,7 +93,7 @@ fn http_port() -> String {
 }
 
 #[test]
-fn an_endpoint_that_is_the_http_port_is_suspected() {
+fn connecting_to_the_http_port_prints_a_hint() {
     let ran = run(&http_port(), &["get", "k"]);
     assert_eq!((ran.code, ran.out()), (4, ""), "{}", ran.err);
     assert!(ran.err.contains("--http-addr"), "{}", ran.err);
@@ -159,7 +159,7 @@ fn help_names_every_command_and_the_exit_codes() {
 }
 
 #[test]
-fn what_is_not_well_formed_is_exit_code_2_and_nothing_on_stdout() {
+fn usage_errors_exit_2_with_empty_stdout() {
     let wrong: &[&[&str]] = &[
         &[],
         &["gte", "k"],
@@ -198,7 +198,7 @@ fn what_is_not_well_formed_is_exit_code_2_and_nothing_on_stdout() {
 }
 
 #[test]
-fn a_refused_flag_is_called_by_its_name() {
+fn invalid_flag_error_names_the_flag() {
     let cases: &[(&[&str], &str)] = &[
         (&["put", "k", "v", "--ttl", "-5s"], "--ttl"),
         (&["ns", "create", "n", "--conflict-log", "0"], "switched off"),
@@ -218,7 +218,7 @@ fn a_refused_flag_is_called_by_its_name() {
 }
 
 #[test]
-fn no_store_is_exit_code_4_at_once_with_what_to_do() {
+fn unreachable_store_exits_4_immediately_with_a_remedy() {
     for args in [&["get", "k"][..], &["put", "k", "v"], &["scan"], &["status"], &["ns", "list"]] {
         let began = Instant::now();
         let address = nowhere();
@@ -232,7 +232,7 @@ fn no_store_is_exit_code_4_at_once_with_what_to_do() {
 }
 
 #[test]
-fn a_value_comes_back_byte_by_byte() {
+fn values_round_trip_unchanged() {
     let running = Store::start();
     let at = &*running.address;
     let value = b"\x00\xFF line\nand no end";
@@ -274,7 +274,7 @@ fn an_absent_key_is_exit_code_3() {
 }
 
 #[test]
-fn a_lost_swap_is_exit_code_5_and_tells_the_version() {
+fn failed_cas_exits_5_and_prints_the_current_version() {
     let running = Store::start();
     let at = &*running.address;
     assert_eq!(run(at, &["cas", "k", "0", "first", "-o", "raw"]).out(), "1152921504606846977\n");
@@ -337,7 +337,7 @@ fn scans_in_every_format() {
 }
 
 #[test]
-fn a_stale_read_says_how_old_it_may_be() {
+fn stale_read_reports_its_staleness_bound() {
     let running = Store::start();
     let at = &*running.address;
     // The mock store returns two pages, and the second has the larger staleness bound.
@@ -377,7 +377,7 @@ fn a_stale_read_says_how_old_it_may_be() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_failure() {
+fn broken_pipe_is_not_an_error() {
     let running = Store::start();
     for key in 0..5000 {
         running.net.state().put(format!("k{key:05}").as_bytes(), &[b'v'; 100]);
@@ -426,7 +426,7 @@ fn a_write_of_unknown_outcome_says_how_to_repeat_it() {
 }
 
 #[test]
-fn what_no_repeat_can_mend_is_not_to_be_repeated() {
+fn permanent_errors_do_not_suggest_a_retry() {
     let running = Store::start();
     let large = vec![b'x'; 5 << 20];
     let ran = run_with_input(&running.address, &["put", "k", "-"], &large);
@@ -448,7 +448,7 @@ fn what_no_repeat_can_mend_is_not_to_be_repeated() {
 }
 
 #[test]
-fn a_second_endpoint_is_asked_where_the_first_is_away() {
+fn fails_over_to_the_second_endpoint() {
     let running = Store::start();
     running.net.state().put(b"k", b"v");
     let both = format!("{},{}", nowhere(), running.address);
@@ -478,7 +478,7 @@ fn the_status_begins_with_a_verdict() {
 }
 
 #[test]
-fn what_a_store_does_not_do_yet_it_says_itself() {
+fn store_error_for_an_unimplemented_call_is_printed() {
     let running = Store::start();
     // Without a terminal, the command does not ask for confirmation.
     let ran = run(&running.address, &["ns", "delete", "logs"]);
@@ -487,7 +487,7 @@ fn what_a_store_does_not_do_yet_it_says_itself() {
 }
 
 #[test]
-fn a_switch_is_shown_to_its_end() {
+fn set_mode_reports_progress_until_done() {
     let running = Store::start();
     let ns = |args: &[&str]| run(&running.address, &[&["ns", "set-mode"], args].concat());
     // Without a terminal, each step is a line on stderr and the last step is the result. JSON output has all steps.
@@ -525,7 +525,7 @@ fn a_switch_is_shown_to_its_end() {
 
 /// A switch does not depend on the store that reports it. If that store fails, the command resumes through another.
 #[test]
-fn a_switch_is_followed_past_the_loss_of_the_stores_that_were_asked() {
+fn set_mode_resumes_after_store_failures() {
     let running = Store::start();
     let followed = run(&running.address, &["ns", "set-mode", "lost", "strong", "-o", "raw"]);
     assert_eq!((followed.code, followed.out()), (0, "done\n"), "{}", followed.err);
@@ -533,7 +533,7 @@ fn a_switch_is_followed_past_the_loss_of_the_stores_that_were_asked() {
 
 /// A later request that was not applied says nothing about a switch that is already recorded.
 #[test]
-fn a_switch_that_nobody_can_be_asked_about_any_more_goes_on() {
+fn set_mode_reports_that_the_switch_continues_when_no_store_responds() {
     let running = Store::start();
     let lost = run(&running.address, &["ns", "set-mode", "headless", "strong", "--timeout", "1s"]);
     assert_eq!(lost.code, 4, "{}", lost.err);
@@ -545,7 +545,7 @@ fn a_switch_that_nobody_can_be_asked_about_any_more_goes_on() {
 }
 
 #[test]
-fn a_plan_says_whether_it_would_succeed_and_so_does_the_exit_code() {
+fn dry_run_reports_feasibility_in_output_and_exit_code() {
     let running = Store::start();
     let plan = |args: &[&str]| {
         let set_mode = ["ns", "set-mode", "cart", "strong", "--dry-run"];
@@ -563,7 +563,7 @@ fn a_plan_says_whether_it_would_succeed_and_so_does_the_exit_code() {
 }
 
 #[test]
-fn modes_show_what_disagrees() {
+fn ns_modes_shows_mismatches() {
     let running = Store::start();
     let table = run(&running.address, &["ns", "modes", "-o", "table"]);
     for part in ["logs", "strong", "eventual", "switching", "store 3 declares strong"] {
@@ -575,7 +575,7 @@ fn modes_show_what_disagrees() {
 }
 
 #[test]
-fn top_without_a_terminal_says_what_to_use() {
+fn top_without_a_terminal_suggests_status() {
     let ran = run("127.0.0.1:1", &["top"]);
     assert_eq!((ran.code, ran.out()), (2, ""), "{}", ran.err);
     for part in ["terminal", "flaredb status", "-o json"] {
@@ -584,7 +584,7 @@ fn top_without_a_terminal_says_what_to_use() {
 }
 
 #[test]
-fn a_log_level_is_changed_and_told() {
+fn log_level_is_set_and_reported() {
     let running = Store::start();
     let at = &*running.address;
     let ran = run(at, &["log-level", "debug"]);
@@ -604,7 +604,7 @@ fn a_log_level_is_changed_and_told() {
 }
 
 #[test]
-fn clocks_are_advanced_where_they_are_behind_and_only_when_asked_twice() {
+fn advance_clock_requires_yes_and_never_moves_backwards() {
     let running = Store::start();
     let at = &*running.address;
     running.clock_ms.store(1_704_067_200_000, SeqCst);
@@ -690,7 +690,7 @@ fn manual_pages() {
 }
 
 /// Returns bash's completions for the last of `words`, in a directory that contains one file.
-fn bash_offers(words: &[&str]) -> Vec<String> {
+fn bash_completions(words: &[&str]) -> Vec<String> {
     let script = run("x:1", &["completion", "bash"]);
     let (dir, file) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(dir.path().join("a-file"), "").unwrap();
@@ -713,22 +713,22 @@ fn bash_offers(words: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn shells_complete_words_where_there_are_some_and_files_only_for_files() {
-    assert_eq!(bash_offers(&["ns", "create", "logs", "--mode", ""]), ["strong", "eventual"]);
-    assert_eq!(bash_offers(&["ns", "create", "logs", "--mode", "e"]), ["eventual"]);
-    assert_eq!(bash_offers(&["ns", "update", "logs", "--durability", ""]), ["sync", "relaxed"]);
-    assert_eq!(bash_offers(&["get", "k", "-o", ""]), ["table", "json", "jsonl", "raw"]);
-    assert_eq!(bash_offers(&["scan", "--output", "r"]), ["raw"]);
+fn completion_offers_enum_values_and_files_only_for_path_arguments() {
+    assert_eq!(bash_completions(&["ns", "create", "logs", "--mode", ""]), ["strong", "eventual"]);
+    assert_eq!(bash_completions(&["ns", "create", "logs", "--mode", "e"]), ["eventual"]);
+    assert_eq!(bash_completions(&["ns", "update", "logs", "--durability", ""]), ["sync", "relaxed"]);
+    assert_eq!(bash_completions(&["get", "k", "-o", ""]), ["table", "json", "jsonl", "raw"]);
+    assert_eq!(bash_completions(&["scan", "--output", "r"]), ["raw"]);
     for no_file in [
         &["get", "k", "--timeout", ""][..],
         &["get", "k", "--endpoints", ""],
         &["scan", "--prefix", ""],
         &["put", "k", "v", "--ttl", ""],
     ] {
-        assert_eq!(bash_offers(no_file), [""; 0], "{no_file:?}");
+        assert_eq!(bash_completions(no_file), [""; 0], "{no_file:?}");
     }
-    assert_eq!(bash_offers(&["put", "k", "--file", ""]), ["a-file"]);
-    assert!(bash_offers(&["ns", "set-mode", "logs", "ev"]).contains(&"eventual".to_owned()));
+    assert_eq!(bash_completions(&["put", "k", "--file", ""]), ["a-file"]);
+    assert!(bash_completions(&["ns", "set-mode", "logs", "ev"]).contains(&"eventual".to_owned()));
 
     let zsh = run("x:1", &["completion", "zsh"]);
     assert!(zsh.out().contains(":MODE:(strong eventual)"), "{}", zsh.out());
@@ -798,7 +798,7 @@ fn conflicts_are_listed_and_restored_in_every_format() {
 }
 
 #[test]
-fn verify_tells_by_its_exit_code_whether_replicas_agree() {
+fn verify_exit_code_shows_whether_replicas_agree() {
     let running = Store::start();
     let verify = |name: &str| {
         let args = ["verify", name, "--timeout", "300ms", "-o", "raw"];
@@ -823,7 +823,7 @@ fn verify_tells_by_its_exit_code_whether_replicas_agree() {
 
 /// A watch prints events as they arrive. On Ctrl-C it exits with 0 and prints how to resume.
 #[test]
-fn a_watch_goes_on_until_it_is_interrupted() {
+fn watch_runs_until_interrupted() {
     use std::io::{BufRead, BufReader};
     let running = Store::start();
     for (format, wanted) in [
@@ -846,13 +846,13 @@ fn a_watch_goes_on_until_it_is_interrupted() {
         let output = child.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(0), "{output:?}");
         assert_eq!(lines.count(), 0);
-        let told = String::from_utf8(output.stderr).unwrap();
-        assert!(told.contains("--session dG9rZW4="), "{told}");
+        let stderr_text = String::from_utf8(output.stderr).unwrap();
+        assert!(stderr_text.contains("--session dG9rZW4="), "{stderr_text}");
     }
 }
 
 #[test]
-fn a_watch_of_a_quiet_namespace_ends_with_its_reader() {
+fn idle_watch_exits_when_stdout_closes() {
     use std::io::{BufRead, BufReader};
     let running = Store::start();
     let mut child = flaredb(&running.address)
@@ -879,7 +879,7 @@ fn a_watch_of_a_quiet_namespace_ends_with_its_reader() {
 }
 
 #[test]
-fn a_scan_says_where_to_watch_from() {
+fn scan_receipt_gives_a_watch_position() {
     let running = Store::start();
     let at = &*running.address;
     running.net.state().put(b"k", b"v");

@@ -22,7 +22,7 @@ fn is_empty(dir: &Path) -> bool {
 }
 
 #[test]
-fn every_promise_holds_and_nothing_is_left_behind() {
+fn demo_passes_all_checks_and_cleans_up() {
     let temp = tempfile::tempdir().unwrap();
     let run = demo(temp.path()).output().unwrap();
     let (out, err) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
@@ -68,20 +68,20 @@ fn an_interrupt_stops_the_stores_and_leaves_nothing() {
 }
 
 #[test]
-fn a_demo_that_nobody_reads_to_its_end_has_proved_nothing_and_says_so() {
+fn demo_fails_if_stdout_closes_before_the_checks() {
     let temp = tempfile::tempdir().unwrap();
     let mut child =
         demo(temp.path()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(child.stdout.take());
     let ended = child.wait_with_output().unwrap();
-    let told = String::from_utf8_lossy(&ended.stderr).into_owned();
-    assert_eq!(ended.status.code(), Some(1), "{told}");
-    assert!(told.contains("before the checks completed"), "{told}");
+    let stderr_text = String::from_utf8_lossy(&ended.stderr).into_owned();
+    assert_eq!(ended.status.code(), Some(1), "{stderr_text}");
+    assert!(stderr_text.contains("before the checks completed"), "{stderr_text}");
     assert!(is_empty(temp.path()), "the data are gone");
 }
 
 #[test]
-fn kept_clusters_obey_and_given_directories_stay() {
+fn keep_accepts_prompt_commands_and_preserves_the_data_dir() {
     let temp = tempfile::tempdir().unwrap();
     let data = temp.path().join("data");
     let mut child = demo(temp.path())

@@ -45,12 +45,12 @@ impl Script {
 
     fn end(mut self) -> (Output, String) {
         let output = self.0.take().unwrap().wait_with_output().unwrap();
-        let told = format!(
+        let transcript = format!(
             "{}\n--- on standard error:\n{}",
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
         );
-        (output, told)
+        (output, transcript)
     }
 }
 
@@ -125,13 +125,13 @@ fn free_ports() -> (u16, u16) {
 }
 
 /// The failed commands that the script's `ERR` trap reported.
-fn refused(errors: &str) -> Vec<&str> {
+fn failed_commands(errors: &str) -> Vec<&str> {
     let lines = errors.lines();
     lines.filter_map(|line| line.strip_prefix("failed: ")).collect()
 }
 
 #[test]
-fn every_command_of_the_quickstart_does_what_it_says() {
+fn quickstart_commands_work_as_documented() {
     let text = repository().join("specs/003-kvs-consistency/quickstart.md");
     let text = std::fs::read_to_string(text).unwrap();
     let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
@@ -141,9 +141,9 @@ fn every_command_of_the_quickstart_does_what_it_says() {
         run += 1;
     }
     assert!(run >= 7, "{run} blocks");
-    let (output, told) = run_script(&script);
+    let (output, transcript) = run_script(&script);
     let errors = String::from_utf8_lossy(&output.stderr);
-    let failed = refused(&errors);
+    let failed = failed_commands(&errors);
     // The page shows these commands failing.
     let expected = [
         "flaredb -n bank cas alice \"$version\" 80",
@@ -151,14 +151,14 @@ fn every_command_of_the_quickstart_does_what_it_says() {
         "flaredb status",
         "flaredb -n cart put item 3",
     ];
-    assert_eq!(failed, expected, "{told}");
+    assert_eq!(failed, expected, "{transcript}");
     let out = String::from_utf8_lossy(&output.stdout);
     for said in ["exit code 5", "exit code 4", "degraded"] {
-        assert!(out.contains(said), "it does not say {said}: {told}");
+        assert!(out.contains(said), "it does not say {said}: {transcript}");
     }
     // No cluster is healthy if the test machine's disk is filling.
     let healthy = out.contains("healthy") || out.contains(" is filling ");
-    assert!(healthy, "it does not say healthy: {told}");
+    assert!(healthy, "it does not say healthy: {transcript}");
 }
 
 /// The pages whose examples run as one shell session.
@@ -186,7 +186,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
 ];
 
 /// Steps given in prose after a section's blocks: the heading, the command, and the script that it runs.
-const IN_WORDS: &[(&str, &str, &str)] = &[
+const PROSE_STEPS: &[(&str, &str, &str)] = &[
     // This section uses the same ports as the cluster examples.
     ("The first put", "make down", "scripts/down.sh"),
     ("Without installing", "make down", "scripts/down.sh"),
@@ -213,7 +213,7 @@ fn without_comment(line: &str) -> &str {
 }
 
 #[test]
-fn every_command_of_the_manual_does_what_it_says() {
+fn manual_commands_work_as_documented() {
     let text = PAGES.map(|page| std::fs::read_to_string(repository().join(page)).unwrap()).concat();
     for (command, why) in LEFT_OUT {
         let mut lines = text.lines();
@@ -250,7 +250,7 @@ fn every_command_of_the_manual_does_what_it_says() {
             script += "\n";
         }
         let is_last = blocks.get(at + 1).is_none_or(|next| next.heading != block.heading);
-        for (heading, command, script_of) in IN_WORDS {
+        for (heading, command, script_of) in PROSE_STEPS {
             if is_last && block.heading == *heading {
                 assert!(text.contains(&format!("`{command}`")), "{command:?} is not said");
                 script += &format!("{}\n", repository().join(script_of).display());
@@ -259,12 +259,12 @@ fn every_command_of_the_manual_does_what_it_says() {
     }
     // Stop the remaining stores.
     script += "kill $(jobs -p)\nwait\ntrue\n";
-    let (output, told) = run_script(&script);
+    let (output, transcript) = run_script(&script);
     let errors = String::from_utf8_lossy(&output.stderr);
-    let failed = refused(&errors);
+    let failed = failed_commands(&errors);
     // The pages show these commands failing.
     let expected = ["flaredb cas greeting 0 other", "flaredb put greeting again"];
-    assert_eq!(failed, expected, "{told}");
+    assert_eq!(failed, expected, "{transcript}");
     let out = String::from_utf8_lossy(&output.stdout);
     // In order: the value, the failed compare-and-swap, the watches, and the exit code without a quorum.
     let mut rest = &out[..];
@@ -277,10 +277,10 @@ fn every_command_of_the_manual_does_what_it_says() {
         "\n4\n",
     ] {
         let at = rest.find(said);
-        let at = at.unwrap_or_else(|| panic!("it does not say {said:?} there: {told}"));
+        let at = at.unwrap_or_else(|| panic!("it does not say {said:?} there: {transcript}"));
         rest = &rest[at + said.len()..];
     }
-    assert!(errors.contains("NO_QUORUM"), "{told}");
+    assert!(errors.contains("NO_QUORUM"), "{transcript}");
 }
 
 /// Runs a script with its own ports and directory, and returns its output, also as one text.
@@ -296,9 +296,9 @@ fn run_script(script: &str) -> (Output, String) {
         .env("PATH", search_path())
         .env("HOME", home.path())
         .env("RDB_SERVER", programs().join("rdb-server"));
-    let (output, told) = Script::start(&mut bash).end();
-    assert!(output.status.success(), "{told}");
-    (output, told)
+    let (output, transcript) = Script::start(&mut bash).end();
+    assert!(output.status.success(), "{transcript}");
+    (output, transcript)
 }
 
 /// Runs the examples of a page on the CLI page's cluster. `steps` adds commands before the sections that it names,
@@ -344,10 +344,10 @@ fn rehearse_over(scheme: &str, page: &str, steps: &[(&str, &str)]) -> String {
         script += "echo \"kept $(flaredb get balance) $(flaredb -n cart get item)\"\n";
     }
     script += &format!("{}\nkill $(jobs -pr)\nwait\n", step(""));
-    let (_, told) = run_script(&script.replace("http://", &format!("{scheme}://")));
-    assert_eq!(refused(&told), [""; 0], "{told}");
-    assert_eq!(told.matches("kept 100 1\n").count(), read(page).len(), "{told}");
-    told
+    let (_, transcript) = run_script(&script.replace("http://", &format!("{scheme}://")));
+    assert_eq!(failed_commands(&transcript), [""; 0], "{transcript}");
+    assert_eq!(transcript.matches("kept 100 1\n").count(), read(page).len(), "{transcript}");
+    transcript
 }
 
 #[test]
@@ -485,7 +485,7 @@ kill $(jobs -pr); wait
         "flaredb --token-file prometheus.token status",
         "flaredb --token-file app.token auth status",
     ];
-    assert_eq!(refused(&output), denied, "{output}");
+    assert_eq!(failed_commands(&output), denied, "{output}");
     for part in [
         "PERMISSION_DENIED: ClusterStatus needs the grant monitor",
         "UNAUTHENTICATED: the token is unknown or revoked",

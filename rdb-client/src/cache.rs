@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_epoch_tells_the_mode_and_the_slowest_region_the_epoch() {
+    fn mode_follows_newest_epoch_and_seen_epoch_follows_slowest_region() {
         let cache = ModeCache::default();
         assert_eq!((cache.is_eventual("n"), cache.seen_epoch("n")), (false, 0));
         cache.note("n", &receipt(Mode::Eventual, 2, 4));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mode_is_followed_in_both_directions_by_refusals_too() {
+    fn rejections_update_the_mode_in_both_directions() {
         let cache = ModeCache::default();
         cache.note("n", &receipt(Mode::Strong, 2, 1));
         let at = |epoch, state| [("region", "2"), ("epoch", epoch), ("state", state)];
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_was_not_heard_of_is_not_stale_for_anothers_epoch() {
+    fn stale_replica_error_records_the_epoch_only_of_an_unknown_region() {
         let cache = ModeCache::default();
         cache.note("n", &receipt(Mode::Strong, 2, 7));
         let stale = rejection("STALE_REPLICA", &[("region", "3"), ("epoch", "4")]);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_has_seen_what_each_of_its_answers_has() {
+    fn session_merges_the_tokens_of_all_responses() {
         let seen = SessionState::default();
         assert!(seen.token("n", None).is_empty());
         // Responses from two stores, each missing a write that the other has.
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_writes_after_the_newest_that_it_has_seen() {
+    fn session_tracks_the_newest_version() {
         let seen = SessionState::default();
         assert_eq!(seen.newest("n"), 0);
         for version in [7, 9, 0, 8] {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_session_wrote_before_a_switch_is_asked_for_until_a_store_has_judged_it() {
+    fn session_keeps_pre_switch_writes_until_a_store_checks_them() {
         let seen = SessionState::default();
         seen.note("n", &answer(&after(0, &[(3, 7)])), b"");
         // A later strong write keeps the dependency, because no store has checked the first write yet.
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_goes_on_after_a_loss_with_all_else_that_it_has_seen() {
+    fn session_keeps_other_dependencies_after_a_lost_write() {
         let seen = SessionState::default();
         seen.note("n", &answer(&after(0, &[(3, 7)])), b"");
         seen.note("n", &answer(&token(3).at_revision(4)), b"");

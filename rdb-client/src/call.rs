@@ -133,10 +133,10 @@ impl Client {
             namespace = call.namespace,
             attempts = tracing::field::Empty,
         );
-        Box::pin(self.until_answered(call, attempt).instrument(span))
+        Box::pin(self.retry_loop(call, attempt).instrument(span))
     }
 
-    async fn until_answered(
+    async fn retry_loop(
         &self,
         call: Call<'_>,
         attempt: &Attempt<'_>,
@@ -185,10 +185,10 @@ impl Client {
                 state.maybe_applied_at(position, &node);
                 // The mode determines where the write may be retried.
                 if call.idempotency.is_write() && self.cache().mode(call.namespace).is_none() {
-                    self.ask_mode(call.namespace, deadline).await;
+                    self.probe_mode(call.namespace, deadline).await;
                 }
             }
-            let eventual = self.cache().is_eventual(call.namespace) || failure.is_of_eventual();
+            let eventual = self.cache().is_eventual(call.namespace) || failure.reports_eventual_mode();
             state.eventual = self.cache().may_be_eventual(call.namespace);
             let bound = match call.idempotency {
                 Idempotency::Identified | Idempotency::Anonymous if state.eventual => {
@@ -203,7 +203,7 @@ impl Client {
                 node.refused(now);
             }
             let write_hangs = hangs && call.short && call.idempotency.is_write();
-            if eventual && (failure.is_of_this_store() || write_hangs) {
+            if eventual && (failure.is_store_specific() || write_hangs) {
                 node.unfit(now, now.duration_since(began));
                 self.endpoints().leave(call.namespace, position);
             }
@@ -249,7 +249,7 @@ impl Client {
             if failure.kind == ErrorKind::Refused {
                 state.last_answer = Some(failure);
             } else {
-                state.last_silence = Some(failure);
+                state.last_transport_failure = Some(failure);
             }
             // Computed before the sleep. A mode that other calls learn during the backoff does not make a retry
             // elsewhere safe.
@@ -285,7 +285,7 @@ impl Client {
         let most = self.options().retry.max_attempts;
         let is_last = !call.until_deadline && most.is_some_and(|most| state.counted() >= most);
         let replaceable = |now| !is_last && self.has_other_than(&state.tried, now);
-        if call.short && call.idempotency.is_write() && !self.is_alone() {
+        if call.short && call.idempotency.is_write() && !self.has_single_endpoint() {
             let until = match replaceable(since) {
                 true => deadline.min(since + silence_timeout),
                 false => deadline,
@@ -300,7 +300,7 @@ impl Client {
             tokio::select! {
                 biased;
                 answer = &mut attempt => return answer,
-                () = node.falls_silent(since, silence_timeout) => {}
+                () = node.wait_for_silence(since, silence_timeout) => {}
             }
             since = Instant::now();
             if !replaceable(since) {
@@ -339,7 +339,7 @@ struct CallState {
     tried: Vec<usize>,
     /// The last failure that a store returned, and the last failure without a response.
     last_answer: Option<Failure>,
-    last_silence: Option<Failure>,
+    last_transport_failure: Option<Failure>,
 }
 
 impl CallState {
@@ -386,7 +386,7 @@ impl CallState {
             Outcome::NotAWrite => {}
             Outcome::NotApplied => drop(metadata.insert("outcome".into(), "not_applied".into())),
             Outcome::Unknown => {
-                message = without_verdict(&message);
+                message = strip_not_applied(&message);
                 metadata.insert("outcome".into(), "unknown".into());
                 if self.eventual {
                     metadata.insert(MODE.into(), Mode::Eventual.as_str().into());
@@ -414,7 +414,7 @@ impl CallState {
             Some(reason) => format!("{reason}: {}", failure.message),
             None => failure.message.clone(),
         };
-        match (failure.kind, &self.last_answer, &self.last_silence) {
+        match (failure.kind, &self.last_answer, &self.last_transport_failure) {
             (ErrorKind::Connect | ErrorKind::Broken | ErrorKind::Deadline, Some(answer), _) => {
                 Failure {
                     message: format!("{}; and {}", answer.message, failure.message),
@@ -433,7 +433,7 @@ impl CallState {
 }
 
 /// Removes the clauses in which a store says that its own attempt was not applied.
-fn without_verdict(message: &str) -> String {
+fn strip_not_applied(message: &str) -> String {
     ["; ", " and ", ". "]
         .iter()
         .fold(message.to_owned(), |text, joint| text.replace(&format!("{joint}{NOT_APPLIED}"), ""))

@@ -47,7 +47,7 @@ struct Inner {
     discovery: Discovery,
     cache: ModeCache,
     /// Set once the cluster rejects a new request id as expired. Later ids carry no timestamp.
-    ageless_ids: AtomicBool,
+    untimestamped_ids: AtomicBool,
 }
 
 /// A handle that does not keep the client alive.
@@ -123,7 +123,7 @@ impl Client {
             cluster,
             discovery,
             cache: ModeCache::default(),
-            ageless_ids: AtomicBool::new(false),
+            untimestamped_ids: AtomicBool::new(false),
         };
         Ok(Client { inner: Arc::new(inner), pinned: None, session: None })
     }
@@ -197,12 +197,12 @@ impl Client {
                 _ => None,
             });
             let answer = answer.await;
-            let answer = self.not_lost(namespace, &options, answer)?;
+            let answer = self.handle_session_lost(namespace, &options, answer)?;
             // Only the response reveals the key's region. The session may have seen more of that region than the
             // response reflects.
             let region = answer.receipt.as_ref().map(|receipt| receipt.region_id);
             let wanted = self.in_session(namespace, &read, region);
-            if self.is_of_session(answer.receipt.as_ref(), &options, &wanted) {
+            if self.satisfies_session(answer.receipt.as_ref(), &options, &wanted) {
                 self.note_read(namespace, answer.receipt.as_ref(), &options);
                 self.saw(namespace, answer.version);
                 return Ok(answer);
@@ -228,7 +228,7 @@ impl Client {
     }
 
     /// Whether the read was served with the session's token for its region.
-    fn is_of_session(
+    fn satisfies_session(
         &self,
         receipt: Option<&kv::Receipt>,
         asked: &kv::ReadOptions,
@@ -277,7 +277,7 @@ impl Client {
 
     /// Returns `answer` unchanged. On `SESSION_LOST`, it first moves the session to the fresh token, so that the next
     /// read succeeds.
-    pub(crate) fn not_lost<T>(
+    pub(crate) fn handle_session_lost<T>(
         &self,
         namespace: &str,
         asked: &kv::ReadOptions,
@@ -298,7 +298,7 @@ impl Client {
         value: impl Into<Bytes>,
         options: PutOptions,
     ) -> Result<kv::PutResponse, ClientError> {
-        let call = self.identified("put", namespace, options.naming());
+        let call = self.identified("put", namespace, options.write_options());
         let request = kv::PutRequest {
             namespace: namespace.to_owned(),
             key: key.into(),
@@ -353,7 +353,7 @@ impl Client {
         change: Change,
         options: PutOptions,
     ) -> Result<kv::CompareAndSwapResponse, ClientError> {
-        let call = self.identified("compare-and-swap", namespace, options.naming());
+        let call = self.identified("compare-and-swap", namespace, options.write_options());
         let request = kv::CompareAndSwapRequest {
             namespace: namespace.to_owned(),
             key: key.into(),
@@ -384,7 +384,7 @@ impl Client {
     ) -> Call<'a> {
         let given = options.request_id.filter(|id| !id.is_empty());
         let may_be_repeat = given.is_some() && !options.request_id_is_new;
-        let aged = !self.inner.ageless_ids.load(Ordering::Relaxed);
+        let aged = !self.inner.untimestamped_ids.load(Ordering::Relaxed);
         let request_id =
             (!options.no_request_id).then(|| given.unwrap_or_else(|| fresh_id(aged, false)));
         Call {
@@ -433,7 +433,7 @@ impl Client {
         {
             return answer;
         }
-        self.inner.ageless_ids.store(true, Ordering::Relaxed);
+        self.inner.untimestamped_ids.store(true, Ordering::Relaxed);
         call.request_id = Some(fresh_id(false, id.len() != 16));
         let timeout = call.timeout.unwrap_or(self.inner.options.request_timeout);
         call.timeout = Some(timeout.saturating_sub(began.elapsed()));
@@ -552,7 +552,7 @@ impl Client {
     }
 
     /// Whether this client can use only one store.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn has_single_endpoint(&self) -> bool {
         self.is_pinned() || self.inner.endpoints.len() < 2
     }
 

@@ -113,7 +113,7 @@ impl Client {
     }
 
     /// Learns a namespace's mode from the first store that responds.
-    pub(crate) async fn ask_mode(&self, namespace: &str, deadline: Instant) {
+    pub(crate) async fn probe_mode(&self, namespace: &str, deadline: Instant) {
         let deadline = deadline.min(Instant::now() + MODE_PROBE_TIMEOUT);
         let mut nodes = self.endpoints().all();
         if !self.may_use_any_endpoint() {
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_of_the_newest_term_counts_where_it_is_reached() {
+    fn leader_of_the_highest_term_is_used_if_reachable() {
         let region = |id, start: &[u8], end: &[u8]| RegionDescriptor {
             id,
             start: start.to_vec().into(),
@@ -331,7 +331,7 @@ mod tests {
 
     /// Regression: every three seconds, all calls returned to an unresponsive store.
     #[tokio::test]
-    async fn a_store_that_does_not_answer_is_not_as_near_as_it_was() {
+    async fn failed_probe_discards_the_measured_latency() {
         let client = Client::new(crate::ClientOptions::new(["127.0.0.1:1"])).unwrap();
         let receipt =
             kv::Receipt { mode: kv::Mode::Eventual as i32, epoch: 1, ..Default::default() };

@@ -57,7 +57,7 @@ impl Endpoints {
         let preferred = state.preferred.get(namespace).copied();
         let distance = |at: usize| match nearest {
             true if state.nodes[at].is_unfit(now) => Duration::MAX,
-            true => state.nodes[at].answer_time().unwrap_or(UNMEASURED),
+            true => state.nodes[at].smoothed_latency().unwrap_or(UNMEASURED),
             false => Duration::ZERO,
         };
         let avoided_until = |at: usize| state.nodes[at].avoided_until(now);
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_endpoint() {
+    fn pick_ranks_endpoints() {
         let now = Instant::now();
         let later = |ms| Some(now + Duration::from_millis(ms));
         let healthy = |_: usize| None;
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_is_asked_and_not_left_for_noise() {
+    fn nearest_endpoint_is_preferred_with_hysteresis() {
         let ms = Duration::from_millis;
         let healthy = |_: usize| None;
         let distance = |at: usize| [ms(9), ms(1), ms(4)][at];
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_as_users_write_them() {
+    fn parses_and_validates_endpoints() {
         for (good, address) in [
             ("127.0.0.1:50051", "127.0.0.1:50051"),
             ("http://store-1.local:1/", "store-1.local:1"),

@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_says_what_why_and_what_next() {
+    fn message_has_operation_cause_and_remedy() {
         let error = ClientError {
             reason: Some(Reason::NoQuorum),
             code: Code::Unavailable,
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_that_is_another_port_is_suspected() {
+    fn wrong_port_errors_get_a_hint() {
         // The errors that tonic reports for an HTTP 404 and for a closed connection.
         for (code, kind) in
             [(Code::Unimplemented, ErrorKind::Refused), (Code::Unavailable, ErrorKind::Broken)]

@@ -104,7 +104,7 @@ impl Failure {
             // A store that reports an outcome here has already answered the operations sent earlier.
             None if failure.metadata.contains_key("outcome") => failure,
             None => Failure {
-                may_be_applied: failure.may_be_applied || !refuses_the_call(failure.code),
+                may_be_applied: failure.may_be_applied || !rejects_stream(failure.code),
                 ..failure
             },
         }
@@ -228,7 +228,7 @@ impl Failure {
         let may_be_applied = match metadata.get("outcome").map(String::as_str) {
             Some("not_applied") => false,
             Some(_) => true,
-            None => !refuses_the_request(code, reason),
+            None => !rejects_request(code, reason),
         };
         let is_message = metadata.get("field").is_some_and(|field| field == "message");
         let oversized = (reason == Some(Reason::InvalidArgument) && is_message).then(|| {
@@ -251,14 +251,14 @@ impl Failure {
     }
 
     /// Whether the cause is this store's own condition, not the request or the region.
-    pub(crate) fn is_of_this_store(&self) -> bool {
+    pub(crate) fn is_store_specific(&self) -> bool {
         use Reason::{ClockSkew, Corruption, NoSpace};
         matches!(self.reason, Some(ClockSkew | Corruption | NoSpace))
     }
 
     /// Whether the store marked the error as one of an eventual namespace, in which another store could accept the
     /// request.
-    pub(crate) fn is_of_eventual(&self) -> bool {
+    pub(crate) fn reports_eventual_mode(&self) -> bool {
         self.metadata.get(MODE).is_some_and(|mode| mode == Mode::Eventual.as_str())
     }
 
@@ -280,7 +280,7 @@ impl Failure {
 /// Whether the code means that the store rejected the request before executing it.
 /// `ResourceExhausted` counts only with a reason, because the transport also uses the bare code for a broken
 /// connection.
-fn refuses_the_request(code: Code, reason: Option<Reason>) -> bool {
+fn rejects_request(code: Code, reason: Option<Reason>) -> bool {
     match code {
         Code::InvalidArgument
         | Code::NotFound
@@ -296,7 +296,7 @@ fn refuses_the_request(code: Code, reason: Option<Reason>) -> bool {
 }
 
 /// Whether the code means that a stream was rejected before it started.
-fn refuses_the_call(code: Code) -> bool {
+fn rejects_stream(code: Code) -> bool {
     matches!(code, Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied)
 }
 
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn certain_refusals_and_uncertain_ones() {
+    fn status_code_determines_may_be_applied() {
         let plain = |code| Failure::from_status("a:1", &Status::new(code, "x")).may_be_applied;
         assert!(!plain(Code::InvalidArgument));
         assert!(!plain(Code::Unimplemented));
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_whose_watch_was_faster_says_deadline_too() {
+    fn server_side_timeout_is_a_deadline_error() {
         let failure = Failure::from_status("a:1", &Status::cancelled("Timeout expired"));
         assert_eq!((failure.kind, failure.code), (ErrorKind::Deadline, Code::DeadlineExceeded));
         assert!(failure.may_be_applied);
@@ -390,8 +390,8 @@ mod tests {
         let metadata = [("field", "message"), ("limit", "4194304"), ("outcome", "not_applied")];
         let metadata = metadata.map(|(k, v)| (k.to_owned(), v.to_owned()));
         details.set_error_info("INVALID_ARGUMENT", "flaredb", metadata);
-        let told = Status::with_error_details(Code::InvalidArgument, "too large", details);
-        for status in [bare, told] {
+        let detailed = Status::with_error_details(Code::InvalidArgument, "too large", details);
+        for status in [bare, detailed] {
             let failure = Failure::from_status("a:1", &status);
             assert_eq!(failure.code, Code::InvalidArgument);
             assert_eq!(failure.reason, Some(Reason::InvalidArgument));
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_stream_is_no_refusal_of_what_was_on_it() {
+    fn stream_end_leaves_in_flight_outcomes_unknown() {
         let end = |code| Failure::from_stream_end("a:1", &Status::new(code, "x")).may_be_applied;
         for code in [Code::OutOfRange, Code::InvalidArgument, Code::Cancelled, Code::Internal] {
             assert!(end(code), "{code:?}");
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_of_a_newer_store_is_kept_as_its_code() {
+    fn unknown_reason_keeps_its_code() {
         let newer =
             kv::Failure { code: Code::Aborted as i32, reason: "NEW".into(), ..Default::default() };
         let failure = Failure::from_wire(newer);

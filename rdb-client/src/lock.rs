@@ -212,7 +212,7 @@ impl Lease {
         if let Ok(renewed) = timeout(self.ttl / 6, &mut first).await {
             return renewed;
         }
-        if self.client.is_alone() {
+        if self.client.has_single_endpoint() {
             return first.await;
         }
         let endpoints = 0..self.client.endpoints().len();

@@ -23,19 +23,19 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 /// After a failure, an endpoint is a last resort for this long.
-const AVOID: Duration = Duration::from_millis(500);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
 /// An endpoint counts as stalled after responding to nobody for this long, or for four times its latency if that is
 /// longer.
 /// This exceeds the latency of a busy store, but is too short to be seen as an outage.
-const SILENCE: Duration = Duration::from_millis(200);
+const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(200);
 /// A store that responded within this time is assumed to be alive.
-const LATELY: Duration = Duration::from_secs(10);
+const LIVENESS_WINDOW: Duration = Duration::from_secs(10);
 /// The HTTP/2 keep-alive interval and timeout. While calls are in flight, a dead connection is detected within their
 /// sum. A store that is merely slow to respond is not disconnected.
 /// They are short if there is another store to fail over to. With a single store, waiting out a pause is better.
-const KEEP_ALIVE_OF_SEVERAL: (Duration, Duration) =
+const KEEP_ALIVE_WITH_FAILOVER: (Duration, Duration) =
     (Duration::from_millis(300), Duration::from_millis(700));
-const KEEP_ALIVE_OF_ONE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(2));
+const KEEP_ALIVE_WITHOUT_FAILOVER: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(2));
 /// HTTP/2 flow-control windows. A stream's window lets a scan page arrive without waiting for the reader. The shared
 /// connection window is the maximum, so a paused reader blocks only its own stream.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -59,19 +59,19 @@ pub(crate) struct Node {
     /// decides only whether an operation is batched, never whether it is sent.
     max_message_bytes: AtomicUsize,
     /// The smoothed latency in microseconds, or 0 if unmeasured.
-    answer_us: AtomicU64,
+    smoothed_latency_us: AtomicU64,
 }
 
 /// A store that rejects a request which any eventual replica could serve ranks last for this long.
-const UNFIT: Duration = Duration::from_secs(10);
+const UNFIT_PENALTY: Duration = Duration::from_secs(10);
 /// The penalty is at least this multiple of the time for which a write hung. Only a write reveals a hanging disk, so
 /// this keeps such writes to a small share of the time.
-const UNFIT_PER_LOST: u32 = 30;
+const UNFIT_PENALTY_FACTOR: u32 = 30;
 
 /// The endpoint's health, as recent calls observed it.
 #[derive(Clone, Copy, Default)]
 struct Health {
-    /// See [`UNFIT`].
+    /// See [`UNFIT_PENALTY`].
     unfit_until: Option<Instant>,
     avoided_until: Option<Instant>,
     /// The store is joining, leaving or removed.
@@ -99,7 +99,7 @@ impl Node {
             .parse::<Uri>()
             .map_err(|error| Failure::connect(&address, &error))?;
         let (interval, timeout) =
-            if options.endpoints.len() > 1 { KEEP_ALIVE_OF_SEVERAL } else { KEEP_ALIVE_OF_ONE };
+            if options.endpoints.len() > 1 { KEEP_ALIVE_WITH_FAILOVER } else { KEEP_ALIVE_WITHOUT_FAILOVER };
         let endpoint = Endpoint::from(uri)
             .connect_timeout(options.connect_timeout)
             .http2_keep_alive_interval(interval)
@@ -122,7 +122,7 @@ impl Node {
             next_session: AtomicUsize::new(0),
             token_version: AtomicU64::new(0),
             max_message_bytes: AtomicUsize::new(usize::MAX),
-            answer_us: AtomicU64::new(0),
+            smoothed_latency_us: AtomicU64::new(0),
         })
     }
 
@@ -133,7 +133,7 @@ impl Node {
     /// The time until which other endpoints are preferred, or `None` if this one is healthy.
     pub(crate) fn avoided_until(&self, now: Instant) -> Option<Instant> {
         let health = self.health.lock();
-        let until = health.out_of_service.then(|| now + UNFIT).or(health.avoided_until);
+        let until = health.out_of_service.then(|| now + UNFIT_PENALTY).or(health.avoided_until);
         until.filter(|until| *until > now)
     }
 
@@ -145,7 +145,7 @@ impl Node {
     /// Records a failed call, after which the endpoint is avoided for a while.
     pub(crate) fn failed(&self, now: Instant) {
         let mut health = self.health.lock();
-        (health.avoided_until, health.answered) = (Some(now + AVOID), None);
+        (health.avoided_until, health.answered) = (Some(now + FAILURE_BACKOFF), None);
     }
 
     /// Records an error response, which shows that the store is alive.
@@ -162,7 +162,7 @@ impl Node {
     /// Records that the store did not respond, or rejected an eventual write for a local reason (its clock, disk or
     /// data). `lost` is the time that the caller waited.
     pub(crate) fn unfit(&self, now: Instant, lost: Duration) {
-        let until = now + UNFIT.max(UNFIT_PER_LOST * lost);
+        let until = now + UNFIT_PENALTY.max(UNFIT_PENALTY_FACTOR * lost);
         let mut health = self.health.lock();
         health.unfit_until = health.unfit_until.max(Some(until));
     }
@@ -174,12 +174,12 @@ impl Node {
 
     /// The latency by which the endpoint ranks for calls that any store can serve. `None` if it is unmeasured or unfit.
     pub(crate) fn distance(&self, now: Instant) -> Option<Duration> {
-        self.answer_time().filter(|_| !self.is_unfit(now))
+        self.smoothed_latency().filter(|_| !self.is_unfit(now))
     }
 
     /// How long the endpoint may be silent before calls that can safely fail over do so.
     pub(crate) fn silence_timeout(&self) -> Duration {
-        SILENCE.max(4 * self.answer_time().unwrap_or_default())
+        MIN_SILENCE_TIMEOUT.max(4 * self.smoothed_latency().unwrap_or_default())
     }
 
     /// Runs a health check, unless the store has responded recently and is still connected.
@@ -188,7 +188,7 @@ impl Node {
     /// The store is unreachable, or does not respond by `until`. Nothing that could be applied was sent.
     pub(crate) async fn ensure_alive(&self, now: Instant, until: Instant) -> Result<(), Failure> {
         let heard = self.health.lock().answered;
-        let lately = heard.is_some_and(|heard| now.duration_since(heard) < LATELY);
+        let lately = heard.is_some_and(|heard| now.duration_since(heard) < LIVENESS_WINDOW);
         if lately && self.channel.lock().is_some() {
             return Ok(());
         }
@@ -222,7 +222,7 @@ impl Node {
     }
 
     /// Resolves once the endpoint has responded to nobody for `silence_timeout`, counting from `since` at the earliest.
-    pub(crate) async fn falls_silent(&self, since: Instant, silence_timeout: Duration) {
+    pub(crate) async fn wait_for_silence(&self, since: Instant, silence_timeout: Duration) {
         loop {
             let heard = self.health.lock().answered;
             let silent_at = heard.map_or(since, |heard| heard.max(since)) + silence_timeout;
@@ -234,8 +234,8 @@ impl Node {
     }
 
     /// The smoothed latency, or `None` if unmeasured.
-    pub(crate) fn answer_time(&self) -> Option<Duration> {
-        match self.answer_us.load(Ordering::Relaxed) {
+    pub(crate) fn smoothed_latency(&self) -> Option<Duration> {
+        match self.smoothed_latency_us.load(Ordering::Relaxed) {
             0 => None,
             us => Some(Duration::from_micros(us)),
         }
@@ -244,12 +244,12 @@ impl Node {
     /// Records the latency of a request that costs the store almost nothing.
     pub(crate) fn measured(&self, took: Duration) {
         let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
-        let smoothed = match self.answer_us.load(Ordering::Relaxed) {
+        let smoothed = match self.smoothed_latency_us.load(Ordering::Relaxed) {
             0 => took,
             // A new sample has a weight of 1/4, so that one slow response does not move calls.
             known => (known / 4 * 3).saturating_add(took / 4).max(1),
         };
-        self.answer_us.store(smoothed, Ordering::Relaxed);
+        self.smoothed_latency_us.store(smoothed, Ordering::Relaxed);
     }
 
     /// Records the message size limit that a rejection reports.
@@ -335,9 +335,9 @@ impl Node {
         {
             self.sessions.iter().for_each(|slot| *slot.lock() = None);
         }
-        let of_each = self.sessions.len() / 2;
-        let next = self.next_session.fetch_add(1, Ordering::Relaxed) % of_each;
-        let at = next + usize::from(waits) * of_each;
+        let streams_per_kind = self.sessions.len() / 2;
+        let next = self.next_session.fetch_add(1, Ordering::Relaxed) % streams_per_kind;
+        let at = next + usize::from(waits) * streams_per_kind;
         if let Some(session) = self.sessions[at].lock().as_ref().filter(|session| session.is_open())
         {
             return Ok(session.clone());

@@ -171,7 +171,7 @@ pub struct PutOptions {
 
 impl PutOptions {
     /// The options that all writes share: the request id and the timeout.
-    pub(crate) fn naming(&self) -> WriteOptions {
+    pub(crate) fn write_options(&self) -> WriteOptions {
         WriteOptions {
             request_id: self.request_id.clone(),
             request_id_is_new: self.request_id_is_new,

@@ -104,29 +104,29 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
     if unsafe_repeat || exhausted || gone || !transient {
         return Next::GiveUp;
     }
-    if let Some(told) = failure.retry_after.filter(|_| is_being_switched(failure)) {
+    if let Some(reported) = failure.retry_after.filter(|_| is_being_switched(failure)) {
         // Wait as long as the store asks, without exponential backoff. Jitter spreads out callers that were rejected
         // together.
         let spread = if policy.jitter { context.draw.clamp(0.0, 1.0) } else { 0.0 };
-        return Next::Again { wait: told + told.mul_f64(spread), elsewhere: false };
+        return Next::Again { wait: reported + reported.mul_f64(spread), elsewhere: false };
     }
-    let elsewhere = concerns_the_endpoint(failure) && context.bound == Bound::No;
+    let elsewhere = is_endpoint_specific(failure) && context.bound == Bound::No;
     let at_once = failure.is_network() || context.eventual;
     if at_once && elsewhere && context.other_endpoint {
         return Next::Again { wait: Duration::ZERO, elsewhere };
     }
     if !context.wait_for_ready && !context.other_endpoint {
-        let told = match failure.kind {
+        let reported = match failure.kind {
             ErrorKind::Refused => Some(failure),
             _ => context.heard,
         };
         // A store already waits for a quorum before it reports that there is none, so give up. Any other response means
         // that the cluster may soon be ready.
-        let in_vain = match told {
-            Some(told) => told.reason == Some(Reason::NoQuorum),
+        let is_futile = match reported {
+            Some(reported) => reported.reason == Some(Reason::NoQuorum),
             None => failure.kind == ErrorKind::Connect,
         };
-        if in_vain {
+        if is_futile {
             return Next::GiveUp;
         }
     }
@@ -161,7 +161,7 @@ pub(crate) fn is_being_switched(failure: &Failure) -> bool {
 
 /// Whether another endpoint may succeed where this one failed. A mode switch or an overloaded region affects all
 /// endpoints, because stores forward to each other.
-fn concerns_the_endpoint(failure: &Failure) -> bool {
+fn is_endpoint_specific(failure: &Failure) -> bool {
     match failure.reason {
         // The cause is the size of the batch, not the endpoint's state.
         None if failure.oversized.is_some() => false,
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_passes_is_repeated() {
+    fn only_transient_errors_are_retried() {
         for (code, reason) in [
             (Code::InvalidArgument, "INVALID_ARGUMENT"),
             (Code::FailedPrecondition, "WRONG_MODE"),
@@ -272,10 +272,10 @@ mod tests {
                 "{reason}"
             );
         }
-        let damaged = refused(Code::DataLoss, "CORRUPTION", "", 0);
-        let elsewhere = decide(&damaged, Idempotency::Read, 1, true, 0.0);
+        let corrupt = refused(Code::DataLoss, "CORRUPTION", "", 0);
+        let elsewhere = decide(&corrupt, Idempotency::Read, 1, true, 0.0);
         assert!(matches!(elsewhere, Next::Again { elsewhere: true, .. }));
-        assert_eq!(decide(&damaged, Idempotency::Read, 1, false, 0.0), Next::GiveUp);
+        assert_eq!(decide(&corrupt, Idempotency::Read, 1, false, 0.0), Next::GiveUp);
         for (code, reason, elsewhere) in [
             (Code::Unavailable, "NO_QUORUM", true),
             (Code::Unavailable, "NOT_READY", true),
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_are_jittered_and_never_less_than_the_store_asks() {
+    fn backoff_doubles_with_jitter_and_honours_retry_after() {
         let failure = refused(Code::Unavailable, "NO_QUORUM", "not_applied", 0);
         let waits = [1, 2, 3, 6, 7, 40]
             .map(|n| wait_ms(decide(&failure, Idempotency::Read, n, false, 1.0)));
@@ -306,12 +306,12 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_connection_goes_on_at_once_while_there_is_somewhere_to_go() {
+    fn connect_failure_fails_over_without_backoff() {
         let failure = Failure::connect("a:1", &"refused");
         assert_eq!(wait_ms(decide(&failure, Idempotency::Anonymous, 1, true, 1.0)), 0);
         assert_eq!(wait_ms(decide(&failure, Idempotency::Anonymous, 1, false, 1.0)), 10);
         let policy = RetryPolicy::default();
-        let impatient = RetryContext {
+        let fail_fast = RetryContext {
             idempotency: Idempotency::Read,
             attempts: 3,
             other_endpoint: false,
@@ -323,14 +323,14 @@ mod tests {
             policy: &policy,
             draw: 0.0,
         };
-        assert_eq!(next(&failure, &impatient), Next::GiveUp);
+        assert_eq!(next(&failure, &fail_fast), Next::GiveUp);
 
         // It also gives up on a missing quorum, for which the store has already waited. It does wait for a store that
         // is starting.
         for (reason, gives_up) in [("NO_QUORUM", true), ("NOT_READY", false)] {
             let said = refused(Code::Unavailable, reason, "not_applied", 0);
-            let then_away = RetryContext { heard: Some(&said), ..impatient };
-            assert_eq!(next(&said, &impatient) == Next::GiveUp, gives_up, "{reason}");
+            let then_away = RetryContext { heard: Some(&said), ..fail_fast };
+            assert_eq!(next(&said, &fail_fast) == Next::GiveUp, gives_up, "{reason}");
             assert_eq!(next(&failure, &then_away) == Next::GiveUp, gives_up, "{reason}");
             let elsewhere = RetryContext { other_endpoint: true, ..then_away };
             assert_ne!(next(&said, &elsewhere), Next::GiveUp, "{reason}");
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_eventual_namespace_may_have_taken_is_repeated_there_or_not_at_all() {
+    fn uncertain_eventual_write_is_retried_only_at_the_same_store() {
         let policy = RetryPolicy::default();
         let context = |eventual, bound: Bound| RetryContext {
             idempotency: Idempotency::Identified,
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_is_waited_for_as_long_as_the_store_says_however_often() {
+    fn mode_switch_retries_use_retry_after_without_backoff() {
         let policy = RetryPolicy::default();
         for (reason, idempotency) in [
             ("MODE_SWITCHING", Idempotency::Anonymous),

@@ -185,7 +185,7 @@ impl Scanner {
                 }
             })
             .await;
-        let (stream, first) = self.client.not_lost(&self.cursor.namespace, &self.asked, begun)?;
+        let (stream, first) = self.client.handle_session_lost(&self.cursor.namespace, &self.asked, begun)?;
         self.stream = Some(stream);
         Ok(self.take(first))
     }
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_goes_on_strictly_beyond_what_was_given() {
+    fn scan_resumes_strictly_after_the_last_key() {
         let options =
             ScanOptions { prefix: Bytes::from_static(b"k"), limit: 5, ..ScanOptions::default() };
         let mut cursor = Cursor::new("n", &options);

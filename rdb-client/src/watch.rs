@@ -24,9 +24,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Streaming};
 
 /// A store reports progress at least every 2 s. After this long without a message, the watch reconnects.
-const SILENCE: Duration = Duration::from_secs(10);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest delay before an interrupted watch resumes, whatever delay the store requests.
-const LONGEST_WAIT: Duration = Duration::from_secs(1);
+const MAX_RESUME_DELAY: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Streams the changes to a namespace, from now or from the position in `options`. A message
@@ -93,7 +93,7 @@ impl Watch {
 
     async fn read(&mut self) -> Result<kv::WatchResponse, ClientError> {
         if let Some((node, stream)) = &mut self.stream {
-            let failure = match message(node, stream, Instant::now() + SILENCE).await {
+            let failure = match message(node, stream, Instant::now() + PROGRESS_TIMEOUT).await {
                 Ok(message) => return Ok(message),
                 Err(failure) => failure,
             };
@@ -113,7 +113,7 @@ impl Watch {
             if !is_resumable(&failure) && !may_be_rotated {
                 return Err(error_of(failure, 1));
             }
-            sleep(failure.retry_after.unwrap_or_default().min(LONGEST_WAIT)).await;
+            sleep(failure.retry_after.unwrap_or_default().min(MAX_RESUME_DELAY)).await;
         }
         let (stream, first) = self.begin().await?;
         self.stream = Some(stream);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_goes_on_from_the_last_token_that_was_given() {
+    fn watch_resumes_from_the_last_token() {
         let options = WatchOptions {
             key: Bytes::from_static(b"k"),
             from_revision: 7,
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_passes_is_asked_again() {
+    fn only_transient_failures_are_resumable() {
         for (code, reason) in [
             (Code::Unavailable, "MODE_CHANGED"),
             (Code::Unavailable, "NOT_READY"),
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn all_stores_are_asked_before_it_is_gone() {
+    fn compacted_is_final_only_after_all_stores_return_it() {
         let compacted = || refused(Code::OutOfRange, "COMPACTED");
         let mut gone = Compacted::default();
         for address in ["a:1", "b:1", "a:1"] {

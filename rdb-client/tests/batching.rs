@@ -11,7 +11,7 @@ fn once() -> ClientOptions {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_who_wait_together_travel_together() {
+async fn concurrent_operations_share_messages() {
     let (net, client) = Net::with(&["a"], once());
     let callers = (0..64).map(|caller: u32| {
         net.fill(&[&format!("k{caller}")]);
@@ -56,7 +56,7 @@ async fn messages_are_bounded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_operation_too_large_for_a_message_travels_alone() {
+async fn oversized_operation_is_sent_as_a_unary_call() {
     let (net, client) = Net::with(&["a"], once());
     client.put("n", "k", vec![0_u8; 2 << 20], PutOptions::default()).await.unwrap();
     client.put("n", "k", "small", PutOptions::default()).await.unwrap();
@@ -70,7 +70,7 @@ fn beyond_the_limit() -> ClientOptions {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_too_much_together_is_tried_alone_and_not_sent_together_again() {
+async fn oversized_batch_is_retried_singly_and_the_limit_is_learned() {
     let (net, client) = Net::with(&["a"], beyond_the_limit());
     let both = || {
         let value = vec![0_u8; 3 << 20];
@@ -100,7 +100,7 @@ async fn what_is_too_much_together_is_tried_alone_and_not_sent_together_again() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_too_large_alone_is_refused_for_good_with_the_limit() {
+async fn oversized_operation_fails_permanently_and_reports_the_limit() {
     let unary = ClientOptions { batch: false, ..beyond_the_limit() };
     for options in [beyond_the_limit(), unary] {
         let (net, client) = Net::with(&["a"], options);
@@ -119,7 +119,7 @@ async fn what_is_too_large_alone_is_refused_for_good_with_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cancels_a_stream_costs_another_attempt() {
+async fn cancelled_stream_is_retried() {
     let (net, client) = Net::with(&["a"], beyond_the_limit());
     net.script("a", [Act::EndStream(Code::Cancelled)]);
     client.put("n", "k", "v", PutOptions::default()).await.unwrap();
@@ -140,7 +140,7 @@ async fn a_full_queue_is_waited_for_until_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_the_stream_ends_what_was_sent_is_unknown() {
+async fn stream_end_gives_sent_writes_an_unknown_outcome() {
     let (net, client) = Net::with(&["a"], once());
     net.script("a", [Act::Hang, Act::Hang, Act::EndStream(Code::Internal)]);
     let hanging = [1, 2].map(|_| {
@@ -159,7 +159,7 @@ async fn when_the_stream_ends_what_was_sent_is_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_connection_fails_everyone_on_it_at_once() {
+async fn disconnect_fails_all_in_flight_calls_immediately() {
     let (net, client) = Net::with(&["a"], once());
     net.script("a", [Act::Hang, Act::Disconnect]);
     let began = tokio::time::Instant::now();
@@ -172,7 +172,7 @@ async fn a_cut_connection_fails_everyone_on_it_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_that_go_away_do_not_disturb_the_others() {
+async fn cancelled_calls_do_not_affect_others() {
     let (net, client) = Net::with(&["a"], once());
     net.fill(&["gone", "k"]);
     net.script("a", vec![Act::Hang; 3]);

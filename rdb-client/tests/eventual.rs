@@ -36,7 +36,7 @@ fn receipt(region_id: u64, parts: &[(u64, u64)]) -> Receipt {
 }
 
 /// Returns a client that has learned from store `a` that the namespace is eventual.
-async fn told() -> (Net, Client) {
+async fn primed_client() -> (Net, Client) {
     let (net, client) = Net::with(&["a", "b"], options());
     net.state().receipt = Some(receipt(2, &[(1, 1)]));
     put(&client).await.unwrap();
@@ -60,8 +60,8 @@ fn gets(net: &Net) -> Vec<GetRequest> {
 
 /// Under last write wins, a session's write carries the version that it must exceed on any store.
 #[tokio::test(start_paused = true)]
-async fn a_session_says_with_its_writes_what_it_has_seen() {
-    let (net, client) = told().await;
+async fn session_writes_carry_after_version() {
+    let (net, client) = primed_client().await;
     let session = client.session();
     let version = put(&session).await.unwrap();
     put(&session).await.unwrap();
@@ -78,8 +78,8 @@ async fn a_session_says_with_its_writes_what_it_has_seen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_may_have_been_taken_is_repeated_at_the_same_store_only() {
-    let (net, client) = told().await;
+async fn uncertain_write_is_retried_only_at_the_same_store() {
+    let (net, client) = primed_client().await;
     net.script("a", [unknown()]);
     put(&client).await.unwrap();
     assert_eq!(net.asked(), ["a", "a", "a"]);
@@ -102,13 +102,13 @@ async fn a_write_that_may_have_been_taken_is_repeated_at_the_same_store_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_certainly_not_taken_goes_to_the_next_store_at_once() {
-    for refusal in [
+async fn unapplied_write_fails_over_immediately() {
+    for rejection in [
         reject(Code::Unavailable, "STALE_REPLICA", "not_applied", 50),
         reject(Code::FailedPrecondition, "CLOCK_SKEW", "not_applied", 0),
     ] {
-        let (net, client) = told().await;
-        net.script("a", [refusal]);
+        let (net, client) = primed_client().await;
+        net.script("a", [rejection]);
         let began = Instant::now();
         put(&client).await.unwrap();
         assert!(began.elapsed() < Duration::from_millis(5));
@@ -120,10 +120,10 @@ async fn what_was_certainly_not_taken_goes_to_the_next_store_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_answers_nobody_is_left_at_once_by_all_but_its_writes() {
+async fn silent_store_fails_over_all_but_in_flight_writes() {
     let ms = Duration::from_millis;
     let get = async |client: &Client| client.get("n", "k", ReadOptions::default()).await;
-    let (net, client) = told().await;
+    let (net, client) = primed_client().await;
     net.script("a", [Act::Hang, Act::Hang]);
     let write = tokio::spawn({
         let client = client.clone();
@@ -140,7 +140,7 @@ async fn a_store_that_answers_nobody_is_left_at_once_by_all_but_its_writes() {
     assert_eq!(net.asked(), ["a", "a", "a", "b", "b"]);
 
     // A store that responds to other calls is busy, not down.
-    let (net, client) = told().await;
+    let (net, client) = primed_client().await;
     net.script("a", [Act::Hang]);
     let mut read = std::pin::pin!(get(&client));
     for _ in 0..20 {
@@ -152,8 +152,8 @@ async fn a_store_that_answers_nobody_is_left_at_once_by_all_but_its_writes() {
 
 /// Regression: half a second after a write hung until its deadline, the next one went to the same store.
 #[tokio::test(start_paused = true)]
-async fn a_store_whose_writes_hang_is_left_for_long() {
-    let (net, client) = told().await;
+async fn store_with_hanging_writes_stays_avoided() {
+    let (net, client) = primed_client().await;
     net.script("a", [Act::Hang]);
     assert_eq!(put(&client).await.unwrap_err().outcome, Outcome::Unknown);
     for _ in 0..60 {
@@ -166,7 +166,7 @@ async fn a_store_whose_writes_hang_is_left_for_long() {
 /// Regression: a session's write at another store could lose to a deletion that the session had read.
 #[tokio::test(start_paused = true)]
 async fn a_session_writes_after_the_deletions_that_it_has_read() {
-    let (net, client) = told().await;
+    let (net, client) = primed_client().await;
     let session = client.session();
     let hidden_version = 1 << 40;
     net.state().receipt = Some(Receipt { hidden_version, ..receipt(2, &[(1, 1)]) });
@@ -177,8 +177,8 @@ async fn a_session_writes_after_the_deletions_that_it_has_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_hands_back_all_that_its_answers_have_seen() {
-    let (net, client) = told().await;
+async fn session_reads_carry_the_merged_token() {
+    let (net, client) = primed_client().await;
     let session = client.session();
     let read = |client: Client| async move {
         let read = client.get("n", "k", ReadOptions::default()).await;

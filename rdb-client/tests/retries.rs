@@ -108,17 +108,17 @@ async fn the_callers_own_id_is_used() {
 
 /// Regression: a retry that found no quorum reported "not applied", although the earlier call had been applied.
 #[tokio::test(start_paused = true)]
-async fn what_refuses_a_repeat_says_nothing_of_the_call_before_it() {
+async fn rejected_retry_leaves_the_earlier_outcome_unknown() {
     let invalid = || reject(Code::InvalidArgument, "INVALID_ARGUMENT", "not_applied", 0);
-    let refusals = [
+    let rejections = [
         (no_quorum(), false, Outcome::Unknown),
         (no_quorum(), true, Outcome::NotApplied),
         // An invalid request was also rejected in the earlier call.
         (invalid(), false, Outcome::NotApplied),
     ];
-    for (refusal, request_id_is_new, outcome) in refusals {
+    for (rejection, request_id_is_new, outcome) in rejections {
         let (net, client) = Net::with(&["a"], exact());
-        net.script("a", [refusal]);
+        net.script("a", [rejection]);
         let options = PutOptions {
             request_id: Some(Bytes::from_static(b"order-4711")),
             request_id_is_new,
@@ -132,7 +132,7 @@ async fn what_refuses_a_repeat_says_nothing_of_the_call_before_it() {
 
 /// Regression: if the cluster's clock was ahead, every write was rejected until the client's clock caught up.
 #[tokio::test(start_paused = true)]
-async fn a_new_id_that_a_cluster_takes_for_old_is_replaced() {
+async fn generated_id_rejected_as_expired_is_replaced() {
     let version = |id: &Bytes| id[6] >> 4;
     let expired = || reject(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", "unknown", 0);
     for options in both_ways() {
@@ -189,7 +189,7 @@ async fn a_store_that_hangs_is_not_asked_by_the_next_caller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_refusal_is_told_rather_than_that_the_time_was_up() {
+async fn last_rejection_is_reported_instead_of_the_timeout() {
     let (net, client) = Net::with(&["a"], exact());
     net.script("a", vec![no_quorum(); 50]);
     let began = Instant::now();
@@ -222,7 +222,7 @@ async fn the_last_refusal_is_told_rather_than_that_the_time_was_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_stands_still_costs_a_moment_where_there_are_others() {
+async fn frozen_store_fails_over_quickly() {
     for options in both_ways() {
         let (net, client) = Net::with(&["a", "b"], options.clone());
         net.freeze("a");
@@ -240,15 +240,15 @@ async fn a_store_that_stands_still_costs_a_moment_where_there_are_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_wait_hears_of_no_quorum_once_every_store_was_tried() {
+async fn without_wait_for_ready_no_quorum_is_reported_after_one_round() {
     let net = Net::default();
-    let hasty = ClientOptions { wait_for_ready: false, batch: false, ..exact() };
+    let fail_fast = ClientOptions { wait_for_ready: false, batch: false, ..exact() };
     net.start("a");
     net.start("b");
     net.start("c");
     net.freeze("b");
     net.freeze("c");
-    let client = net.client(&["b", "a", "c"], hasty);
+    let client = net.client(&["b", "a", "c"], fail_fast);
     net.script("a", vec![no_quorum(); 50]);
     let began = Instant::now();
     let error = put(&client, PutOptions::default()).await.unwrap_err();
@@ -267,7 +267,7 @@ async fn one_unknown_attempt_makes_the_whole_call_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_of_the_request_itself_are_told_at_once_with_their_details() {
+async fn invalid_request_fails_immediately_with_details() {
     for options in both_ways() {
         let (net, client) = Net::with(&["a", "b"], options);
         let metadata = [("field", "key"), ("limit", "4096")];
@@ -307,7 +307,7 @@ async fn a_refused_connection_goes_on_to_the_next_endpoint_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_endpoint_that_says_nothing_is_left_before_a_write_is_sent() {
+async fn silent_endpoint_is_skipped_before_a_write_is_sent() {
     let net = Net::default();
     net.silence("a");
     net.start("b");
@@ -323,7 +323,7 @@ async fn an_endpoint_that_says_nothing_is_left_before_a_write_is_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_no_endpoint_at_all() {
+async fn unreachable_endpoints_fail_fast_or_are_awaited() {
     let net = Net::default();
     let client = net.client(&["a", "b"], ClientOptions { wait_for_ready: false, ..exact() });
     let began = Instant::now();
@@ -374,7 +374,7 @@ async fn a_connection_that_breaks_is_replaced_and_the_write_repeated_under_its_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_without_a_quorum_is_left_for_one_that_may_have_it() {
+async fn no_quorum_fails_over_to_another_store() {
     let (net, client) = Net::with(&["a", "b"], exact());
     net.script("a", vec![no_quorum(); 50]);
     put(&client, PutOptions::default()).await.unwrap();
@@ -385,7 +385,7 @@ async fn a_store_without_a_quorum_is_left_for_one_that_may_have_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_store_said_is_told_rather_than_that_another_is_away() {
+async fn store_error_is_reported_instead_of_a_connect_failure() {
     let net = Net::default();
     net.start("a");
     let retry = RetryPolicy { max_attempts: Some(4), jitter: false, ..RetryPolicy::default() };
@@ -402,7 +402,7 @@ async fn what_a_store_said_is_told_rather_than_that_another_is_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_leader_that_a_refusal_names_is_asked_next() {
+async fn leader_hint_routes_the_next_attempt() {
     let (net, client) = Net::with(&["a", "b", "c"], exact());
     let metadata = [("leader", "3"), ("leader_address", "c:1"), ("outcome", "not_applied")];
     let error = failure(Code::Unavailable, "NOT_LEADER", &metadata, 20);
@@ -439,13 +439,13 @@ fn reject_with(reason: &'static str, metadata: &[(&'static str, &str)]) -> Act {
 /// Regression: a client without an earlier response kept retrying at a store that had reached its own limit or had a
 /// full disk.
 #[tokio::test(start_paused = true)]
-async fn what_one_store_alone_refuses_is_asked_of_another() {
-    for refusal in [
+async fn store_specific_rejection_fails_over() {
+    for rejection in [
         reject_with("OVERLOADED", &[("scope", "store")]),
         reject_with("NO_SPACE", &[("mode", "eventual")]),
     ] {
         let (net, client) = Net::with(&["a", "b"], exact());
-        net.script("a", vec![refusal; 50]);
+        net.script("a", vec![rejection; 50]);
         put(&client, PutOptions::default()).await.unwrap();
         assert_eq!(net.asked(), ["a", "b"]);
     }
@@ -489,7 +489,7 @@ async fn the_leader_is_learned_from_the_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wrong_options_are_told_before_anything_is_sent() {
+async fn invalid_options_fail_before_sending() {
     let net = Net::default();
     let client = net.client(&["a"], exact());
     let error = put(&client, PutOptions { ttl: Some(Duration::ZERO), ..PutOptions::default() })

@@ -19,7 +19,7 @@ async fn keys(client: &Client, options: ScanOptions) -> Result<Vec<String>, Clie
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_of_a_range_in_order() {
+async fn scan_returns_the_range_in_order() {
     let (net, client) = Net::with(&["a"], options());
     net.fill(&["a", "b", "c", "ca", "cb", "d"]);
     assert_eq!(keys(&client, ScanOptions::default()).await.unwrap().concat(), "abccacbd");
@@ -32,7 +32,7 @@ async fn all_of_a_range_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_interrupted_scan_goes_on_where_it_was() {
+async fn interrupted_scan_resumes_after_the_last_key() {
     let (net, client) = Net::with(&["a"], options());
     net.fill(&["a", "b", "c", "d", "e", "f", "g"]);
     net.state().scan_breaks.extend([1, 2]);
@@ -48,7 +48,7 @@ async fn an_interrupted_scan_goes_on_where_it_was() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scan_that_cannot_go_on_ends_with_its_error() {
+async fn scan_that_cannot_resume_ends_with_its_error() {
     let (net, client) = Net::with(&["a"], options());
     net.fill(&["a", "b", "c"]);
     // The second attempt makes no progress at all.

@@ -49,7 +49,7 @@ async fn put(client: &Client) -> Result<(), ClientError> {
     written.map(drop)
 }
 
-fn epochs_told(seen: &Seen) -> u64 {
+fn epoch_sent(seen: &Seen) -> u64 {
     match &seen.op {
         Op::Get(get) => get.read.as_ref().unwrap().seen_epoch,
         Op::Put(put) => put.seen_epoch,
@@ -57,7 +57,7 @@ fn epochs_told(seen: &Seen) -> u64 {
     }
 }
 
-fn is_done_once(net: &Net) {
+fn assert_applied_once(net: &Net) {
     let mut times: BTreeMap<Bytes, usize> = BTreeMap::new();
     for id in net.state().applied.clone() {
         *times.entry(id).or_default() += 1;
@@ -66,7 +66,7 @@ fn is_done_once(net: &Net) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
+async fn retries_hide_a_round_trip_switch_from_callers() {
     let (net, client) = Net::with(&STORES, options(None));
     all_at(&net, STRONG);
     let callers: Vec<_> = (0..9)
@@ -112,7 +112,7 @@ async fn callers_with_a_budget_do_not_notice_a_switch_there_and_back() {
         assert_eq!(modes.len(), 2, "each was served in both");
     }
     // The callers share a client, so all of them send an epoch that any of them has learned.
-    let told: Vec<u64> = net.seen().iter().map(epochs_told).collect();
+    let told: Vec<u64> = net.seen().iter().map(epoch_sent).collect();
     assert!(told.is_sorted(), "{told:?}");
     assert_eq!(told.last(), Some(&STRONG_AGAIN.epoch));
     let with_id = net.state().applied.clone().into_iter().filter(|id| !id.is_empty());
@@ -134,11 +134,11 @@ async fn from_strong_to_eventual_one_retry_is_enough() {
     all_at(&net, EVENTUAL);
     put(&client).await.unwrap();
     let last = net.seen().pop().unwrap();
-    assert_eq!(epochs_told(&last), 2, "what the refusal told is passed on at once");
+    assert_eq!(epoch_sent(&last), 2, "what the refusal told is passed on at once");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_write_of_an_eventual_time_goes_anywhere_once_the_namespace_is_strong() {
+async fn uncertain_eventual_write_is_retried_anywhere_after_the_seal() {
     let (net, client) = told(EVENTUAL).await;
     net.script("a", [Act::ApplyAndDisconnect]);
     let writer = tokio::spawn({
@@ -152,32 +152,32 @@ async fn an_unknown_write_of_an_eventual_time_goes_anywhere_once_the_namespace_i
     let other = client.on_endpoint(1);
     other.get("n", "k", ReadOptions::default()).await.unwrap();
     writer.await.unwrap().unwrap();
-    is_done_once(&net);
+    assert_applied_once(&net);
     assert_ne!(net.asked().last().unwrap(), "a");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_write_of_an_eventual_time_stays_where_it_was_while_nobody_heard_of_a_seal() {
+async fn uncertain_eventual_write_stays_at_its_store_before_the_seal() {
     let (net, client) = told(EVENTUAL).await;
     net.script("a", [Act::ApplyAndReportUnknown]);
     put(&client).await.unwrap();
     assert_eq!(net.asked(), ["a", "a", "a"]);
-    is_done_once(&net);
+    assert_applied_once(&net);
 
     net.script("a", [Act::ApplyAndDisconnect]);
     assert_eq!(put(&client).await.unwrap_err().outcome, Outcome::Unknown);
-    is_done_once(&net);
+    assert_applied_once(&net);
 }
 
 /// The store applied the write in eventual mode, before the client knew of the switch.
 #[tokio::test(start_paused = true)]
-async fn an_unknown_write_that_was_sent_as_strong_is_not_taken_anew_where_it_is_eventual_by_now() {
+async fn uncertain_strong_write_is_not_reapplied_after_a_switch_to_eventual() {
     for first in [Act::ApplyAndReportUnknown, Act::ApplyAndDisconnect] {
         let (net, client) = told(STRONG).await;
         all_at(&net, EVENTUAL);
         net.script("a", [first.clone()]);
         let written = put(&client).await;
-        is_done_once(&net);
+        assert_applied_once(&net);
         assert_eq!(net.state().applied.len(), 2, "the first one, and this");
         match first {
             // The other stores reject the retry. The store that applied the write knows its id.
@@ -198,11 +198,11 @@ async fn an_unknown_write_that_was_sent_as_strong_is_not_taken_anew_where_it_is_
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_write_of_a_strong_time_goes_anywhere() {
+async fn uncertain_strong_write_is_retried_anywhere() {
     let (net, client) = told(STRONG).await;
     net.script("a", [Act::ApplyAndDisconnect]);
     put(&client).await.unwrap();
-    is_done_once(&net);
+    assert_applied_once(&net);
     let Op::Put(first) = &net.seen()[1].op else { panic!("no put") };
     let Some(Op::Put(last)) = net.seen().pop().map(|seen| seen.op) else { panic!("no put") };
     assert_eq!((first.only_epoch, last.only_epoch), (0, 1));
@@ -217,23 +217,23 @@ async fn a_region_that_is_behind_another_is_asked_with_its_own_epoch() {
     // The next key is in a region that the client does not know yet.
     all_at(&net, STRONG_AGAIN);
     put(&client).await.unwrap();
-    let told: Vec<u64> = net.seen().iter().map(epochs_told).collect();
+    let told: Vec<u64> = net.seen().iter().map(epoch_sent).collect();
     assert_eq!(told, [0, 9, 4]);
 }
 
 /// Regression: a cluster restored from a copy taken before a switch permanently rejected clients that had seen the
 /// switch.
 #[tokio::test(start_paused = true)]
-async fn epochs_that_no_store_has_any_more_are_forgotten() {
+async fn epochs_unknown_to_the_cluster_are_evicted() {
     let (net, client) = told(STRONG_AGAIN).await;
     all_at(&net, STRONG);
     put(&client).await.unwrap();
-    let told: Vec<u64> = net.seen().iter().map(epochs_told).collect();
+    let told: Vec<u64> = net.seen().iter().map(epoch_sent).collect();
     assert_eq!((told[1], *told.last().unwrap()), (4, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_that_lost_writes_says_so_once_and_goes_on() {
+async fn session_lost_is_reported_once() {
     let (net, client) = Net::with(&["a"], options(None));
     let session = client.session();
     let token = |epoch| SessionToken::new(RegionId(2), NamespaceId(5), Epoch(epoch));

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn skipped_numbers_survive_the_wire_and_nonsense_does_not() {
+    fn skipped_ranges_round_trip_and_invalid_ones_are_rejected() {
         let mut given = Skipped::default();
         given.add(StoreId::new(2).unwrap(), 6, 100);
         let mut wire = skipped_to_wire(&given);

@@ -100,8 +100,8 @@ impl Followers {
 }
 
 fn is_quorum(these: &BTreeSet<u64>, voters: &[BTreeSet<u64>]) -> bool {
-    let has_most = |of: &BTreeSet<u64>| 2 * of.intersection(these).count() > of.len();
-    voters.iter().all(has_most)
+    let has_majority = |of: &BTreeSet<u64>| 2 * of.intersection(these).count() > of.len();
+    voters.iter().all(has_majority)
 }
 
 #[cfg(test)]
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_follower_is_asked_one_thing_at_a_time() {
+    async fn slow_follower_has_one_heartbeat_in_flight() {
         let transport = Arc::new(OneIsSlow::default());
         let (quorum, settings) = (Arc::new(QuorumView::new()), NetworkSettings::default());
         let network =

@@ -210,7 +210,7 @@ where
         let (raft, region, snapshots) = (self.raft.clone(), self.region, self.snapshots.clone());
         // Runs in its own task. If the connection breaks during a long install, the caller drops its future, but the
         // install must still finish and be recorded.
-        let taken = TypeConfig::spawn(take_chunk(raft, region, snapshots, chunk));
+        let taken = TypeConfig::spawn(receive_chunk(raft, region, snapshots, chunk));
         async move { taken.await.unwrap_or_else(|error| Err(stopped(region, error))) }.boxed()
     }
 }
@@ -300,7 +300,7 @@ impl OpenAppends {
     }
 }
 
-async fn take_chunk<SM>(
+async fn receive_chunk<SM>(
     raft: RaftOf<SM>,
     region: RegionId,
     snapshots: Arc<tokio::sync::Mutex<SnapshotReceiver>>,
@@ -312,7 +312,7 @@ where
     let reply = |received, vote: super::Vote, installed| {
         Ok(raft::SnapshotChunkReply { received, vote: Some(wire::vote_to_wire(&vote)), installed })
     };
-    let sender = wire::leaders_vote(chunk.vote.as_ref(), "SnapshotChunk")
+    let sender = wire::leader_vote(chunk.vote.as_ref(), "SnapshotChunk")
         .map_err(|error| invalid("vote", &error))?;
     let own = raft.metrics().borrow_watched().vote;
     if own > sender {

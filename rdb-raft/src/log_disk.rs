@@ -39,7 +39,7 @@ pub(crate) fn load(view: &dyn View, region: RegionId) -> Result<Stored, StorageE
         let expected = next_index(purged);
         if first != expected {
             let detail = format!("its first entry is {first}, but {expected} was expected");
-            return Err(damage(region, None, detail));
+            return Err(log_corruption(region, None, detail));
         }
     }
     let last = match view.scan(Family::RaftLog, &all, true).next() {
@@ -89,7 +89,7 @@ pub(crate) fn read(
     region: RegionId,
     start: u64,
     end: u64,
-    room: &mut ReadBudget,
+    byte_budget: &mut ReadBudget,
 ) -> Result<Vec<Entry>, StorageError> {
     let mut entries = Vec::new();
     let mut expected = start;
@@ -98,7 +98,7 @@ pub(crate) fn read(
         if index_of(region, &key)? != expected {
             break;
         }
-        if !room.take(value.len()) {
+        if !byte_budget.take(value.len()) {
             return Ok(entries);
         }
         entries.push(decode(region, expected, value)?);
@@ -106,7 +106,7 @@ pub(crate) fn read(
     }
     match expected == end {
         true => Ok(entries),
-        false => Err(damage(region, Some(expected), "it is missing".to_owned())),
+        false => Err(log_corruption(region, Some(expected), "it is missing".to_owned())),
     }
 }
 
@@ -115,7 +115,7 @@ pub(crate) fn next_index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
 
-fn damage(region: RegionId, index: Option<u64>, detail: String) -> StorageError {
+fn log_corruption(region: RegionId, index: Option<u64>, detail: String) -> StorageError {
     let at = match index {
         Some(index) => format!("entry {index} in the log of region {region}"),
         None => format!("the log of region {region}"),
@@ -125,17 +125,17 @@ fn damage(region: RegionId, index: Option<u64>, detail: String) -> StorageError 
 
 fn index_of(region: RegionId, key: &[u8]) -> Result<u64, StorageError> {
     keys::index_of(region, key)
-        .ok_or_else(|| damage(region, None, format!("{key:?} is not an entry key")))
+        .ok_or_else(|| log_corruption(region, None, format!("{key:?} is not an entry key")))
 }
 
 fn decode(region: RegionId, index: u64, value: Bytes) -> Result<Entry, StorageError> {
     let decoded = raft::Entry::decode(value)
         .map_err(|error| WireError::undecodable("Entry", &error))
         .and_then(wire::entry)
-        .map_err(|error| damage(region, Some(index), error.to_string()))?;
+        .map_err(|error| log_corruption(region, Some(index), error.to_string()))?;
     if decoded.log_id.index != index {
         let detail = format!("it contains entry {}", decoded.log_id);
-        return Err(damage(region, Some(index), detail));
+        return Err(log_corruption(region, Some(index), detail));
     }
     Ok(decoded)
 }
@@ -149,6 +149,6 @@ fn read_state<M: Message + Default>(
         return Ok(None);
     };
     let decoded = M::decode(value)
-        .map_err(|error| damage(region, None, format!("its {name} is unreadable: {error}")))?;
+        .map_err(|error| log_corruption(region, None, format!("its {name} is unreadable: {error}")))?;
     Ok(Some(decoded))
 }

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_of_a_region_are_neighbours_in_order() {
+    fn entry_keys_of_a_region_are_contiguous_and_ordered() {
         let region = RegionId(0x0102);
         assert!(entry(region, 255) < entry(region, 256));
         assert!(entry(region, u64::MAX - 1) < entry(RegionId(0x0103), 0));

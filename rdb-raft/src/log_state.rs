@@ -93,9 +93,9 @@ impl LogContents {
 
     /// Plans a read of the existing entries in `start..end`.
     pub(crate) fn plan_read(&self, start: u64, end: u64, limit_bytes: usize) -> ReadPlan {
-        let behind_last = next_index(self.last);
-        let (start, end) = (start.max(self.first), end.min(behind_last));
-        let split = self.tail.first().unwrap_or(behind_last).min(end);
+        let after_last = next_index(self.last);
+        let (start, end) = (start.max(self.first), end.min(after_last));
+        let split = self.tail.first().unwrap_or(after_last).min(end);
         ReadPlan {
             on_disk: start..split,
             in_memory: self.tail.read(start.max(split), end, limit_bytes),
@@ -174,14 +174,14 @@ impl LogContents {
         }
         self.cuts += 1;
         let from = next_index(last);
-        let behind_last = next_index(self.last);
+        let after_last = next_index(self.last);
         self.tail.truncate_from(from);
         self.sizes.truncate_from(from);
-        if behind_last > from {
+        if after_last > from {
             // If no entry remains, `last` falls back to `purged`.
             self.last = last.max(self.purged);
         }
-        Ok((from, behind_last))
+        Ok((from, after_last))
     }
 
     /// Removes the entries through `through`. Returns the first index to delete from disk, and the first index that is

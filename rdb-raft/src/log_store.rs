@@ -158,20 +158,20 @@ impl RaftLogStore {
             // Only lagging replicas need entries from disk. Read them on a blocking thread, so that other requests are
             // not delayed.
             let (engine, region) = (self.shared.engine.clone(), self.shared.region);
-            let mut room = ReadBudget::new(limit_bytes);
+            let mut byte_budget = ReadBudget::new(limit_bytes);
             let expected = on_disk.end - on_disk.start;
             let from_disk = runtime::blocking(move || {
                 let (start, end) = (on_disk.start, on_disk.end);
-                let entries = log_disk::read(&*engine, region, start, end, &mut room);
-                (entries, room)
+                let entries = log_disk::read(&*engine, region, start, end, &mut byte_budget);
+                (entries, byte_budget)
             });
-            let (entries, mut room) = from_disk.await?;
+            let (entries, mut byte_budget) = from_disk.await?;
             if self.shared.contents.lock().cuts() != cuts {
                 continue; // a concurrent truncation or purge invalidated the read
             }
             let mut entries = entries.map_err(io::Error::other)?;
             if entries.len() as u64 == expected {
-                let fits = |entry: &Entry| room.take(wire::entry_to_wire(entry).encoded_len());
+                let fits = |entry: &Entry| byte_budget.take(wire::entry_to_wire(entry).encoded_len());
                 entries.extend(in_memory.into_iter().take_while(fits));
             }
             return Ok(entries);
@@ -195,12 +195,12 @@ impl RaftLogStore {
 
 impl Shared {
     /// Submits a batch to the committer. The lock must not be held, because a closed committer calls back immediately.
-    /// `damaged_from` is the first index that is invalid if the write fails.
+    /// `invalid_from` is the first index that is invalid if the write fails.
     fn submit(
         self: &Arc<Self>,
         mut batch: WriteBatch,
         durability: Durability,
-        damaged_from: Option<u64>,
+        invalid_from: Option<u64>,
         done: impl FnOnce(&Shared, Result<(), StorageError>) + Send + 'static,
     ) {
         if let Some(committed) = self.contents.lock().take_unwritten_commit() {
@@ -209,22 +209,22 @@ impl Shared {
             batch.put(Family::RaftState, key, row);
         }
         let shared = self.clone();
-        let called_back = move |result: Result<(), StorageError>| {
+        let on_done = move |result: Result<(), StorageError>| {
             if let Err(error) = &result {
-                shared.fail(error, damaged_from);
+                shared.fail(error, invalid_from);
             }
             done(&shared, result);
         };
-        self.committer.submit(batch, durability, Box::new(called_back));
+        self.committer.submit(batch, durability, Box::new(on_done));
         // A failure between the caller's check and this submit has already been cleaned up, so this batch needs its own
         // cleanup.
         if self.contents.lock().has_failed() {
-            self.remove_from(damaged_from);
+            self.remove_from(invalid_from);
         }
     }
 
     /// Stops all further writes, and deletes any entries written after the failed one.
-    fn fail(&self, error: &StorageError, damaged_from: Option<u64>) {
+    fn fail(&self, error: &StorageError, invalid_from: Option<u64>) {
         let first = self.contents.lock().fail(error);
         if matches!(error, StorageError::Closed) {
             return; // shutting down, so no later write was accepted either
@@ -232,7 +232,7 @@ impl Shared {
         if first {
             tracing::error!(region = self.region.0, %error, "the Raft log is no longer writable");
         }
-        self.remove_from(damaged_from);
+        self.remove_from(invalid_from);
     }
 
     fn remove_from(&self, index: Option<u64>) {
@@ -360,14 +360,14 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
             batch.put(Family::RaftLog, key, value);
         }
         let begun = self.shared.contents.lock().append(encoded);
-        let (write, damaged_from) = match begun {
+        let (write, invalid_from) = match begun {
             Ok(begun) => begun,
             Err(error) => {
                 callback.io_completed(Err(io::Error::new(error.kind(), error.to_string())));
                 return Err(error);
             }
         };
-        self.shared.submit(batch, Durability::Synced, Some(damaged_from), move |shared, result| {
+        self.shared.submit(batch, Durability::Synced, Some(invalid_from), move |shared, result| {
             if result.is_ok() {
                 shared.contents.lock().synced(write);
             }
@@ -377,15 +377,15 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        let (from, behind_last) = self.shared.contents.lock().truncate_after(last)?;
+        let (from, after_last) = self.shared.contents.lock().truncate_after(last)?;
         let mut batch = WriteBatch::new();
-        delete_entries(&mut batch, self.shared.region, from, behind_last);
+        delete_entries(&mut batch, self.shared.region, from, after_last);
         self.shared.submit(batch, Durability::Written, Some(from), |_, _| ());
         Ok(())
     }
 
     async fn purge(&mut self, through: LogId) -> Result<(), io::Error> {
-        let (first, damaged_from) = {
+        let (first, invalid_from) = {
             let mut contents = self.shared.contents.lock();
             if contents.purged >= Some(through) {
                 return Ok(());
@@ -397,7 +397,7 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         delete_entries(&mut batch, region, first, through.index + 1);
         let value = wire::log_id_to_wire(&through).encode_to_vec();
         batch.put(Family::RaftState, keys::state(region, keys::PURGED), value);
-        self.shared.submit(batch, Durability::Written, damaged_from, |_, _| ());
+        self.shared.submit(batch, Durability::Written, invalid_from, |_, _| ());
         Ok(())
     }
 }

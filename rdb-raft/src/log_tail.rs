@@ -84,11 +84,11 @@ impl LogTail {
             return Vec::new();
         };
         let skip = usize::try_from(start.saturating_sub(first)).unwrap_or(usize::MAX);
-        let mut room = ReadBudget::new(limit_bytes);
+        let mut byte_budget = ReadBudget::new(limit_bytes);
         self.held
             .iter()
             .skip(skip)
-            .take_while(|held| held.entry.log_id.index < end && room.take(held.size_bytes))
+            .take_while(|held| held.entry.log_id.index < end && byte_budget.take(held.size_bytes))
             .map(|held| held.entry.clone())
             .collect()
     }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_on_the_disk_stays_whatever_the_bound() {
+    fn unsynced_entries_are_never_evicted() {
         let mut tail = tail(2, 10..15);
         assert_eq!((tail.first(), tail.size_bytes()), (Some(10), 5 * COST));
         tail.synced(11);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_can_be_cut() {
+    fn purge_and_truncate_remove_both_ends() {
         let mut tail = tail(100, 10..15);
         tail.purge_through(11);
         tail.truncate_from(14);

@@ -411,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_longest() {
+    fn backoff_doubles_up_to_the_maximum() {
         let settings = NetworkSettings::default();
         let pauses: Vec<u128> = settings.backoff().take(6).map(|pause| pause.as_millis()).collect();
         assert_eq!(pauses, [50, 100, 200, 400, 500, 500]);

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_accepted_and_set_what_openraft_leaves_unsafe_or_slow() {
+    fn defaults_are_valid_and_override_unsafe_openraft_defaults() {
         let config = raft_config("region 2", &RaftSettings::default()).unwrap();
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_together_is_refused_by_name() {
+    fn invalid_settings_are_rejected_by_name() {
         let refused = |change: fn(&mut RaftSettings)| {
             let mut settings = RaftSettings::default();
             change(&mut settings);

@@ -90,21 +90,21 @@ impl InFlightSnapshots {
     }
 
     /// Whether the log may be compacted now. If not, the compaction is recorded as deferred.
-    pub fn let_shorten(&self) -> bool {
-        let mut ways = self.0.lock();
+    pub fn permit_compaction(&self) -> bool {
+        let mut transfers = self.0.lock();
         let now = Instant::now();
-        ways.until.retain(|_, until| *until > now);
-        ways.deferred = !std::mem::take(&mut ways.forced) && !ways.until.is_empty();
-        !ways.deferred
+        transfers.until.retain(|_, until| *until > now);
+        transfers.deferred = !std::mem::take(&mut transfers.forced) && !transfers.until.is_empty();
+        !transfers.deferred
     }
 
     /// Whether a deferred log compaction can now run. Returns `true` only once for each.
-    pub fn is_owed(&self) -> bool {
-        let mut ways = self.0.lock();
+    pub fn take_deferred_compaction(&self) -> bool {
+        let mut transfers = self.0.lock();
         let now = Instant::now();
-        let is_owed = ways.deferred && ways.until.values().all(|until| *until <= now);
-        ways.deferred &= !is_owed;
-        is_owed
+        let take_deferred_compaction = transfers.deferred && transfers.until.values().all(|until| *until <= now);
+        transfers.deferred &= !take_deferred_compaction;
+        take_deferred_compaction
     }
 
     /// Allows the next log compaction despite any transfers, because the disk is full.
@@ -129,7 +129,7 @@ pub struct InFlightSnapshot {
 
 impl InFlightSnapshot {
     /// Records progress, and blocks log compaction for `time` from now.
-    pub fn goes_on_for(&self, time: Duration) {
+    pub fn hold_log_for(&self, time: Duration) {
         let until = Instant::now() + time;
         self.all.0.lock().until.insert(self.number, until);
     }
@@ -138,9 +138,9 @@ impl InFlightSnapshot {
     /// s, so that the receiver can catch up on the entries written meanwhile.
     pub fn arrived(&self) {
         let took = self.began.elapsed().max(Duration::from_secs(5));
-        let mut ways = self.all.0.lock();
-        let number = ways.number();
-        ways.until.insert(number, Instant::now() + took);
+        let mut transfers = self.all.0.lock();
+        let number = transfers.number();
+        transfers.until.insert(number, Instant::now() + took);
     }
 }
 
@@ -188,7 +188,7 @@ impl FrozenSnapshot {
 
     /// Sets the registry in which senders of this snapshot record their transfers.
     #[must_use]
-    pub fn telling(self, snapshots_in_flight: InFlightSnapshots) -> FrozenSnapshot {
+    pub fn with_in_flight(self, snapshots_in_flight: InFlightSnapshots) -> FrozenSnapshot {
         FrozenSnapshot { snapshots_in_flight, ..self }
     }
 
@@ -221,10 +221,10 @@ impl FrozenSnapshot {
         // A scan borrows its view, so each batch starts a new scan after the previous batch's last key.
         const SCAN_BATCH_RECORDS: usize = 256;
         let mut at = Some(Position::start(&self.ranges));
-        let mut handful = Vec::new().into_iter();
+        let mut batch = Vec::new().into_iter();
         std::iter::from_fn(move || {
             loop {
-                if let Some(item) = handful.next() {
+                if let Some(item) = batch.next() {
                     return Some(Ok(item));
                 }
                 let mut items = Vec::new();
@@ -236,7 +236,7 @@ impl FrozenSnapshot {
                     Ok(next) => at = next,
                     Err(error) => return Some(Err(error)),
                 }
-                handful = items.into_iter();
+                batch = items.into_iter();
             }
         })
     }
@@ -254,7 +254,7 @@ impl FrozenSnapshot {
                 let (key, value) = found?;
                 let item = SnapshotItem { family: *family, key, value };
                 at.offset += encoded_len(&item) as u64;
-                at.key = behind(&item.key);
+                at.key = successor(&item.key);
                 if !visit(item, at.offset) {
                     return Ok(Some(at));
                 }
@@ -355,11 +355,11 @@ impl SnapshotReader {
         max_bytes: usize,
     ) -> (Option<SnapshotReader>, Result<Option<Chunk>, StorageError>) {
         let read = move || {
-            let piece = self.read(offset, max_bytes);
-            (self, piece)
+            let chunk = self.read(offset, max_bytes);
+            (self, chunk)
         };
         match runtime::blocking(read).await {
-            Ok((reader, piece)) => (Some(reader), piece),
+            Ok((reader, chunk)) => (Some(reader), chunk),
             Err(error) => (None, Err(io_error("reading a snapshot", &error))),
         }
     }
@@ -396,7 +396,7 @@ impl ReceivedSnapshot {
             if ended {
                 return None;
             }
-            let item = read_record(&mut stream).map_err(|why| damage(&id, why)).transpose();
+            let item = read_record(&mut stream).map_err(|why| snapshot_corruption(&id, why)).transpose();
             ended = !matches!(item, Some(Ok(_)));
             item
         })
@@ -479,14 +479,14 @@ fn family(wire: u32) -> Option<Family> {
 }
 
 /// The first key after `key`.
-fn behind(key: &Bytes) -> Bytes {
+fn successor(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.extend_from_slice(&[0]);
     next.freeze()
 }
 
-fn damage(id: &str, why: String) -> StorageError {
+fn snapshot_corruption(id: &str, why: String) -> StorageError {
     StorageError::Corruption { at: format!("snapshot {id}").into(), detail: why.into() }
 }
 

@@ -273,7 +273,7 @@ impl SnapshotReceiver {
     pub fn take(&mut self, chunk: raft::SnapshotChunk) -> Result<Received, Error> {
         const FIELD: &str = "snapshot_chunk";
         let invalid = |error: wire::WireError| Error::invalid(FIELD, error.to_string());
-        let vote = wire::leaders_vote(chunk.vote.as_ref(), "SnapshotChunk").map_err(invalid)?;
+        let vote = wire::leader_vote(chunk.vote.as_ref(), "SnapshotChunk").map_err(invalid)?;
         let Some(meta) = &chunk.meta else {
             return Err(Error::invalid(FIELD, "SnapshotChunk has no meta"));
         };
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_up_makes_room_and_begins_anew() {
+    fn discarded_transfer_restarts_from_the_beginning() {
         each_spool(|mut receiver| {
             assert!(!receiver.give_up(), "there is nothing yet");
             assert_eq!(next(receiver.take(chunk("a", 3, 0, "one ", false))), 4);
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_put_together_and_a_wrong_one_is_told_where_to_go_on() {
+    fn chunks_are_reassembled_and_a_wrong_offset_gets_the_expected_one() {
         each_spool(|mut receiver| {
             assert_eq!(next(receiver.take(chunk("a", 1, 0, "one ", false))), 4);
             // A duplicate, as after a lost response, and then a chunk beyond the expected offset.
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_valid_is_refused() {
+    fn invalid_chunks_are_rejected() {
         each_spool(|mut receiver| {
             for broken in [
                 raft::SnapshotChunk { vote: None, ..chunk("a", 1, 0, "", true) },
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_refuses_ends_the_transfer_and_the_next_try_begins_anew() {
+    fn disk_error_ends_the_transfer_and_the_retry_starts_over() {
         struct Full(std::sync::atomic::AtomicBool);
         struct FullSpooled;
         impl SnapshotSpool for Full {
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finished_snapshot_stays_until_it_is_forgotten() {
+    fn finished_snapshot_is_kept_until_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let files = || FileSpool::new(dir.path()).unwrap();
         let memory = MemorySpool::default();
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_left_is_removed_at_the_start_and_nothing_else() {
+    fn startup_removes_only_unfinished_transfers() {
         let dir = tempfile::tempdir().unwrap();
         let spool = FileSpool::new(dir.path()).unwrap();
         std::mem::forget(spool.create(RegionId(2)).unwrap());

@@ -88,7 +88,7 @@ fn required_vote(wire: Option<&raft::Vote>, message: &'static str) -> Result<Vot
 ///
 /// # Errors
 /// The vote is missing, or is not committed.
-pub(crate) fn leaders_vote(
+pub(crate) fn leader_vote(
     wire: Option<&raft::Vote>,
     message: &'static str,
 ) -> Result<Vote, WireError> {
@@ -201,7 +201,7 @@ pub(crate) fn append_to_wire(
 /// these.
 pub fn append(wire: raft::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, WireError> {
     const MESSAGE: &str = "AppendRequest";
-    let vote = leaders_vote(wire.vote.as_ref(), MESSAGE)?;
+    let vote = leader_vote(wire.vote.as_ref(), MESSAGE)?;
     let prev_log_id = wire.prev.as_ref().map(log_id);
     let entries = wire.entries.into_iter().map(entry).collect::<Result<Vec<_>, _>>()?;
     let mut expected = prev_log_id.map_or(Some(0), |prev| prev.index.checked_add(1));

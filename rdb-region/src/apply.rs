@@ -239,7 +239,7 @@ impl<'a> Applier<'a> {
         let retention_ms = writes.request_id_retention_ms;
         let region = self.state.id();
         let now = reserved.at_least_after(self.state.last_stamp);
-        self.state.ids.turn_over(&mut self.batch, region, now, retention_ms);
+        self.state.ids.rotate_generation(&mut self.batch, region, now, retention_ms);
         self.vacant = self.vacant_range(&writes.ops);
         let row_bytes = |op: &WriteOp| op.key.len() + op.value.len() + ROW_OVERHEAD_BYTES;
         let count = writes.ops.len();
@@ -379,7 +379,7 @@ impl<'a> Applier<'a> {
             .with("region", region));
         }
         let Some(state) = self.state.namespaces.get(&namespace) else {
-            return Err(self.not_here(namespace));
+            return Err(self.missing_namespace_error(namespace));
         };
         restore::admit(state, op.restore_id)?;
         if state.epoch.0 != op.epoch || state.mode != rdb_types::Mode::Strong {
@@ -396,7 +396,7 @@ impl<'a> Applier<'a> {
     }
 
     /// The error for a namespace that the region does not hold.
-    fn not_here(&self, namespace: NamespaceId) -> Error {
+    fn missing_namespace_error(&self, namespace: NamespaceId) -> Error {
         match self.state.dropped.contains_key(&namespace) {
             true => was_deleted(namespace),
             false => not_installed(self.state.id(), namespace),

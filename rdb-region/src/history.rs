@@ -179,7 +179,7 @@ impl History {
                 let ring = inner.rings.entry(namespace);
                 let ring = ring.or_insert_with(|| Ring::new(time, state.epoch, begin(), None));
                 turned |= ring.time() != time;
-                ring.is_in(time, state.epoch, head.revision, begin);
+                ring.set_period(time, state.epoch, head.revision, begin);
             }
             inner.push(changes, self.changes.load(Ordering::Relaxed));
         }
@@ -301,7 +301,7 @@ impl History {
                         inner.rings.insert(*namespace, ring);
                     }
                     Some(ring) if kept.contains(namespace) && ring.time() == time_of(of) => {
-                        ring.is_in(time_of(of), of.epoch, inner.head.revision, Own::default);
+                        ring.set_period(time_of(of), of.epoch, inner.head.revision, Own::default);
                     }
                     Some(ring) => {
                         inner.bytes -= ring.bytes();

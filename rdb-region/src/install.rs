@@ -180,7 +180,7 @@ impl Installer {
             let (mut kept, mut replaced) = (BTreeSet::new(), BTreeMap::new());
             for (namespace, state) in &found.namespaces {
                 let known = here.namespaces.get(namespace);
-                if known.is_some_and(|known| switching::same_time(known, state)) {
+                if known.is_some_and(|known| switching::same_period(known, state)) {
                     kept.insert(*namespace);
                     continue;
                 }

@@ -61,8 +61,8 @@ const EXPIRING: u8 = 0;
 const DEAD: u8 = 1;
 const REMOVED: u8 = 2;
 
-fn index_prefix(region: RegionId, namespace: NamespaceId, kind: u8, room: usize) -> BytesMut {
-    let mut key = BytesMut::with_capacity(13 + room);
+fn index_prefix(region: RegionId, namespace: NamespaceId, kind: u8, extra_capacity: usize) -> BytesMut {
+    let mut key = BytesMut::with_capacity(13 + extra_capacity);
     key.put_u64(region.0);
     key.put_u32(namespace.0);
     key.put_u8(kind);
@@ -193,7 +193,7 @@ pub(crate) fn replicated_ranges(
     let id = RegionId(descriptor.id);
     let prefix = region(id);
     let without = |family: Family, whole: KeyRange, of: &dyn Fn(NamespaceId) -> KeyRange| {
-        let parts = cut_out(whole, kept.iter().map(|namespace| of(*namespace)));
+        let parts = subtract_ranges(whole, kept.iter().map(|namespace| of(*namespace)));
         parts.into_iter().map(move |range| (family, range))
     };
     let data = |namespace| KeyRange {
@@ -205,7 +205,7 @@ pub(crate) fn replicated_ranges(
     let mut ranges: Vec<_> = without(Family::Data, data_range(descriptor), &data).collect();
     ranges.extend(without(Family::Expiry, KeyRange::prefix(&prefix), &index));
     ranges.push((Family::RequestIds, KeyRange::prefix(&prefix)));
-    ranges.push((Family::Conflicts, own::set_aside_in(id)));
+    ranges.push((Family::Conflicts, own::quarantined_in(id)));
     ranges.push((Family::Region, KeyRange::prefix(&prefix)));
     let states = KeyRange::prefix(&own::states(id));
     ranges.extend(without(Family::Region, states, &state));
@@ -222,7 +222,7 @@ pub fn local_ranges(id: RegionId) -> Vec<(Family, KeyRange)> {
 }
 
 /// Subtracts the sorted ranges `without` from `whole`.
-fn cut_out(whole: KeyRange, without: impl Iterator<Item = KeyRange>) -> Vec<KeyRange> {
+fn subtract_ranges(whole: KeyRange, without: impl Iterator<Item = KeyRange>) -> Vec<KeyRange> {
     let mut parts = Vec::new();
     let mut rest = Some(whole);
     for gone in without {
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn index_keys_come_apart_again_and_ranges_hold_what_they_say() {
+    fn index_keys_round_trip_and_ranges_are_exact() {
         let (region, namespace) = (RegionId(3), NamespaceId(7));
         let global = GlobalKey::new(namespace, b"k");
         let row = expiring(region, 99, &global);
@@ -283,7 +283,7 @@ mod tests {
     /// Regression (seed 1000299, 15 s): a newly started store answered a scan without the keys of a region that it had
     /// not opened yet.
     #[test]
-    fn a_range_is_cut_up_only_where_all_its_regions_are_there() {
+    fn a_range_splits_only_if_its_regions_cover_it() {
         let region = |id, start: &str, end: &str| RegionDescriptor {
             id,
             start: Bytes::copy_from_slice(start.as_bytes()),
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_one_region_are_never_taken_for_anothers() {
+    fn region_prefixes_do_not_overlap() {
         let prefix = region(RegionId(3));
         assert!(region_namespace(RegionId(3), NamespaceId(u32::MAX)).starts_with(&prefix));
         assert!(!region_namespace(RegionId(4), NamespaceId(0)).starts_with(&prefix));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_replica_goes_on_with_is_not_replaced() {
+    fn kept_namespaces_are_excluded_from_replicated_ranges() {
         let descriptor = RegionDescriptor {
             id: 2,
             start: GlobalKey::namespace_start(NamespaceId(1)),

@@ -125,7 +125,7 @@ impl RegionMachine {
 
     /// The reason why this replica needs a resync before it applies a seal. `None` if it needs none, or if the step is
     /// not a valid seal.
-    fn refused_by(&self, step: &SwitchStep) -> io::Result<Option<String>> {
+    fn resync_reason(&self, step: &SwitchStep) -> io::Result<Option<String>> {
         let Some(Step::Seal(seal)) = &step.step else {
             return Ok(None);
         };
@@ -138,7 +138,7 @@ impl RegionMachine {
         }
         let own = EventualState::load(self.state.id(), namespace, self.engine.as_ref())
             .map_err(io::Error::other)?;
-        Ok(switching::may_go_on(state, self.me, seal, &own).err())
+        Ok(switching::check_can_seal(state, self.me, seal, &own).err())
     }
 
     /// Replaces the region with a snapshot from a replica that has applied at least `index`. Nothing is applied until
@@ -320,7 +320,7 @@ impl StateMachine for RegionMachine {
                 owner = Some(cell.own().await);
             }
             if let Some(step) = first.1.switch_step()
-                && let Some(why) = self.refused_by(step)?
+                && let Some(why) = self.resync_reason(step)?
             {
                 drop(owner);
                 self.resync(&why, index).await?;
@@ -373,7 +373,7 @@ impl StateMachine for RegionMachine {
     }
 
     fn may_compact_log(&self, force: bool) -> bool {
-        force || self.snapshots_in_flight.let_shorten()
+        force || self.snapshots_in_flight.permit_compaction()
     }
 
     /// Takes a snapshot of the region, including its metadata rows and eventual namespaces.
@@ -401,7 +401,7 @@ impl StateMachine for RegionMachine {
                 last_membership: self.state.membership.clone(),
             },
             snapshot: SnapshotData::Frozen(
-                FrozenSnapshot::new(id, view, ranges).telling(self.snapshots_in_flight.clone()),
+                FrozenSnapshot::new(id, view, ranges).with_in_flight(self.snapshots_in_flight.clone()),
             ),
         })
     }

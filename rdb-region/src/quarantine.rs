@@ -144,7 +144,7 @@ pub(crate) struct SnapshotCheck {
 
 impl SnapshotCheck {
     pub(crate) fn new(region: RegionId, namespace: NamespaceId) -> SnapshotCheck {
-        SnapshotCheck { left: Some(layout::all_untold(region, namespace)), region, namespace }
+        SnapshotCheck { left: Some(layout::all_unreported(region, namespace)), region, namespace }
     }
 
     /// Returns the next batch, or `None` at the end. It releases writes that the snapshot holds with the same

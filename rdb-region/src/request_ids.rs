@@ -196,7 +196,7 @@ impl IdTable {
 
     /// Starts a new generation if the current one is old or full, and drops the previous one. Called once per write
     /// batch, before its ids are looked up.
-    pub(crate) fn turn_over(
+    pub(crate) fn rotate_generation(
         &mut self,
         batch: &mut WriteBatch,
         region: RegionId,

@@ -166,7 +166,7 @@ pub fn judge(token: &SessionToken, here: LocalState<'_>) -> Verdict {
                     SessionToken::new(token.region(), token.namespace(), token.epoch())
                         .at_revision(token.revision())
                 }
-                _ => token.clone().without_times_before(last_seal),
+                _ => token.clone().without_periods_before(last_seal),
             };
             return Verdict::Lost { fresh, writes };
         }
@@ -270,7 +270,7 @@ mod tests {
         SessionToken::new(REGION, NAMESPACE, Epoch(epoch))
     }
 
-    fn judged(
+    fn verdict_for(
         token: &SessionToken,
         state: &NamespaceState,
         revision: u64,
@@ -290,34 +290,34 @@ mod tests {
     fn a_replica_that_is_behind_waits_for_its_log_first() {
         let seen = token(4).at_revision(9).with_writes(Epoch(3), &vector(&[(1, 5)]));
         let behind = state(Mode::Eventual, 2, &[]);
-        assert_eq!(judged(&seen, &behind, 9, &[(1, 9)]), Verdict::Wait(Missing::Epoch(Epoch(4))));
+        assert_eq!(verdict_for(&seen, &behind, 9, &[(1, 9)]), Verdict::Wait(Missing::Epoch(Epoch(4))));
         let there = state(Mode::Eventual, 4, &[(3, &[(1, 2)])]);
         assert_eq!(
-            judged(&seen, &there, 9, &[(1, 4)]),
+            verdict_for(&seen, &there, 9, &[(1, 4)]),
             Verdict::Wait(Missing::Writes(vector(&[(1, 5)])))
         );
-        assert_eq!(judged(&seen, &there, 8, &[(1, 5)]), Verdict::Wait(Missing::Revision(9)));
-        assert_eq!(judged(&seen, &there, 9, &[(1, 5)]), Verdict::Ready);
+        assert_eq!(verdict_for(&seen, &there, 8, &[(1, 5)]), Verdict::Wait(Missing::Revision(9)));
+        assert_eq!(verdict_for(&seen, &there, 9, &[(1, 5)]), Verdict::Ready);
     }
 
     #[test]
-    fn an_epoch_that_is_higher_here_is_no_obstacle_and_an_abort_ends_no_time() {
+    fn higher_local_epoch_is_accepted_and_abort_ends_no_period() {
         // The writes were seen before a seal that began and was aborted.
         let seen = token(1).with_writes(Epoch(0), &vector(&[(1, 5)]));
         for epoch in [1, 2, 3] {
             let mut state = state(Mode::Eventual, epoch, &[]);
             state.sealing =
                 (epoch == 2).then(|| crate::state::Sealing { participants: Default::default() });
-            assert_eq!(judged(&seen, &state, 0, &[(1, 5)]), Verdict::Ready);
+            assert_eq!(verdict_for(&seen, &state, 0, &[(1, 5)]), Verdict::Ready);
             assert!(matches!(
-                judged(&seen, &state, 0, &[(1, 4)]),
+                verdict_for(&seen, &state, 0, &[(1, 4)]),
                 Verdict::Wait(Missing::Writes(_))
             ));
         }
     }
 
     #[test]
-    fn a_time_that_has_ended_is_compared_with_its_own_fence() {
+    fn ended_period_is_compared_with_its_own_fence() {
         let seen = token(1).with_writes(Epoch(0), &vector(&[(1, 5), (3, 2)]));
         let covers: &[(u64, u64)] = &[(1, 6), (3, 2)];
         let leaves_out: &[(u64, u64)] = &[(1, 6), (3, 1)];
@@ -325,56 +325,56 @@ mod tests {
         let later: &[(u64, u64)] = &[(1, 9), (3, 9)];
         for (mode, epoch) in [(Mode::Strong, 3), (Mode::Eventual, 4)] {
             let kept = state(mode, epoch, &[(3, covers)]);
-            assert_eq!(judged(&seen, &kept, 0, covers), Verdict::Ready);
+            assert_eq!(verdict_for(&seen, &kept, 0, covers), Verdict::Ready);
             let left_out = state(mode, epoch, &[(3, leaves_out)]);
             assert_eq!(
-                judged(&seen, &left_out, 0, later),
+                verdict_for(&seen, &left_out, 0, later),
                 Verdict::Lost { fresh: token(1), writes: Some(1) }
             );
         }
         let twice = state(Mode::Strong, 6, &[(3, leaves_out), (6, later)]);
-        assert!(matches!(judged(&seen, &twice, 0, later), Verdict::Lost { .. }));
+        assert!(matches!(verdict_for(&seen, &twice, 0, later), Verdict::Lost { .. }));
         let meanwhile = token(4).with_writes(Epoch(3), &vector(&[(3, 9)]));
-        assert_eq!(judged(&meanwhile, &twice, 0, later), Verdict::Ready);
+        assert_eq!(verdict_for(&meanwhile, &twice, 0, later), Verdict::Ready);
     }
 
     #[test]
-    fn what_a_session_saw_in_other_times_survives_a_loss() {
+    fn replacement_token_keeps_other_periods() {
         let seen = token(4)
             .at_revision(7)
             .with_writes(Epoch(0), &vector(&[(3, 2)]))
             .with_writes(Epoch(3), &vector(&[(1, 8)]));
         let left_out = state(Mode::Eventual, 4, &[(3, &[(1, 6)])]);
-        let Verdict::Lost { fresh, .. } = judged(&seen, &left_out, 7, &[(1, 7)]) else {
+        let Verdict::Lost { fresh, .. } = verdict_for(&seen, &left_out, 7, &[(1, 7)]) else {
             panic!("not lost");
         };
         let rest = token(4).at_revision(7).with_writes(Epoch(3), &vector(&[(1, 8)]));
         assert_eq!(fresh, rest);
         assert!(matches!(
-            judged(&fresh, &left_out, 7, &[(1, 7)]),
+            verdict_for(&fresh, &left_out, 7, &[(1, 7)]),
             Verdict::Wait(Missing::Writes(_))
         ));
         // The latest writes are also checked once their period has ended.
         let sealed = state(Mode::Strong, 6, &[(3, &[(1, 6)]), (6, &[(1, 8)])]);
-        assert_eq!(judged(&fresh, &sealed, 7, &[]), Verdict::Ready);
+        assert_eq!(verdict_for(&fresh, &sealed, 7, &[]), Verdict::Ready);
     }
 
     #[test]
-    fn an_end_that_is_not_remembered_is_told_as_a_loss_once() {
+    fn dropped_fence_is_reported_as_a_loss_once() {
         let ends: Vec<(u64, &[(u64, u64)])> =
             (1..=FENCES_KEPT as u64).map(|seal| (3 * seal, &[(1, 9)][..])).collect();
         let full = state(Mode::Strong, 3 * FENCES_KEPT as u64, &ends);
         // The fence that ended these periods can no longer be identified.
         for since in [0, 1] {
             let seen = token(1).with_writes(Epoch(since), &vector(&[(1, 1)]));
-            let Verdict::Lost { fresh, writes } = judged(&seen, &full, 0, &[]) else {
+            let Verdict::Lost { fresh, writes } = verdict_for(&seen, &full, 0, &[]) else {
                 panic!("not lost");
             };
             assert_eq!(writes, None);
-            assert_eq!(judged(&fresh, &full, 0, &[]), Verdict::Ready);
+            assert_eq!(verdict_for(&fresh, &full, 0, &[]), Verdict::Ready);
         }
         let seen = token(4).with_writes(Epoch(3), &vector(&[(1, 9)]));
-        assert_eq!(judged(&seen, &full, 0, &[]), Verdict::Ready);
+        assert_eq!(verdict_for(&seen, &full, 0, &[]), Verdict::Ready);
     }
 
     #[test]
@@ -386,23 +386,23 @@ mod tests {
         ];
         let here = state(Mode::Strong, 3, &[(3, &[(1, 9)])]);
         for made_up in made_up {
-            if let Verdict::Lost { fresh, .. } = judged(&made_up, &here, 0, &[(1, 9)]) {
-                let again = judged(&fresh, &here, 0, &[(1, 9)]);
+            if let Verdict::Lost { fresh, .. } = verdict_for(&made_up, &here, 0, &[(1, 9)]) {
+                let again = verdict_for(&fresh, &here, 0, &[(1, 9)]);
                 assert!(!matches!(again, Verdict::Lost { .. }), "{again:?}");
             }
         }
     }
 
     #[test]
-    fn another_regions_token_says_nothing_and_another_namespaces_how_far_the_region_was() {
+    fn other_regions_token_is_ignored_and_other_namespaces_requires_revision() {
         let here = state(Mode::Eventual, 1, &[]);
         let elsewhere = SessionToken::new(RegionId(3), NAMESPACE, Epoch(9)).at_revision(9);
-        assert_eq!(judged(&elsewhere, &here, 0, &[]), Verdict::Ready);
+        assert_eq!(verdict_for(&elsewhere, &here, 0, &[]), Verdict::Ready);
         let other = SessionToken::new(REGION, NamespaceId(6), Epoch(9))
             .at_revision(9)
             .with_writes(Epoch(0), &vector(&[(1, 1)]));
-        assert_eq!(judged(&other, &here, 8, &[]), Verdict::Wait(Missing::Revision(9)));
-        assert_eq!(judged(&other, &here, 9, &[]), Verdict::Ready);
+        assert_eq!(verdict_for(&other, &here, 8, &[]), Verdict::Wait(Missing::Revision(9)));
+        assert_eq!(verdict_for(&other, &here, 9, &[]), Verdict::Ready);
     }
 
     #[test]
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fresh_token_comes_with_the_refusal() {
+    fn session_lost_carries_the_replacement_token() {
         let error = lost(REGION, "cart", &token(3), Some(2));
         let fresh = BASE64_STANDARD.decode(&error.metadata[FRESH]).unwrap();
         assert_eq!(decode(&fresh).unwrap(), Some(Token::Session(token(3))));

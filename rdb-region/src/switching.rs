@@ -142,7 +142,7 @@ pub fn take(
 ///
 /// # Errors
 /// The reason why the replica needs a snapshot resync.
-pub fn may_go_on(
+pub fn check_can_seal(
     state: &NamespaceState,
     me: StoreId,
     seal: &raft::Seal,
@@ -167,7 +167,7 @@ pub fn may_go_on(
 }
 
 /// Whether two replicas are in the same eventual period of a namespace, so that their data may be merged.
-pub fn same_time(one: &NamespaceState, other: &NamespaceState) -> bool {
+pub fn same_period(one: &NamespaceState, other: &NamespaceState) -> bool {
     one.mode == Mode::Eventual
         && other.mode == Mode::Eventual
         && one.last_seal() == other.last_seal()

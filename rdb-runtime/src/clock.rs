@@ -158,7 +158,7 @@ struct Comparison {
     /// Adjustment added to monotonic time since startup, in milliseconds.
     offset_ms: i64,
     /// Whether an ignored wall clock step was already logged.
-    told_step: bool,
+    step_logged: bool,
 }
 
 /// Issues HLC timestamps.
@@ -233,7 +233,7 @@ impl StoreClock {
                 standing: Standing::Fine,
                 agreed,
                 offset_ms: 0,
-                told_step: false,
+                step_logged: false,
             }),
             confirmed: Notify::new(),
             known_since_ms,
@@ -293,7 +293,7 @@ impl StoreClock {
         let (before_ms, uptime) = (self.physical.unix_ms(), self.physical.uptime());
         let mut compared = self.compared.lock();
         let now_ms = self.physical.unix_ms();
-        self.look_at_wall(&mut compared, now_ms);
+        self.check_wall_clock(&mut compared, now_ms);
         let standing = match compared.readings.judge(now_ms, compared.offset_ms) {
             Verdict::Unknown => return,
             Verdict::Fine => Standing::Fine,
@@ -333,7 +333,7 @@ impl StoreClock {
         self.confirmed.notify_waiters();
     }
 
-    fn look_at_wall(&self, compared: &mut Comparison, now_ms: u64) {
+    fn check_wall_clock(&self, compared: &mut Comparison, now_ms: u64) {
         let wall_ms = i64::try_from(self.physical.wall_unix_ms()).unwrap_or(i64::MAX);
         let wall_offset_ms = wall_ms.saturating_sub_unsigned(now_ms);
         let step_ms = wall_offset_ms.saturating_sub(compared.offset_ms);
@@ -345,13 +345,13 @@ impl StoreClock {
                  new time"
             );
             compared.offset_ms = wall_offset_ms;
-            compared.told_step = false;
+            compared.step_logged = false;
             // After a backward step, continue above the issued timestamps without waiting for physical time to catch
             // up.
-            self.hybrid.lock().forgive();
+            self.hybrid.lock().reset_borrowing();
         } else if step_ms.unsigned_abs() <= readings.max_skew_ms() {
-            compared.told_step = false;
-        } else if !std::mem::replace(&mut compared.told_step, true) {
+            compared.step_logged = false;
+        } else if !std::mem::replace(&mut compared.step_logged, true) {
             tracing::warn!(
                 step_ms,
                 "the system clock changed but does not agree with a majority of the stores; \
@@ -408,7 +408,7 @@ impl StoreClock {
 
     /// Returns how many milliseconds another store's timestamp is ahead of the hybrid clock, if that exceeds twice
     /// `max_clock_skew`. Such a timestamp must not be observed, and its origin's stream is paused.
-    pub fn is_wild(&self, stamp: Timestamp) -> Option<u64> {
+    pub fn excessive_skew_ms(&self, stamp: Timestamp) -> Option<u64> {
         let ahead_ms = stamp.unix_ms().saturating_sub(self.hybrid_ms());
         let max_skew_ms = self.compared.lock().readings.max_skew_ms();
         (ahead_ms > 2 * max_skew_ms).then_some(ahead_ms)
@@ -436,7 +436,7 @@ impl StoreClock {
     ///
     /// A store that starts alone after a reboot issues timestamps in the past, so its writes could expire before they
     /// arrive. It then has only its wall clock to rely on.
-    pub fn lives_from_ms(&self) -> u64 {
+    pub fn ttl_start_ms(&self) -> u64 {
         match self.standing() {
             Standing::Unconfirmed(_) if !self.knows_time => self.unix_ms(),
             _ => 0,
@@ -464,7 +464,7 @@ impl StoreClock {
     /// unconfirmed clock continues from the previously agreed time.
     pub async fn reserve(self: &Arc<Self>, count: u64) -> Result<Timestamp, StorageError> {
         self.wait_confirmed(CONFIRM).await;
-        self.give_out(count, || Ok(self.own_time_ms())).await
+        self.issue_timestamps(count, || Ok(self.own_time_ms())).await
     }
 
     /// Reserves `count` consecutive timestamps for eventual writes and returns the first. Waits like
@@ -479,13 +479,13 @@ impl StoreClock {
     pub async fn stamp_writes(self: &Arc<Self>, count: u64) -> Result<Timestamp, Error> {
         self.wait_confirmed(CONFIRM_WRITES).await;
         let time = || match self.off() {
-            Some(skew) => Err(self.refusal(skew)),
+            Some(skew) => Err(self.skew_error(skew)),
             None => Ok(self.own_time_ms()),
         };
-        self.give_out(count, time).await
+        self.issue_timestamps(count, time).await
     }
 
-    fn refusal(&self, skew: Skew) -> Error {
+    fn skew_error(&self, skew: Skew) -> Error {
         let store = self.store;
         Error::new(
             Reason::ClockSkew,
@@ -517,7 +517,7 @@ impl StoreClock {
 
     /// Issues timestamps at the physical time that `time` returns. If it returns `None`, issues the successors of the
     /// last timestamp.
-    async fn give_out<E: From<StorageError>>(
+    async fn issue_timestamps<E: From<StorageError>>(
         self: &Arc<Self>,
         count: u64,
         time: impl Fn() -> Result<Option<u64>, E>,

@@ -1,7 +1,7 @@
 //! Decides which writes to reject when disk space is low.
 //!
 //! [`SpaceMonitor`] classifies the local disk, and [`DiskLevels`] tracks the levels of all stores.
-//! [`judge_region`] decides whether a region accepts new data, and [`WriteFilter`] selects the
+//! [`region_has_space`] decides whether a region accepts new data, and [`WriteFilter`] selects the
 //! writes that add data. The decisions are pure: `rdb-server` polls the disk and acts on them.
 //!
 //! # Rules
@@ -156,11 +156,11 @@ pub enum Voter {
 
 /// Whether disk space lets a region accept new data: a quorum of its voters is `Normal`. Also true if too few voters
 /// respond for any quorum, because space is then not the problem.
-pub fn judge_region(voters: &[Voter]) -> bool {
+pub fn region_has_space(voters: &[Voter]) -> bool {
     let needed = voters.len() / 2 + 1;
     let count = |what| voters.iter().filter(|voter| **voter == what).count();
-    let (ample, short) = (count(Voter::Normal), count(Voter::AlmostFull));
-    ample >= needed || ample + short < needed
+    let (normal, short) = (count(Voter::Normal), count(Voter::AlmostFull));
+    normal >= needed || normal + short < needed
 }
 
 /// The disk levels of this store and the other stores.
@@ -204,7 +204,7 @@ impl DiskLevels {
     }
 
     /// Whether any other store recently reported low disk space.
-    pub fn any_short(&self) -> bool {
+    pub fn any_low_on_space(&self) -> bool {
         let known = self.others.lock();
         let mut known = known.values();
         known.any(|(level, at)| *level != Level::Normal && at.elapsed() < FRESH)
@@ -300,26 +300,26 @@ fn grows(op: &WriteOp) -> bool {
 #[derive(Debug)]
 pub struct WriteFilter {
     refused: Vec<bool>,
-    no_room: NoSpace,
+    no_space: NoSpace,
 }
 
 impl WriteFilter {
     /// Removes the rejected writes, and returns the rest to be written.
-    pub fn new(ops: Vec<WriteOp>, no_room: NoSpace) -> (WriteFilter, Vec<WriteOp>) {
-        let refused: Vec<bool> = ops.iter().map(|op| no_room.deletes || grows(op)).collect();
+    pub fn new(ops: Vec<WriteOp>, no_space: NoSpace) -> (WriteFilter, Vec<WriteOp>) {
+        let refused: Vec<bool> = ops.iter().map(|op| no_space.deletes || grows(op)).collect();
         let taken = ops
             .into_iter()
             .zip(&refused)
             .filter(|(_, refused)| !**refused)
             .map(|(op, _)| op)
             .collect();
-        (WriteFilter { refused, no_room }, taken)
+        (WriteFilter { refused, no_space }, taken)
     }
 
     /// Merges the rejections with the results of the accepted writes, in request order.
     pub fn answers(self, taken: Vec<WriteResult>) -> Vec<WriteResult> {
         let mut taken = taken.into_iter();
-        let refusal = self.no_room.error.to_write_result();
+        let refusal = self.no_space.error.to_write_result();
         let refused = self.refused.into_iter();
         refused
             .map(|refused| match refused {

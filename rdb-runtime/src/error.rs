@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_survives_the_way_through_another_store() {
+    fn error_survives_forwarding() {
         let error = Error::new(Reason::NoQuorum, "region 2 has no quorum")
             .with("region", 2)
             .outcome(Outcome::Unknown);
@@ -329,13 +329,13 @@ mod tests {
     }
 
     #[test]
-    fn clients_know_the_clause_that_they_may_have_to_leave_out() {
+    fn not_applied_clause_matches_the_client_constant() {
         let clause = Outcome::NotApplied.clause("the write");
         assert_eq!(clause, rdb_types::reason::NOT_APPLIED);
     }
 
     #[test]
-    fn a_repeat_is_offered_only_where_it_is_safe() {
+    fn retry_is_offered_only_when_safe() {
         let unknown = Error::new(Reason::OutcomeUnknown, "x").outcome(Outcome::Unknown);
         assert_eq!(unknown.retry_after(false), None);
         assert!(unknown.retry_after(true).is_some());
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_shed_hears_when_to_come_back() {
+    fn shed_requests_get_a_retry_delay() {
         for reason in [Reason::Overloaded, Reason::NoSpace] {
             for error in
                 [Error::new(reason, "x"), Error::new(reason, "x").outcome(Outcome::NotApplied)]

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_system_writes_is_read_and_what_it_does_not_is_absent() {
+    fn proc_values_are_parsed_and_missing_ones_are_none() {
         let status = "Name:\trdb-server\nVmRSS:\t   45056 kB\nRssAnon:\t  40960 kB\nThreads:\t17\n";
         let stat = "7 (rdb) (server) S 1 7 7 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 17 0 1 2 3";
         let limits = "Limit Soft Hard Units\nMax open files            1024                 524288               files\n";

@@ -201,7 +201,7 @@ mod tests {
     use std::future::pending;
 
     #[tokio::test]
-    async fn what_a_task_starts_ends_with_its_store() {
+    async fn child_tasks_end_with_their_store() {
         let tasks = Tasks::new(1, Blocking::Inline);
         let spawned = tasks.spawn(async { [spawn(pending::<()>())] });
         let [inner] = spawned.await.unwrap();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_for_a_runtime_that_has_ended_is_dropped_and_holds_up_nobody() {
+    fn spawn_on_a_stopped_runtime_drops_the_task_without_deadlock() {
         let ended = tokio::runtime::Runtime::new().unwrap().handle().clone();
         let _entered = ended.enter();
         let tasks = Tasks::new(1, Blocking::Inline);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn chance_follows_from_the_seed() {
+    async fn seed_determines_random_numbers() {
         let draw = |seed| async move {
             let tasks = Tasks::new(seed, Blocking::Inline);
             let draws = async { (random().next_u64(), random().next_u64()) };

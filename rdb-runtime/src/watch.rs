@@ -207,7 +207,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     #[tokio::test]
-    async fn whoever_waits_is_woken_in_order() {
+    async fn waiters_wake_in_order() {
         let (sender, _receiver) = channel(0);
         let order = Arc::new(Mutex::new(Vec::new()));
         let waiting = Arc::new(AtomicUsize::new(0));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_that_was_not_seen_is_not_waited_for() {
+    async fn unseen_change_returns_immediately() {
         let (sender, mut receiver) = channel(0);
         sender.send(1).unwrap();
         receiver.changed().await.unwrap();
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wait_that_is_given_up_leaves_nothing_behind() {
+    async fn cancelled_wait_is_unregistered() {
         let (sender, mut receiver) = channel(0);
         {
             let mut wait = std::pin::pin!(receiver.changed());
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_nobody_would_see_is_given_back() {
+    fn send_without_receivers_returns_the_value() {
         let (sender, receiver) = channel(0);
         drop(receiver);
         assert_eq!(sender.send(1).unwrap_err(), 1);

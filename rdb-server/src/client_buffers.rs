@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reservation_waits_for_room_and_closes_stalled_connections() {
+    async fn reservation_waits_for_budget_and_closes_stalled_connections() {
         let buffers = ClientBuffers::new(16 * MIB);
         let (first, second) = (buffers.open(), buffers.open());
         let (mut held, mut waiting) = (first.charge(0), second.charge(0));

@@ -110,7 +110,7 @@ pub struct StoredMembership {
 
 struct State {
     /// This store's handshake data. It contains only persisted state.
-    card: HandshakeInfo,
+    own_handshake: HandshakeInfo,
     /// The last incarnation seen of each other store. Each is persisted, or queued ahead of any write that depends on
     /// it.
     seen: BTreeMap<u32, Start>,
@@ -160,7 +160,7 @@ impl State {
         if let Some(error) = self.outdated.get() {
             return Err(error.clone());
         }
-        if let Some(plan) = &self.card.plan {
+        if let Some(plan) = &self.own_handshake.plan {
             return Ok(Step::Run(plan.clone()));
         }
         if let Some((plan, roster)) = &self.offered {
@@ -172,13 +172,13 @@ impl State {
         if let Some(why) = &self.joining {
             return Ok(Step::Join(why.clone()));
         }
-        if let (None, Some(wanted)) = (&self.card.promised, &self.wanted) {
+        if let (None, Some(wanted)) = (&self.own_handshake.promised, &self.wanted) {
             return Ok(Step::Promise(wanted.clone()));
         }
-        let me = self.card.member.store_id;
-        let planner = self.card.planner().unwrap_or(me);
+        let me = self.own_handshake.member.store_id;
+        let planner = self.own_handshake.planner().unwrap_or(me);
         let missing: Vec<u32> = self
-            .card
+            .own_handshake
             .peers
             .iter()
             .copied()
@@ -186,7 +186,7 @@ impl State {
             .collect();
         if planner == me && missing.is_empty() {
             let mut members = self.agreed.clone();
-            members.insert(me, self.card.member.clone());
+            members.insert(me, self.own_handshake.member.clone());
             return Ok(Step::Plan(members.into_values().collect()));
         }
         Ok(Step::Ask { missing, planner })
@@ -194,27 +194,27 @@ impl State {
 
     fn set_roster(&mut self, roster: Roster) {
         // An unchanged entry may be older than the address from that store's last handshake.
-        let moved = roster.members.iter().filter(|member| !self.card.members().contains(member));
+        let moved = roster.members.iter().filter(|member| !self.own_handshake.members().contains(member));
         for member in moved.collect::<Vec<_>>() {
             self.addresses.advertises(member);
         }
-        if let Some(error) = roster::removal(&roster, self.card.member.store_id) {
+        if let Some(error) = roster::removal(&roster, self.own_handshake.member.store_id) {
             self.outdated.get_or_init(|| error);
         }
-        self.card.roster = Some(roster);
+        self.own_handshake.roster = Some(roster);
     }
 
     fn set_plan(&mut self, plan: ClusterPlan, roster: Option<Roster>) {
         self.addresses.bootstrapped(&plan);
-        self.card.plan = Some(plan);
+        self.own_handshake.plan = Some(plan);
         if let Some(roster) = roster {
             self.set_roster(roster);
         }
     }
 
     /// The handshake data that this store sends to `other`.
-    fn card_for(&self, other: u32) -> HandshakeInfo {
-        HandshakeInfo { seen: self.seen.get(&other).copied(), ..self.card.clone() }
+    fn handshake_for(&self, other: u32) -> HandshakeInfo {
+        HandshakeInfo { seen: self.seen.get(&other).copied(), ..self.own_handshake.clone() }
     }
 
     /// Applies a handshake's verdict. Returns whether requests may be exchanged, and whether the next step may have
@@ -295,7 +295,7 @@ impl Cluster {
                 tracing::warn!(store = member.store_id, %given, known = member.address, "a store's --peer address differs from the one that it last advertised; trying the --peer address first");
             }
         }
-        let card = HandshakeInfo {
+        let own_handshake = HandshakeInfo {
             wire_major: WIRE_MAJOR,
             peers: peer_ids,
             promised: promised.or_else(|| is_planner.then(|| me.clone())),
@@ -308,7 +308,7 @@ impl Cluster {
         };
         let configured = peers.iter().map(|(id, address)| (u32::from(id.get()), address.clone()));
         let mut state = State {
-            card,
+            own_handshake,
             addresses: Addresses::new(configured.collect(), join),
             joining: None,
             admitted: false,
@@ -336,7 +336,7 @@ impl Cluster {
 
     /// The bootstrap config, once this store belongs to a cluster.
     pub fn plan(&self) -> Option<ClusterPlan> {
-        self.state.lock().card.plan.clone()
+        self.state.lock().own_handshake.plan.clone()
     }
 
     /// The initial members, in the form of a region's first Raft membership.
@@ -358,9 +358,9 @@ impl Cluster {
     /// The other stores that this one knows of: members, else configured peers.
     pub fn others(&self) -> Vec<StoreId> {
         let state = self.state.lock();
-        let ids: BTreeSet<u32> = match &state.card.plan {
-            Some(_) => state.card.members().iter().map(|member| member.store_id).collect(),
-            None => state.card.peers.clone(),
+        let ids: BTreeSet<u32> = match &state.own_handshake.plan {
+            Some(_) => state.own_handshake.members().iter().map(|member| member.store_id).collect(),
+            None => state.own_handshake.peers.clone(),
         };
         ids.into_iter()
             .filter_map(|id| StoreId::new(u64::from(id)))
@@ -370,7 +370,7 @@ impl Cluster {
 
     /// Records that the promise is persisted. Handshakes announce it from now on.
     pub fn promised(&self, to: Member) {
-        self.state.lock().card.promised = Some(to);
+        self.state.lock().own_handshake.promised = Some(to);
         self.changed.notify_one();
     }
 
@@ -385,18 +385,18 @@ impl Cluster {
         let mut state = self.state.lock();
         state.joining = Some(why);
         // So that no bootstrap coordinator counts it.
-        (state.card.peers, state.card.promised) = (BTreeSet::new(), None);
+        (state.own_handshake.peers, state.own_handshake.promised) = (BTreeSet::new(), None);
     }
 
     /// The revision of this store's roster.
     pub fn roster_revision(&self) -> u64 {
-        self.state.lock().card.revision()
+        self.state.lock().own_handshake.revision()
     }
 
     /// This store's roster, if it is newer than `revision`.
     pub fn roster_after(&self, revision: u64) -> Option<Roster> {
         let state = self.state.lock();
-        let roster = state.card.roster.as_ref();
+        let roster = state.own_handshake.roster.as_ref();
         roster.filter(|roster| roster.revision > revision).cloned()
     }
 
@@ -408,14 +408,14 @@ impl Cluster {
     /// As [`Cluster::learn`], for a roster from the local store table, whose revision grows with every metadata change.
     pub fn learn_if_changed(&self, roster: Roster) {
         let mut state = self.state.lock();
-        let removed = state.card.roster.as_ref().map_or(&[][..], |known| &known.removed);
-        if roster.members != state.card.members() || roster.removed != removed {
+        let removed = state.own_handshake.roster.as_ref().map_or(&[][..], |known| &known.removed);
+        if roster.members != state.own_handshake.members() || roster.removed != removed {
             self.learn_in(&mut state, roster);
         }
     }
 
     fn learn_in(&self, state: &mut State, roster: Roster) {
-        if roster.revision > state.card.revision() {
+        if roster.revision > state.own_handshake.revision() {
             (self.persist)(Learned::Roster(roster.clone()));
             state.set_roster(roster);
             self.ended.notify_one();
@@ -425,7 +425,7 @@ impl Cluster {
     /// The members that have reported a new address to this store. The roster lacks it until there is a quorum.
     pub fn moved(&self) -> Vec<Member> {
         let state = self.state.lock();
-        state.addresses.moved(state.card.members())
+        state.addresses.moved(state.own_handshake.members())
     }
 
     /// Records another member's [`Cluster::moved`].
@@ -437,13 +437,13 @@ impl Cluster {
     /// Why a store's requests are rejected, if it was removed.
     pub fn removal(&self, store: StoreId) -> Option<Error> {
         let state = self.state.lock();
-        roster::removal(state.card.roster.as_ref()?, u32::from(store.get()))
+        roster::removal(state.own_handshake.roster.as_ref()?, u32::from(store.get()))
     }
 
     /// Whether this store was drained and removed while it ran, as opposed to started after its removal.
     pub fn has_left(&self) -> bool {
         let state = self.state.lock();
-        let mut removed = state.card.roster.iter().flat_map(|roster| &roster.removed);
+        let mut removed = state.own_handshake.roster.iter().flat_map(|roster| &roster.removed);
         state.admitted && removed.any(|it| it.drained && it.store_id == u32::from(self.me.get()))
     }
 
@@ -491,7 +491,7 @@ impl Cluster {
     /// Processes a handshake, and returns whether requests may be exchanged.
     fn meet(&self, them: &HandshakeInfo, end: End) -> Result<bool, Error> {
         let mut state = self.state.lock();
-        let me = state.card_for(them.member.store_id);
+        let me = state.handshake_for(them.member.store_id);
         let verdict = state.foreign.review(judge(&me, them, end), &me, them, end);
         if let (Verdict::Member, Some(start)) = (&verdict, incarnations::latest(&them.starts))
             && me.seen.is_none_or(|seen| seen.count < start.count)
@@ -514,8 +514,8 @@ impl Cluster {
         answer
     }
 
-    fn card_for(&self, other: u32) -> HandshakeInfo {
-        self.state.lock().card_for(other)
+    fn handshake_for(&self, other: u32) -> HandshakeInfo {
+        self.state.lock().handshake_for(other)
     }
 }
 

@@ -223,10 +223,10 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     options.on_fatal = Box::new(|error| {
         let code = if error.is_corruption() { EXIT_PERMANENT } else { EXIT_RESTARTABLE };
         fail(&format!("the disk can no longer be trusted: {error}"));
-        rdb_storage::end_at_once(code);
+        rdb_storage::exit_immediately(code);
     });
     options.log_level = Some(level.clone());
-    options.read_config = Some(Box::new(move || read_again(&cli, &level)));
+    options.read_config = Some(Box::new(move || reload_config(&cli, &level)));
     let signals =
         [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
     let [Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)] = signals else {
@@ -283,7 +283,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
 }
 
 /// Reloads the configuration, and applies its log level to the whole process.
-fn read_again(cli: &Cli, level: &LogLevel) -> Result<NewConfig, Vec<String>> {
+fn reload_config(cli: &Cli, level: &LogLevel) -> Result<NewConfig, Vec<String>> {
     let loaded = config::load(cli, config::process_env(), |path| std::fs::read(path));
     let mut loaded = loaded.map_err(|errors| {
         let errors = errors.as_slice().iter();

@@ -157,7 +157,7 @@ impl Namespaces {
     ///
     /// # Errors
     /// The refresh failed, and this store has no metadata yet.
-    pub(crate) async fn refresh_or_own(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
+    pub(crate) async fn refresh_or_local(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
         match self.refresh(deadline).await {
             Ok(tables) => Ok(tables),
             Err(error) => {
@@ -518,7 +518,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_a_creation_that_failed_says_what_its_outcome_says() {
+    fn failed_auto_create_message_matches_its_outcome() {
         let refused = |outcome: Outcome| {
             let error = Error::new(Reason::NoQuorum, "region 1 has no quorum").outcome(outcome);
             not_created("n", may_exist(error))

@@ -32,7 +32,7 @@ use corruption::Corruption;
 use desired_state::DesiredState;
 use eventual::{Counters, Eventual, EventualCore, PolicyTable};
 use futures::future::BoxFuture;
-use monitor::{keep_time, watch_over};
+use monitor::{propose_ticks, monitor_replica};
 use parking_lot::Mutex;
 use prost::Message;
 use quarantine::QuarantineReporter;
@@ -245,22 +245,22 @@ impl Peer {
                 progress: peer.progress.clone(),
                 stop: stop.clone(),
             }));
-            let telling = QuarantineReporter {
+            let reporter = QuarantineReporter {
                 peer: Arc::downgrade(&peer),
                 engine: context.engine.clone(),
                 committer: context.committer.clone(),
                 policies: context.policies.clone(),
                 stop: stop.clone(),
             };
-            tasks::spawn(telling.run());
+            tasks::spawn(reporter.run());
         }
-        tasks::spawn(watch_over(
+        tasks::spawn(monitor_replica(
             Arc::downgrade(&peer),
             context.clock.clone(),
             context.fatal.clone(),
             stop.clone(),
         ));
-        tasks::spawn(keep_time(Arc::downgrade(&peer), context.clock.clone(), stop));
+        tasks::spawn(propose_ticks(Arc::downgrade(&peer), context.clock.clone(), stop));
         Ok(peer)
     }
 
@@ -344,7 +344,7 @@ impl Peer {
         for op in &ops {
             let namespace = NamespaceId(op.namespace_id);
             if let Entry::Vacant(entry) = answers.entry(namespace) {
-                let known = self.eventual.past_answers(namespace);
+                let known = self.eventual.past_responses(namespace);
                 entry.insert(known.map_err(|error| error.outcome(Outcome::Unknown))?);
             }
         }
@@ -548,7 +548,7 @@ impl Peer {
     }
 
     /// Returns the not-leader error, or `None` if this replica leads.
-    pub(crate) fn led_elsewhere(&self) -> Option<Error> {
+    pub(crate) fn not_leader_error(&self) -> Option<Error> {
         (!self.quorum.is_leader()).then(|| self.quorum.not_leader())
     }
 

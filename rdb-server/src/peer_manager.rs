@@ -171,7 +171,7 @@ impl PeerManager {
     }
 
     /// Samples disk usage for [`PeerManager::status`], whose callers must not block. Blocks on disk I/O.
-    pub(crate) fn look_at_disk(&self) {
+    pub(crate) fn sample_disk(&self) {
         self.disk.look(self.context.engine.as_ref());
     }
 
@@ -187,8 +187,8 @@ impl PeerManager {
         });
         // A store without a disk is embedded in another process, so the process's memory usage is not its own.
         let resident_bytes = disk.and_then(|_| Process::now().resident_bytes);
-        let under_way = self.switches().under_way(Instant::now()).into_iter();
-        let switches = under_way.map(|(id, since)| raft::SwitchUnderWay {
+        let in_flight = self.switches().in_flight(Instant::now()).into_iter();
+        let switches = in_flight.map(|(id, since)| raft::SwitchUnderWay {
             namespace_id: id.0,
             for_ms: since.as_millis() as u64,
         });

@@ -29,7 +29,7 @@ use rdb_region::state::Summary;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, StoreId, VersionVector};
-use route::{REACH, Route, look, not_strong, place_in, placed, reach, time_of};
+use route::{EPOCH_WAIT, Route, look, not_strong, place_in, placed, reach, time_of};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,29 +96,29 @@ pub struct Router {
 }
 
 /// Maximum attempts of a read whose namespace switches mode while it waits.
-const SWITCHES_UNDER_A_READ: usize = 8;
+const MAX_SWITCHES_PER_READ: usize = 8;
 /// Maximum re-reads of a record when other writes become visible during the read.
-const READ_AGAIN: usize = 3;
+const MAX_REREADS: usize = 3;
 /// The longest that a read waits for this replica to catch up with its session.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limit on the value bytes in one response, exceeded by at most one value. A 1 MB request can name keys that hold 100
 /// GB.
-const ANSWER_BYTES: usize = 32 << 20;
+const MAX_RESPONSE_VALUE_BYTES: usize = 32 << 20;
 
 /// Whether the error says that a region has dropped the namespace.
 fn is_gone(error: &Error) -> bool {
     error.reason == Reason::NamespaceNotFound
 }
 
-fn too_large_together() -> Error {
+fn response_too_large() -> Error {
     Error::new(
         Reason::Overloaded,
         format!(
             "the requested values exceed {} MiB in total: request the rest separately",
-            ANSWER_BYTES >> 20
+            MAX_RESPONSE_VALUE_BYTES >> 20
         ),
     )
-    .with("limit", ANSWER_BYTES)
+    .with("limit", MAX_RESPONSE_VALUE_BYTES)
 }
 
 impl Router {
@@ -129,7 +129,7 @@ impl Router {
             reads: AdmissionLimiter::new(manager.context().max_inflight),
             manager,
             namespaces,
-            scans: Arc::new(Semaphore::new(scan::SCANS)),
+            scans: Arc::new(Semaphore::new(scan::MAX_SCANS)),
         }
     }
 
@@ -184,7 +184,7 @@ impl Router {
         deadline: Instant,
     ) -> Vec<Result<Found, Error>> {
         let key_bytes = reads.iter().map(|read| read.key.len()).sum();
-        let _under_way = match self.reads.take_reads(reads.len(), key_bytes) {
+        let _read_permit = match self.reads.take_reads(reads.len(), key_bytes) {
             Ok(slots) => slots,
             Err(error) => return reads.iter().map(|_| Err(error.clone())).collect(),
         };
@@ -208,21 +208,21 @@ impl Router {
         let mut waits = Waits::until(deadline);
         let (mut answers, mut bytes) = (Vec::with_capacity(reads.len()), 0);
         for read in reads {
-            let answer = match bytes < ANSWER_BYTES {
+            let answer = match bytes < MAX_RESPONSE_VALUE_BYTES {
                 true => self.read_one(&row, read, &mut waits).await,
-                false => Err(too_large_together()),
+                false => Err(response_too_large()),
             };
             if let Ok(Found { record: Some(record), .. }) = &answer {
                 bytes += record.value.len();
             }
             answers.push(answer);
         }
-        self.or_created_again(&row, answers, without_outcome, deadline).await
+        self.map_recreated_errors(&row, answers, without_outcome, deadline).await
     }
 
     /// The retryable error that replaces "namespace deleted" if the namespace was recreated without this store's
     /// knowledge. Refreshes the catalog, so a retry finds the new namespace.
-    async fn created_again(
+    async fn recreated_error(
         &self,
         row: &NamespaceRow,
         gone: bool,
@@ -260,7 +260,7 @@ impl Router {
         let now = time_of(&place, namespace);
         let seen = || look(&place, namespace, settled.token.as_ref());
         let mut before = seen();
-        let mut again = READ_AGAIN;
+        let mut again = MAX_REREADS;
         let (stored, mut look) = loop {
             let stored = match place.mode {
                 Mode::Strong => peer.stored(global.as_bytes())?,
@@ -287,8 +287,8 @@ impl Router {
         Ok(Found { record, receipt })
     }
 
-    /// Replaces "namespace deleted" errors with that of [`Self::created_again`], if there is one.
-    async fn or_created_again<T>(
+    /// Replaces "namespace deleted" errors with that of [`Self::recreated_error`], if there is one.
+    async fn map_recreated_errors<T>(
         &self,
         row: &NamespaceRow,
         mut answers: Vec<Result<T, Error>>,
@@ -297,21 +297,21 @@ impl Router {
     ) -> Vec<Result<T, Error>> {
         let mut refusals = answers.iter().filter_map(|answer| answer.as_ref().err());
         let gone = refusals.any(is_gone);
-        if let Some(again) = self.created_again(row, gone, deadline).await {
+        if let Some(again) = self.recreated_error(row, gone, deadline).await {
             let refusals = answers.iter_mut().filter_map(|answer| answer.as_mut().err());
             refusals.filter(|error| is_gone(error)).for_each(|error| *error = said(again.clone()));
         }
         answers
     }
 
-    /// Returns the error of [`Self::created_again`] if there is one, and otherwise the read's own.
-    async fn unless_created_again(
+    /// Returns the error of [`Self::recreated_error`] if there is one, and otherwise the read's own.
+    async fn map_recreated_error(
         &self,
         row: &NamespaceRow,
         error: Error,
         deadline: Instant,
     ) -> Error {
-        let again = self.created_again(row, is_gone(&error), deadline).await;
+        let again = self.recreated_error(row, is_gone(&error), deadline).await;
         again.map_or(error, without_outcome)
     }
 
@@ -326,7 +326,7 @@ impl Router {
         reach(&peer, NamespaceId(row.id), options.seen_epoch, waits.reach).await;
         let placed = placed(peer, row, options.seen_epoch, waits.deadline).await;
         let mut place = placed.map_err(without_outcome)?;
-        for _ in 0..SWITCHES_UNDER_A_READ {
+        for _ in 0..MAX_SWITCHES_PER_READ {
             let settled = self.settle(&place, row, options, waits).await;
             let now =
                 place_in(place.peer.clone(), row, options.seen_epoch).map_err(without_outcome)?;
@@ -377,7 +377,7 @@ impl Router {
         }
         let token = session::decode_for(peer.cluster(), peer.id(), &options.session)?;
         if let Some(token) = &token {
-            let until = waits.deadline.min(Instant::now() + CATCH_UP);
+            let until = waits.deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
             let until = *waits.catch_up.get_or_insert(until);
             self.caught_up(peer, row, token, until).await?;
         }
@@ -395,7 +395,7 @@ impl Router {
     ///
     /// # Errors
     /// `STALE_REPLICA`: this replica did not catch up in time.
-    pub(crate) async fn behind_session(
+    pub(crate) async fn order_after_session(
         &self,
         namespace: &str,
         key: &[u8],
@@ -411,7 +411,7 @@ impl Router {
         let (Mode::Eventual, Some(token)) = (place.mode, token) else {
             return Ok(());
         };
-        let until = deadline.min(Instant::now() + CATCH_UP);
+        let until = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
         match self.caught_up(&place.peer, &row, &token, until).await {
             Err(error) if error.reason != Reason::SessionLost => {
                 Err(error.outcome(Outcome::NotApplied))
@@ -486,7 +486,7 @@ impl Waits {
     fn until(deadline: Instant) -> Waits {
         Waits {
             barriers: BTreeMap::new(),
-            reach: deadline.min(Instant::now() + REACH),
+            reach: deadline.min(Instant::now() + EPOCH_WAIT),
             catch_up: None,
             deadline,
         }

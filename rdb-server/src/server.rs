@@ -105,7 +105,7 @@ pub struct Store {
     http_addr: SocketAddr,
     resp_addr: Option<SocketAddr>,
     front_ends: Arc<FrontEnds>,
-    life: JoinHandle<()>,
+    main_task: JoinHandle<()>,
     tasks: JoinSet<()>,
     stop: CancellationToken,
     /// A second handle to the HTTP port, which serves the probes during shutdown.
@@ -184,7 +184,7 @@ impl Store {
         if let Some(listener) = resp_listener {
             tasks.spawn(front_ends.serve_resp(listener, stop.clone()));
         }
-        let (fatal, life) = (front_ends.core().failure(), front_ends.core().start());
+        let (fatal, main_task) = (front_ends.core().failure(), front_ends.core().start());
         let cluster = front_ends.core().config().load().cluster.name.clone();
         tracing::info!(store = front_ends.core().me().get(), %addr, %http_addr, resp_addr = resp_addr.map(tracing::field::display), cluster, version = crate::version::FULL, "listening");
         Ok(Store {
@@ -192,7 +192,7 @@ impl Store {
             http_addr,
             resp_addr,
             front_ends,
-            life,
+            main_task,
             tasks,
             stop,
             probe_listener,
@@ -280,7 +280,7 @@ impl Store {
         self.front_ends.health().begin_shutdown();
         // The store may have been re-elected since an earlier transfer.
         self.front_ends.core().manager().hand_over(TRANSFER_TIMEOUT).await;
-        self.life.abort();
+        self.main_task.abort();
         // Start the probe server before the main HTTP server stops, so that the port is always served.
         let (stop_probes, mut probes) = (CancellationToken::new(), JoinSet::new());
         match TcpListener::from_std(self.probe_listener) {

@@ -14,38 +14,38 @@ use tokio::time::MissedTickBehavior;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends a notification. A lost one does not affect the store, so failures are only logged at debug level.
-fn tell(states: &[NotifyState<'_>]) {
+fn send_notification(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "could not notify the service manager");
     }
 }
 
-fn listened_to() -> bool {
+fn has_notify_socket() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some_and(|socket| !socket.is_empty())
 }
 
 /// Reports that the ports are served.
 pub fn ready() {
-    tell(&[NotifyState::Ready]);
+    send_notification(&[NotifyState::Ready]);
 }
 
 /// Reports that a configuration reload has started. [`ready`] reports its end.
 pub fn reloading() {
     // `Type=notify-reload` (systemd 253) matches the notification to its reload request by timestamp.
     match NotifyState::monotonic_usec_now() {
-        Ok(now) => tell(&[NotifyState::Reloading, now]),
+        Ok(now) => send_notification(&[NotifyState::Reloading, now]),
         Err(error) => tracing::debug!(%error, "could not notify the service manager of the reload"),
     }
 }
 
 /// Reports that the store is shutting down.
 pub fn stopping() {
-    tell(&[NotifyState::Stopping, NotifyState::Status("leaving")]);
+    send_notification(&[NotifyState::Stopping, NotifyState::Status("leaving")]);
 }
 
 /// Reports why the store failed to start or stopped.
 pub fn failed(why: &str) {
-    tell(&[NotifyState::Status(&one_line(why))]);
+    send_notification(&[NotifyState::Status(&one_line(why))]);
 }
 
 /// Keeps the status updated with the reason why the store is not ready, and sends watchdog keep-alives. Never returns.
@@ -53,7 +53,7 @@ pub fn failed(why: &str) {
 /// A keep-alive only means that this runtime still runs tasks. A restart does not help a store that is waiting or has
 /// no quorum.
 pub async fn keep_told(missing: impl Fn() -> Option<String>) {
-    if !listened_to() {
+    if !has_notify_socket() {
         return std::future::pending().await;
     }
     let watchdog = sd_notify::watchdog_enabled();
@@ -61,19 +61,19 @@ pub async fn keep_told(missing: impl Fn() -> Option<String>) {
     let every = watchdog.map_or(POLL_INTERVAL, |limit| POLL_INTERVAL.min(limit / 2));
     let mut ticks = tokio::time::interval(every.max(Duration::from_millis(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut told = None;
+    let mut last_status = None;
     loop {
         ticks.tick().await;
         let status = missing().map_or_else(
             || "serving".to_owned(),
             |missing| format!("not ready: {}", one_line(&missing)),
         );
-        if told.as_ref() != Some(&status) {
-            tell(&[NotifyState::Status(&status)]);
-            told = Some(status);
+        if last_status.as_ref() != Some(&status) {
+            send_notification(&[NotifyState::Status(&status)]);
+            last_status = Some(status);
         }
         if watchdog.is_some() {
-            tell(&[NotifyState::Watchdog]);
+            send_notification(&[NotifyState::Watchdog]);
         }
     }
 }

@@ -364,10 +364,10 @@ impl StoreCore {
         self.monitor_disk();
         let core = self.clone();
         self.tasks.spawn(async move {
-            let lived = tokio::select! {
+            let result = tokio::select! {
                 biased;
                 outdated = core.cluster.ended() => Err(outdated),
-                lived = core.live() => lived,
+                result = core.live() => result,
             };
             if let Some(outdated) = core.cluster.outdated() {
                 let (engine, why) = (core.engine.as_ref(), &outdated.message);
@@ -379,7 +379,7 @@ impl StoreCore {
                     tracing::warn!(%error, "could not mark this data directory as unusable");
                 }
             }
-            if let Err(error) = lived {
+            if let Err(error) = result {
                 if core.cluster.has_left() {
                     tracing::info!("this store has left the cluster");
                 } else {
@@ -424,7 +424,7 @@ impl StoreCore {
         tokio::select! {
                    biased;
                    registered = registered => registered,
-                   () = self.keep_books() => Ok(()),
+                   () = self.follow_metadata() => Ok(()),
         () = self.sync_auth() => Ok(()),
                }
     }

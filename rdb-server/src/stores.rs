@@ -71,13 +71,13 @@ impl Stores {
         lane: Lane,
         region: RegionId,
         request: peer_request::Body,
-        patience: Duration,
+        call_timeout: Duration,
     ) -> Result<peer_response::Body, String> {
         if store == self.me {
-            let answer = self.manager.handle(store, region, request, patience);
+            let answer = self.manager.handle(store, region, request, call_timeout);
             return answer.await.map_err(|error| error.to_string());
         }
-        let answer = self.transport.call(store, lane, region, request, patience);
+        let answer = self.transport.call(store, lane, region, request, call_timeout);
         answer.await.map_err(|error| error.to_string())
     }
 

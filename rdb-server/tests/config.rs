@@ -123,7 +123,7 @@ const ALL_KEYS: &[&str] = &[
 // ---------------------------------------------------------------- accepted values
 
 #[test]
-fn nothing_at_all_is_a_cluster_of_one_with_the_documented_defaults() {
+fn empty_config_is_a_single_store_with_the_documented_defaults() {
     let Loaded { config, warnings, file } = try_load("", &[], &[]).expect("defaults are legal");
     assert_eq!(config, Config::default());
     assert_eq!(warnings, Vec::<String>::new());
@@ -376,7 +376,7 @@ fn peers_may_leave_this_store_out() {
 }
 
 #[test]
-fn a_store_that_listens_everywhere_is_reached_as_its_peers_call_it() {
+fn wildcard_listener_advertises_its_peer_list_address() {
     let config = config(
         "",
         &[],
@@ -412,7 +412,7 @@ fn flags_win_over_environment_over_file() {
 }
 
 #[test]
-fn peers_are_one_list() {
+fn peer_list_is_replaced_as_a_whole() {
     let file = "[store]\nid = 9\n[cluster]\npeers = { 1 = \"file:1\", 2 = \"file:2\" }\n";
     let env = [("FLAREDB_CLUSTER__PEERS", "2=env:2, 3=env:3")];
     let peers = |config: Config| config.cluster.peers.into_iter().collect::<Vec<_>>();
@@ -428,7 +428,7 @@ fn peers_are_one_list() {
 }
 
 #[test]
-fn namespaces_are_laid_over_each_other_key_by_key() {
+fn namespace_settings_merge_key_by_key() {
     let file = "[namespaces.logs]\nmode = \"strong\"\nttl = \"1h\"\n";
     let env = [
         ("FLAREDB_NAMESPACES__LOGS__DURABILITY", "relaxed"),

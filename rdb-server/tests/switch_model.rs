@@ -66,7 +66,7 @@ use std::time::Instant;
 /// A model state that can be printed in a trace.
 trait ModelState: Clone + Debug + PartialEq + Hash + Send + Sync + 'static {
     /// A one-line summary for counterexample traces.
-    fn in_a_line(&self) -> String;
+    fn trace_line(&self) -> String;
 }
 
 /// Explores all states. Asserts that every safety property holds and every reachability property is reached.
@@ -90,7 +90,7 @@ where
         match (property.expectation, found) {
             (Expectation::Sometimes, None) => panic!("not reached: {name}"),
             (Expectation::Sometimes, Some(_)) | (_, None) => {}
-            (_, Some(path)) => panic!("{name}: broken by\n{}", story(path.into_vec())),
+            (_, Some(path)) => panic!("{name}: broken by\n{}", format_trace(path.into_vec())),
         }
     }
 }
@@ -106,27 +106,27 @@ where
     let found = checker.discoveries().into_iter();
     let broken = found.filter_map(|(name, path)| {
         let property = checker.model().property(name);
-        let mut told: Vec<_> = path.into_vec();
+        let mut trace: Vec<_> = path.into_vec();
         // The checker finishes a block of states before it stops, and reports the last violation. Truncate the path at
         // the first.
         let breaks = |(moment, _): &(M::State, _)| !(property.condition)(checker.model(), moment);
-        told.truncate(told.iter().position(breaks)? + 1);
-        (property.expectation == Expectation::Always).then_some((name, told))
+        trace.truncate(trace.iter().position(breaks)? + 1);
+        (property.expectation == Expectation::Always).then_some((name, trace))
     });
-    let Some((name, told)) = broken.min_by_key(|(name, told)| (told.len(), *name)) else {
+    let Some((name, trace)) = broken.min_by_key(|(name, trace)| (trace.len(), *name)) else {
         panic!("no counterexample found with {rule:?} disabled");
     };
-    println!("{rule:?}: {} steps until \"{name}\" breaks\n{}", told.len() - 1, story(told));
+    println!("{rule:?}: {} steps until \"{name}\" breaks\n{}", trace.len() - 1, format_trace(trace));
 }
 
 /// Formats a trace of actions and the states between them.
-fn story<A: Debug>(path: Vec<(impl ModelState, Option<A>)>) -> String {
-    let mut told = String::new();
+fn format_trace<A: Debug>(path: Vec<(impl ModelState, Option<A>)>) -> String {
+    let mut trace = String::new();
     for (moment, action) in path {
-        told += &format!("  {}\n", moment.in_a_line());
+        trace += &format!("  {}\n", moment.trace_line());
         if let Some(action) = action {
-            told += &format!("{action:?}\n");
+            trace += &format!("{action:?}\n");
         }
     }
-    told
+    trace
 }

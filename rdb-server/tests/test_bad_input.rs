@@ -20,7 +20,7 @@ mod support;
 mod unknown_namespaces;
 
 use rdb_proto::kv;
-use support::calls::{Plain, Refusal, refused, text};
+use support::calls::{Plain, CallError, refused, text};
 use support::cluster::Cluster;
 use support::http;
 use tonic::Code;
@@ -53,7 +53,7 @@ fn assert_invalid<T: std::fmt::Debug>(
     answer: Result<T, tonic::Status>,
     field: &str,
     outcome: &str,
-) -> Refusal {
+) -> CallError {
     let refusal = refused(answer);
     refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field).outcome(outcome);
     assert_eq!(refusal.retry_after, None, "repeating it cannot help: {refusal:?}");

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use support::calls::{PATIENT, Plain, refused, text};
+use support::calls::{LONG_TIMEOUT, Plain, refused, text};
 use support::cluster::{Cluster, DATA};
 use support::http;
 use support::process::{Node, run_to_exit, server};
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 /// A store that cannot start exits within this time.
-const ENDS: Duration = Duration::from_secs(15);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Waits until all stores are ready, asserts that they recorded the same cluster id, and returns it.
 async fn assert_one_cluster(cluster: &mut Cluster) -> String {
@@ -85,13 +85,13 @@ async fn stores_killed_while_they_form_a_cluster_form_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_begins_a_cluster_without_all_of_the_list() {
+async fn bootstrap_needs_all_listed_members() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.launch(0);
     cluster.launch(1);
     for store in [0, 1] {
         let http = cluster.http_addr(store);
-        eventually(PATIENT, "it listens", async || http::get(http, "/livez").await).await;
+        eventually(LONG_TIMEOUT, "it listens", async || http::get(http, "/livez").await).await;
     }
     // Two of three would be a quorum, but they cannot know that the third is not already in a cluster.
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -132,7 +132,7 @@ fn clusters_of(dirs: &[PathBuf]) -> BTreeSet<String> {
 /// Regression: consent was given to a store id, not to a disk, so stores 2 and 3 agreed with any number of
 /// coordinators. Two clusters formed, and one wrote into the other because a stream was validated only once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_directories_of_the_planner_begin_one_cluster() {
+async fn two_coordinator_directories_form_one_cluster() {
     // The twin starts at a different point in each round. 9 means after all others.
     for (round, twin_at) in [0, 1, 2, 9, 0, 1].into_iter().enumerate() {
         let mut cluster = Cluster::prepare(3, &[]);
@@ -150,7 +150,7 @@ async fn two_directories_of_the_planner_begin_one_cluster() {
         }
         // The stores at the listed addresses form the cluster. The twin finds that it is not a member, and exits.
         let id = assert_one_cluster(&mut cluster).await;
-        let ended = twin.wait_exit(ENDS).await.unwrap();
+        let ended = twin.wait_exit(EXIT_TIMEOUT).await.unwrap();
         assert_eq!(ended.code(), Some(1), "{}", twin.log());
         let last = twin.log().lines().last().unwrap_or_default().to_owned();
         assert!(last.contains("has another data directory"), "{last:?}");
@@ -171,7 +171,7 @@ async fn two_directories_of_the_planner_begin_one_cluster() {
 
 /// Two directories of the coordinator alternate at its address while the cluster forms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn directories_of_the_planner_that_take_turns_begin_one_cluster() {
+async fn alternating_coordinator_directories_form_one_cluster() {
     let mut begun = 0;
     for turn_ms in [40, 90, 150, 240, 380] {
         let mut cluster = Cluster::prepare(3, &[]);
@@ -220,7 +220,7 @@ async fn directories_of_the_planner_that_take_turns_begin_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
+async fn advice_for_a_wiped_coordinator_resolves_the_bootstrap() {
     let mut cluster = Cluster::prepare(3, &[]);
     let lost = cluster.node(0).data_dir().to_owned();
     cluster.launch(0);
@@ -242,7 +242,7 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
     while let Some(at) = alone.iter().position(|arg| arg == "--peer") {
         alone.drain(at..at + 2);
     }
-    let exit = run_to_exit(&alone, ENDS).await;
+    let exit = run_to_exit(&alone, EXIT_TIMEOUT).await;
     assert!(exit.refused().contains("restore the old list"), "{exit:?}");
     // Follow the advice in the log.
     fs::remove_dir_all(cluster.node(1).data_dir()).unwrap();
@@ -252,7 +252,7 @@ async fn a_planner_that_lost_its_directory_is_told_what_to_do_and_that_helps() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_no_place_in_the_cluster_ends_with_one_line() {
+async fn non_member_exits_with_one_line() {
     let mut cluster = Cluster::start(3, &[]).await;
     // A second store 2 at an unlisted address, and a store 4 whose peer list includes the members.
     let twin = twin_of(&cluster, 1);
@@ -265,7 +265,7 @@ async fn who_has_no_place_in_the_cluster_ends_with_one_line() {
         (&fourth, ["store 4 is not a member of cluster", "--peer"]),
     ] {
         for _start in 0..2 {
-            let exit = run_to_exit(node.args(), ENDS).await;
+            let exit = run_to_exit(node.args(), EXIT_TIMEOUT).await;
             let line = exit.refused();
             for word in words {
                 assert!(line.contains(word), "{word:?} in {line:?}");
@@ -313,7 +313,7 @@ async fn a_wiped_directory_under_an_old_id_is_refused_and_the_cluster_goes_on() 
     fs::rename(&data_dir, &kept).unwrap();
 
     // An empty disk with the old id.
-    let exit = run_to_exit(cluster.node(2).args(), ENDS).await;
+    let exit = run_to_exit(cluster.node(2).args(), EXIT_TIMEOUT).await;
     let line = exit.refused();
     for word in ["store 3", "wiped", "data directory"] {
         assert!(line.contains(word), "{word:?} in {line:?}");
@@ -321,7 +321,7 @@ async fn a_wiped_directory_under_an_old_id_is_refused_and_the_cluster_goes_on() 
     store.put("k", "goes on").await.unwrap();
     assert_eq!(cluster.cluster_status(0).await.unwrap().stores.len(), 3);
     // Again, with the files that the rejected start left behind.
-    run_to_exit(cluster.node(2).args(), ENDS).await.refused();
+    run_to_exit(cluster.node(2).args(), EXIT_TIMEOUT).await.refused();
 
     // A directory that lost only its database.
     fs::remove_dir_all(&data_dir).unwrap();
@@ -329,7 +329,7 @@ async fn a_wiped_directory_under_an_old_id_is_refused_and_the_cluster_goes_on() 
     let db = data_dir.join("db");
     let db_kept = cluster.dir().join("db-kept");
     fs::rename(&db, &db_kept).unwrap();
-    let exit = run_to_exit(cluster.node(2).args(), ENDS).await;
+    let exit = run_to_exit(cluster.node(2).args(), EXIT_TIMEOUT).await;
     assert!(exit.refused().contains("lost its database"), "{exit:?}");
     assert!(!db.exists(), "a refused start makes nothing");
 
@@ -357,13 +357,13 @@ async fn a_member_without_its_disk_is_refused_also_when_it_starts_without_a_peer
         fs::remove_dir_all(cluster.node(2).data_dir()).unwrap();
         // Also after the others have stopped waiting for it.
         tokio::time::sleep(Duration::from_secs(round)).await;
-        let exit = run_to_exit(&args, ENDS).await;
+        let exit = run_to_exit(&args, EXIT_TIMEOUT).await;
         assert!(exit.refused().contains("wiped"), "{exit:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
+async fn busy_or_foreign_directories_and_ports_are_rejected_untouched() {
     let mut cluster = Cluster::start(1, &[]).await;
     Plain::on(&cluster, 0).await.put("k", "v").await.unwrap();
     let args = cluster.node(0).args().to_vec();
@@ -375,13 +375,13 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
     let other_dir = cluster.dir().join("other").display().to_string();
 
     // The directory is in use.
-    let exit = run_to_exit(&elsewhere, ENDS).await;
+    let exit = run_to_exit(&elsewhere, EXIT_TIMEOUT).await;
     assert!(exit.refused().contains("in use by another process (pid "), "{exit:?}");
     // The client port or the HTTP port is in use. No directory is created.
     for (flag, port) in [("--addr", cluster.addr(0)), ("--http-addr", cluster.http_addr(0))] {
         let clash =
             with_flag(&with_flag(&elsewhere, flag, &port.to_string()), "--data-dir", &other_dir);
-        let exit = run_to_exit(&clash, ENDS).await;
+        let exit = run_to_exit(&clash, EXIT_TIMEOUT).await;
         let line = exit.refused();
         assert!(
             line.contains("cannot listen on")
@@ -393,7 +393,7 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
     }
     // For an address that no interface has, the advice must not be to stop a process.
     let away = with_flag(&elsewhere, "--addr", "192.0.2.1:50051");
-    let exit = run_to_exit(&with_flag(&away, "--data-dir", &other_dir), ENDS).await;
+    let exit = run_to_exit(&with_flag(&away, "--data-dir", &other_dir), EXIT_TIMEOUT).await;
     assert_eq!(exit.status.code(), Some(3), "it may be assigned later");
     let line = &exit.stderr;
     assert!(
@@ -407,7 +407,7 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
     // A different id with the same directory.
     cluster.stop(0).await;
     let before = fingerprint(&data_dir);
-    let exit = run_to_exit(&with_flag(&args, "--store-id", "2"), ENDS).await;
+    let exit = run_to_exit(&with_flag(&args, "--store-id", "2"), EXIT_TIMEOUT).await;
     let line = exit.refused();
     assert!(line.contains("belongs to store 1") && line.contains("not to store 2"), "{line:?}");
     // A directory that holds something else.
@@ -415,7 +415,7 @@ async fn what_is_in_use_or_belongs_to_another_is_refused_and_untouched() {
     fs::create_dir(&foreign).unwrap();
     fs::write(foreign.join("thesis.txt"), "years of work").unwrap();
     let exit =
-        run_to_exit(&with_flag(&args, "--data-dir", &foreign.display().to_string()), ENDS).await;
+        run_to_exit(&with_flag(&args, "--data-dir", &foreign.display().to_string()), EXIT_TIMEOUT).await;
     assert!(exit.refused().contains("is not a data directory"), "{exit:?}");
     assert_eq!(fs::read_dir(&foreign).unwrap().count(), 1, "nothing is touched");
     assert_eq!(fingerprint(&data_dir), before, "nothing is touched");
@@ -440,7 +440,7 @@ async fn different_peer_lists_form_no_cluster() {
         cluster.launch(store);
     }
     let complaint = "give all initial members the same --peer list";
-    eventually(PATIENT, "somebody says that the lists differ", async || {
+    eventually(LONG_TIMEOUT, "somebody says that the lists differ", async || {
         let found = (0..3).any(|store| cluster.log(store).contains(complaint));
         ensure(found, "nothing in the logs")
     })
@@ -480,7 +480,7 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
         format!("2={stranger}"),
     ]);
     // Its directory records its real cluster, so it does not start.
-    let exit = run_to_exit(&misled, ENDS).await;
+    let exit = run_to_exit(&misled, EXIT_TIMEOUT).await;
     assert!(exit.refused().contains("belongs to cluster"), "{exit:?}");
     other.restart(0).await;
     assert_eq!(text(&Plain::on(&other, 0).await.get("k").await.unwrap()).as_deref(), Some("other"));
@@ -496,7 +496,7 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
     ]);
     one.launch(2);
     let store = Plain::on(&one, 0).await;
-    eventually(PATIENT, "the refusal is in a log", async || {
+    eventually(LONG_TIMEOUT, "the refusal is in a log", async || {
         let refusal = "belongs to cluster";
         let found = one.log(2).contains(refusal) || other.log(0).contains(refusal);
         ensure(found, "nothing in the logs")
@@ -525,7 +525,7 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sigterm_leaves_in_order_and_hands_the_lead_over() {
+async fn sigterm_transfers_leadership_and_exits_cleanly() {
     let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader_of(DATA).await;
     let other = Plain::on(&cluster, cluster.other_than(&[leader])).await;
@@ -581,7 +581,7 @@ async fn check_config_says_what_is_wrong_and_touches_nothing() {
             "--addr=127.0.0.1:0".to_owned(),
             "--http-addr=127.0.0.1:0".to_owned(),
         ];
-        run_to_exit(&args, ENDS).await
+        run_to_exit(&args, EXIT_TIMEOUT).await
     };
     let good = format!(
         "[store]\nid = 7\ndata_dir = {:?}\n[consistency]\nquorum_timeout = \"3s\"\n",
@@ -598,20 +598,20 @@ async fn check_config_says_what_is_wrong_and_touches_nothing() {
     }
     // The same errors keep a store from starting.
     let args = ["--config".to_owned(), file.display().to_string()];
-    let exit = run_to_exit(&args, ENDS).await;
+    let exit = run_to_exit(&args, EXIT_TIMEOUT).await;
     assert_eq!(exit.status.code(), Some(1));
     assert!(exit.stderr.contains("flaredb.toml:5"), "{exit:?}");
-    let exit = run_to_exit(&["--store-id".to_owned(), "1024".to_owned()], ENDS).await;
+    let exit = run_to_exit(&["--store-id".to_owned(), "1024".to_owned()], EXIT_TIMEOUT).await;
     assert_eq!(exit.status.code(), Some(1));
     assert!(exit.stderr.contains("--store-id"), "{exit:?}");
-    let exit = run_to_exit(&["--no-such-flag".to_owned()], ENDS).await;
+    let exit = run_to_exit(&["--no-such-flag".to_owned()], EXIT_TIMEOUT).await;
     assert_eq!(exit.status.code(), Some(2), "usage errors are exit 2: {exit:?}");
     assert!(!data_dir.exists(), "nothing is touched");
 }
 
 /// A failure to open a file is fatal to a store, so clients must never get the last descriptors.
 #[test]
-fn a_process_that_may_open_few_files_says_so_and_lets_fewer_clients_in() {
+fn low_file_limit_warns_and_caps_connections() {
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", "ulimit -n 1000 && exec \"$0\" --print-config"]);
     let output = shell.arg(server()).output();
@@ -624,13 +624,13 @@ fn a_process_that_may_open_few_files_says_so_and_lets_fewer_clients_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_logs_in_json_the_last_word_is_json_too() {
+async fn exit_message_is_json_with_json_logs() {
     let mut cluster = Cluster::prepare(1, &["--log-format", "json"]);
     // A file in place of the data directory, and then an invalid configuration.
     fs::write(cluster.node(0).data_dir(), "").unwrap();
-    let no_directory = run_to_exit(cluster.node(0).args(), ENDS).await;
+    let no_directory = run_to_exit(cluster.node(0).args(), EXIT_TIMEOUT).await;
     cluster.node_mut(0).set_flag("--store-id", "0");
-    let bad_flag = run_to_exit(cluster.node(0).args(), ENDS).await;
+    let bad_flag = run_to_exit(cluster.node(0).args(), EXIT_TIMEOUT).await;
     for (exit, word) in [(no_directory, "store-1"), (bad_flag, "--store-id")] {
         assert!(exit.refused().contains(word), "{exit:?}");
         for line in exit.stderr.lines() {

@@ -18,7 +18,7 @@ use rdb_proto::kv;
 use rdb_testkit::wait::ensure;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use support::calls::{Plain, Refusal};
+use support::calls::{Plain, CallError};
 use support::cluster::{Cluster, DATA};
 use support::http;
 use support::small_disk::{Filler, on_a_small_disk};
@@ -28,7 +28,7 @@ use tonic::Code;
 /// Size of one incompressible value.
 const VALUE_BYTES: usize = 128 << 10;
 /// After ENOSPC, RocksDB checks for free space every five seconds, and a busy machine is slow.
-const PATIENCE: Duration = Duration::from_secs(90);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Small enough to fit on the test disk several times.
 const RESERVE: &str = "32MiB";
 /// Reserve for stores that share a disk. It is larger because each store counts all free space as its own.
@@ -69,7 +69,7 @@ async fn start_on(disk: &Path, count: usize, on_it: &[usize]) -> Cluster {
     cluster
 }
 
-async fn put(store: &Plain, number: u64) -> Result<(), Refusal> {
+async fn put(store: &Plain, number: u64) -> Result<(), CallError> {
     let request = kv::PutRequest {
         key: format!("key/{number:06}").into(),
         value: value(number).into(),
@@ -77,11 +77,11 @@ async fn put(store: &Plain, number: u64) -> Result<(), Refusal> {
         ..Default::default()
     };
     let put = store.put_as(request).await;
-    put.map(drop).map_err(|status| Refusal::of(&status))
+    put.map(drop).map_err(|status| CallError::of(&status))
 }
 
 #[track_caller]
-fn assert_no_space(refusal: &Refusal) {
+fn assert_no_space(refusal: &CallError) {
     refusal.is(Code::ResourceExhausted, "NO_SPACE").outcome("not_applied");
     assert!(refusal.retry_after.is_some(), "{refusal:?}");
     assert_eq!(refusal.meta("limit"), "storage.reserve", "{refusal:?}");
@@ -130,7 +130,7 @@ async fn delete(store: &Plain, number: u64) {
 }
 
 async fn delete_soon(store: &Plain, number: u64) {
-    eventually(PATIENCE, "a delete is taken", async || {
+    eventually(RECOVERY_TIMEOUT, "a delete is taken", async || {
         let key = format!("key/{number:06}");
         let deleted = store.delete(&key, "").await;
         deleted.map(drop).map_err(|status| status.to_string())
@@ -140,7 +140,7 @@ async fn delete_soon(store: &Plain, number: u64) {
 
 async fn put_soon(store: &Plain, number: u64) {
     let began = Instant::now();
-    eventually(PATIENCE, "data is taken again", async || {
+    eventually(RECOVERY_TIMEOUT, "data is taken again", async || {
         put(store, number).await.map_err(|refusal| format!("{refusal:?}"))
     })
     .await;
@@ -175,9 +175,9 @@ fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
         assert_found(&store, written - 1).await;
         delete(&store, 0).await;
         let cas = store.cas("key/000001", 0, "larger", "").await.unwrap_err();
-        assert_no_space(&Refusal::of(&cas));
+        assert_no_space(&CallError::of(&cas));
         // The compaction that the delete starts can use up the rest of the disk for a moment.
-        eventually(PATIENCE, "only puts are rejected", async || {
+        eventually(RECOVERY_TIMEOUT, "only puts are rejected", async || {
             let line = disk_line(&cluster, 0).await;
             rdb_testkit::wait::ensure(line.starts_with("[!]") && line.contains("NO_SPACE"), line)
         })
@@ -206,7 +206,7 @@ fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
         }
         put_soon(&store, written).await;
         assert_alive(&mut cluster);
-        eventually(PATIENCE, "a reserve is held again", async || {
+        eventually(RECOVERY_TIMEOUT, "a reserve is held again", async || {
             match metric(&cluster, 0, "flaredb_storage_reserve_held_bytes").await {
                 held if held >= f64::from(4 << 20) => Ok(()),
                 held => Err(format!("{held} bytes are held")),
@@ -236,15 +236,15 @@ fn a_store_starts_on_a_full_disk_and_serves_reads_and_deletes() {
             put(&store, number).await.unwrap();
         }
         // A clean shutdown truncates a file, and the filler then takes that space too.
-        for (in_order, number) in [(false, 7), (true, 8)] {
-            eventually(PATIENCE, "a reserve is held", async || {
+        for (graceful, number) in [(false, 7), (true, 8)] {
+            eventually(RECOVERY_TIMEOUT, "a reserve is held", async || {
                 match metric(&cluster, 0, "flaredb_storage_reserve_held_bytes").await {
                     0.0 => Err("nothing is held".to_owned()),
                     _ => Ok(()),
                 }
             })
             .await;
-            if in_order {
+            if graceful {
                 cluster.stop(0).await;
             } else {
                 cluster.kill(0);
@@ -273,11 +273,11 @@ fn an_eventual_namespace_takes_data_where_there_is_room() {
             .await
             .unwrap();
         let full = Plain::on(&cluster, 2).await.namespace("cart");
-        let ample = Plain::on(&cluster, 0).await.namespace("cart");
+        let healthy = Plain::on(&cluster, 0).await.namespace("cart");
         put_soon(&full, 0).await;
-        put_soon(&ample, 1).await;
+        put_soon(&healthy, 1).await;
         let filler = Filler::take_all(&disk);
-        let refusal = eventually(PATIENCE, "the full store refuses", async || {
+        let refusal = eventually(RECOVERY_TIMEOUT, "the full store refuses", async || {
             put(&full, 2).await.err().ok_or("it was taken".to_owned())
         })
         .await;
@@ -285,12 +285,12 @@ fn an_eventual_namespace_takes_data_where_there_is_room() {
         assert_eq!(refusal.meta("stores"), "3");
         delete_soon(&full, 0).await;
         for number in 10..60 {
-            put(&ample, number).await.unwrap();
+            put(&healthy, number).await.unwrap();
         }
         assert_alive(&mut cluster);
         filler.give_back();
         put_soon(&full, 3).await;
-        eventually(PATIENCE, "the full store catches up", async || {
+        eventually(RECOVERY_TIMEOUT, "the full store catches up", async || {
             match full.get("key/000059").await {
                 Ok(found) if found.found => Ok(()),
                 other => Err(format!("{:?}", other.map(|found| found.found))),
@@ -312,7 +312,7 @@ fn a_region_goes_on_without_the_store_whose_disk_is_full() {
         let filler = Filler::take_all(&disk);
         // The full store transfers leadership. Writes may be rejected in the meantime.
         let began = Instant::now();
-        eventually(PATIENCE, "another store leads", async || {
+        eventually(RECOVERY_TIMEOUT, "another store leads", async || {
             put_soon(&store, 1).await;
             match cluster.leader_among(DATA, &[0, 1]).await {
                 2 => Err("the full store leads".to_owned()),
@@ -329,7 +329,7 @@ fn a_region_goes_on_without_the_store_whose_disk_is_full() {
         assert!(cluster.status(2).await.unwrap().disk.unwrap().room > 0);
 
         filler.give_back();
-        eventually(PATIENCE, "the full store catches up", async || {
+        eventually(RECOVERY_TIMEOUT, "the full store catches up", async || {
             let (full, other) = (cluster.report(2, DATA).await?, cluster.report(0, DATA).await?);
             ensure(
                 full.applied_index >= other.commit_index,

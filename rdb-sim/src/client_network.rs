@@ -77,18 +77,18 @@ impl ClientNetwork {
         running.iter().map(|(id, p)| (*id, p.clone())).collect()
     }
 
-    /// Calls a store, and waits at most `patience`.
+    /// Calls a store, and waits at most `call_timeout`.
     ///
     /// # Errors
     /// The store is down, returned an error, or did not respond.
     pub async fn call<T: Send + 'static>(
         &self,
         store: StoreId,
-        patience: Duration,
+        call_timeout: Duration,
         operation: Operation<T>,
     ) -> Result<T, CallError> {
-        let deadline = Instant::now() + patience;
-        let (there_us, back_us, lost) = {
+        let deadline = Instant::now() + call_timeout;
+        let (request_us, response_us, lost) = {
             let mut chance = self.0.chance.lock();
             (
                 chance.random_range(100..2_000),
@@ -96,7 +96,7 @@ impl ClientNetwork {
                 chance.random_range(0..1000) < 5,
             )
         };
-        sleep(Duration::from_micros(there_us)).await;
+        sleep(Duration::from_micros(request_us)).await;
         let process = self.0.running.lock().get(&store).cloned();
         let Some(process) = process else {
             return Err(CallError {
@@ -117,17 +117,17 @@ impl ClientNetwork {
             Err(_) => Err(silence("no answer in time")),
             Ok(Err(_)) => Err(silence("the store died")),
             Ok(Ok(answer)) => {
-                sleep(Duration::from_micros(back_us)).await;
+                sleep(Duration::from_micros(response_us)).await;
                 if lost {
                     return Err(silence("the answer was lost"));
                 }
-                answer.map_err(refusal)
+                answer.map_err(call_error)
             }
         }
     }
 }
 
-fn refusal(ApiError { error, .. }: ApiError) -> CallError {
+fn call_error(ApiError { error, .. }: ApiError) -> CallError {
     let outcome = error.metadata.get("outcome");
     CallError {
         reason: error.reason.as_str().to_owned(),

@@ -25,7 +25,7 @@ struct State {
     /// Drift in parts per million. Positive runs fast.
     drift_ppm: i64,
     /// The sum of all clock steps, in milliseconds.
-    moved_ms: i64,
+    offset_ms: i64,
     /// The number of boots, and the count at the last one.
     starts: u128,
     started_ms: u64,
@@ -39,7 +39,7 @@ impl MachineClock {
                 counted_ms: 0,
                 since: began,
                 drift_ppm: 0,
-                moved_ms: 0,
+                offset_ms: 0,
                 starts: 1,
                 started_ms: 0,
             }),
@@ -49,7 +49,7 @@ impl MachineClock {
     /// Steps the wall clock forward or back.
     pub fn jump(&self, by_ms: i64) {
         let mut state = self.state.lock();
-        state.moved_ms = state.moved_ms.saturating_add(by_ms);
+        state.offset_ms = state.offset_ms.saturating_add(by_ms);
     }
 
     /// Sets the drift from now on, in parts per million.
@@ -87,7 +87,7 @@ impl State {
     }
 
     fn wall_ms(&self) -> u64 {
-        (EPOCH_MS + self.count_ms()).saturating_add_signed(self.moved_ms)
+        (EPOCH_MS + self.count_ms()).saturating_add_signed(self.offset_ms)
     }
 }
 
@@ -121,7 +121,7 @@ mod tests {
     use tokio::time::advance;
 
     #[tokio::test(start_paused = true)]
-    async fn a_step_shows_on_the_wall_and_drift_everywhere() {
+    async fn a_step_affects_only_the_wall_clock_and_drift_affects_both() {
         let machine = MachineClock::new(Instant::now());
         let first = machine.of_process();
         machine.jump(-3_600_000);

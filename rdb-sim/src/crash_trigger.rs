@@ -14,15 +14,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Pending crashes, each triggered by a vote count or a switch step.
 pub struct CrashTrigger {
-    door: ClientNetwork,
+    client_net: ClientNetwork,
     at: Mutex<BTreeMap<StoreId, u32>>,
     steps: Mutex<BTreeSet<(Step, Driving)>>,
 }
 
 impl CrashTrigger {
     /// Creates a trigger with no pending crashes.
-    pub fn new(door: ClientNetwork) -> CrashTrigger {
-        CrashTrigger { door, at: Mutex::default(), steps: Mutex::default() }
+    pub fn new(client_net: ClientNetwork) -> CrashTrigger {
+        CrashTrigger { client_net, at: Mutex::default(), steps: Mutex::default() }
     }
 
     /// Lets the store grant `after` more votes, and crashes it right after the next one.
@@ -31,8 +31,8 @@ impl CrashTrigger {
     }
 
     /// Crashes the driver of a switch the next time that `step` takes effect.
-    pub fn at_step(&self, step: Step, whom: Driving) {
-        self.steps.lock().insert((step, whom));
+    pub fn at_step(&self, step: Step, driver: Driving) {
+        self.steps.lock().insert((step, driver));
     }
 
     /// Cancels all pending crashes.
@@ -43,15 +43,15 @@ impl CrashTrigger {
 
     /// Called when the first replica of `region` applies a step.
     pub fn stepped(&self, step: Step, region: RegionId) {
-        for whom in Driving::ALL {
-            if !self.steps.lock().remove(&(step, whom)) {
+        for driver in Driving::ALL {
+            if !self.steps.lock().remove(&(step, driver)) {
                 continue;
             }
-            let led = match whom {
+            let led = match driver {
                 Driving::Namespace => RegionId::META,
                 Driving::Region => region,
             };
-            let running = self.door.running();
+            let running = self.client_net.running();
             let leader = running.iter().find(|(_, process)| {
                 let peer = process.core.manager().peer(led);
                 peer.is_some_and(|peer| peer.quorum().is_leader())
@@ -88,7 +88,7 @@ impl Tap for CrashTrigger {
             }
         }
         drop(at);
-        let running = self.door.running();
+        let running = self.client_net.running();
         if let Some((_, process)) = running.into_iter().find(|(id, _)| *id == voter) {
             process.stop(Ended::AfterVote);
         }

@@ -37,7 +37,7 @@ impl Point {
 }
 
 /// Retry interval for a write that found the disk full.
-const TRY_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Simulated disk space. The disk is either empty or full.
 pub struct SimDiskSpace(pub Arc<MemoryEngine>);
@@ -110,9 +110,9 @@ impl Disk {
         self.chance.lock().random_range(0..=unsynced)
     }
 
-    async fn take(&self, most_us: fn(&DiskSettings) -> u64) {
-        let most_us = most_us(&self.orders.lock());
-        let us = self.chance.lock().random_range(0..=most_us);
+    async fn take(&self, max_us: fn(&DiskSettings) -> u64) {
+        let max_us = max_us(&self.orders.lock());
+        let us = self.chance.lock().random_range(0..=max_us);
         sleep(Duration::from_micros(us)).await;
     }
 
@@ -146,7 +146,7 @@ impl Disk {
                 Err(back) => group = back,
             }
             trace.note(format_args!("store {store}: there is no room"));
-            sleep(TRY_AGAIN).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 

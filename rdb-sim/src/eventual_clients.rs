@@ -138,7 +138,7 @@ impl EventualLedger {
 /// One client.
 pub struct EventualClient {
     number: u64,
-    door: ClientNetwork,
+    client_net: ClientNetwork,
     ledger: EventualLedger,
     chance: Xoshiro256PlusPlus,
     session: sessions::Session,
@@ -154,12 +154,12 @@ impl EventualClient {
     pub fn new(
         number: u64,
         seed: u64,
-        door: ClientNetwork,
+        client_net: ClientNetwork,
         ledger: EventualLedger,
     ) -> EventualClient {
         EventualClient {
             number,
-            door,
+            client_net,
             ledger,
             chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xe7e7)),
             session: sessions::Session::default(),
@@ -188,7 +188,7 @@ impl EventualClient {
     }
 
     fn store(&mut self) -> StoreId {
-        let stores = self.door.stores();
+        let stores = self.client_net.stores();
         stores[self.chance.random_range(0..stores.len())]
     }
 
@@ -213,9 +213,9 @@ impl EventualClient {
         operation: Operation<T>,
     ) -> Result<T, CallError> {
         let began = Instant::now();
-        let answer = self.door.call(store, ATTEMPT * 2, operation).await;
+        let answer = self.client_net.call(store, ATTEMPT * 2, operation).await;
         let took_ms = began.elapsed().as_millis() as u64;
-        let silent = matches!(&answer, Err(refusal) if !refusal.said && refusal.reason != "no answer in time");
+        let silent = matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
         if !silent {
             let verdict = in_time::check(what, ATTEMPT.as_millis() as u64, took_ms);
             self.ledger.findings.check(in_time::NAME, verdict);
@@ -257,17 +257,17 @@ impl EventualClient {
             sent_ms = self.ledger.trace.now_ms();
             match self.attempt(store, what, operation()).await {
                 Ok(answer) => break Some(answer),
-                Err(refusal) => {
-                    maybe_applied |= refusal.maybe_applied;
+                Err(error) => {
+                    maybe_applied |= error.maybe_applied;
                     let served = self.ledger.shared.lock().served.contains(&(store, at.0, at.1[0]));
                     let full = self.ledger.was_full(store, sent_ms);
                     let is_fenced =
-                        refusal.reason == "NO_QUORUM" && self.ledger.shared.lock().may_fence;
+                        error.reason == "NO_QUORUM" && self.ledger.shared.lock().may_fence;
                     let verdict =
-                        accepted::check(store, &refusal.reason, served && !is_fenced, full);
+                        accepted::check(store, &error.reason, served && !is_fenced, full);
                     let right = self.ledger.with_writes(Writes::clocks_are_right);
                     let verdict =
-                        verdict.and(accepted::despite_clock(store, &refusal.reason, right));
+                        verdict.and(accepted::despite_clock(store, &error.reason, right));
                     self.ledger.findings.check(accepted::NAME, verdict);
                 }
             }

@@ -31,9 +31,9 @@ pub const ANY_TIME_MS: u64 = u64::MAX / 2;
 #[derive(Default)]
 struct Seen {
     entries: entries_fixed::Entries,
-    told: convergence::Reported,
+    reported: convergence::Reported,
     /// The last sequence number checked in each log on each disk.
-    looked_at: BTreeMap<(StoreId, entries_fixed::Log), u64>,
+    checked_through: BTreeMap<(StoreId, entries_fixed::Log), u64>,
 }
 
 /// Counts of what the eventual observer checked.
@@ -84,7 +84,7 @@ impl EventualObserver {
         let seen = self.seen.lock();
         EventualCoverage {
             entries: seen.entries.count(),
-            digests: seen.told.count(),
+            digests: seen.reported.count(),
             ..EventualCoverage::default()
         }
     }
@@ -131,7 +131,7 @@ impl EventualObserver {
         let seen = &mut *seen;
         for (origin, last) in state.vector.iter() {
             let log = (region, namespace, origin, state.last_seal.0);
-            let have = seen.looked_at.entry((store, log)).or_default();
+            let have = seen.checked_through.entry((store, log)).or_default();
             // Writes that arrived by sync or snapshot have no local log entries.
             *have = (*have).max(state.truncated.get(origin));
             let range = layout::entries(region, namespace, origin, *have + 1, last);
@@ -165,12 +165,12 @@ impl EventualObserver {
 
     /// Returns why the replicas still differ, or `None` if they are equal, and the number of held streams.
     ///
-    /// Held streams are counted only if `wild` says that skewed clocks explain them.
+    /// Held streams are counted only if `skewed` says that skewed clocks explain them.
     pub fn differing(
         &self,
         running: &[(StoreId, Process)],
         stores: usize,
-        wild: bool,
+        skewed: bool,
     ) -> (Option<String>, usize) {
         let mut first: BTreeMap<(RegionId, NamespaceId), (StoreId, Arc<EventualState>)> =
             BTreeMap::new();
@@ -182,7 +182,7 @@ impl EventualObserver {
             for peer in process.core.manager().data_peers() {
                 let held = peer.eventual().held();
                 for namespace in eventual_of(&peer) {
-                    if wild && held.keys().any(|(of, _)| *of == namespace) {
+                    if skewed && held.keys().any(|(of, _)| *of == namespace) {
                         held_count += 1;
                     }
                     let state = peer.eventual().state(namespace);
@@ -222,12 +222,12 @@ impl EventualObserver {
         let mut all: BTreeMap<(RegionId, NamespaceId), (StoreId, BTreeMap<Bytes, Record>)> =
             BTreeMap::new();
         // A record counts as expired if any replica has expired it.
-        let mut cut: BTreeMap<(RegionId, NamespaceId), u64> = BTreeMap::new();
+        let mut expired_through: BTreeMap<(RegionId, NamespaceId), u64> = BTreeMap::new();
         for (_, process) in running {
             for peer in process.core.manager().data_peers() {
                 for namespace in eventual_of(&peer) {
                     let through = peer.eventual().state(namespace).expired_through_ms;
-                    let most = cut.entry((peer.id(), namespace)).or_default();
+                    let most = expired_through.entry((peer.id(), namespace)).or_default();
                     *most = (*most).max(through);
                 }
             }
@@ -247,7 +247,7 @@ impl EventualObserver {
             for peer in process.core.manager().data_peers() {
                 for namespace in eventual_of(&peer) {
                     let place = (peer.id(), namespace);
-                    let through_ms = cut.get(&place).copied().unwrap_or(0);
+                    let through_ms = expired_through.get(&place).copied().unwrap_or(0);
                     let rows = match self.count(*store, &peer, namespace, disk.engine.as_ref()) {
                         Ok(rows) => rows,
                         Err(why) => {
@@ -367,8 +367,8 @@ impl EventualObserver {
                 let place = format!("as store {} sends it", letter.from);
                 let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(bytes), &place);
                 self.findings.check(entries_fixed::NAME, verdict);
-                let forgotten = entry.sequence <= state.truncated.get(origin);
-                let on_disk = forgotten || state.vector.get(origin) >= entry.sequence;
+                let is_truncated = entry.sequence <= state.truncated.get(origin);
+                let on_disk = is_truncated || state.vector.get(origin) >= entry.sequence;
                 let place = (letter.region, namespace, origin);
                 let verdict = synced_first::entry(letter.from, place, entry.sequence, on_disk);
                 self.findings.check(synced_first::NAME, verdict);
@@ -395,20 +395,20 @@ impl EventualObserver {
         (state.last_seal == written.last_seal).then_some(state)
     }
 
-    fn told(&self, letter: &Envelope, namespace: u32, told: &[raft::VectorPart]) {
+    fn reported(&self, letter: &Envelope, namespace: u32, reported: &[raft::VectorPart]) {
         let (store, namespace) = (letter.to, NamespaceId(namespace));
-        let (Some(disk), Some(told)) = (self.durable(store), vector(told)) else {
+        let (Some(disk), Some(reported)) = (self.durable(store), vector(reported)) else {
             return;
         };
         let place = (letter.region, namespace);
         if let Some(state) = self.synced(store, place, disk.as_ref()) {
-            let verdict = synced_first::vector(store, place, &told, &state.vector);
+            let verdict = synced_first::vector(store, place, &reported, &state.vector);
             self.findings.check(synced_first::NAME, verdict);
         }
     }
 
     /// Checks that a store that answers a seal request has synced the record that it stopped accepting writes.
-    fn is_there(&self, letter: &Envelope, namespace: u32, epoch: u64) {
+    fn check_seal_synced(&self, letter: &Envelope, namespace: u32, epoch: u64) {
         let (Some(durable), Some(written)) = (self.durable(letter.to), self.disks.get(&letter.to))
         else {
             return;
@@ -428,7 +428,7 @@ impl EventualObserver {
     }
 
     fn copied(&self, letter: &Envelope, namespace: u32, reply: &raft::CompareRangeReply) {
-        self.told(letter, namespace, &reply.vector);
+        self.reported(letter, namespace, &reply.vector);
         let Some(disk) = self.durable(letter.to) else {
             return;
         };
@@ -498,12 +498,12 @@ impl Tap for EventualObserver {
         match answer {
             Ok(peer_response::Body::PushOrigins(reply)) => {
                 for part in &reply.vectors {
-                    self.told(letter, part.namespace_id, &part.vector);
+                    self.reported(letter, part.namespace_id, &part.vector);
                 }
             }
             Ok(peer_response::Body::Reports(reply)) => {
                 for report in &reply.reports {
-                    self.told(letter, report.namespace_id, &report.vector);
+                    self.reported(letter, report.namespace_id, &report.vector);
                     let (Some(vector), Some(digest)) =
                         (vector(&report.vector), Digest::from_bytes(&report.digest))
                     else {
@@ -514,7 +514,7 @@ impl Tap for EventualObserver {
                     }
                     let namespace = NamespaceId(report.namespace_id);
                     let place = (letter.region, namespace, report.epoch);
-                    let verdict = self.seen.lock().told.seen(
+                    let verdict = self.seen.lock().reported.seen(
                         place,
                         &vector,
                         report.expired_through_ms,
@@ -526,8 +526,8 @@ impl Tap for EventualObserver {
             }
             Ok(peer_response::Body::Sealing(reply)) => {
                 if let peer_request::Body::AskSealing(request) = &letter.body {
-                    self.told(letter, request.namespace_id, &reply.vector);
-                    self.is_there(letter, request.namespace_id, reply.epoch);
+                    self.reported(letter, request.namespace_id, &reply.vector);
+                    self.check_seal_synced(letter, request.namespace_id, reply.epoch);
                 }
             }
             Ok(peer_response::Body::CompareRange(reply)) => {

@@ -233,7 +233,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
                     noted = record_next(file, report.seed + 1);
                 }
                 if !report.violations.is_empty() {
-                    say_failed(report, &size);
+                    print_failure(report, &size);
                 }
                 noted.is_ok() && (!stop || report.violations.is_empty())
             })?;
@@ -256,8 +256,8 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
                     "{started} stores started to join, {departed} left or were refused; {fenced} seals for removals"
                 );
             }
-            for failed in found.failed.iter().take(SHRUNK) {
-                say_smallest(&size.options(failed.seed), RUNS_TO_SHRINK, &size)?;
+            for failed in found.failed.iter().take(SEEDS_TO_SHRINK) {
+                print_minimized(&size.options(failed.seed), RUNS_TO_SHRINK, &size)?;
             }
             let enough = found.seeds >= at_least_seeds && found.switches >= at_least_switches;
             if !enough {
@@ -274,7 +274,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             Ok(code(report.violations.is_empty()))
         }
         Command::Shrink { seed, runs, size } => {
-            Ok(code(say_smallest(&size.options(seed), runs, &size)?))
+            Ok(code(print_minimized(&size.options(seed), runs, &size)?))
         }
         Command::Bugs { seeds, known, only, first, size } => match only {
             Some(bug) => one_bug(seeds, bug, first, &size),
@@ -297,11 +297,11 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
 }
 
 /// The number of failing seeds that a search shrinks, and the run limit for each.
-const SHRUNK: usize = 3;
+const SEEDS_TO_SHRINK: usize = 3;
 const RUNS_TO_SHRINK: usize = 50;
 
 /// Minimizes the faults of a failing run and prints the rest. Returns whether all invariants held.
-fn say_smallest(failing: &RunOptions, runs: usize, size: &Size) -> std::io::Result<bool> {
+fn print_minimized(failing: &RunOptions, runs: usize, size: &Size) -> std::io::Result<bool> {
     let smallest = shrink(failing, runs)?;
     let report = run(&smallest)?;
     println!("seed {}: these faults reproduce the failure", failing.seed);
@@ -547,7 +547,7 @@ fn again(seed: u64, without: &BTreeSet<usize>, size: &Size) -> String {
     command
 }
 
-fn say_failed(report: &Report, size: &Size) {
+fn print_failure(report: &Report, size: &Size) {
     println!("seed {} failed", report.seed);
     for violation in &report.violations {
         println!("  {violation}");

@@ -75,11 +75,11 @@ pub struct Envelope {
 /// Inspects messages in transit, and may alter them.
 pub trait Tap: Send + Sync {
     /// Called when a request is sent.
-    fn leaves(&self, _letter: &Envelope) {}
+    fn leaves(&self, _envelope: &Envelope) {}
     /// Called when a request arrives. Return `Some` to answer it instead of delivering it.
-    fn request(&self, letter: &mut Envelope) -> Option<Answer>;
-    /// Called when the receiver sends its response. `letter` is the request.
-    fn answer(&self, letter: &Envelope, answer: &mut Answer);
+    fn request(&self, envelope: &mut Envelope) -> Option<Answer>;
+    /// Called when the receiver sends its response. `envelope` is the request.
+    fn answer(&self, envelope: &Envelope, answer: &mut Answer);
 }
 
 /// The network of one cluster. Clones share state.
@@ -106,8 +106,8 @@ struct State {
     met: BTreeMap<(StoreId, StoreId), (u64, u64)>,
     /// Arrival time of the last message on each lane. The next must not arrive earlier.
     last: BTreeMap<(StoreId, StoreId, Lane, bool), Instant>,
-    under_way: BTreeMap<(Instant, u64), Event>,
-    numbered: u64,
+    in_flight: BTreeMap<(Instant, u64), Event>,
+    next_sequence: u64,
 }
 
 impl State {
@@ -134,8 +134,8 @@ pub struct Endpoint {
 }
 
 enum Event {
-    Request { letter: Envelope, deadline: Instant, reply: Option<oneshot::Sender<Answer>> },
-    Answer { letter: Envelope, answer: Box<Answer>, reply: Option<oneshot::Sender<Answer>> },
+    Request { envelope: Envelope, deadline: Instant, reply: Option<oneshot::Sender<Answer>> },
+    Answer { envelope: Envelope, answer: Box<Answer>, reply: Option<oneshot::Sender<Answer>> },
 }
 
 impl Network {
@@ -154,8 +154,8 @@ impl Network {
                 stores: BTreeMap::new(),
                 met: BTreeMap::new(),
                 last: BTreeMap::new(),
-                under_way: BTreeMap::new(),
-                numbered: 0,
+                in_flight: BTreeMap::new(),
+                next_sequence: 0,
             }),
         }))
     }
@@ -236,7 +236,7 @@ impl Network {
         loop {
             let next = {
                 let state = self.0.state.lock();
-                state.under_way.keys().next().copied()
+                state.in_flight.keys().next().copied()
             };
             match next {
                 None => self.0.woken.notified().await,
@@ -248,7 +248,7 @@ impl Network {
                     }
                 }
                 Some(key) => {
-                    let event = self.0.state.lock().under_way.remove(&key);
+                    let event = self.0.state.lock().in_flight.remove(&key);
                     if let Some(event) = event {
                         self.arrive(event);
                     }
@@ -283,16 +283,16 @@ impl Network {
             *last = arrives;
         }
         let repeated = match &event {
-            Event::Request { letter, deadline, .. }
-                if repeats < weather.repeated_permille && letter.lane != Lane::Forward =>
+            Event::Request { envelope, deadline, .. }
+                if repeats < weather.repeated_permille && envelope.lane != Lane::Forward =>
             {
-                Some(Event::Request { letter: letter.clone(), deadline: *deadline, reply: None })
+                Some(Event::Request { envelope: envelope.clone(), deadline: *deadline, reply: None })
             }
             _ => None,
         };
         let mut put = |at: Instant, event: Event| {
-            state.numbered += 1;
-            state.under_way.insert((at, state.numbered), event);
+            state.next_sequence += 1;
+            state.in_flight.insert((at, state.next_sequence), event);
         };
         put(arrives, event);
         if let Some(event) = repeated {
@@ -303,14 +303,14 @@ impl Network {
 
     fn arrive(&self, event: Event) {
         match event {
-            Event::Request { letter, deadline, reply } => {
-                self.arrive_request(letter, deadline, reply)
+            Event::Request { envelope, deadline, reply } => {
+                self.arrive_request(envelope, deadline, reply)
             }
-            Event::Answer { letter, answer, reply } => {
-                if self.0.state.lock().is_cut(letter.to, letter.from) {
+            Event::Answer { envelope, answer, reply } => {
+                if self.0.state.lock().is_cut(envelope.to, envelope.from) {
                     return;
                 }
-                self.note("answer", &letter, answer_size(&answer));
+                self.note("answer", &envelope, answer_size(&answer));
                 if let Some(reply) = reply {
                     // The caller may have timed out.
                     let _ = reply.send(*answer);
@@ -321,34 +321,34 @@ impl Network {
 
     fn arrive_request(
         &self,
-        mut letter: Envelope,
+        mut envelope: Envelope,
         deadline: Instant,
         reply: Option<oneshot::Sender<Answer>>,
     ) {
         let endpoint = {
             let state = self.0.state.lock();
-            if state.is_cut(letter.from, letter.to) {
+            if state.is_cut(envelope.from, envelope.to) {
                 return;
             }
-            state.stores.get(&letter.to).cloned()
+            state.stores.get(&envelope.to).cloned()
         };
-        self.note("request", &letter, request_size(&letter.body));
+        self.note("request", &envelope, request_size(&envelope.body));
         let Some(endpoint) = endpoint else {
             let why = "nobody listens there".to_owned();
-            let to = letter.to;
-            return self.send_answer(letter, Err(TransportError::Unreachable { to, why }), reply);
+            let to = envelope.to;
+            return self.send_answer(envelope, Err(TransportError::Unreachable { to, why }), reply);
         };
-        if let Err(error) = self.shake_hands(&letter, &endpoint) {
-            return self.send_answer(letter, Err(error), reply);
+        if let Err(error) = self.handshake(&envelope, &endpoint) {
+            return self.send_answer(envelope, Err(error), reply);
         }
         for tap in &self.0.taps {
-            if let Some(answer) = tap.request(&mut letter) {
-                return self.send_answer(letter, answer, reply);
+            if let Some(answer) = tap.request(&mut envelope) {
+                return self.send_answer(envelope, answer, reply);
             }
         }
         let left = deadline.saturating_duration_since(Instant::now());
         let handled =
-            endpoint.handler.handle(letter.from, letter.region, letter.body.clone(), left);
+            endpoint.handler.handle(envelope.from, envelope.region, envelope.body.clone(), left);
         let network = self.clone();
         endpoint.tasks.spawn(async move {
             // Drop the handler's future at the deadline, as the real transport does.
@@ -357,26 +357,26 @@ impl Network {
             };
             let mut answer = answer.map_err(TransportError::Refused);
             for tap in &network.0.taps {
-                tap.answer(&letter, &mut answer);
+                tap.answer(&envelope, &mut answer);
             }
-            network.send_answer(letter, answer, reply);
+            network.send_answer(envelope, answer, reply);
         });
     }
 
     fn send_answer(
         &self,
-        letter: Envelope,
+        envelope: Envelope,
         answer: Answer,
         reply: Option<oneshot::Sender<Answer>>,
     ) {
-        let (from, to, lane) = (letter.to, letter.from, letter.lane);
-        let event = Event::Answer { letter, answer: Box::new(answer), reply };
+        let (from, to, lane) = (envelope.to, envelope.from, envelope.lane);
+        let event = Event::Answer { envelope, answer: Box::new(answer), reply };
         self.post(event, from, to, lane, true);
     }
 
     /// Performs the handshake that opens a new stream.
-    fn shake_hands(&self, letter: &Envelope, called: &Endpoint) -> Result<(), TransportError> {
-        let (from, to) = (letter.from, letter.to);
+    fn handshake(&self, envelope: &Envelope, called: &Endpoint) -> Result<(), TransportError> {
+        let (from, to) = (envelope.from, envelope.to);
         let caller = {
             let state = self.0.state.lock();
             let Some(caller) = state.stores.get(&from).cloned() else {
@@ -403,9 +403,9 @@ impl Network {
         Ok(())
     }
 
-    fn note(&self, what: &str, letter: &Envelope, bytes: usize) {
-        let Envelope { from, to, region, .. } = letter;
-        let kind = kind(&letter.body);
+    fn note(&self, what: &str, envelope: &Envelope, bytes: usize) {
+        let Envelope { from, to, region, .. } = envelope;
+        let kind = kind(&envelope.body);
         self.0.trace.note(format_args!("{what} {from}>{to} region {region} {kind} {bytes} B"));
     }
 }
@@ -470,11 +470,11 @@ impl Transport for SimTransport {
     ) -> BoxFuture<'static, Answer> {
         let deadline = Instant::now() + timeout.min(Duration::from_secs(3600));
         let (reply, answer) = oneshot::channel();
-        let letter = Envelope { from: self.me, to, lane, region, body };
+        let envelope = Envelope { from: self.me, to, lane, region, body };
         for tap in &self.network.0.taps {
-            tap.leaves(&letter);
+            tap.leaves(&envelope);
         }
-        let event = Event::Request { letter, deadline, reply: Some(reply) };
+        let event = Event::Request { envelope, deadline, reply: Some(reply) };
         self.network.post(event, self.me, to, lane, false);
         Box::pin(async move {
             if let Ok(Ok(answer)) = timeout_at(deadline, answer).await {

@@ -228,17 +228,17 @@ impl fmt::Display for Planned {
 
 /// Generates a seed's faults for these stores, from `from_ms` to `until_ms`.
 pub fn plan(seed: u64, stores: &[StoreId], from_ms: u64, until_ms: u64) -> Vec<Planned> {
-    let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x7a11);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x7a11);
     // Vary the fault rate between runs. Calm runs give rare states time to develop.
-    let pause_ms = *[500, 1_500, 4_000].choose(&mut chance).unwrap_or(&1_500);
+    let pause_ms = *[500, 1_500, 4_000].choose(&mut rng).unwrap_or(&1_500);
     let mut planned = Vec::new();
     let mut at_ms = from_ms;
     loop {
-        at_ms += chance.random_range(pause_ms / 4..=pause_ms * 2);
+        at_ms += rng.random_range(pause_ms / 4..=pause_ms * 2);
         if at_ms >= until_ms {
             break;
         }
-        let fault = fault(&mut chance, stores);
+        let fault = fault(&mut rng, stores);
         // Schedule the end of each lasting fault, regardless of the faults in between.
         let end = match &fault {
             Fault::Full(store, true) => Some(Fault::Full(*store, false)),
@@ -251,7 +251,7 @@ pub fn plan(seed: u64, stores: &[StoreId], from_ms: u64, until_ms: u64) -> Vec<P
         };
         planned.push(Planned { at_ms, fault });
         if let Some(fault) = end {
-            let at_ms = (at_ms + chance.random_range(200..=6_000)).min(until_ms);
+            let at_ms = (at_ms + rng.random_range(200..=6_000)).min(until_ms);
             planned.push(Planned { at_ms, fault });
         }
     }
@@ -274,38 +274,38 @@ fn switches(
     until_ms: u64,
     planned: &mut Vec<Planned>,
 ) {
-    let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x5717c4);
-    let pause_ms = *[400, 900, 2_500].choose(&mut chance).unwrap_or(&900);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x5717c4);
+    let pause_ms = *[400, 900, 2_500].choose(&mut rng).unwrap_or(&900);
     // In some runs no switch may leave a store out, so no write may be quarantined.
-    let leaves_out = chance.random_bool(0.5);
+    let leaves_out = rng.random_bool(0.5);
     let mut at_ms = from_ms;
     loop {
-        at_ms += chance.random_range(pause_ms / 4..=pause_ms * 2);
+        at_ms += rng.random_range(pause_ms / 4..=pause_ms * 2);
         if at_ms >= until_ms {
             return;
         }
-        let one = |chance: &mut Xoshiro256PlusPlus| {
-            let at = chance.random_range(0..stores.len());
+        let one = |rng: &mut Xoshiro256PlusPlus| {
+            let at = rng.random_range(0..stores.len());
             stores[at]
         };
-        let store = one(&mut chance);
-        let ask = match chance.random_range(0..100) {
+        let store = one(&mut rng);
+        let ask = match rng.random_range(0..100) {
             0..60 => Ask::Other,
             60..70 => Ask::Strong,
             70..80 => Ask::Eventual,
             80..86 => Ask::Cancel,
-            _ if leaves_out => Ask::StrongWithout(one(&mut chance)),
+            _ if leaves_out => Ask::StrongWithout(one(&mut rng)),
             _ => Ask::Strong,
         };
         if let Ask::StrongWithout(missing) = ask
             && missing != store
-            && chance.random_bool(0.6)
+            && rng.random_bool(0.6)
         {
-            leave_out(&mut chance, stores, (from_ms, until_ms), at_ms, (store, missing), planned);
-        } else if chance.random_bool(0.2) {
+            leave_out(&mut rng, stores, (from_ms, until_ms), at_ms, (store, missing), planned);
+        } else if rng.random_bool(0.2) {
             // Delay replication, so that replicas hold different writes when the namespace is sealed.
-            let clogged = one(&mut chance);
-            let by_ms = chance.random_range(100..=900);
+            let clogged = one(&mut rng);
+            let by_ms = rng.random_range(100..=900);
             for (at_ms, by_ms) in [(at_ms.saturating_sub(400), by_ms), (at_ms + 2_500, 0)] {
                 planned.push(Planned {
                     at_ms: at_ms.clamp(from_ms, until_ms),
@@ -313,19 +313,19 @@ fn switches(
                 });
             }
         }
-        if chance.random_bool(0.15) {
-            planned.push(Planned { at_ms, fault: crash_at_step(&mut chance) });
+        if rng.random_bool(0.15) {
+            planned.push(Planned { at_ms, fault: crash_at_step(&mut rng) });
         }
         planned.push(Planned { at_ms, fault: Fault::Switch(store, ask) });
     }
 }
 
 /// Generates a crash of a switch's driver at a random step.
-fn crash_at_step(chance: &mut Xoshiro256PlusPlus) -> Fault {
+fn crash_at_step(rng: &mut Xoshiro256PlusPlus) -> Fault {
     Fault::CrashAtStep {
-        step: *Step::ALL.choose(chance).unwrap_or(&Step::Begun),
-        whom: *Driving::ALL.choose(chance).unwrap_or(&Driving::Region),
-        down_ms: *[50, 300, 1_500].choose(chance).unwrap_or(&300),
+        step: *Step::ALL.choose(rng).unwrap_or(&Step::Begun),
+        whom: *Driving::ALL.choose(rng).unwrap_or(&Driving::Region),
+        down_ms: *[50, 300, 1_500].choose(rng).unwrap_or(&300),
     }
 }
 
@@ -338,11 +338,11 @@ fn declarations(
     every_ms: RangeInclusive<u64>,
     planned: &mut Vec<Planned>,
 ) {
-    let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0xba110);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0xba110);
     let mut order = stores.to_vec();
     let (mut at_ms, mut mode) = (from_ms, Mode::Strong);
     loop {
-        at_ms += chance.random_range(every_ms.clone());
+        at_ms += rng.random_range(every_ms.clone());
         if at_ms >= until_ms {
             return;
         }
@@ -350,17 +350,17 @@ fn declarations(
             Mode::Strong => Mode::Eventual,
             Mode::Eventual => Mode::Strong,
         };
-        order.shuffle(&mut chance);
-        let late_ms = *[0, 0, 1_200].choose(&mut chance).unwrap_or(&0);
-        let voters = match chance.random_bool(0.15) {
+        order.shuffle(&mut rng);
+        let late_ms = *[0, 0, 1_200].choose(&mut rng).unwrap_or(&0);
+        let voters = match rng.random_bool(0.15) {
             true => order.len() - 1,
             false => order.len(),
         };
-        if chance.random_bool(0.15) {
-            planned.push(Planned { at_ms, fault: crash_at_step(&mut chance) });
+        if rng.random_bool(0.15) {
+            planned.push(Planned { at_ms, fault: crash_at_step(&mut rng) });
         }
         for (number, store) in (1..).zip(&order[..voters]) {
-            at_ms += chance.random_range(10..=300);
+            at_ms += rng.random_range(10..=300);
             if number == order.len() {
                 at_ms += late_ms;
             }
@@ -375,14 +375,14 @@ fn declarations(
 /// The namespace must be eventual beforehand, and `missing` must receive nothing. In some runs it can still send the
 /// writes that it accepts. In some, the namespace is eventual again before it learns of the seal.
 fn leave_out(
-    chance: &mut Xoshiro256PlusPlus,
+    rng: &mut Xoshiro256PlusPlus,
     stores: &[StoreId],
     (from_ms, until_ms): (u64, u64),
     at_ms: u64,
     (store, missing): (StoreId, StoreId),
     planned: &mut Vec<Planned>,
 ) {
-    let deaf = chance.random_bool(0.5);
+    let deaf = rng.random_bool(0.5);
     let mut cut = BTreeSet::new();
     for other in stores.iter().filter(|other| **other != missing) {
         cut.insert((*other, missing));
@@ -391,7 +391,7 @@ fn leave_out(
         }
     }
     let shape = if deaf { Shape::Deaf } else { Shape::Alone };
-    let mut whole_ms = at_ms + chance.random_range(500..=4_000);
+    let mut heal_ms = at_ms + rng.random_range(500..=4_000);
     planned.push(Planned {
         at_ms: at_ms.saturating_sub(1_500).max(from_ms),
         fault: Fault::Switch(store, Ask::Eventual),
@@ -400,33 +400,33 @@ fn leave_out(
         at_ms: at_ms.saturating_sub(500).max(from_ms),
         fault: Fault::Cuts(shape, cut),
     });
-    if chance.random_bool(0.5) {
-        let open_ms = at_ms + chance.random_range(800..=2_000);
-        whole_ms = whole_ms.max(open_ms + 1_500);
+    if rng.random_bool(0.5) {
+        let open_ms = at_ms + rng.random_range(800..=2_000);
+        heal_ms = heal_ms.max(open_ms + 1_500);
         planned.push(Planned {
             at_ms: open_ms.min(until_ms),
             fault: Fault::Switch(store, Ask::Eventual),
         });
     }
     planned.push(Planned {
-        at_ms: whole_ms.min(until_ms),
+        at_ms: heal_ms.min(until_ms),
         fault: Fault::Cuts(Shape::Whole, BTreeSet::new()),
     });
 }
 
-fn fault(chance: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
-    let one = |chance: &mut Xoshiro256PlusPlus| {
-        let at = chance.random_range(0..stores.len());
+fn fault(rng: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
+    let one = |rng: &mut Xoshiro256PlusPlus| {
+        let at = rng.random_range(0..stores.len());
         stores[at]
     };
-    let store = one(chance);
-    let down_ms = *[50, 300, 1_500, 5_000].choose(chance).unwrap_or(&300);
+    let store = one(rng);
+    let down_ms = *[50, 300, 1_500, 5_000].choose(rng).unwrap_or(&300);
     let keep = *[Keep::Nothing, Keep::Everything, Keep::Some, Keep::Some]
-        .choose(chance)
+        .choose(rng)
         .unwrap_or(&Keep::Some);
-    match chance.random_range(0..100) {
-        0..22 => cuts(chance, stores),
-        22..30 => Fault::Weather(weather(chance)),
+    match rng.random_range(0..100) {
+        0..22 => cuts(rng, stores),
+        22..30 => Fault::Weather(weather(rng)),
         30..44 => Fault::Crash { stores: vec![store], down_ms, keep },
         44..50 => {
             let mut two: Vec<StoreId> = stores.to_vec();
@@ -436,40 +436,40 @@ fn fault(chance: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
         50..56 => Fault::Crash { stores: stores.to_vec(), down_ms, keep },
         56..72 => Fault::CrashAtSync {
             store,
-            point: *Point::ALL.choose(chance).unwrap_or(&Point::BeforeSync),
-            after: chance.random_range(0..40),
+            point: *Point::ALL.choose(rng).unwrap_or(&Point::BeforeSync),
+            after: rng.random_range(0..40),
             down_ms,
         },
-        72..82 => Fault::CrashAfterVote { store, after: chance.random_range(0..2), down_ms: 50 },
+        72..82 => Fault::CrashAfterVote { store, after: rng.random_range(0..2), down_ms: 50 },
         82..85 => Fault::FailSync(store),
         85..87 => Fault::Full(store, true),
         87..90 => Fault::FlipBit {
             store,
-            place: *CorruptionSite::ALL.choose(chance).unwrap_or(&CorruptionSite::Record),
-            nth: chance.random_range(0..10_000),
+            place: *CorruptionSite::ALL.choose(rng).unwrap_or(&CorruptionSite::Record),
+            nth: rng.random_range(0..10_000),
         },
-        90..92 => Fault::SlowDisk(store, chance.random_range(5_000..=400_000)),
+        90..92 => Fault::SlowDisk(store, rng.random_range(5_000..=400_000)),
         92..96 => {
-            let far = *[500, 3_600_000, 10 * 365 * 86_400_000].choose(chance).unwrap_or(&500);
-            let sign = if chance.random_bool(0.5) { 1 } else { -1 };
+            let far = *[500, 3_600_000, 10 * 365 * 86_400_000].choose(rng).unwrap_or(&500);
+            let sign = if rng.random_bool(0.5) { 1 } else { -1 };
             Fault::ClockJump(store, sign * far)
         }
-        _ => Fault::ClockDrift(store, chance.random_range(-50_000..=50_000)),
+        _ => Fault::ClockDrift(store, rng.random_range(-50_000..=50_000)),
     }
 }
 
-fn weather(chance: &mut Xoshiro256PlusPlus) -> Weather {
-    let fastest_us = *[100, 500, 5_000, 30_000].choose(chance).unwrap_or(&500);
+fn weather(rng: &mut Xoshiro256PlusPlus) -> Weather {
+    let fastest_us = *[100, 500, 5_000, 30_000].choose(rng).unwrap_or(&500);
     Weather {
         fastest_us,
-        slowest_us: fastest_us * chance.random_range(1..=6),
-        lost_permille: *[0, 0, 10, 50, 300].choose(chance).unwrap_or(&0),
-        repeated_permille: *[0, 20, 200].choose(chance).unwrap_or(&0),
-        overtaking_permille: *[0, 20, 300].choose(chance).unwrap_or(&0),
+        slowest_us: fastest_us * rng.random_range(1..=6),
+        lost_permille: *[0, 0, 10, 50, 300].choose(rng).unwrap_or(&0),
+        repeated_permille: *[0, 20, 200].choose(rng).unwrap_or(&0),
+        overtaking_permille: *[0, 20, 300].choose(rng).unwrap_or(&0),
     }
 }
 
-fn cuts(chance: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
+fn cuts(rng: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
     let shape = *[
         Shape::Halves,
         Shape::Alone,
@@ -479,11 +479,11 @@ fn cuts(chance: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
         Shape::Mute,
         Shape::OneWay,
     ]
-    .choose(chance)
+    .choose(rng)
     .unwrap_or(&Shape::Alone);
     let mut order = stores.to_vec();
     for at in (1..order.len()).rev() {
-        order.swap(at, chance.random_range(0..=at));
+        order.swap(at, rng.random_range(0..=at));
     }
     let first = order[0];
     let mut cut = BTreeSet::new();
@@ -569,12 +569,12 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_and_a_ring_leave_a_way_to_everybody() {
-        let mut chance = Xoshiro256PlusPlus::seed_from_u64(1);
+    fn bridge_and_ring_partitions_keep_all_stores_connected() {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         for _ in 0..200 {
             for count in [3, 5] {
                 let stores = stores(count);
-                let Fault::Cuts(Shape::Bridge | Shape::Ring, cut) = cuts(&mut chance, &stores)
+                let Fault::Cuts(Shape::Bridge | Shape::Ring, cut) = cuts(&mut rng, &stores)
                 else {
                     continue;
                 };

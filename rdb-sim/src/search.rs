@@ -59,11 +59,11 @@ pub fn search(
         searched.snapshots += report.looked.snapshots;
         let members = [report.members.0, report.members.1, report.switches.fenced];
         searched.members = std::array::from_fn(|at| searched.members[at] + members[at]);
-        let go_on = each(&report);
+        let proceed = each(&report);
         if !report.violations.is_empty() {
             searched.failed.push(report);
         }
-        if !go_on {
+        if !proceed {
             break;
         }
     }

@@ -68,7 +68,7 @@ pub struct Process {
     /// The store's tasks.
     pub tasks: Tasks,
     /// Whether the process has stopped.
-    pulled: Arc<Mutex<bool>>,
+    is_stopped: Arc<Mutex<bool>>,
     stop: Arc<dyn Fn(Ended) + Send + Sync>,
 }
 
@@ -167,14 +167,14 @@ impl SimStore {
             self.seed.wrapping_add(self.incarnation.wrapping_mul(0x9e37)),
             Blocking::Inline,
         );
-        let pulled = Arc::new(Mutex::new(false));
+        let is_stopped = Arc::new(Mutex::new(false));
         let id = self.id;
         let engine = switches.engine(id, bugs.engine(id, self.disk.engine.clone()));
         let stop = {
             let (network, tasks, ended) = (network.clone(), tasks.clone(), ended.clone());
-            let pulled = pulled.clone();
+            let is_stopped = is_stopped.clone();
             move |how: Ended| {
-                if std::mem::replace(&mut *pulled.lock(), true) {
+                if std::mem::replace(&mut *is_stopped.lock(), true) {
                     return;
                 }
                 network.unplug(id);
@@ -241,7 +241,7 @@ impl SimStore {
             }
         });
         trace.note(format_args!("store {id}: start"));
-        self.process = Some(Process { core, api, tasks, pulled, stop: Arc::new(stop) });
+        self.process = Some(Process { core, api, tasks, is_stopped, stop: Arc::new(stop) });
         Ok(())
     }
 
@@ -252,7 +252,7 @@ impl SimStore {
         let Some(process) = self.process.take() else {
             return 0;
         };
-        *process.pulled.lock() = true;
+        *process.is_stopped.lock() = true;
         network.unplug(self.id);
         process.tasks.abort_all();
         let tasks = process.tasks.clone();

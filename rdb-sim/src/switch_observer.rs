@@ -71,19 +71,19 @@ struct Seen {
 pub struct SwitchObserver {
     findings: Findings,
     trace: Trace,
-    aim: Arc<CrashTrigger>,
+    trigger: Arc<CrashTrigger>,
     seen: Arc<Mutex<Seen>>,
 }
 
 impl SwitchObserver {
-    /// Creates an observer that reports violations to `findings` and switch steps to `aim`.
-    pub fn new(findings: Findings, trace: Trace, aim: Arc<CrashTrigger>) -> SwitchObserver {
-        SwitchObserver { findings, trace, aim, seen: Arc::default() }
+    /// Creates an observer that reports violations to `findings` and switch steps to `trigger`.
+    pub fn new(findings: Findings, trace: Trace, trigger: Arc<CrashTrigger>) -> SwitchObserver {
+        SwitchObserver { findings, trace, trigger, seen: Arc::default() }
     }
 
     /// Wraps the engine of `store`, so that its writes are observed.
     pub fn engine(&self, store: StoreId, inner: Arc<dyn Engine>) -> Arc<dyn Engine> {
-        Arc::new(Watched { store, inner, watch: self.clone() })
+        Arc::new(ObservedEngine { store, inner, watch: self.clone() })
     }
 
     /// Records the descriptors of a store's regions.
@@ -101,7 +101,7 @@ impl SwitchObserver {
     }
 
     /// Records that the corrupted disk was replaced.
-    pub fn mended(&self, store: StoreId) {
+    pub fn repaired(&self, store: StoreId) {
         self.seen.lock().damaged.remove(&store);
     }
 
@@ -153,7 +153,7 @@ impl SwitchObserver {
         let known = seen.members.entry(region).or_insert(now);
         if now > *known {
             *known = now;
-            self.aim.stepped(Step::MembersChanged, region);
+            self.trigger.stepped(Step::MembersChanged, region);
         }
         Some(())
     }
@@ -181,9 +181,9 @@ impl SwitchObserver {
             return Ok(());
         }
         let place = (region, namespace, new.epoch.0);
-        let way = one_mode::EpochMode { mode: new.mode, sealing: new.sealing.is_some() };
+        let epoch_mode = one_mode::EpochMode { mode: new.mode, sealing: new.sealing.is_some() };
         let mut seen = self.seen.lock();
-        let first = match seen.modes.seen(place, way, store) {
+        let first = match seen.modes.seen(place, epoch_mode, store) {
             Ok(first) => first,
             Err(why) => {
                 self.findings.report(one_mode::NAME, why);
@@ -218,12 +218,12 @@ impl SwitchObserver {
                 }
                 (_, _, None) => Step::Begun,
             };
-            self.aim.stepped(step, region);
+            self.trigger.stepped(step, region);
             self.trace.note(format_args!(
                 "store {store}: region {region}, namespace {namespace}: epoch {}, {}{}",
                 new.epoch,
                 new.mode,
-                if way.sealing { ", sealing" } else { "" }
+                if epoch_mode.sealing { ", sealing" } else { "" }
             ));
         }
         if is_seal && let Some(sealing) = &old.sealing {
@@ -372,7 +372,7 @@ impl SwitchObserver {
             });
         }
         let mut judged = 0;
-        for (region, epoch) in ledger.strong_times() {
+        for (region, epoch) in ledger.strong_periods() {
             let sealed = seen.sealed.get(&(region, namespace, epoch));
             // A new namespace starts empty. Every other strong period starts with a seal.
             if sealed.is_none() && epoch > 1 {
@@ -557,13 +557,13 @@ pub(crate) fn listed(
 }
 
 /// An engine wrapper that shows each batch to the observer.
-struct Watched {
+struct ObservedEngine {
     store: StoreId,
     inner: Arc<dyn Engine>,
     watch: SwitchObserver,
 }
 
-impl View for Watched {
+impl View for ObservedEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.inner.get(family, key)
     }
@@ -573,7 +573,7 @@ impl View for Watched {
     }
 }
 
-impl Engine for Watched {
+impl Engine for ObservedEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         for op in batch.ops() {
             if let Op::Put { family: Family::OriginLog, key, value } = op {

@@ -63,7 +63,7 @@ struct Shared {
 impl Shared {
     /// Drops lost swaps that say nothing about a register's value. A swap compares versions, so if a value was written
     /// twice, the swap can lose to the very value that it expected.
-    fn forget_misled(&mut self) {
+    fn drop_ambiguous_swaps(&mut self) {
         let rewritten = &self.rewritten;
         self.calls.retain(|served| match served.call.op {
             Op::Cas { from: Some(from), .. } => {
@@ -152,7 +152,7 @@ impl SwitchedLedger {
     /// Runs a check against the history of all clients.
     pub fn with<T>(&self, judge: impl FnOnce(&[Acked], &Writes, &[Served]) -> T) -> T {
         let mut shared = self.shared.lock();
-        shared.forget_misled();
+        shared.drop_ambiguous_swaps();
         judge(&shared.acked, &shared.writes, &shared.calls)
     }
 
@@ -169,7 +169,7 @@ impl SwitchedLedger {
     }
 
     /// Returns the regions and epochs in which a call was served as strong.
-    pub fn strong_times(&self) -> BTreeSet<(RegionId, u64)> {
+    pub fn strong_periods(&self) -> BTreeSet<(RegionId, u64)> {
         let shared = self.shared.lock();
         shared.calls.iter().filter_map(|call| call.place).collect()
     }
@@ -186,7 +186,7 @@ impl SwitchedLedger {
 /// One client.
 pub struct SwitchedClient {
     number: u64,
-    door: ClientNetwork,
+    client_net: ClientNetwork,
     ledger: SwitchedLedger,
     chance: Xoshiro256PlusPlus,
     /// The last known version and value of each key.
@@ -209,12 +209,12 @@ impl SwitchedClient {
     pub fn new(
         number: u64,
         seed: u64,
-        door: ClientNetwork,
+        client_net: ClientNetwork,
         ledger: SwitchedLedger,
     ) -> SwitchedClient {
         SwitchedClient {
             number,
-            door,
+            client_net,
             ledger,
             chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0x5e17)),
             known: BTreeMap::new(),
@@ -242,7 +242,7 @@ impl SwitchedClient {
     }
 
     fn store(&mut self) -> StoreId {
-        let stores = self.door.stores();
+        let stores = self.client_net.stores();
         stores[self.chance.random_range(0..stores.len())]
     }
 
@@ -286,9 +286,9 @@ impl SwitchedClient {
         operation: Operation<T>,
     ) -> Result<T, CallError> {
         let began = Instant::now();
-        let answer = self.door.call(store, ATTEMPT * 2, operation).await;
+        let answer = self.client_net.call(store, ATTEMPT * 2, operation).await;
         let took_ms = began.elapsed().as_millis() as u64;
-        let silent = matches!(&answer, Err(refusal) if !refusal.said && refusal.reason != "no answer in time");
+        let silent = matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
         if !silent {
             let verdict = in_time::check(what, ATTEMPT.as_millis() as u64, took_ms);
             self.ledger.findings.check(in_time::NAME, verdict);
@@ -461,10 +461,10 @@ impl SwitchedClient {
         let answer = loop {
             match self.attempt(store, what, operation()).await {
                 Ok(answer) => break Some(seen(answer)),
-                Err(refusal) => {
-                    maybe_applied |= refusal.maybe_applied;
+                Err(error) => {
+                    maybe_applied |= error.maybe_applied;
                     // An eventual namespace would reject the swap again.
-                    if refusal.reason == Reason::WrongMode.as_str() {
+                    if error.reason == Reason::WrongMode.as_str() {
                         break None;
                     }
                 }

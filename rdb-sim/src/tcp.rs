@@ -28,7 +28,7 @@ use bugs::Bug;
 use client::Caller;
 use host::{Common, Host, name_of};
 use net::Dialer;
-use plan::{FAIR_MS, Fault, Planned};
+use plan::{HEALTHY_LATENCY_MS, Fault, Planned};
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -195,7 +195,7 @@ impl World {
                 healed = true;
                 self.common.trace.note(format_args!("healing"));
                 self.mend(&sim);
-                sim.set_max_message_latency(Duration::from_millis(FAIR_MS));
+                sim.set_max_message_latency(Duration::from_millis(HEALTHY_LATENCY_MS));
                 self.due_ms.values_mut().for_each(|at| *at = now_ms);
             }
             self.start_due(&mut sim, now_ms);
@@ -224,7 +224,7 @@ impl World {
             .rng_seed(self.options.seed)
             .tick_duration(TICK)
             .min_message_latency(Duration::ZERO)
-            .max_message_latency(Duration::from_millis(FAIR_MS))
+            .max_message_latency(Duration::from_millis(HEALTHY_LATENCY_MS))
             .simulation_duration(Duration::from_secs(7 * 86_400))
             // Held messages all arrive at once on release.
             .tcp_capacity(1 << 16)
@@ -249,13 +249,13 @@ impl World {
     /// A client and its callers.
     fn client(&self, at: u64) -> impl Future<Output = turmoil::Result> + 'static {
         let (ledger, options) = (self.ledger.clone(), self.options.clone());
-        let cable = self.cable();
+        let dialer = self.dialer();
         let mut stores: Vec<String> = self.stores.iter().map(|store| name_of(store.id)).collect();
         stores.rotate_left(at as usize % self.stores.len());
         let until_ms = FIRST_FAULT_MS + options.fault_s * 1_000;
         async move {
             // The first client sends unary calls. The others share batch streams.
-            let client = client::connect(&stores, at > 0, &cable)?;
+            let client = client::connect(&stores, at > 0, &dialer)?;
             let pace = Duration::from_secs(CLIENTS * CALLERS) / options.rate.max(1) as u32;
             let callers = (0..CALLERS).map(|caller| {
                 let (client, ledger) = (client.clone(), ledger.clone());
@@ -271,14 +271,14 @@ impl World {
     /// A host that probes and reads every store after healing.
     fn auditor(&self) -> impl Future<Output = turmoil::Result> + 'static {
         let (ledger, hosts) = (self.ledger.clone(), self.stores.clone());
-        let cable = self.cable();
+        let dialer = self.dialer();
         let healed_ms = FIRST_FAULT_MS + self.options.fault_s * 1_000;
         async move {
             sleep(Duration::from_millis(healed_ms)).await;
             let mut clients = Vec::new();
             for host in &hosts {
                 let name = name_of(host.id);
-                let client = client::connect(std::slice::from_ref(&name), true, &cable)?;
+                let client = client::connect(std::slice::from_ref(&name), true, &dialer)?;
                 client::probe(&client, &ledger, &name, healed_ms).await;
                 clients.push((client, name));
             }
@@ -297,7 +297,7 @@ impl World {
         }
     }
 
-    fn cable(&self) -> Dialer {
+    fn dialer(&self) -> Dialer {
         Dialer { trace: self.common.trace.clone() }
     }
 

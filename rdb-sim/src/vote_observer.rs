@@ -27,7 +27,7 @@ struct Seen {
     open: BTreeMap<u64, Option<Mode>>,
     /// The target modes of requests that will never get a response.
     lost: Vec<Option<Mode>>,
-    numbered: u64,
+    last_number: u64,
     /// Attempts that were started by a request.
     asked: BTreeSet<u64>,
     attempt: u64,
@@ -48,27 +48,27 @@ pub struct VoteObserver {
 
 /// An in-flight switch request.
 pub struct PendingSwitch {
-    ballot: VoteObserver,
+    votes: VoteObserver,
     number: u64,
 }
 
 impl PendingSwitch {
     /// Records that the request started `attempt`.
     pub fn answered(self, attempt: u64) {
-        let mut seen = self.ballot.seen.lock();
+        let mut seen = self.votes.seen.lock();
         seen.open.remove(&self.number);
         seen.asked.insert(attempt);
     }
 
     /// Records that the request was rejected as not applied.
     pub fn refused(self) {
-        self.ballot.seen.lock().open.remove(&self.number);
+        self.votes.seen.lock().open.remove(&self.number);
     }
 }
 
 impl Drop for PendingSwitch {
     fn drop(&mut self) {
-        let mut seen = self.ballot.seen.lock();
+        let mut seen = self.votes.seen.lock();
         if let Some(mode) = seen.open.remove(&self.number) {
             seen.lost.push(mode);
         }
@@ -93,10 +93,10 @@ impl VoteObserver {
     /// Records a request for a mode, or with `None` a cancellation.
     pub fn asks(&self, mode: Option<Mode>) -> PendingSwitch {
         let mut seen = self.seen.lock();
-        seen.numbered += 1;
-        let number = seen.numbered;
+        seen.last_number += 1;
+        let number = seen.last_number;
         seen.open.insert(number, mode);
-        PendingSwitch { ballot: self.clone(), number }
+        PendingSwitch { votes: self.clone(), number }
     }
 
     /// The number of switches that config votes alone started.

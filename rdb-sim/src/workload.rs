@@ -175,7 +175,7 @@ impl Ledger {
 /// One client.
 pub struct Client {
     number: u64,
-    door: ClientNetwork,
+    client_net: ClientNetwork,
     ledger: Ledger,
     chance: Xoshiro256PlusPlus,
     /// The last known version and value of each register.
@@ -203,10 +203,10 @@ impl<T> Ended<T> {
 
 impl Client {
     /// Creates client `number`.
-    pub fn new(number: u64, seed: u64, door: ClientNetwork, ledger: Ledger) -> Client {
+    pub fn new(number: u64, seed: u64, client_net: ClientNetwork, ledger: Ledger) -> Client {
         Client {
             number,
-            door,
+            client_net,
             ledger,
             chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xc11e)),
             known: BTreeMap::new(),
@@ -253,7 +253,7 @@ impl Client {
     }
 
     fn store(&mut self) -> StoreId {
-        let stores = self.door.stores();
+        let stores = self.client_net.stores();
         stores[self.chance.random_range(0..stores.len())]
     }
 
@@ -271,9 +271,9 @@ impl Client {
         let store = self.store();
         let began = Instant::now();
         // Wait longer than the store's deadline, so that a late response is detected.
-        let answer = self.door.call(store, ATTEMPT * 2, operation).await;
+        let answer = self.client_net.call(store, ATTEMPT * 2, operation).await;
         let took_ms = began.elapsed().as_millis() as u64;
-        let silent = matches!(&answer, Err(refusal) if !refusal.said && refusal.reason != "no answer in time");
+        let silent = matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
         if !silent {
             let verdict = in_time::check(what, ATTEMPT.as_millis() as u64, took_ms);
             self.ledger.findings.check(in_time::NAME, verdict);
@@ -283,8 +283,8 @@ impl Client {
             "client {number}: {what} at store {store}: {}",
             ended.unwrap_or("done")
         ));
-        if let Err(refusal) = &answer {
-            self.ledger.refused(&refusal.reason);
+        if let Err(error) = &answer {
+            self.ledger.refused(&error.reason);
         }
         answer
     }
@@ -301,7 +301,7 @@ impl Client {
         loop {
             match self.attempt(what, operation()).await {
                 Ok(answer) => return Ended::Answered(answer),
-                Err(refusal) => maybe_applied |= refusal.maybe_applied,
+                Err(error) => maybe_applied |= error.maybe_applied,
             }
             if Instant::now() >= give_up || (maybe_applied && !repeatable) {
                 break;
@@ -357,7 +357,7 @@ impl Client {
                 self.remember(answer.receipt);
             }
             // A namespace that does not exist yet reads as empty.
-            Err(refusal) if refusal.reason == "NAMESPACE_NOT_FOUND" => {
+            Err(error) if error.reason == "NAMESPACE_NOT_FOUND" => {
                 self.ledger.recorder.complete(token, Outcome::Read(None));
             }
             Err(_) => drop(token),
@@ -516,7 +516,7 @@ impl Client {
 /// # Errors
 /// A read still fails at `give_up`.
 pub async fn read_all(
-    door: &ClientNetwork,
+    client_net: &ClientNetwork,
     ledger: &Ledger,
     store: StoreId,
     give_up: Instant,
@@ -530,11 +530,11 @@ pub async fn read_all(
         };
         let process = 1_000 + u64::from(store.get());
         let token = ledger.recorder.invoke(process, register, Op::Read);
-        let answer = insist(door, store, give_up, || get(message.clone())).await?;
+        let answer = call_with_retries(client_net, store, give_up, || get(message.clone())).await?;
         let read = Outcome::Read(value_of(&answer));
         ledger.recorder.complete(token, read);
     }
-    let pages = insist(door, store, give_up, || scan(scan_of(PUTS_NAMESPACE))).await?;
+    let pages = call_with_retries(client_net, store, give_up, || scan(scan_of(PUTS_NAMESPACE))).await?;
     let entries = pages.iter().flat_map(|page| &page.entries);
     let found = entries.map(|entry| number_of(&entry.value)).collect();
     ledger.check_puts(&found);
@@ -542,14 +542,14 @@ pub async fn read_all(
 }
 
 /// Retries a call until it succeeds or `give_up` has passed.
-async fn insist<T: Send + 'static>(
-    door: &ClientNetwork,
+async fn call_with_retries<T: Send + 'static>(
+    client_net: &ClientNetwork,
     store: StoreId,
     give_up: Instant,
     operation: impl Fn() -> Operation<T>,
 ) -> Result<T, CallError> {
     loop {
-        match door.call(store, ATTEMPT, operation()).await {
+        match client_net.call(store, ATTEMPT, operation()).await {
             Err(_) if Instant::now() < give_up => sleep(Duration::from_millis(20)).await,
             answer => return answer,
         }
@@ -560,7 +560,7 @@ async fn insist<T: Send + 'static>(
 ///
 /// # Errors
 /// A call fails.
-pub async fn probe(door: &ClientNetwork, ledger: &Ledger, store: StoreId) -> Result<(), CallError> {
+pub async fn probe(client_net: &ClientNetwork, ledger: &Ledger, store: StoreId) -> Result<(), CallError> {
     for namespace in [REGISTER_NAMESPACE, PUTS_NAMESPACE] {
         // Use both ends of the key space, to reach every region.
         for at in [0, u64::MAX / 2] {
@@ -573,13 +573,13 @@ pub async fn probe(door: &ClientNetwork, ledger: &Ledger, store: StoreId) -> Res
                 request_id: format!("probe {value}").into(),
                 ..Default::default()
             };
-            door.call(store, ATTEMPT, put(message.clone())).await?;
+            client_net.call(store, ATTEMPT, put(message.clone())).await?;
             let message = kv::DeleteRequest {
                 namespace: namespace.to_owned(),
                 key: message.key,
                 ..Default::default()
             };
-            door.call(store, ATTEMPT, delete(message)).await?;
+            client_net.call(store, ATTEMPT, delete(message)).await?;
         }
     }
     Ok(())
@@ -590,7 +590,7 @@ pub async fn probe(door: &ClientNetwork, ledger: &Ledger, store: StoreId) -> Res
 /// # Errors
 /// A delete still fails at `give_up`.
 pub async fn takes_writes(
-    door: &ClientNetwork,
+    client_net: &ClientNetwork,
     store: StoreId,
     namespace: &str,
     give_up: Instant,
@@ -601,7 +601,7 @@ pub async fn takes_writes(
             key: key.into(),
             ..Default::default()
         };
-        insist(door, store, give_up, || delete(message.clone())).await?;
+        call_with_retries(client_net, store, give_up, || delete(message.clone())).await?;
     }
     Ok(())
 }

@@ -43,7 +43,7 @@ use tokio::time::{Instant, sleep_until};
 /// Interval between checks of the stores' internal state.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 /// Time before a store that stopped itself is restarted.
-const RESTART: Duration = Duration::from_millis(500);
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 /// Clients that make bank transfers.
 const TELLERS: u64 = 4;
 /// Faults begin when the cluster has had time to form.
@@ -187,13 +187,13 @@ struct World {
     eventual_ledger: EventualLedger,
     switched_ledger: SwitchedLedger,
     /// Stores whose clock ever jumped by more than a second, and those of them whose clock jumped forward.
-    wild: BTreeSet<StoreId>,
+    skewed: BTreeSet<StoreId>,
     far_ahead: BTreeSet<StoreId>,
     findings: Findings,
     trace: Trace,
     began: Instant,
-    says_ended: mpsc::Sender<(StoreId, Ended)>,
-    hears_ended: mpsc::Receiver<(StoreId, Ended)>,
+    ended_tx: mpsc::Sender<(StoreId, Ended)>,
+    ended_rx: mpsc::Receiver<(StoreId, Ended)>,
     /// The restart time of each store that is down.
     due: BTreeMap<StoreId, Instant>,
     /// Downtime of each store after its targeted crash.
@@ -218,7 +218,7 @@ impl World {
         let aim = Arc::new(CrashTrigger::new(door.clone()));
         let peers: BTreeMap<u16, String> =
             ids.iter().map(|id| (id.get(), format!("store-{id}"))).collect();
-        let (says_ended, hears_ended) = mpsc::channel(64);
+        let (ended_tx, ended_rx) = mpsc::channel(64);
         let began = Instant::now();
         let spares = if options.members { members::SPARES } else { 0 };
         let all: Vec<StoreId> = (1..=options.stores + spares).filter_map(StoreId::new).collect();
@@ -256,13 +256,13 @@ impl World {
             eventual_ledger: EventualLedger::new(findings.clone(), trace.clone()),
             switched_ledger: SwitchedLedger::new(findings.clone(), trace.clone()),
             ids,
-            wild: BTreeSet::new(),
+            skewed: BTreeSet::new(),
             far_ahead: BTreeSet::new(),
             findings,
             trace,
             began,
-            says_ended,
-            hears_ended,
+            ended_tx,
+            ended_rx,
             due: BTreeMap::new(),
             down: BTreeMap::new(),
             at_step_ms: 0,
@@ -347,7 +347,7 @@ impl World {
         let eventual = if self.findings.any() {
             EventualCoverage::default()
         } else {
-            self.heal_and_judge(&mut clients).await
+            self.heal_and_check(&mut clients).await
         };
         clients.abort_all();
         network.abort();
@@ -381,25 +381,25 @@ impl World {
     }
 
     /// Advances time, regardless of violations.
-    async fn live_until(&mut self, until: Instant) {
+    async fn advance_until(&mut self, until: Instant) {
         self.live(until, |_| false).await;
     }
 
     /// Advances time until `until` or until `enough` holds. Meanwhile it restarts stores that are due, cleans up those
     /// that stopped, and runs the observers.
     async fn live(&mut self, until: Instant, enough: impl Fn(&Findings) -> bool) {
-        let mut next_look = Instant::now();
+        let mut next_check = Instant::now();
         loop {
             let now = Instant::now();
             if now >= until || enough(&self.findings) {
                 return;
             }
-            if now >= next_look {
+            if now >= next_check {
                 self.look();
                 if self.options.members {
-                    self.look_at_members();
+                    self.check_members();
                 }
-                next_look = now + OBSERVE_INTERVAL;
+                next_check = now + OBSERVE_INTERVAL;
             }
             let due: Vec<StoreId> =
                 self.due.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id).collect();
@@ -410,24 +410,24 @@ impl World {
             let wake = self.due.values().copied().min().unwrap_or(until);
             tokio::select! {
                 biased;
-                Some((id, how)) = self.hears_ended.recv() => {
+                Some((id, how)) = self.ended_rx.recv() => {
                     self.trace.note(format_args!("store {id}: ended: {how:?}"));
-                    if how == Ended::Failed && self.judge_end(id).await {
+                    if how == Ended::Failed && self.handle_fatal_error(id).await {
                         continue;
                     }
                     let down = match how {
                         Ended::AtStep => Duration::from_millis(self.at_step_ms),
-                        _ => self.down.remove(&id).unwrap_or(RESTART),
+                        _ => self.down.remove(&id).unwrap_or(RESTART_DELAY),
                     };
                     self.crash(id, Keep::Some, down).await;
                 }
-                () = sleep_until(wake.min(next_look).min(until)) => {}
+                () = sleep_until(wake.min(next_check).min(until)) => {}
             }
         }
     }
 
     /// Handles a store that stopped with a fatal error. Returns whether it has left the cluster for good.
-    async fn judge_end(&mut self, id: StoreId) -> bool {
+    async fn handle_fatal_error(&mut self, id: StoreId) -> bool {
         let process = self.stores.get(&id).and_then(|store| store.process());
         let why = process.and_then(|process| process.core.failure().borrow().clone());
         let why = why.map(|ending| ending.why).unwrap_or_default();
@@ -467,7 +467,7 @@ impl World {
             return;
         }
         self.observer.restarted(id);
-        match store.start(&self.network, &self.bugs, &self.switches, &self.trace, &self.says_ended)
+        match store.start(&self.network, &self.bugs, &self.switches, &self.trace, &self.ended_tx)
         {
             Ok(()) => {
                 if let Some(process) = store.process() {
@@ -489,7 +489,7 @@ impl World {
                     self.findings.report(liveness::NAME, what);
                 }
                 // Retry, as a supervisor would.
-                self.due.insert(id, Instant::now() + RESTART);
+                self.due.insert(id, Instant::now() + RESTART_DELAY);
             }
         }
     }

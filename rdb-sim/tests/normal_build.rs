@@ -22,7 +22,7 @@ fn metadata() -> Value {
 }
 
 #[test]
-fn shipped_crates_neither_know_the_simulator_nor_have_a_switch_for_it() {
+fn shipped_crates_have_no_simulator_dependency_and_no_features() {
     let metadata = metadata();
     let packages: BTreeMap<&str, &Value> = metadata["packages"]
         .as_array()

@@ -13,7 +13,7 @@ fn short(seed: u64) -> RunOptions {
     RunOptions { fault_s: 15, ..RunOptions::new(seed) }
 }
 
-fn held(report: &Report) {
+fn assert_invariants_held(report: &Report) {
     let found: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
     assert!(found.is_empty(), "seed {}: {found:#?}", report.seed);
     // A run in which nothing happened proves nothing.
@@ -31,7 +31,7 @@ fn held(report: &Report) {
 }
 
 #[test]
-fn a_seed_is_one_run() {
+fn a_seed_is_deterministic() {
     let (first, second) = (run(&short(11)).unwrap(), run(&short(11)).unwrap());
     assert_eq!(first.trace, second.trace);
     assert_eq!(first.tally, second.tally);
@@ -50,7 +50,7 @@ fn membership_changes_that_once_got_stuck_finish() {
 }
 
 #[test]
-fn a_seed_is_one_run_in_every_process() {
+fn a_seed_is_deterministic_across_processes() {
     let trace = || {
         let run = Command::new(env!("CARGO_BIN_EXE_rdb-sim"))
             .args(["run", "--seed", "11", "--seconds", "15"])
@@ -65,21 +65,21 @@ fn a_seed_is_one_run_in_every_process() {
 
 #[test]
 fn invariants_hold_with_three_stores_and_with_five() {
-    held(&run(&short(21)).unwrap());
-    held(&run(&short(7)).unwrap());
+    assert_invariants_held(&run(&short(21)).unwrap());
+    assert_invariants_held(&run(&short(7)).unwrap());
     let five = RunOptions { stores: 5, ..short(13) };
-    held(&run(&five).unwrap());
+    assert_invariants_held(&run(&five).unwrap());
 }
 
 #[test]
 fn the_bank_balances_under_faults() {
     let report = run(&RunOptions { bank: true, ..short(21) }).unwrap();
-    held(&report);
+    assert_invariants_held(&report);
     assert!(report.tally.transfers > 100, "{:?}", report.tally);
 }
 
 #[test]
-fn speed_is_measured_at_the_rate_that_it_names() {
+fn the_speed_run_writes_at_its_stated_rate() {
     let options = RunOptions { fault_s: 8, ..RunOptions::steady() };
     let report = run(&options).unwrap();
     assert!(report.violations.is_empty(), "{:?}", report.violations);
@@ -89,7 +89,7 @@ fn speed_is_measured_at_the_rate_that_it_names() {
 }
 
 #[test]
-fn a_broken_rule_is_caught() {
+fn planted_bugs_are_caught() {
     let limits = Limits { seeds: 5, time: Duration::from_secs(600) };
     for bug in [
         Bug::AcknowledgeBeforeSync,
@@ -118,7 +118,7 @@ fn a_failing_plan_gets_smaller_and_still_fails() {
 }
 
 #[test]
-fn a_search_goes_on_where_it_was_stopped() {
+fn a_search_resumes_from_its_state_file() {
     let file = std::env::temp_dir().join(format!("rdb-sim-state-{}", std::process::id()));
     assert_eq!(resume_from(&file).unwrap(), 1);
     record_next(&file, 42).unwrap();

@@ -40,8 +40,8 @@ async fn serving(seed: u64) -> (SimStore, Timestamp) {
         config.namespaces.insert(CART.0.to_owned(), eventual);
     });
     let network = Network::new(seed, trace.clone(), Vec::new());
-    let aim = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
-    let switches = SwitchObserver::new(Findings::default(), trace.clone(), aim);
+    let trigger = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
+    let switches = SwitchObserver::new(Findings::default(), trace.clone(), trigger);
     let (ended, _) = tokio::sync::mpsc::channel(1);
     let started = store.start(&network, &Bugs::new(None), &switches, &trace, &ended);
     started.unwrap();
@@ -118,7 +118,7 @@ async fn written_not_synced(store: &SimStore, key: &str) {
 /// Regression: after a heal, the origin and a relay push the same entries. The second push was answered at once, with a
 /// vector from before the first. Its sender assumed a loss, backed off, and sent everything again.
 #[tokio::test(start_paused = true)]
-async fn what_two_stores_bring_is_acknowledged_to_both() {
+async fn a_duplicate_push_is_acknowledged_after_the_sync() {
     let (store, now) = serving(1).await;
     store.disk.order(|orders| orders.sync_us = SLOW_US);
     let first = push(&store, now, 1);
@@ -179,7 +179,7 @@ async fn pushes_that_wait_for_the_writer_are_bounded_in_bytes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_comparison_that_is_asked_for_again_meanwhile_is_read_once() {
+async fn a_duplicate_range_comparison_is_rejected_while_the_first_runs() {
     let (store, _) = serving(4).await;
     let process = store.process().unwrap();
     let compare = |from| {
@@ -188,9 +188,9 @@ async fn a_comparison_that_is_asked_for_again_meanwhile_is_read_once() {
             epoch: 1,
             ranges: Vec::new(),
         });
-        let (from, patience) = (StoreId::new(from).unwrap(), Duration::from_secs(60));
+        let (from, timeout) = (StoreId::new(from).unwrap(), Duration::from_secs(60));
         let manager = process.core.manager();
-        process.tasks.enter(manager.handle(from, RegionId(2), question, patience))
+        process.tasks.enter(manager.handle(from, RegionId(2), question, timeout))
     };
     let (first, again, of_another) = futures::join!(compare(2), compare(2), compare(3));
     assert_eq!(again.unwrap_err().reason, Reason::Overloaded);

@@ -10,15 +10,15 @@ fn store(id: u64) -> StoreId {
     StoreId::new(id).unwrap()
 }
 
-fn tell(name: &str, seconds: u64, faults: Vec<(u64, Fault)>) -> Report {
-    tell_of(1391, name, seconds, faults)
+fn run_plan(name: &str, seconds: u64, faults: Vec<(u64, Fault)>) -> Report {
+    run_plan_with_seed(1391, name, seconds, faults)
 }
 
-fn tell_of(seed: u64, name: &str, seconds: u64, faults: Vec<(u64, Fault)>) -> Report {
-    tell_to(RunOptions::new(seed), name, seconds, faults)
+fn run_plan_with_seed(seed: u64, name: &str, seconds: u64, faults: Vec<(u64, Fault)>) -> Report {
+    run_plan_with_options(RunOptions::new(seed), name, seconds, faults)
 }
 
-fn tell_to(usual: RunOptions, name: &str, seconds: u64, faults: Vec<(u64, Fault)>) -> Report {
+fn run_plan_with_options(usual: RunOptions, name: &str, seconds: u64, faults: Vec<(u64, Fault)>) -> Report {
     let planned = faults.into_iter().map(|(at_ms, fault)| Planned { at_ms, fault });
     let options = RunOptions { plan: Some(planned.collect()), fault_s: seconds, ..usual };
     let report = run(&options).unwrap();
@@ -34,7 +34,7 @@ fn the_switched_namespace_lies_in_as_many_regions_as_the_layout_says() {
     for (seed, with_keys) in [(3, 1), (4, 2), (5, 2)] {
         let layout = Layout::of(seed);
         let switch = (3_000, Fault::Switch(store(1), Ask::Eventual));
-        let report = tell_of(seed, "one switch", 3, vec![switch]);
+        let report = run_plan_with_seed(seed, "one switch", 3, vec![switch]);
         assert_eq!(report.switched_regions, with_keys, "{layout:?}");
         assert_eq!(report.switches.opened, layout.regions(), "{layout:?}");
     }
@@ -43,12 +43,12 @@ fn the_switched_namespace_lies_in_as_many_regions_as_the_layout_says() {
 /// The only chunk of a snapshot was lost in a partition. The sender waited for the full install timeout, so the replica
 /// stalled for minutes. Found by seeds 1213 and 1391.
 #[test]
-fn a_snapshot_that_was_lost_in_a_cut_is_sent_again_after_the_heal() {
+fn snapshot_lost_in_a_partition_is_resent() {
     let alone = [1, 3].into_iter();
     let cut: BTreeSet<_> =
         alone.flat_map(|other| [(store(2), store(other)), (store(other), store(2))]).collect();
     let down = Fault::Crash { stores: vec![store(2)], down_ms: 5_000, keep: Keep::Some };
-    let report = tell(
+    let report = run_plan(
         "a snapshot lost in a cut",
         25,
         vec![
@@ -63,7 +63,7 @@ fn a_snapshot_that_was_lost_in_a_cut_is_sent_again_after_the_heal() {
 /// A push arrived while a snapshot was written but not yet synced, and the response carried the snapshot's vector. The
 /// window is a millisecond long, so this test replays the whole run that hit it.
 #[test]
-fn a_push_in_the_middle_of_a_snapshot_is_told_nothing_unsynced() {
+fn push_during_a_snapshot_acknowledges_nothing_unsynced() {
     let options = RunOptions { fault_s: 15, ..RunOptions::new(3839) };
     let report = run(&options).unwrap();
     assert!(report.violations.is_empty(), "{:?}", report.violations);
@@ -96,7 +96,7 @@ fn a_leader_is_found_and_kept_under_every_partition() {
             (Shape::OneWay, one_way),
         ] {
             let name = format!("{shape:?} {one}");
-            let report = tell(
+            let report = run_plan(
                 &name,
                 22,
                 vec![
@@ -119,12 +119,12 @@ fn a_leader_is_found_and_kept_under_every_partition() {
 /// An isolated store keeps accepting eventual writes, and the replicas converge soon after the partition heals. This
 /// also catches a sender that busy-loops while it waits for a response, which stops simulated time.
 #[test]
-fn a_store_alone_takes_eventual_writes_and_all_are_equal_after_the_heal() {
+fn isolated_store_accepts_eventual_writes_and_converges() {
     let both: BTreeSet<_> = [1, 3]
         .into_iter()
         .flat_map(|other| [(store(2), store(other)), (store(other), store(2))])
         .collect();
-    let report = tell(
+    let report = run_plan(
         "a store alone",
         15,
         vec![
@@ -161,7 +161,7 @@ fn a_store_that_starts_alone_takes_eventual_writes_within_their_deadlines() {
             let crash = Fault::Crash { stores: vec![store(2)], down_ms: 300, keep: Keep::Some };
             (at_ms, crash)
         }));
-        let report = tell_of(15, "a store starts alone", 32, faults);
+        let report = run_plan_with_seed(15, "a store starts alone", 32, faults);
         let served = |second: u64| report.eventual_by_second.contains_key(&(store(2), second));
         let soon = starts.map(|at_ms| served(at_ms / 1_000 + 1) || served(at_ms / 1_000));
         // Startup also takes longer on the slow disk.
@@ -192,7 +192,7 @@ fn a_coordinator_that_dies_at_each_step_of_a_switch_is_replaced() {
                 faults.sort_by_key(|(at_ms, _)| *at_ms);
             }
             let name = format!("the coordinator of the {whom:?} dies at {step:?}");
-            let report = tell_of(5, &name, 12, faults);
+            let report = run_plan_with_seed(5, &name, 12, faults);
             assert_eq!(report.restarts, 1, "{name}: {:?}", report.switches);
             let switches = report.switches;
             let there = match step {
@@ -208,7 +208,7 @@ fn a_coordinator_that_dies_at_each_step_of_a_switch_is_replaced() {
 /// strong writes that it had applied. The write lost to an older one or, after a deletion, was stored with an older
 /// timestamp. The timestamp was reserved before the namespace's highest timestamp was read. Found by seed 30159.
 #[test]
-fn the_first_eventual_writes_after_a_switch_are_beyond_all_strong_ones() {
+fn eventual_writes_after_a_switch_are_newer_than_all_strong_writes() {
     let down = Fault::Crash { stores: vec![store(2)], down_ms: 50, keep: Keep::Everything };
     // The restart makes the process read the clock again.
     let mut faults = vec![(1_900, Fault::ClockJump(store(2), -400)), (2_000, down)];
@@ -219,6 +219,6 @@ fn the_first_eventual_writes_after_a_switch_are_beyond_all_strong_ones() {
     }
     // No other eventual writes, which would synchronize the clocks.
     let alone = RunOptions { eventual: (0, 1), switched: (6, 300), ..RunOptions::new(1391) };
-    let report = tell_to(alone, "first writes after a switch", 18, faults);
+    let report = run_plan_with_options(alone, "first writes after a switch", 18, faults);
     assert!(report.switches.opened > 5, "{:?}", report.switches);
 }

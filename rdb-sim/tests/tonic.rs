@@ -11,7 +11,7 @@ fn short(seed: u64) -> Options {
     Options { fault_s: 12, ..Options::new(seed) }
 }
 
-fn held(report: &Report) {
+fn assert_invariants_held(report: &Report) {
     let found: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
     assert!(found.is_empty(), "seed {}: {found:#?}", report.seed);
     // A run in which nothing happened proves nothing.
@@ -22,15 +22,15 @@ fn held(report: &Report) {
 }
 
 #[test]
-fn stores_and_clients_hold_over_grpc() {
+fn invariants_hold_over_grpc() {
     let reports: Vec<Report> = [2, 6].into_iter().map(|seed| run(&short(seed))).collect();
-    reports.iter().for_each(held);
+    reports.iter().for_each(assert_invariants_held);
     let restarts: u64 = reports.iter().map(|report| report.restarts).sum();
     assert!(restarts > 0, "nothing was ever killed");
 }
 
 #[test]
-fn one_seed_is_one_run_in_every_process() {
+fn runs_are_deterministic_across_processes() {
     let here = run(&short(3));
     let hash = format!("trace {:016x} of {} events", here.trace.0, here.trace.1);
     let there = Command::new(env!("CARGO_BIN_EXE_rdb-sim"))

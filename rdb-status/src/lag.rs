@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn who_answers_is_measured_by_its_own_vector_and_who_does_not_by_the_others() {
+    fn lag_uses_own_vector_if_reachable_and_peer_reports_otherwise() {
         let here = || Some(report(9, 7, &[(2, 99, 40), (3, 5, 70)]));
         assert_eq!(
             seen(vec![here(), Some(report(6, 8, &[])), None]),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn different_data_at_a_checkpoint_is_told() {
+    fn divergence_at_a_checkpoint_is_reported() {
         let at = |last, digest| NamespaceReport {
             checkpoint: Some(rdb_proto::raft::Checkpoint {
                 digest: vec![digest; 16].into(),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn different_data_under_equal_vectors_is_told() {
+    fn divergence_under_equal_vectors_is_reported() {
         assert_eq!(
             seen(vec![Some(report(9, 7, &[])), Some(report(9, 8, &[]))]),
             [(Some(0), 0, true), (Some(0), 0, true)]

@@ -26,7 +26,7 @@ use crate::lag;
 use crate::text::{age, bytes};
 use crate::view::{Region, name, now_ms, reports, switches};
 use members::voting;
-use namespaces::{Findings, Kind, of_conflicts, of_modes, of_replica, of_switch};
+use namespaces::{Findings, Kind, conflict_findings, mode_findings, replica_findings, switch_findings};
 use quotas::of_quota;
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert;
@@ -45,7 +45,7 @@ const STUCK_MS: u64 = 60_000;
 const BACKUP_OVERDUE_MS: u64 = 26 * 3_600_000;
 
 /// The number of findings listed per kind. The rest are only counted.
-const OF_A_KIND: usize = 3;
+const MAX_LISTED_PER_KIND: usize = 3;
 
 /// The cluster's problems by severity, each with advice.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -71,43 +71,43 @@ impl Verdict {
     /// Diagnoses a status, knowing that the stores in `running` have answered the caller directly.
     pub fn knowing(answer: &ClusterStatusResponse, running: &BTreeSet<u32>) -> Verdict {
         let mut verdict = Verdict::default();
-        verdict.of_quorums(answer, running);
+        verdict.check_quorums(answer, running);
         for store in &answer.stores {
             match store.status.as_ref().filter(|_| store.reachable) {
                 None if trust::is_rejected(answer, name(store).0) => {}
-                None if running.contains(&name(store).0) => verdict.of_cut_off(answer, store),
-                _ if store.state() != MemberState::Up => verdict.of_changing(store),
-                None => verdict.of_silent(answer, store),
+                None if running.contains(&name(store).0) => verdict.report_partitioned(answer, store),
+                _ if store.state() != MemberState::Up => verdict.report_membership_change(store),
+                None => verdict.report_unreachable(answer, store),
                 Some(status) => {
-                    verdict.of_lone_store(answer, store, status);
-                    verdict.of_unopened_regions(answer, store, status);
-                    verdict.of_corruption(answer, store, status);
-                    verdict.of_store(store, status, answer.stores.len() > 1);
+                    verdict.check_leader_contact(answer, store, status);
+                    verdict.check_unopened_regions(answer, store, status);
+                    verdict.check_corruption(answer, store, status);
+                    verdict.check_store(store, status, answer.stores.len() > 1);
                 }
             }
         }
         verdict.of_trust(answer);
-        verdict.of_spare_stores(answer);
-        verdict.of_no_space(answer);
-        verdict.of_restores(answer);
-        verdict.of_security(answer);
-        verdict.of_backup(answer);
+        verdict.check_fault_tolerance(answer);
+        verdict.check_no_space(answer);
+        verdict.check_restores(answer);
+        verdict.check_security(answer);
+        verdict.check_backup(answer);
         let rows = answer.namespaces.iter().filter(|row| !row.deleted);
         let quotas = rows.clone().map(|row| of_quota(answer, row));
-        let modes: Vec<Findings> = rows.map(|row| of_modes(answer, row)).collect();
-        let switches: Vec<Findings> = switches(answer).iter().map(of_switch).collect();
+        let modes: Vec<Findings> = rows.map(|row| mode_findings(answer, row)).collect();
+        let switches: Vec<Findings> = switches(answer).iter().map(switch_findings).collect();
         let lags = lag::of(answer);
         let replicas = lags.iter().flat_map(|(row, replicas)| {
             let replicas = replicas.iter();
-            replicas.map(|replica| of_replica(row, replica))
+            replicas.map(|replica| replica_findings(row, replica))
         });
         for found in [
             modes,
             switches,
             replicas.collect(),
             quotas.collect(),
-            vec![security::of_tokens(answer)],
-            vec![of_conflicts(answer)],
+            vec![security::token_findings(answer)],
+            vec![conflict_findings(answer)],
         ] {
             verdict.add(found);
         }
@@ -141,8 +141,8 @@ impl Verdict {
             kinds.entry(kind).or_default().push(text);
         }
         for (kind, mut texts) in kinds {
-            let further = texts.len().saturating_sub(OF_A_KIND);
-            texts.truncate(OF_A_KIND);
+            let further = texts.len().saturating_sub(MAX_LISTED_PER_KIND);
+            texts.truncate(MAX_LISTED_PER_KIND);
             if further > 0 {
                 texts.push(format!("and {further} more {}", kind.others()));
             }
@@ -153,7 +153,7 @@ impl Verdict {
         }
     }
 
-    fn of_quorums(&mut self, answer: &ClusterStatusResponse, running: &BTreeSet<u32>) {
+    fn check_quorums(&mut self, answer: &ClusterStatusResponse, running: &BTreeSet<u32>) {
         let is_up = |store: &StoreSummary| {
             let id = name(store).0;
             store.reachable || running.contains(&id) || trust::is_rejected(answer, id)
@@ -184,7 +184,7 @@ impl Verdict {
             let sealing = match &sealing(answer, region.id)[..] {
                 [] => String::new(),
                 names => {
-                    format!(", nor to {}, whose writes wait for the end of a switch", a_few(names))
+                    format!(", nor to {}, whose writes wait for the end of a switch", abbreviate_list(names))
                 }
             };
             let stands_still = match RegionId(region.id) {
@@ -208,7 +208,7 @@ impl Verdict {
         }
     }
 
-    fn of_cut_off(&mut self, answer: &ClusterStatusResponse, store: &StoreSummary) {
+    fn report_partitioned(&mut self, answer: &ClusterStatusResponse, store: &StoreSummary) {
         let (id, address) = name(store);
         self.degraded.push(format!(
             "store {id} is running, but store {} cannot reach it at {address} ({}): check that \
@@ -218,7 +218,7 @@ impl Verdict {
         ));
     }
 
-    fn of_backup(&mut self, answer: &ClusterStatusResponse) {
+    fn check_backup(&mut self, answer: &ClusterStatusResponse) {
         let age_ms = now_ms(answer).saturating_sub(answer.last_backup_ms);
         if answer.last_backup_ms > 0 && age_ms > BACKUP_OVERDUE_MS {
             self.notes.push(format!(
@@ -228,7 +228,7 @@ impl Verdict {
         }
     }
 
-    fn of_silent(&mut self, answer: &ClusterStatusResponse, store: &StoreSummary) {
+    fn report_unreachable(&mut self, answer: &ClusterStatusResponse, store: &StoreSummary) {
         let (id, address) = name(store);
         let why = why_unreachable(store);
         let replace = match self.lost.is_empty() {
@@ -241,7 +241,7 @@ impl Verdict {
     }
 
     /// Reports a store that responds but is unreachable from the others, so it rejects requests that they serve.
-    fn of_lone_store(
+    fn check_leader_contact(
         &mut self,
         answer: &ClusterStatusResponse,
         store: &StoreSummary,
@@ -263,7 +263,7 @@ impl Verdict {
     }
 
     /// Reports a store that has just started and has not opened all regions yet.
-    fn of_unopened_regions(
+    fn check_unopened_regions(
         &mut self,
         answer: &ClusterStatusResponse,
         store: &StoreSummary,
@@ -283,7 +283,7 @@ impl Verdict {
     }
 
     /// Reports a cluster that cannot tolerate another failure.
-    fn of_spare_stores(&mut self, answer: &ClusterStatusResponse) {
+    fn check_fault_tolerance(&mut self, answer: &ClusterStatusResponse) {
         let all = voting(answer).count();
         let there = voting(answer).filter(|store| store.reachable).count();
         if all == 2 {
@@ -301,7 +301,7 @@ impl Verdict {
         }
     }
 
-    fn of_restores(&mut self, answer: &ClusterStatusResponse) {
+    fn check_restores(&mut self, answer: &ClusterStatusResponse) {
         let statuses = answer.stores.iter().flat_map(|store| &store.status);
         let reports =
             statuses.flat_map(|status| &status.regions).flat_map(|region| &region.namespaces);
@@ -314,13 +314,13 @@ impl Verdict {
                 "the restore of {} has not finished, so reads and writes there are rejected: if \
                  `flaredb backup restore` is no longer running, run it again, or give it up with \
                  `flaredb backup restore --abort`",
-                a_few(&names)
+                abbreviate_list(&names)
             ));
         }
     }
 
     /// Reports when so many disks are full that no quorum can accept data.
-    fn of_no_space(&mut self, answer: &ClusterStatusResponse) {
+    fn check_no_space(&mut self, answer: &ClusterStatusResponse) {
         let disks = voting(answer).filter(|store| store.reachable);
         let disks = disks.flat_map(|store| &store.status).flat_map(|it| it.disk);
         let is_full = |disk: &DiskStatus| disk.room > 0 || disk.stalled;
@@ -336,7 +336,7 @@ impl Verdict {
         }
     }
 
-    fn of_store(&mut self, store: &StoreSummary, status: &StoreStatus, has_others: bool) {
+    fn check_store(&mut self, store: &StoreSummary, status: &StoreStatus, has_others: bool) {
         let (id, address) = name(store);
         for region in &status.regions {
             if region.namespaces.iter().any(|it| it.fresh_copy_needed) {
@@ -356,7 +356,7 @@ impl Verdict {
             ));
         }
         if let Some(disk) = status.disk.filter(|disk| disk.total_bytes > 0) {
-            self.of_disk(id, address, disk, has_others);
+            self.check_disk(id, address, disk, has_others);
         }
         if let Some(clock) = status.clock.filter(|clock| clock.off) {
             let skew_ms = clock.skew_ms.unwrap_or_default();
@@ -369,9 +369,9 @@ impl Verdict {
         }
     }
 
-    fn of_disk(&mut self, id: u32, address: &str, disk: DiskStatus, has_others: bool) {
+    fn check_disk(&mut self, id: u32, address: &str, disk: DiskStatus, has_others: bool) {
         if disk.room > 0 || disk.stalled {
-            return self.of_full_disk(id, address, disk, has_others);
+            return self.report_full_disk(id, address, disk, has_others);
         }
         let left = disk.free_bytes as f64 / disk.total_bytes as f64;
         if left >= FILLING {
@@ -393,7 +393,7 @@ impl Verdict {
         ));
     }
 
-    fn of_full_disk(&mut self, id: u32, address: &str, disk: DiskStatus, has_others: bool) {
+    fn report_full_disk(&mut self, id: u32, address: &str, disk: DiskStatus, has_others: bool) {
         let goes_on = match disk.room {
             _ if disk.stalled => "it cannot write anything, not even deletes",
             room if room == 1 || !has_others => {
@@ -450,12 +450,12 @@ fn why_unreachable(store: &StoreSummary) -> &str {
 }
 
 /// Lists the first few names and counts the rest.
-fn a_few(names: &[&str]) -> String {
-    let told = names.iter().take(OF_A_KIND).copied();
-    let told = told.collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(OF_A_KIND) {
-        0 => told,
-        further => format!("{told} and {further} more"),
+fn abbreviate_list(names: &[&str]) -> String {
+    let listed = names.iter().take(MAX_LISTED_PER_KIND).copied();
+    let listed = listed.collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(MAX_LISTED_PER_KIND) {
+        0 => listed,
+        further => format!("{listed} and {further} more"),
     }
 }
 

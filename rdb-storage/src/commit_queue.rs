@@ -80,7 +80,7 @@ pub struct CommitQueue {
     /// The number of queued submissions with a `written` callback.
     wants_written: usize,
     /// The error returned to new submissions, once the queue has closed or failed.
-    refusal: Option<StorageError>,
+    rejection: Option<StorageError>,
 }
 
 impl CommitQueue {
@@ -96,7 +96,7 @@ impl CommitQueue {
     /// The queue has closed or failed. The error holds the submission, whose callbacks have not run: see
     /// [`Refused::call_back`].
     pub fn push(&mut self, submission: Submission) -> Result<(), Refused> {
-        if let Some(error) = &self.refusal {
+        if let Some(error) = &self.rejection {
             return Err(Refused {
                 submissions: VecDeque::from([submission]),
                 error: error.clone(),
@@ -133,7 +133,7 @@ impl CommitQueue {
 
     /// Rejects new submissions. Queued ones can still be taken.
     pub fn close(&mut self) {
-        self.refusal.get_or_insert(StorageError::Closed);
+        self.rejection.get_or_insert(StorageError::Closed);
     }
 
     /// Rejects new submissions and returns the queued ones, whose callbacks must be run outside any lock. All later
@@ -141,8 +141,8 @@ impl CommitQueue {
     #[must_use = "the submitters' callbacks must be run"]
     pub fn fail(&mut self, error: &StorageError) -> Refused {
         // A failure overrides an orderly close, so that later submitters learn of it.
-        if matches!(self.refusal, None | Some(StorageError::Closed)) {
-            self.refusal = Some(error.clone());
+        if matches!(self.rejection, None | Some(StorageError::Closed)) {
+            self.rejection = Some(error.clone());
         }
         self.waiting_bytes = 0;
         self.wants_written = 0;
@@ -161,7 +161,7 @@ impl CommitQueue {
 
     /// Whether the queue rejects new submissions.
     pub fn is_closed(&self) -> bool {
-        self.refusal.is_some()
+        self.rejection.is_some()
     }
 
     /// The number of queued submissions.
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_sync_so_there_is_none() {
+    fn no_sync_without_a_synced_callback() {
         let engine = MemoryEngine::new();
         let journal = Journal::default();
         let mut queue = CommitQueue::new();
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_reaches_all_who_wait_and_all_who_come_later() {
+    fn failure_reaches_queued_and_later_submissions() {
         let journal = Journal::default();
         let mut queue = CommitQueue::new();
         push(&mut queue, put("a", 1), Durability::Written, note(&journal, "a")).expect("open");
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_queue_still_gives_what_waits() {
+    fn closed_queue_can_be_drained() {
         let journal = Journal::default();
         let mut queue = CommitQueue::new();
         push(&mut queue, put("a", 1), Durability::Written, note(&journal, "a")).expect("open");

@@ -47,7 +47,7 @@ pub(crate) struct WorkState {
     /// The first fatal error. No work starts once it is set.
     pub(crate) fatal: Option<StorageError>,
     /// Whether `on_fatal` has been called.
-    pub(crate) fatal_told: bool,
+    pub(crate) fatal_reported: bool,
     writing: bool,
     syncing: bool,
     /// The earliest start of a deferred sync.
@@ -74,7 +74,7 @@ impl WorkState {
     }
 
     /// Returns whether the caller must wake a thread for the queued work, and records the wake-up.
-    pub(crate) fn wakes(&mut self) -> bool {
+    pub(crate) fn should_wake(&mut self) -> bool {
         self.may_write() && !std::mem::replace(&mut self.woken, true)
     }
 
@@ -200,9 +200,9 @@ fn run(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
                 }
             }
             Task::Sync(groups) => {
-                let wakes = work_state.wakes();
+                let should_wake = work_state.should_wake();
                 let result = MutexGuard::unlocked(&mut work_state, || {
-                    if wakes {
+                    if should_wake {
                         shared.waiting.notify_one();
                     }
                     groups.sync(engine)
@@ -270,7 +270,7 @@ mod tests {
 
     /// A later sync could succeed even though the data of the failed one is lost.
     #[test]
-    fn nothing_is_begun_once_the_disk_is_lost_whoever_looks_first() {
+    fn no_work_starts_after_a_fatal_error() {
         let engine = MemoryEngine::new();
         let mut work_state = WorkState::default();
         submit(&mut work_state, Durability::Synced);
@@ -283,6 +283,6 @@ mod tests {
 
         work_state.lose(&StorageError::Closed);
         assert!(matches!(work_state.next(Instant::now()), Task::Wait(None)));
-        assert!(!work_state.wakes());
+        assert!(!work_state.should_wake());
     }
 }

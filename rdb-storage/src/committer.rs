@@ -100,7 +100,7 @@ impl Shared {
                     if self.work_state.lock().queue.is_closed() {
                         self.refuse(*back, &error);
                         // Later batches might fit, but they depend on this group.
-                        self.give_back(&error);
+                        self.fail_queued(&error);
                         return Ok(None);
                     }
                     group = *back;
@@ -142,7 +142,7 @@ impl Shared {
         let (first, written) = {
             let mut work_state = self.work_state.lock();
             work_state.lose(error);
-            let first = !std::mem::replace(&mut work_state.fatal_told, true);
+            let first = !std::mem::replace(&mut work_state.fatal_reported, true);
             (first, std::mem::take(&mut work_state.written))
         };
         if first {
@@ -151,11 +151,11 @@ impl Shared {
         for group in written {
             group.refuse(error);
         }
-        self.give_back(error);
+        self.fail_queued(error);
     }
 
     /// Closes the queue and fails all queued submissions with `error`.
-    pub(crate) fn give_back(&self, error: &StorageError) {
+    pub(crate) fn fail_queued(&self, error: &StorageError) {
         let refused = {
             let mut work_state = self.work_state.lock();
             let waiting_bytes = work_state.queue.waiting_bytes();
@@ -294,9 +294,9 @@ impl Committer {
                 // Before the lock is released, so that the driver cannot subtract first.
                 shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
                 shared.submissions.fetch_add(1, Ordering::Relaxed);
-                let wakes = work_state.wakes();
+                let should_wake = work_state.should_wake();
                 drop(work_state);
-                if wakes {
+                if should_wake {
                     shared.waiting.notify_one();
                 }
                 // Only the first submission needs to wake the driver, which then drains the queue.
@@ -394,6 +394,6 @@ impl Drop for CommitDriver {
     fn drop(&mut self) {
         // A driver dropped with batches queued (a simulated crash, an aborted task) must not leave their submitters
         // waiting.
-        self.shared.give_back(&StorageError::Closed);
+        self.shared.fail_queued(&StorageError::Closed);
     }
 }

@@ -39,7 +39,7 @@ pub type MakeSubject<'a> = &'a dyn Fn() -> Box<dyn Subject>;
 pub fn run(make: MakeSubject<'_>) {
     let checks: [(&str, Check); 11] = [
         ("put, get, delete", puts_gets_deletes),
-        ("families are apart", families_are_apart),
+        ("families are apart", families_are_isolated),
         ("order within a batch", the_later_operation_of_a_batch_wins),
         ("batches are atomic", batches_are_atomic),
         ("delete a range", deletes_ranges),
@@ -47,7 +47,7 @@ pub fn run(make: MakeSubject<'_>) {
         ("odd keys and values", odd_keys_and_values),
         ("snapshots are frozen", snapshots_are_frozen),
         ("a scan sees one moment", a_scan_sees_one_moment),
-        ("synced data survives", what_was_synced_survives),
+        ("synced data survives", synced_data_survives),
         ("counters", counters_grow),
     ];
     for (name, check) in checks {
@@ -107,7 +107,7 @@ fn puts_gets_deletes(subject: &mut dyn Subject) {
     assert_eq!(scan_all(&*engine), "b=2");
 }
 
-fn families_are_apart(subject: &mut dyn Subject) {
+fn families_are_isolated(subject: &mut dyn Subject) {
     let engine = subject.engine();
     let mut batch = WriteBatch::new();
     for family in Family::ALL {
@@ -310,7 +310,7 @@ fn a_scan_sees_one_moment(subject: &mut dyn Subject) {
     }
 }
 
-fn what_was_synced_survives(subject: &mut dyn Subject) {
+fn synced_data_survives(subject: &mut dyn Subject) {
     let engine = subject.engine();
     let mut batch = puts(&[("a", "1"), ("b", "1"), ("c", "1")]);
     for index in 0..100_u64 {

@@ -127,7 +127,7 @@ mod tests {
     use rocksdb::ErrorKind;
 
     #[test]
-    fn the_texts_of_rocksdb_are_told_apart() {
+    fn rocksdb_messages_are_classified() {
         let at = Path::new("/data/db");
         let kind = |kind, text| match StorageError::from_rocks_text("writing", at, kind, text) {
             StorageError::NoSpace { .. } => "no space",

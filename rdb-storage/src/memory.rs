@@ -345,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_during_a_sync_waits_for_the_next_one() {
+    fn write_during_a_sync_needs_the_next_sync() {
         let engine = MemoryEngine::new();
         let write = |key: &str| {
             let mut batch = WriteBatch::new();
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_an_error_until_it_is_overwritten_or_mended() {
+    fn corrupt_value_fails_until_overwritten_or_repaired() {
         let engine = MemoryEngine::new();
         assert!(!engine.damage(Family::Data, 0));
         put(&engine, "a");

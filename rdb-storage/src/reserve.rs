@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_held_is_allocated_and_can_be_given_up() {
+    fn reservation_is_allocated_and_can_be_released() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let reserve = ReserveFile::new(directory.path());
         let space = reserve.space().expect("the system says");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_there_is_cannot_be_held_and_leaves_nothing() {
+    fn oversized_reservation_fails_and_leaves_no_file() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let reserve = ReserveFile::new(directory.path());
         let total_bytes = reserve.space().expect("the system says").total_bytes;
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_there_is_is_not_even_tried() {
+    fn oversized_reservation_is_not_attempted() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let reserve = ReserveFile::new(directory.path());
         let total_bytes = reserve.space().expect("the system says").total_bytes;

@@ -43,7 +43,7 @@ use bytes::Bytes;
 use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, properties};
 
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
-pub use self::process_exit::end_at_once;
+pub use self::process_exit::exit_immediately;
 use self::{
     id_filter::IdFilters,
     maintenance::Maintenance,
@@ -98,7 +98,7 @@ impl RocksEngine {
 
     fn open_now(path: &Path, options: RocksOptions) -> Result<Self, StorageError> {
         if !path.join("CURRENT").exists() {
-            refuse_remains(path)?;
+            reject_orphaned_files(path)?;
         }
         wal_check::check_directory(path)?;
         let opening =
@@ -126,7 +126,7 @@ impl RocksEngine {
                 match repaired {
                     true => open()?,
                     // RocksDB reports the kind of WAL corruption, but not its location.
-                    false => return Err(wal_check::locate_damage(path)?.unwrap_or(error)),
+                    false => return Err(wal_check::locate_corruption(path)?.unwrap_or(error)),
                 }
             }
             opened => opened?,
@@ -174,7 +174,7 @@ impl RocksEngine {
 }
 
 /// Rejects a directory that has data files but no `CURRENT`. RocksDB would treat it as new and silently lose all data.
-fn refuse_remains(path: &Path) -> Result<(), StorageError> {
+fn reject_orphaned_files(path: &Path) -> Result<(), StorageError> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -209,7 +209,7 @@ impl Database {
     }
 
     /// Checks that the disk has space for `bytes` plus the safety margin.
-    fn has_room_for(&self, doing: &'static str, bytes: usize) -> Result<(), StorageError> {
+    fn check_disk_space(&self, doing: &'static str, bytes: usize) -> Result<(), StorageError> {
         if self.spare_disk_bytes == 0 {
             return Ok(());
         }
@@ -253,7 +253,7 @@ impl View for RocksEngine {
 
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
-        self.database.has_room_for("writing a batch", batch.size_bytes())?;
+        self.database.check_disk_space("writing a batch", batch.size_bytes())?;
         let mut rocks = rocksdb::WriteBatch::with_capacity_bytes(batch.size_bytes());
         // Group by family. Order matters only within a family, and RocksDB then needs only one memtable in the CPU
         // cache at a time.

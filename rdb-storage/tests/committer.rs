@@ -162,7 +162,7 @@ fn block_on<F: Future>(future: F) -> F::Output {
 }
 
 #[test]
-fn one_sync_serves_everyone_who_waited_for_the_one_before() {
+fn batches_queued_during_a_sync_share_the_next_one() {
     let engine = Arc::new(SlowEngine::new());
     let fatal = Fatal::default();
     let committer = Committer::start(Arc::clone(&engine) as _, fatal.hook());
@@ -192,7 +192,7 @@ fn one_sync_serves_everyone_who_waited_for_the_one_before() {
 }
 
 #[test]
-fn written_is_called_back_while_the_sync_is_under_way() {
+fn written_callback_does_not_wait_for_its_sync() {
     let engine = Arc::new(SlowEngine::new());
     let committer = Committer::start(Arc::clone(&engine) as _, Fatal::default().hook());
     let (to, from) = mpsc::sync_channel(OUTCOMES);
@@ -217,7 +217,7 @@ fn written_is_called_back_while_the_sync_is_under_way() {
 }
 
 #[test]
-fn who_waits_to_read_does_not_wait_for_a_sync_under_way_and_who_waits_for_the_disk_gathers() {
+fn during_a_sync_written_batches_proceed_and_synced_batches_queue() {
     let engine = Arc::new(SlowEngine::new());
     let committer = Committer::start(engine.clone(), Fatal::default().hook());
     let (to, outcomes) = mpsc::sync_channel(OUTCOMES);
@@ -344,7 +344,7 @@ fn a_failed_sync_is_final() {
 }
 
 #[test]
-fn a_full_disk_makes_everybody_wait_and_nobody_fail() {
+fn full_disk_stalls_writes_without_failing_them() {
     let engine = Arc::new(MemoryEngine::new());
     let fatal = Fatal::default();
     let committer = Committer::start(Arc::clone(&engine) as _, fatal.hook());
@@ -360,9 +360,9 @@ fn a_full_disk_makes_everybody_wait_and_nobody_fail() {
     assert!(from.try_recv().is_err(), "there is no room yet");
     engine.set_full(false);
     // The `Written` batch may complete first.
-    let mut told = [next_ok(&from), next_ok(&from)];
-    told.sort_unstable();
-    assert_eq!(told, ["b", "c"]);
+    let mut completed = [next_ok(&from), next_ok(&from)];
+    completed.sort_unstable();
+    assert_eq!(completed, ["b", "c"]);
     assert!(!committer.is_stalled());
 
     // Shutdown does not wait for disk space.
@@ -383,9 +383,9 @@ fn a_full_disk_makes_everybody_wait_and_nobody_fail() {
 }
 
 /// An engine that has disk space only for small groups.
-struct Narrow(MemoryEngine);
+struct NearlyFullEngine(MemoryEngine);
 
-impl View for Narrow {
+impl View for NearlyFullEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<bytes::Bytes>, StorageError> {
         self.0.get(family, key)
     }
@@ -395,7 +395,7 @@ impl View for Narrow {
     }
 }
 
-impl Engine for Narrow {
+impl Engine for NearlyFullEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         self.0.set_full(batch.size_bytes() > 1000);
         self.0.write(batch)
@@ -416,8 +416,8 @@ impl Engine for Narrow {
 
 /// Regression: closing on a full disk left a gap in the log, and the store could not start again.
 #[test]
-fn nothing_is_written_behind_what_found_no_room_at_the_end() {
-    let engine = Arc::new(Narrow(MemoryEngine::new()));
+fn no_writes_after_enospc_at_shutdown() {
+    let engine = Arc::new(NearlyFullEngine(MemoryEngine::new()));
     let committer = Committer::start(Arc::clone(&engine) as _, Fatal::default().hook());
     let (to, from) = mpsc::sync_channel(OUTCOMES);
     committer.submit(put(vec![b'l'; 2000]), Durability::Synced, report(&to, "large"));
@@ -435,7 +435,7 @@ fn nothing_is_written_behind_what_found_no_room_at_the_end() {
 }
 
 #[test]
-fn shutdown_finishes_what_is_queued_and_calls_everyone() {
+fn shutdown_drains_the_queue_and_runs_all_callbacks() {
     let engine = Arc::new(SlowEngine::new());
     let committer = Committer::start(Arc::clone(&engine) as _, Fatal::default().hook());
     let (to, from) = mpsc::sync_channel(OUTCOMES);

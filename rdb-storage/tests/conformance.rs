@@ -89,7 +89,7 @@ fn rocks_engine_conforms() {
 }
 
 #[test]
-fn rocks_shows_what_it_takes_and_what_is_left() {
+fn rocks_reports_memory_and_disk_usage() {
     let subject = Rocks::new();
     let before = subject.rocks().stats();
     let mut batch = WriteBatch::new();

@@ -78,7 +78,7 @@ fn a_new_directory_gets_an_identity_and_keeps_it() {
 }
 
 #[test]
-fn the_cluster_is_noted_once() {
+fn cluster_id_is_set_once() {
     let parent = tempfile::tempdir().expect("a temporary directory");
     let (cluster, other) = (Uuid::from_u128(1), Uuid::from_u128(2));
     let data = DataDir::open(parent.path(), 1).expect("an empty one is taken");
@@ -152,7 +152,7 @@ fn a_foreign_directory_is_refused() {
 }
 
 #[test]
-fn a_damaged_identity_is_refused_with_its_line() {
+fn corrupt_store_file_is_rejected_with_its_line() {
     let parent = used();
     let file = parent.path().join("STORE");
     let text = fs::read_to_string(&file).expect("it can be read");
@@ -188,7 +188,7 @@ fn a_wiped_database_is_refused() {
 }
 
 #[test]
-fn what_a_crash_at_the_first_start_leaves_is_taken() {
+fn directory_is_accepted_after_a_crash_during_first_start() {
     // A crash after creating the lock file, or while writing the identity.
     for files in [&["LOCK"][..], &["LOCK", "STORE.new"]] {
         let parent = tempfile::tempdir().expect("a temporary directory");

@@ -24,7 +24,7 @@ use rdb_storage::{Engine, Family, RocksEngine, RocksOptions, StorageError, View,
 const DISK: &str = "FLAREDB_TEST_SMALL_DISK";
 
 /// RocksDB checks for free space every five seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `test` on a file system of `size_mib`, by re-executing the test called `name`.
 fn on_a_small_disk(name: &str, size_mib: u32, test: fn(&Path)) {
@@ -91,7 +91,7 @@ impl Ballast {
         file.set_len(length - bytes).expect("it can be cut");
     }
 
-    fn give_back_all(self) {
+    fn release_all(self) {
         fs::remove_file(self.0).expect("it can be removed");
     }
 }
@@ -178,12 +178,12 @@ fn a_full_disk_refuses_writes_and_recovers() {
         let end = refused.last().map_or(0, |last| last + 1);
         assert_eq!(present(&engine, end), accepted, "while full");
 
-        ballast.give_back_all();
+        ballast.release_all();
         // RocksDB resumes once there is enough space for a flush.
         let freed = Instant::now();
         while let Err(error) = put(&engine, end, 4096) {
             assert!(error.is_no_space(), "{error}");
-            assert!(freed.elapsed() < PATIENCE, "it does not go on");
+            assert!(freed.elapsed() < RECOVERY_TIMEOUT, "it does not go on");
             std::thread::sleep(Duration::from_millis(200));
         }
         println!("writes again {:?} after there was room", freed.elapsed());
@@ -233,7 +233,7 @@ fn a_store_that_stopped_for_want_of_room_opens_again() {
         ballast.give_back((4 << 20) + (256 << 10));
         let began = Instant::now();
         while logs(&path).len() < 2 {
-            assert!(began.elapsed() < PATIENCE, "RocksDB does not try");
+            assert!(began.elapsed() < RECOVERY_TIMEOUT, "RocksDB does not try");
             std::thread::sleep(Duration::from_millis(50));
         }
         let elsewhere = tempfile::tempdir().expect("a temporary directory");
@@ -245,7 +245,7 @@ fn a_store_that_stopped_for_want_of_room_opens_again() {
             "accepted {accepted}, the log {torn_bytes} bytes, closed {}",
             fs::metadata(first).expect("it is needed").len()
         );
-        ballast.give_back_all();
+        ballast.release_all();
         let all: Vec<u32> = (0..accepted).collect();
         for path in [killed, path] {
             let open = || RocksEngine::open(&path, options.clone());
@@ -317,7 +317,7 @@ fn a_full_disk_is_left_at_once_whatever_was_tried_on_it() {
             assert!(refused.is_no_space(), "{refused}");
         }
         assert_eq!(present(&engine, 100), [0]);
-        ballast.give_back_all();
+        ballast.release_all();
         put(&engine, 1, 64 << 10).expect("there is room");
         engine.reclaim(&|| false).expect("there is room");
         engine.sync().expect("there is room");

@@ -132,7 +132,7 @@ impl Crashed {
 }
 
 #[test]
-fn a_torn_tail_is_cut_and_only_the_torn_record_with_it() {
+fn torn_tail_loses_only_the_torn_record() {
     let crashed = Crashed::new();
     let length = crashed.log.len();
     let image = crashed.with_log(&crashed.log);
@@ -159,7 +159,7 @@ fn a_torn_tail_is_cut_and_only_the_torn_record_with_it() {
 
 /// Whichever byte is corrupt, either every acknowledged record survives or the open fails.
 #[test]
-fn a_flipped_byte_is_never_survived_with_a_loss() {
+fn flipped_wal_byte_never_causes_silent_loss() {
     let crashed = Crashed::new();
     let all: Vec<u32> = (0..RECORDS).collect();
     let (mut refused, mut unharmed) = (0, 0);

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resident_memory_as_linux_writes_it() {
+    fn parses_vm_rss() {
         let status = "Name:\tx\nVmPeak:\t  99999 kB\nVmRSS:\t   59336 kB\nThreads:\t9\n";
         assert_eq!(parse_resident(status), Some(59_336 * 1024));
         assert_eq!(parse_resident("Name:\tx\n"), None);

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_means_the_same_for_ever() {
+    fn the_seed_determines_the_sequence() {
         let mut rng = Rng::new(7);
         let drawn: Vec<u64> = (0..6).map(|_| rng.below(100)).collect();
         let mut again = Rng::new(7);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn every_choice_is_made_and_none_beyond() {
+    fn draws_cover_exactly_the_range() {
         let mut rng = Rng::new(1);
         let mut seen = [0u32; 5];
         for _ in 0..1000 {

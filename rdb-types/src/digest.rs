@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_counts() {
+    fn every_field_affects_the_hash() {
         let base = Digest::of(b"k", &record(1, b"v"));
         assert_ne!(base, Digest::of(b"j", &record(1, b"v")));
         assert_ne!(base, Digest::of(b"k", &record(2, b"v")));

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn store_ids_fit_a_stamp() {
+    fn store_ids_fit_in_a_timestamp() {
         assert_eq!(StoreId::new(0), None);
         assert_eq!(StoreId::new(1).map(StoreId::get), Some(1));
         assert_eq!(StoreId::new(1023).map(StoreId::get), Some(1023));

@@ -31,4 +31,4 @@ pub use session::{ClusterTag, SessionToken};
 pub use skipped::Skipped;
 pub use stamp::{HybridClock, Stamp, Timestamp};
 pub use vector::{Dot, VersionVector};
-pub use watch_token::{WatchPlace, WatchToken};
+pub use watch_token::{WatchCursor, WatchToken};

@@ -95,7 +95,7 @@ mod tests {
         }
 
         #[test]
-        fn the_newest_stamp_wins_tombstones_included(a in records(), b in records()) {
+        fn highest_timestamp_wins_including_tombstones(a in records(), b in records()) {
             let newest = a.stamp.max(b.stamp);
             prop_assert_eq!(merged(Some(a), b).unwrap().stamp, newest);
         }

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_and_durabilities_are_written_as_they_are_read() {
+    fn mode_and_durability_names_round_trip() {
         for mode in [Mode::Strong, Mode::Eventual] {
             assert_eq!(mode.as_str().parse(), Ok(mode));
         }

@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_encoded_comes_back(
+        fn encoding_round_trips(
             tombstone in any::<bool>(), numbers in any::<[u64; 6]>(), value in prop::collection::vec(any::<u8>(), 0..64),
         ) {
             let record = Record {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_and_a_cut_record_are_refused() {
+    fn unknown_format_and_truncated_record_are_rejected() {
         let record =
             Record { expires_at_ms: 9, value: Bytes::from_static(b"v"), ..Record::default() };
         let good = record.encode();

@@ -14,9 +14,9 @@ const FIRST_UUID_V7_MS: u64 = 1_640_995_200_000;
 /// Converts a client's id to the id used in the cluster, which is usually the same. Some arbitrary 16-byte ids look
 /// like a UUIDv7 from before 2022 and would be rejected as too old. Those get an extra byte.
 pub fn of_client(given: Bytes) -> Bytes {
-    let is_by_chance = given.len() == 16
+    let is_false_uuid = given.len() == 16
         && RequestId(given.clone()).made_at_ms().is_some_and(|made_ms| made_ms < FIRST_UUID_V7_MS);
-    if is_by_chance { [&given[..], b"\0"].concat().into() } else { given }
+    if is_false_uuid { [&given[..], b"\0"].concat().into() } else { given }
 }
 
 /// A caller's id of one write.
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_uuid_of_version_7_tells_its_age() {
+    fn only_a_uuid_v7_has_a_creation_time() {
         // RFC 9562, appendix A.6: made on Tuesday, February 22, 2022 2:22:22.00 PM GMT-05:00.
         let text =
             RequestId::new(Bytes::from_static(b"017F22E2-79B0-7CC3-98C4-DC0C0C07398F")).unwrap();

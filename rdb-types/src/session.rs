@@ -38,13 +38,13 @@ use std::collections::BTreeMap;
 const FORMAT: u8 = 3;
 const FIXED_BYTES: usize = 29;
 /// The encoded size of a period's header, and of one origin with its sequence number.
-const TIME: usize = 10;
-const PART: usize = 10;
+const PERIOD_BYTES: usize = 10;
+const ORIGIN_BYTES: usize = 10;
 
 /// The number of recent periods that a token keeps separate. Older periods are merged into the oldest. Its fence must
 /// then cover more than was seen in that period, so a loss may be reported falsely but is never missed. A region keeps
 /// the same number of fences, so it could not check most of the older periods anyway.
-const TIMES_APART: usize = 8;
+const MAX_SEPARATE_PERIODS: usize = 8;
 
 /// A hash of a cluster id, which binds a token to the cluster that issued it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,7 +185,7 @@ impl SessionToken {
 
     /// Drops the periods before the seal at `since`.
     #[must_use]
-    pub fn without_times_before(mut self, since: Epoch) -> SessionToken {
+    pub fn without_periods_before(mut self, since: Epoch) -> SessionToken {
         self.times = self.times.split_off(&since);
         self
     }
@@ -195,7 +195,7 @@ impl SessionToken {
             return;
         }
         self.times.entry(since).or_default().join(vector);
-        while self.times.len() > TIMES_APART + 1 {
+        while self.times.len() > MAX_SEPARATE_PERIODS + 1 {
             let (Some((oldest, mut vector)), Some((_, next))) =
                 (self.times.pop_first(), self.times.pop_first())
             else {
@@ -209,7 +209,7 @@ impl SessionToken {
     /// Encodes the token for a client.
     pub fn encode(&self) -> Bytes {
         let parts: usize = self.times.values().map(|time| time.iter().count()).sum();
-        let bytes = FIXED_BYTES + (self.times.len() + 1) * TIME + parts * PART;
+        let bytes = FIXED_BYTES + (self.times.len() + 1) * PERIOD_BYTES + parts * ORIGIN_BYTES;
         let mut out = BytesMut::with_capacity(bytes);
         out.put_u8(FORMAT);
         out.put_u64(self.region.0);
@@ -247,7 +247,7 @@ impl SessionToken {
             times: BTreeMap::new(),
         };
         while rest.has_remaining() {
-            if rest.len() < TIME {
+            if rest.len() < PERIOD_BYTES {
                 return None;
             }
             let since = Epoch(rest.get_u64());
@@ -255,7 +255,7 @@ impl SessionToken {
             if count == 0 {
                 token.cluster = Some(ClusterTag(since.0));
             }
-            if rest.len() < count * PART {
+            if rest.len() < count * ORIGIN_BYTES {
                 return None;
             }
             let mut vector = VersionVector::new();
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_back_and_anything_else_is_refused() {
+    fn tokens_round_trip_and_malformed_ones_are_rejected() {
         let tokens = [
             token(1),
             token(7).at_revision(77),
@@ -321,7 +321,7 @@ mod tests {
             assert_eq!(SessionToken::decode(&token.encode()).unwrap(), *token);
         }
         let [plain, with_times] = [&tokens[0], &tokens[2]].map(SessionToken::encode);
-        let no_store = [&plain[..], &[0; 8], &[0, 1], &[0; PART]].concat();
+        let no_store = [&plain[..], &[0; 8], &[0, 1], &[0; ORIGIN_BYTES]].concat();
         let another_format = [&[2][..], &plain[1..]].concat();
         for broken in [
             &b""[..],
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_tells_of_its_own_write_and_of_its_epoch() {
+    fn reading_a_record_adds_its_write_and_epoch() {
         let mut record = Record {
             stamp: Timestamp::pack(1, 0, store(3)),
             epoch: Epoch(4),
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_in_an_eventual_time_stays_until_a_read_has_brought_it_to_a_store() {
+    fn a_period_stays_until_a_store_has_checked_it() {
         let wrote = token(2).with_writes(Epoch(0), &vector(&[(3, 7)]));
         // The namespace is switched, and the session writes again.
         let mut session = joined(&wrote, &token(4).at_revision(10));
@@ -401,7 +401,7 @@ mod tests {
 
     /// Whether a region that keeps all fences would accept the token: each period's fence must cover the writes of that
     /// period.
-    fn demands(token: &SessionToken, fences: &BTreeMap<Epoch, VersionVector>) -> bool {
+    fn is_satisfied(token: &SessionToken, fences: &BTreeMap<Epoch, VersionVector>) -> bool {
         token.times().all(|(since, seen)| {
             let mut later =
                 fences.range((std::ops::Bound::Excluded(since), std::ops::Bound::Unbounded));
@@ -426,12 +426,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_token_comes_back(token in tokens()) {
+        fn any_token_round_trips(token in tokens()) {
             prop_assert_eq!(SessionToken::decode(&token.encode()), Some(token));
         }
 
         #[test]
-        fn nonsense_is_read_as_none_or_as_a_token(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_are_rejected_or_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let bytes = [&[FORMAT][..], &bytes].concat();
             if let Some(token) = SessionToken::decode(&bytes) {
                 prop_assert_eq!(SessionToken::decode(&token.encode()), Some(token));
@@ -439,7 +439,7 @@ mod tests {
         }
 
         #[test]
-        fn joining_is_a_join(a in tokens(), b in tokens(), c in tokens()) {
+        fn join_is_commutative_associative_and_idempotent(a in tokens(), b in tokens(), c in tokens()) {
             let both = joined(&a, &b);
             prop_assert_eq!(&both, &joined(&b, &a));
             prop_assert_eq!(joined(&a, &a), a.clone());
@@ -448,20 +448,20 @@ mod tests {
         }
 
         #[test]
-        fn what_either_demands_is_demanded_of_both_together(
+        fn joined_token_is_at_least_as_strict_as_both(
             a in tokens(), b in tokens(), fences in fences()
         ) {
-            let together = demands(&joined(&a, &b), &fences);
-            let each = demands(&a, &fences) && demands(&b, &fences);
+            let together = is_satisfied(&joined(&a, &b), &fences);
+            let each = is_satisfied(&a, &fences) && is_satisfied(&b, &fences);
             // With more periods than the limit, the joined token is stricter, never laxer.
             prop_assert!(!together || each);
-            if joined(&a, &b).times().count() <= TIMES_APART {
+            if joined(&a, &b).times().count() <= MAX_SEPARATE_PERIODS {
                 prop_assert_eq!(together, each);
             }
         }
 
         #[test]
-        fn a_read_takes_away_just_what_it_brought(
+        fn a_read_drops_only_the_periods_it_carried(
             asked in tokens(), meanwhile in tokens(), answer in tokens()
         ) {
             let mut session = joined(&asked, &meanwhile);

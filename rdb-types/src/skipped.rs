@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_skipped_is_no_write() {
+    fn skipped_numbers_do_not_count_as_writes() {
         let mut skipped = Skipped::default();
         skipped.add(store(), 11, 100);
         skipped.join(&skipped.clone());
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_ends_within_a_piece() {
+    fn position_inside_a_range_indicates_lost_writes() {
         let mut skipped = Skipped::default();
         skipped.add(store(), 11, 100);
         let lost = |number| skipped.lost_before(store(), number);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_pieces_of_an_origin_go() {
+    fn oldest_ranges_are_evicted() {
         let mut skipped = Skipped::default();
         for piece in 0..=KEPT as u64 {
             skipped.add(store(), piece * 10 + 1, piece * 10 + 2);

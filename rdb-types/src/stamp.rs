@@ -171,7 +171,7 @@ impl HybridClock {
         // Callers read the time before this call and may be reordered, so a small drop does not count.
         let set_back = (self.max_ahead_ms + SET_BACK_MS) << COUNTER_BITS;
         if physical + set_back < self.latest_physical {
-            self.forgive();
+            self.reset_borrowing();
         }
         self.latest_physical = self.latest_physical.max(physical);
         // Observed timestamps may be ahead. Only the clock's own borrowing is limited.
@@ -191,7 +191,7 @@ impl HybridClock {
         let first = self.last_tick + 1;
         let last = first + count.max(1) - 1;
         let taken = self.take(first, last);
-        self.forgive();
+        self.reset_borrowing();
         taken
     }
 
@@ -205,7 +205,7 @@ impl HybridClock {
     }
 
     /// Stops counting the timestamps issued so far as borrowing, because physical time was set back or was not used.
-    pub fn forgive(&mut self) {
+    pub fn reset_borrowing(&mut self) {
         self.base_tick = self.last_tick;
         self.base_physical = None;
         self.latest_physical = 0;
@@ -216,7 +216,7 @@ impl HybridClock {
         // A timestamp above all that were issued here is another clock's time, even if it carries this store's id.
         if seen.tick() > self.last_tick {
             self.last_tick = seen.tick();
-            self.forgive();
+            self.reset_borrowing();
         }
     }
 
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_come_back() {
+    fn packed_fields_round_trip() {
         let stamp = Timestamp::pack(NOW, 4095, store(1023));
         assert_eq!((stamp.unix_ms(), stamp.counter(), stamp.store_bits()), (NOW, 4095, 1023));
         let next = stamp.next();
@@ -280,7 +280,7 @@ mod tests {
 
     /// Regression: a request for more timestamps than the borrowing limit waited forever.
     #[test]
-    fn a_large_request_waits_for_time_and_no_longer() {
+    fn large_reservation_waits_only_for_physical_time() {
         let mut clock = HybridClock::new(store(1), 0, 10);
         clock.raise_bound(NOW + 100_000);
         let (mut now_ms, count) = (NOW, 131_072);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_given_out_at_or_above_the_bound() {
+    fn nothing_is_issued_at_or_above_the_bound() {
         let mut clock = HybridClock::new(store(1), 0, 500);
         let at = |ms| Timestamp::pack(ms, 0, store(1));
         assert_eq!(clock.reserve(NOW, 1), Err(ClockWait::Bound(at(NOW))));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_goes_on_above_the_bound_even_if_the_wall_clock_went_back() {
+    fn restart_resumes_above_the_bound_despite_clock_regression() {
         let mut before = HybridClock::new(store(1), 0, 500);
         before.raise_bound(NOW + 1000);
         let used = before.reserve(NOW + 999, 4000).unwrap();
@@ -319,7 +319,7 @@ mod tests {
 
     /// Each incarnation of a store that keeps restarting resumes above the previous one's bound.
     #[test]
-    fn restarts_do_not_add_up() {
+    fn restarts_do_not_accumulate_skew() {
         let (mut bound_ms, mut now_ms) = (0, NOW);
         for life in 0..100 {
             now_ms += 50;
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn stamps_without_physical_time_follow_the_last_one_and_are_no_borrowing() {
+    fn reserve_next_follows_the_last_timestamp_without_borrowing() {
         let mut clock = HybridClock::new(store(1), 0, 500);
         clock.raise_bound(NOW + 100_000);
         clock.observe(Timestamp::pack(NOW, 7, store(2)));
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_goes_on_at_once() {
+    fn clock_that_was_set_back_does_not_wait() {
         let mut clock = HybridClock::new(store(1), 0, 500);
         clock.raise_bound(NOW + 7_200_000);
         clock.reserve(NOW, 1).unwrap();
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_lifted_far_goes_on_for_as_long_as_it_takes_time_to_follow() {
+    fn clock_keeps_issuing_after_observing_a_far_future_timestamp() {
         let mut clock = HybridClock::new(store(1), 0, 500);
         clock.raise_bound(NOW + 7_200_000);
         clock.observe(Timestamp::pack(NOW + 3_600_000, 0, store(2)));
@@ -397,7 +397,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn stamps_only_grow_and_carry_their_store(
+        fn timestamps_increase_and_carry_their_store_id(
             steps in prop::collection::vec((0u64..2000, 1u64..64, prop::option::of(0u64..3000)), 1..200),
         ) {
             let mut clock = HybridClock::new(store(9), 0, 500);
@@ -419,7 +419,7 @@ mod tests {
         }
 
         #[test]
-        fn at_least_after_is_the_least_such_stamp(a in any::<u64>(), b in 0u64..u64::MAX - (2 << 10)) {
+        fn at_least_after_is_the_least_such_timestamp(a in any::<u64>(), b in 0u64..u64::MAX - (2 << 10)) {
             let (mine, last) = (Timestamp(a), Timestamp(b));
             let given = mine.at_least_after(last);
             prop_assert!(given > last);

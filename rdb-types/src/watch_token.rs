@@ -14,11 +14,11 @@ use crate::{RegionId, SessionToken};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const FORMAT: u8 = 87;
-const PLACE: usize = 22;
+const CURSOR_BYTES: usize = 22;
 
 /// A watch's cursor in one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WatchPlace {
+pub struct WatchCursor {
     /// The session token of the delivered changes.
     pub seen: SessionToken,
     /// In strong mode: the first log entry that has not been fully delivered.
@@ -31,11 +31,11 @@ pub struct WatchPlace {
 
 /// A watch's cursors in all of its regions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WatchToken(pub Vec<WatchPlace>);
+pub struct WatchToken(pub Vec<WatchCursor>);
 
 impl WatchToken {
     /// The cursor in a region.
-    pub fn place(&self, region: RegionId) -> Option<&WatchPlace> {
+    pub fn place(&self, region: RegionId) -> Option<&WatchCursor> {
         self.0.iter().find(|place| place.seen.region() == region)
     }
 
@@ -71,10 +71,10 @@ impl WatchToken {
             let length = usize::from(rest.get_u16());
             let seen = SessionToken::decode(rest.get(..length)?)?;
             rest.advance(length);
-            if rest.len() < PLACE - 2 {
+            if rest.len() < CURSOR_BYTES - 2 {
                 return None;
             }
-            places.push(WatchPlace {
+            places.push(WatchCursor {
                 seen,
                 index: rest.get_u64(),
                 nth: rest.get_u32(),
@@ -91,10 +91,10 @@ mod tests {
     use crate::{Epoch, NamespaceId, StoreId};
     use proptest::prelude::*;
 
-    fn place(region: u64, revision: u64) -> WatchPlace {
+    fn place(region: u64, revision: u64) -> WatchCursor {
         let store = StoreId::new(3).unwrap();
         let seen = SessionToken::new(RegionId(region), NamespaceId(5), Epoch(2));
-        WatchPlace {
+        WatchCursor {
             seen: seen
                 .at_revision(revision)
                 .with_writes(Epoch(0), &[(store, 9)].into_iter().collect()),
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_back_and_anything_else_is_refused() {
+    fn tokens_round_trip_and_malformed_ones_are_rejected() {
         for token in [
             WatchToken::default(),
             WatchToken(vec![place(2, 4)]),
@@ -125,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nonsense_is_read_as_none_or_as_a_token(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_are_rejected_or_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let bytes = [&[FORMAT][..], &bytes].concat();
             if let Some(token) = WatchToken::decode(&bytes) {
                 prop_assert_eq!(WatchToken::decode(&token.encode()), Some(token));

@@ -21,7 +21,7 @@ const OFFSETS: [&str; 8] = ["+0.5", "-0.5", "+30", "-30", "+1h", "-1h", "+10y", 
 
 /// The most that timestamps may advance beyond the elapsed time. It is twice `max_clock_skew`, because the earlier
 /// leader may have been behind and the current one may be ahead.
-const BEYOND_MS: i64 = 1_000;
+const MAX_DRIFT_MS: i64 = 1_000;
 
 pub(super) struct Clocks {
     store: usize,
@@ -127,7 +127,7 @@ impl Fault for Clocks {
             };
             let passed_ms = began.elapsed().as_millis() as i64;
             let beyond_ms = now - before - passed_ms;
-            if beyond_ms > BEYOND_MS || now < before {
+            if beyond_ms > MAX_DRIFT_MS || now < before {
                 return Err(Error::Broken(format!(
                     "{led}; timestamps drifted {beyond_ms:+} ms from real time"
                 )));

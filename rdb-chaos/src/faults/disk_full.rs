@@ -14,11 +14,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The size of one incompressible value.
-const LARGE: usize = 256 << 10;
+const VALUE_BYTES: usize = 256 << 10;
 /// The number of bytes to write: more than a store preallocates.
-const ENOUGH: usize = 160 << 20;
-/// The time limit for writing `ENOUGH` bytes.
-const LONGEST: Duration = Duration::from_secs(25);
+const FILL_BYTES: usize = 160 << 20;
+/// The time limit for writing `FILL_BYTES` bytes.
+const FILL_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub(super) struct DiskFull {
     store: usize,
@@ -38,7 +38,7 @@ impl DiskFull {
 
 impl DiskFull {
     fn value(&mut self) -> Vec<u8> {
-        let words = (0..LARGE / 8).map(|_| self.rng.draw().to_le_bytes());
+        let words = (0..VALUE_BYTES / 8).map(|_| self.rng.draw().to_le_bytes());
         words.flatten().collect()
     }
 
@@ -83,15 +83,15 @@ impl Fault for DiskFull {
             endpoints.remove(self.store);
             let writer = security::client(ClientOptions::new(endpoints))?;
             let (began, mut written) = (Instant::now(), 0);
-            while began.elapsed() < self.lasts || (written < ENOUGH && began.elapsed() < LONGEST) {
+            while began.elapsed() < self.lasts || (written < FILL_BYTES && began.elapsed() < FILL_TIMEOUT) {
                 // Overwrite a few keys, so that the live data stays small.
-                let key = format!("large/{}", written / LARGE % 8);
+                let key = format!("large/{}", written / VALUE_BYTES % 8);
                 let options =
                     PutOptions { timeout: Some(Duration::from_secs(2)), ..PutOptions::default() };
                 let value = self.value();
                 // The workload checks write availability.
                 let _ = writer.put("default", key, value, options).await;
-                written += LARGE;
+                written += VALUE_BYTES;
                 self.still_runs(ctx)?;
             }
             let client = ctx.cluster.client_of(self.store);

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The timeout for the store to exit or serve. The runner enforces the later limits.
-const SETTLES: Duration = Duration::from_secs(30);
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileKind {
@@ -111,7 +111,7 @@ fn fits(kind: FileKind, path: &Path) -> bool {
 
 impl Flipped {
     /// Restores the bit, unless the store has deleted or rewritten the file.
-    fn put_back(&self) -> std::io::Result<()> {
+    fn restore(&self) -> std::io::Result<()> {
         let mut now = [0];
         let file = match fs::OpenOptions::new().read(true).write(true).open(&self.path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -156,7 +156,7 @@ impl Fault for FlippedBit {
             let options =
                 WorkloadOptions { timeout: Duration::from_secs(2), ..WorkloadOptions::default() };
             let reader = FlareDb::pinned(&only, &options)?;
-            let until = Instant::now() + SETTLES;
+            let until = Instant::now() + OUTCOME_TIMEOUT;
             loop {
                 if let Some(status) = ctx.cluster.node_mut(self.store).ended()? {
                     let said = clean_exit(ctx.cluster, self.store, status)?;
@@ -195,7 +195,7 @@ impl Fault for FlippedBit {
             }
             ctx.cluster.kill(self.store);
             if let Some(flipped) = self.flipped.take() {
-                let back = flipped.put_back();
+                let back = flipped.restore();
                 back.map_err(|error| Error::because(flipped.path.display(), error))?;
             }
             ctx.cluster.launch(self.store)
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bit_is_flipped_and_put_back() {
+    fn bit_is_flipped_and_restored() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("db")).unwrap();
         let log = dir.path().join("db").join("000004.log");
@@ -221,22 +221,22 @@ mod tests {
                 fs::read(&log).unwrap().iter().map(|byte| (byte ^ 7).count_ones()).sum();
             let flipped = fault.flipped.unwrap();
             assert_eq!(bits, u32::from(flipped.path == log));
-            flipped.put_back().unwrap();
+            flipped.restore().unwrap();
             assert_eq!(fs::read(&log).unwrap(), [7; 100]);
         }
     }
 
     #[test]
-    fn a_file_that_was_written_anew_is_left_alone() {
+    fn restore_skips_a_rewritten_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("CURRENT");
         fs::write(&file, [7; 3]).unwrap();
         let mut fault = FlippedBit::new(&mut Rng::new(1));
         fault.flip(dir.path()).unwrap();
         fs::write(&file, [0; 3]).unwrap();
-        fault.flipped.as_ref().unwrap().put_back().unwrap();
+        fault.flipped.as_ref().unwrap().restore().unwrap();
         assert_eq!(fs::read(&file).unwrap(), [0; 3]);
         fs::remove_file(&file).unwrap();
-        fault.flipped.unwrap().put_back().unwrap();
+        fault.flipped.unwrap().restore().unwrap();
     }
 }

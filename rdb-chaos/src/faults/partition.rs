@@ -17,8 +17,8 @@ const DETECTION_TARGET: Duration = Duration::from_secs(5);
 /// The hard limit is this multiple of the target, to allow for slow or busy machines.
 const TIMEOUT_FACTOR: u32 = 3;
 /// The number of eventual writes that each store must accept during the partition.
-const TAKEN: usize = 10;
-const ASK: Duration = Duration::from_secs(3);
+const EVENTUAL_WRITES: usize = 10;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The links that a partition blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(super) struct Partition {
     /// Selects the affected store when the shape allows several.
     choice: usize,
     /// Stores that have no quorum.
-    alone: Vec<usize>,
+    isolated: Vec<usize>,
     at: Instant,
 }
 
@@ -51,7 +51,7 @@ impl Partition {
             shape,
             lasts: millis(rng, 4000, 15_000).min(longest),
             choice: rng.below(STORES as u64) as usize,
-            alone: Vec::new(),
+            isolated: Vec::new(),
             at: Instant::now(),
         }
     }
@@ -61,7 +61,7 @@ impl Partition {
         let any = self.choice;
         let others = |store: usize| (0..STORES).filter(move |other| *other != store);
         let both = |one, other| [(one, other), (other, one)];
-        self.alone = match self.shape {
+        self.isolated = match self.shape {
             Shape::Leader => vec![leader],
             Shape::Follower => vec![follower],
             // The next leader is unpredictable, so no store is expected to lack a quorum.
@@ -99,8 +99,8 @@ impl Partition {
                         "store {} is isolated and does not say NO_QUORUM within {:?}: read {}, write {}",
                         store + 1,
                         DETECTION_TARGET * TIMEOUT_FACTOR,
-                        told(&read),
-                        told(&write)
+                        summary(&read),
+                        summary(&write)
                     )));
                 }
             }
@@ -109,16 +109,16 @@ impl Partition {
 }
 
 async fn read(client: &Client) -> Result<(), ClientError> {
-    let options = ReadOptions { timeout: Some(ASK), ..ReadOptions::linearizable() };
+    let options = ReadOptions { timeout: Some(PROBE_TIMEOUT), ..ReadOptions::linearizable() };
     client.get("default", "probe", options).await.map(drop)
 }
 
 async fn write(client: &Client) -> Result<(), ClientError> {
-    let options = PutOptions { timeout: Some(ASK), ..PutOptions::default() };
+    let options = PutOptions { timeout: Some(PROBE_TIMEOUT), ..PutOptions::default() };
     client.put("default", "probe", "x", options).await.map(drop)
 }
 
-fn told(answer: &Result<(), ClientError>) -> String {
+fn summary(answer: &Result<(), ClientError>) -> String {
     match answer {
         Ok(()) => "answered".to_owned(),
         Err(error) => format!("{error:?}"),
@@ -162,25 +162,25 @@ impl Fault for Partition {
             }
             // Start timing only now that every link is blocked.
             self.at = Instant::now();
-            let told: Vec<String> = blocked_links
+            let summary: Vec<String> = blocked_links
                 .iter()
                 .map(|(from, to)| format!("{}-/->{}", from + 1, to + 1))
                 .collect();
             Ok(Injected {
                 at: self.at,
-                description: format!("the leader was store {}; {}", leader + 1, told.join(" ")),
+                description: format!("the leader was store {}; {}", leader + 1, summary.join(" ")),
             })
         })
     }
 
     fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
-            let asked = self.alone.iter().map(|store| self.expect_no_quorum(ctx.cluster, *store));
-            let told = futures::future::try_join_all(asked).await?;
+            let asked = self.isolated.iter().map(|store| self.expect_no_quorum(ctx.cluster, *store));
+            let summary = futures::future::try_join_all(asked).await?;
             for store in 0..STORES as u64 {
-                ctx.eventual.more_writes_of(store, TAKEN).await?;
+                ctx.eventual.more_writes_of(store, EVENTUAL_WRITES).await?;
             }
-            Ok(told.join(", "))
+            Ok(summary.join(", "))
         })
     }
 

@@ -180,7 +180,7 @@ mod tests {
     /// A partial record of 32 KiB that starts 4 KiB before the end of a block is corruption, not a torn write. A store
     /// may reject it, so the fault must not produce it.
     #[test]
-    fn half_a_record_stays_within_its_block_and_says_more_than_is_there() {
+    fn half_a_record_fits_its_block_and_is_incomplete() {
         let first = BLOCK - HEADER;
         let mut log = vec![1, 2, 3, 4];
         log.extend((first as u16).to_le_bytes());

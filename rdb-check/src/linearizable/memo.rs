@@ -8,7 +8,7 @@ use std::hash::BuildHasherDefault;
 use super::model::{Content, Model};
 
 /// Tracks, for rule 4, which contents the remaining calls must observe and which they can still produce.
-pub(super) struct Scarcity {
+pub(super) struct Supply {
     /// For each content: the number of unordered calls that must observe it, and the number of unused calls, certain or
     /// unknown, that would write it.
     wanted_and_left: Vec<(u32, u32)>,
@@ -16,30 +16,30 @@ pub(super) struct Scarcity {
     ended: u32,
 }
 
-impl Scarcity {
+impl Supply {
     pub(super) fn of(model: &Model, wanted: Option<u32>) -> Self {
         let contents = model.producers.len();
-        let mut scarcity = Scarcity { wanted_and_left: vec![(0, 0); contents], ended: 0 };
+        let mut supply = Supply { wanted_and_left: vec![(0, 0); contents], ended: 0 };
         for (number, call) in (0_u32..).zip(&model.certain) {
-            call.action.leaves().into_iter().for_each(|content| scarcity.restock(content));
+            call.action.leaves().into_iter().for_each(|content| supply.restock(content));
             let sees = call.action.sees().filter(|_| wanted != Some(number));
-            sees.into_iter().for_each(|content| scarcity.demand(content));
+            sees.into_iter().for_each(|content| supply.demand(content));
         }
         for class in &model.classes {
             for _ in &class.invoked {
-                scarcity.restock(class.effect.leaves());
+                supply.restock(class.effect.leaves());
             }
         }
-        scarcity
+        supply
     }
 
     /// Whether some call can never observe the content that it requires.
-    pub(super) fn is_hopeless(&self, held: Content) -> bool {
-        let held_ended = self.has_ended(held);
-        self.ended > u32::from(held_ended)
+    pub(super) fn is_unsatisfiable(&self, held: Content) -> bool {
+        let held_depleted = self.is_depleted(held);
+        self.ended > u32::from(held_depleted)
     }
 
-    fn has_ended(&self, content: Content) -> bool {
+    fn is_depleted(&self, content: Content) -> bool {
         matches!(self.wanted_and_left[content.0 as usize], (1.., 0))
     }
 
@@ -60,9 +60,9 @@ impl Scarcity {
     }
 
     fn change(&mut self, content: Content, change: impl FnOnce(&mut (u32, u32))) {
-        self.ended -= u32::from(self.has_ended(content));
+        self.ended -= u32::from(self.is_depleted(content));
         change(&mut self.wanted_and_left[content.0 as usize]);
-        self.ended += u32::from(self.has_ended(content));
+        self.ended += u32::from(self.is_depleted(content));
     }
 }
 

@@ -31,7 +31,7 @@
 //!    and nothing left could give it.* Where all values written are distinct, this is what keeps the
 //!    search from overwriting a value that somebody has yet to read.
 
-use super::memo::{Known, Scarcity};
+use super::memo::{Known, Supply};
 use super::model::{Action, Content, Event, Maybe, Model};
 
 /// Limits the search of one key. Work is counted instead of timed, so a verdict never depends on the machine.
@@ -105,10 +105,10 @@ fn run(search: &mut Search<'_>) -> Found {
         search.content = frame.content;
         let choice = (frame.next_choice < frame.choices_end).then_some(frame.next_choice);
         frame.next_choice += 1;
-        search.take_back_to(depth);
+        search.backtrack_to(depth);
         match choice {
             Some(choice) => {
-                search.forget_choices_from(search.frames[search.frames.len() - 1].choices_end);
+                search.truncate_choices(search.frames[search.frames.len() - 1].choices_end);
                 search.take(choice);
                 if search.arrive() == Arrived::Complete {
                     return Found::Order;
@@ -175,7 +175,7 @@ struct Search<'a> {
     known: Known,
     /// The two list entries of each certain call.
     entries: Vec<(u32, u32)>,
-    scarcity: Scarcity,
+    scarcity: Supply,
     /// The call whose arrivals are collected, if any.
     wanted: Option<u32>,
     arrivals: Arrivals,
@@ -208,7 +208,7 @@ impl<'a> Search<'a> {
             chains: Vec::new(),
             known: Known::default(),
             entries,
-            scarcity: Scarcity::of(model, wanted),
+            scarcity: Supply::of(model, wanted),
             wanted,
             arrivals: Arrivals::default(),
             steps: 0,
@@ -226,11 +226,11 @@ impl<'a> Search<'a> {
         let Some(first_return) = self.first_return() else {
             return Arrived::Complete;
         };
-        if self.scarcity.is_hopeless(self.content) {
+        if self.scarcity.is_unsatisfiable(self.content) {
             return Arrived::Known;
         }
         if self.wanted == Some(first_return) {
-            self.note_arrival();
+            self.record_arrival();
         }
         let bound = self.model.certain[first_return as usize].invoked_before_return;
         let Some(Event::Invoked(first)) = self.event_at(self.next[HEAD]) else {
@@ -392,15 +392,15 @@ impl<'a> Search<'a> {
         self.content = leaves;
     }
 
-    fn forget_choices_from(&mut self, len: usize) {
+    fn truncate_choices(&mut self, len: usize) {
         self.choices.truncate(len);
         self.chains.truncate(self.choices.last().map_or(0, |choice| choice.chain_end));
     }
 
-    fn take_back_to(&mut self, path_len: usize) {
+    fn backtrack_to(&mut self, path_len: usize) {
         while self.path.len() > path_len {
             match self.path.pop() {
-                Some(Step::Certain(call)) => self.put_back(call),
+                Some(Step::Certain(call)) => self.unplace(call),
                 Some(Step::Unknown { class, .. }) => {
                     self.used[class as usize] -= 1;
                     self.scarcity.restock(self.model.classes[class as usize].effect.leaves());
@@ -425,7 +425,7 @@ impl<'a> Search<'a> {
     }
 
     /// Undoes [`Self::place`]. Unlinked entries keep their links to their neighbours.
-    fn put_back(&mut self, call: u32) {
+    fn unplace(&mut self, call: u32) {
         let (invoked, returned) = self.entries[call as usize];
         for entry in [returned, invoked] {
             let (prev, next) = (self.prev[entry as usize], self.next[entry as usize]);
@@ -460,7 +460,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn note_arrival(&mut self) {
+    fn record_arrival(&mut self) {
         if self.arrivals.contents.is_empty() {
             let from = self.path.len().saturating_sub(TAIL_LEN);
             self.arrivals.tail = self.path[from..].to_vec();

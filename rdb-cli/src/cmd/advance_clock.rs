@@ -32,7 +32,7 @@ pub(crate) struct AdvanceClock {
 impl AdvanceClock {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client()?;
-        let now_ms = present_unix_ms();
+        let now_ms = now_unix_ms();
         let status = client.cluster_status().await?;
         let late = behind(&status, now_ms.saturating_sub(TOLERATED_MS));
         if late == 0 || !self.yes {
@@ -49,7 +49,7 @@ impl AdvanceClock {
             return Ok(ExitCode::SUCCESS);
         }
         client.advance_clock(now_ms).await?;
-        let status = followed(&client, now_ms, shared.timeout).await?;
+        let status = wait_until_advanced(&client, now_ms, shared.timeout).await?;
         show(shared, &status, now_ms)?;
         let unknown = timestamps(&status).filter(|(_, hybrid_ms, _)| hybrid_ms.is_none());
         match behind(&status, now_ms) + unknown.count() {
@@ -69,7 +69,7 @@ impl AdvanceClock {
     clippy::disallowed_methods,
     reason = "the operator's machine says what the present is; nothing of the store runs here"
 )]
-fn present_unix_ms() -> u64 {
+fn now_unix_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     u64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
@@ -92,7 +92,7 @@ fn behind(status: &ClusterStatusResponse, unix_ms: u64) -> usize {
 }
 
 /// Polls until all stores have advanced or the timeout expires, and returns the last status.
-async fn followed(
+async fn wait_until_advanced(
     client: &Client,
     to_unix_ms: u64,
     timeout: Duration,

@@ -22,7 +22,7 @@ enum Shell {
 impl Completion {
     pub(crate) fn run(&self) -> Result<ExitCode, Error> {
         let mut script = Vec::new();
-        let mut command = files_only_where_meant(CommandLine::command());
+        let mut command = complete_files_only_for_paths(CommandLine::command());
         let generator = match self.shell {
             Shell::Bash => clap_complete::Shell::Bash,
             Shell::Zsh => clap_complete::Shell::Zsh,
@@ -41,7 +41,7 @@ impl Completion {
 
 /// Disables the shells' fallback to file names. An argument that is not a [`std::path::PathBuf`] completes to its
 /// possible values, or to nothing.
-fn files_only_where_meant(command: Command) -> Command {
+fn complete_files_only_for_paths(command: Command) -> Command {
     command
         .mut_args(|arg| {
             let is_unknown = arg.get_value_hint() == ValueHint::Unknown;
@@ -51,7 +51,7 @@ fn files_only_where_meant(command: Command) -> Command {
                 arg
             }
         })
-        .mut_subcommands(files_only_where_meant)
+        .mut_subcommands(complete_files_only_for_paths)
 }
 
 /// Appends fish completions for the possible values of positional arguments.

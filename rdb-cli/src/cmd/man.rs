@@ -18,7 +18,7 @@ impl Man {
         let write = || {
             std::fs::create_dir_all(&self.dir)?;
             for command in [CommandLine::command(), rdb_server::config::Cli::command()] {
-                clap_mangen::generate_to(lists_stay_lists(command), &self.dir)?;
+                clap_mangen::generate_to(indent_list_items(command), &self.dir)?;
             }
             Ok(())
         };
@@ -30,11 +30,11 @@ impl Man {
 }
 
 /// Indents list items, because roff joins lines unless they start with a space.
-fn lists_stay_lists(command: Command) -> Command {
+fn indent_list_items(command: Command) -> Command {
     command
         .mut_args(|arg| match arg.get_long_help().map(ToString::to_string) {
             Some(help) => arg.long_help(help.replace("\n- ", "\n  - ")),
             None => arg,
         })
-        .mut_subcommands(lists_stay_lists)
+        .mut_subcommands(indent_list_items)
 }

@@ -236,9 +236,9 @@ async fn wait(
             ));
             return Ok(None);
         }
-        let is_news =
+        let should_print =
             |(text, at): &(String, Instant)| *text != pending && at.elapsed() >= PROGRESS_INTERVAL;
-        if !pending.is_empty() && printed.as_ref().is_none_or(is_news) {
+        if !pending.is_empty() && printed.as_ref().is_none_or(should_print) {
             exit::note(&format!("flaredb: waiting: {pending}"));
             printed = Some((pending.clone(), Instant::now()));
         }

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_that_is_catching_up_is_not_said_to_have_no_leader() {
+    fn catching_up_is_not_reported_as_leaderless() {
         let text = staleness(3, UNKNOWN_MS);
         assert!(text.contains("has not caught up with a leader"), "{text}");
         assert!(!text.contains("heard of no leader"), "{text}");

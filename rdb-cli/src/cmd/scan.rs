@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watch_goes_on_from_the_first_page_and_only_of_one_region() {
+    fn receipt_keeps_the_first_session_token_within_one_region() {
         let page = |region_id, staleness_bound_ms, session: &'static str| Receipt {
             region_id,
             staleness_bound_ms,
@@ -182,12 +182,12 @@ mod tests {
         all.add(Some(&page(2, 5, "one")));
         all.add(Some(&page(2, 9, "two")));
         all.add(Some(&page(2, 7, "three")));
-        let told: Value = serde_json::from_str(&all.line()).unwrap_or_default();
-        assert_eq!(told["session"], "b25l");
-        assert_eq!(told["staleness_bound_ms"], "9");
+        let printed: Value = serde_json::from_str(&all.line()).unwrap_or_default();
+        assert_eq!(printed["session"], "b25l");
+        assert_eq!(printed["staleness_bound_ms"], "9");
         all.add(Some(&page(3, 0, "four")));
-        let told: Value = serde_json::from_str(&all.line()).unwrap_or_default();
-        assert!(told["session"].is_null() && told["region_id"] == "2");
+        let printed: Value = serde_json::from_str(&all.line()).unwrap_or_default();
+        assert!(printed["session"].is_null() && printed["region_id"] == "2");
         assert_eq!(ScanReceipt::default().line(), "null");
     }
 }

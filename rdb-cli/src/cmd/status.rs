@@ -22,7 +22,7 @@ use rdb_status::view::{Region, keys, name, reports};
 use std::process::ExitCode;
 
 /// The maximum number of namespace rows, so that the output fits on a screen. The rest are only counted.
-const NAMESPACES: usize = 10;
+const MAX_NAMESPACES: usize = 10;
 /// The same limit for eventual namespaces, which take one row per store.
 const EVENTUAL: usize = 5;
 
@@ -92,8 +92,8 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     // List switching namespaces first: they are the most likely to be of interest.
     let mut rows: Vec<_> = answer.namespaces.iter().filter(|row| !row.deleted).collect();
     rows.sort_by_key(|row| (row.attempt <= row.settled_attempt, row.id));
-    let further = rows.len().saturating_sub(NAMESPACES);
-    let namespaces = rows.into_iter().take(NAMESPACES).map(|row| {
+    let further = rows.len().saturating_sub(MAX_NAMESPACES);
+    let namespaces = rows.into_iter().take(MAX_NAMESPACES).map(|row| {
         let target = if row.target == row.mode || row.target == 0 { "" } else { mode(row.target) };
         vec![
             row.name.clone(),
@@ -143,13 +143,13 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     let mut eventual = lag::of(answer);
     // List first the namespaces with lag, conflicts, held writes or differing digests.
     eventual.sort_by_key(|(row, replicas)| {
-        let is_even = |replica: &lag::Replica| {
+        let is_in_sync = |replica: &lag::Replica| {
             replica.lag_writes == Some(0)
                 && replica.conflicts == 0
                 && replica.held.is_empty()
                 && !replica.differs
         };
-        (replicas.iter().all(is_even), row.id)
+        (replicas.iter().all(is_in_sync), row.id)
     });
     if !eventual.is_empty() {
         text += "\n\n";

@@ -26,9 +26,9 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
 /// Between two looks of the thread that waits for keys at whether it is still wanted.
-const KEYS: Duration = Duration::from_millis(100);
+const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Keys that were pressed and not acted on yet; more are waited for.
-const PRESSED: usize = 16;
+const INPUT_QUEUE_LEN: usize = 16;
 
 #[derive(Args, Debug)]
 pub(crate) struct Top {
@@ -98,7 +98,7 @@ struct Monitor {
 
 impl Monitor {
     async fn on(self, terminal: &mut DefaultTerminal) -> Result<(), Error> {
-        let (pressed, mut presses) = mpsc::channel(PRESSED);
+        let (pressed, mut presses) = mpsc::channel(INPUT_QUEUE_LEN);
         let wanted = Arc::new(AtomicBool::new(true));
         let listens = wanted.clone();
         let listener = tokio::task::spawn_blocking(move || listen(&listens, &pressed));
@@ -119,9 +119,9 @@ impl Monitor {
         let (mut before, verdict) = self.first;
         let mut model = Model::of(None, &before, &verdict);
         // Poll in a separate task, so that a held key cannot starve status updates.
-        let (told, mut answers) = mpsc::channel(1);
-        let mut looking = JoinSet::new();
-        looking.spawn(look(self.shared, self.client, self.every, told));
+        let (updates, mut answers) = mpsc::channel(1);
+        let mut poller = JoinSet::new();
+        poller.spawn(poll_loop(self.shared, self.client, self.every, updates));
         loop {
             let show = |frame: &mut ratatui::Frame<'_>| draw(frame, &model, &view);
             terminal.draw(show).map_err(|error| drawing(&error))?;
@@ -150,18 +150,18 @@ impl Monitor {
 }
 
 /// Polls the status until the receiver is dropped.
-async fn look(
+async fn poll_loop(
     shared: Shared,
     client: Client,
     every: Duration,
-    told: mpsc::Sender<Result<Diagnosis, ClientError>>,
+    updates: mpsc::Sender<Result<Diagnosis, ClientError>>,
 ) {
     let mut ticks = interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     loop {
         ticks.tick().await;
-        if told.send(poll(&shared, &client).await).await.is_err() {
+        if updates.send(poll(&shared, &client).await).await.is_err() {
             return;
         }
     }
@@ -175,7 +175,7 @@ fn why(error: &ClientError) -> String {
 /// Reads key presses. Runs on a blocking thread.
 fn listen(wanted: &AtomicBool, pressed: &mpsc::Sender<Press>) {
     while wanted.load(Ordering::Relaxed) {
-        let event = match event::poll(KEYS) {
+        let event = match event::poll(INPUT_POLL_INTERVAL) {
             Ok(false) => continue,
             Ok(true) => event::read(),
             Err(error) => Err(error),
@@ -199,7 +199,7 @@ mod tests {
     use crossterm::event::KeyEvent;
 
     #[test]
-    fn keys_mean_what_the_last_line_says() {
+    fn key_bindings_match_the_help_line() {
         let key = |code, modifiers| press(&Event::Key(KeyEvent::new(code, modifiers)));
         let plain = |code| key(code, KeyModifiers::NONE);
         assert_eq!(plain(KeyCode::Char('q')), Some(Press::Quit));

@@ -87,9 +87,9 @@ impl Watch {
                     close(out)?;
                     // After compaction, the last token cannot be resumed from.
                     if error.reason != Some(Reason::Compacted) {
-                        going_on(&last);
+                        print_resume_token(&last);
                     }
-                    return Err(refused(error));
+                    return Err(with_resume_advice(error));
                 }
                 None => break,
             };
@@ -109,7 +109,7 @@ impl Watch {
             last = message.session;
         }
         close(out)?;
-        going_on(&last);
+        print_resume_token(&last);
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -141,7 +141,7 @@ async fn reader_gone() {
 }
 
 /// Converts an error, adding recovery advice if the requested changes were compacted.
-fn refused(mut error: ClientError) -> Error {
+fn with_resume_advice(mut error: ClientError) -> Error {
     if error.reason == Some(Reason::Compacted) {
         let held = [("oldest_revision", "--from-revision"), ("oldest_session", "--session")];
         let held = held
@@ -168,7 +168,7 @@ fn close(mut out: Output) -> Result<(), Error> {
 }
 
 /// Prints the token to resume from.
-fn going_on(token: &[u8]) {
+fn print_resume_token(token: &[u8]) {
     if !token.is_empty() {
         exit::note(&format!("flaredb: to resume: --session {}", STANDARD.encode(token)));
     }

@@ -70,7 +70,7 @@ pub(super) fn check(evidence: &Evidence) -> Vec<Finding> {
         rejected(&evidence.isolated, evidence.quorum_timeout),
         fresh_reads(&evidence.isolated),
         stale_reads(&evidence.isolated),
-        others_went_on(&evidence.isolated),
+        majority_available(&evidence.isolated),
         replicas(&evidence.replicas),
     ];
     let eventual = cart::check(&evidence.cart);
@@ -181,14 +181,14 @@ fn fresh_reads(isolated: &Isolated) -> Finding {
             "{} linearizable reads of the isolated store returned what had been overwritten",
             isolated.reads_outdated
         ))
-    } else if isolated.reads_refused == 0 {
+    } else if isolated.reads_rejected == 0 {
         Some("no linearizable read was tried on the isolated store: this proves nothing".to_owned())
     } else {
         None
     };
     let seen = format!(
         "{} rejected, {} outdated",
-        grouped(isolated.reads_refused),
+        grouped(isolated.reads_rejected),
         grouped(isolated.reads_outdated)
     );
     finding("an isolated store serves no outdated linearizable read", seen, broken)
@@ -225,7 +225,7 @@ fn stale_reads(isolated: &Isolated) -> Finding {
     finding("its stale reads work and report their age", seen, broken)
 }
 
-fn others_went_on(isolated: &Isolated) -> Finding {
+fn majority_available(isolated: &Isolated) -> Finding {
     const PROMISE: &str = "the majority stays available";
     match &isolated.others_wrote_after {
         Ok(after) => {

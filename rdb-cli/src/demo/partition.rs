@@ -29,7 +29,7 @@ pub(super) struct Isolated {
     /// The time from the partition until the majority acknowledged a write, or the error.
     pub(super) others_wrote_after: Result<Duration, String>,
     /// Linearizable reads that the isolated store rejected.
-    pub(super) reads_refused: u64,
+    pub(super) reads_rejected: u64,
     /// Linearizable reads that returned an overwritten value.
     pub(super) reads_outdated: u64,
     /// The successful stale reads.
@@ -90,12 +90,12 @@ pub(super) async fn observe(
     let ((rejection, wrote_alone), (others_wrote_after, fresh, stale)) =
         tokio::join!(write_alone(history, &there, cut), reads);
     sleep_until(until).await;
-    let ((reads_refused, reads_outdated), (stale_reads, stale_failed)) = (fresh, stale);
+    let ((reads_rejected, reads_outdated), (stale_reads, stale_failed)) = (fresh, stale);
     Ok(Isolated {
         rejection,
         wrote_alone,
         others_wrote_after,
-        reads_refused,
+        reads_rejected,
         reads_outdated,
         stale_reads,
         stale_failed,

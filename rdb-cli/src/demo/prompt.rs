@@ -71,14 +71,14 @@ pub(super) async fn run(cluster: &mut Cluster) -> Result<(), Error> {
             Ok(Command::Quit) => return Ok(()),
             Ok(Command::Nothing) => continue,
             Ok(command) => {
-                obey(command, cluster, &client).await.unwrap_or_else(|error| error.to_string())
+                execute(command, cluster, &client).await.unwrap_or_else(|error| error.to_string())
             }
         };
         output::line(&answer)?;
     }
 }
 
-async fn obey(
+async fn execute(
     command: Command<'_>,
     cluster: &mut Cluster,
     client: &Client,
@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_as_people_type_them() {
+    fn parses_commands_and_rejects_bad_input() {
         let stores: Vec<StoreId> = (1..=3).filter_map(StoreId::new).collect();
         let two = stores[1];
         for (line, command) in [

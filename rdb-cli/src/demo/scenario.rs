@@ -237,7 +237,7 @@ async fn isolate_the_leader(
             spent(rejection.after),
             rejection.reached,
             rejection.needed,
-            seen.reads_refused
+            seen.reads_rejected
         ))?,
         None => screen.say(format!("store {victim} never said NO_QUORUM"))?,
     }

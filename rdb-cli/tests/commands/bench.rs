@@ -17,7 +17,7 @@ async fn names(client: &Client) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_reports_and_leaves_the_cluster_as_it_was() {
+async fn bench_reports_results_and_leaves_the_cluster_unchanged() {
     let cluster = start(1, &["--max-value", "1KiB"]).await;
     let (at, client) = (endpoints(&cluster), client(&cluster));
     json(&at, &["put", "key/0000000000", "mine"]);

@@ -140,7 +140,7 @@ async fn status_shows_round_trips() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancel_and_a_dismissal_say_when_there_was_nothing_to_do() {
+async fn cancel_and_dismiss_report_no_ops() {
     let cluster = start(1, &[]).await;
     let endpoint = cluster.addr(0).to_string();
     let cancel = run(&endpoint, &["ns", "set-mode", "default", "--cancel", "-o", "raw"]);

@@ -35,7 +35,7 @@ fn deep(cluster: &Cluster, timeout: &str) -> (Ran, Vec<String>) {
 /// Waits until RocksDB has no reason to compact the file of the key `100`, which would stop a corrupt store.
 ///
 /// When a snapshot is released, RocksDB rewrites new bottommost files once, to zero their sequence numbers.
-async fn settle(cluster: &Cluster, store: usize) {
+async fn wait_for_compaction(cluster: &Cluster, store: usize) {
     let is_rewritten = |file: std::fs::DirEntry| {
         let bytes = std::fs::read(file.path()).unwrap_or_default();
         let holds = |text: &[u8]| bytes.windows(text.len()).any(|it| it == text);
@@ -60,7 +60,7 @@ async fn damage(cluster: &Cluster, store: usize) -> Result<String, String> {
 async fn deep_verify_finds_a_flipped_bit_that_the_digests_and_the_block_cache_hide() {
     let cluster = start(3, &[]).await;
     let value = fill(&cluster).await;
-    settle(&cluster, 1).await;
+    wait_for_compaction(&cluster, 1).await;
     let store = client(&cluster).on_endpoint(1);
     let read = async || store.get("default", "100", ReadOptions::default()).await;
     read().await.unwrap();
@@ -84,7 +84,7 @@ async fn the_advice_of_status_repairs_a_corrupt_store() {
     let value = fill(&cluster).await;
     put_all(&client(&cluster).on_endpoint(1), "cart", [(b"item".to_vec(), b"1".to_vec())]).await;
     let before = records(&client(&cluster), "default").await;
-    settle(&cluster, 1).await;
+    wait_for_compaction(&cluster, 1).await;
     flip_bit(cluster.node(1).data_dir(), &value[4000..4016]).await.unwrap();
     assert_eq!(deep(&cluster, "30s").0.code, 1);
 
@@ -143,7 +143,7 @@ fn deep_verify_asks_to_upgrade_a_store_without_the_service() {
 async fn the_background_scrub_finds_a_flipped_bit_without_any_read() {
     let cluster = start(1, &["--scrub-interval", "200ms"]).await;
     let value = fill(&cluster).await;
-    settle(&cluster, 0).await;
+    wait_for_compaction(&cluster, 0).await;
     let completed = async || ensure(cluster.metric(0, COMPLETED).await? > 0.0, "none has");
     let waited = eventually(TIMEOUT, "a scrub completes", completed).await;
     waited.unwrap();

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_deadline_tells_what_was_sent_from_what_was_not() {
+    async fn deadline_error_distinguishes_sent_from_unsent() {
         let (session, mut batcher, _end) =
             Session::parts("a:1", &ClientOptions::default(), 1 << 20);
         let mut sent = pin!(session.call(put(b"1"), soon()));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_too_late_is_not_sent_any_more() {
+    async fn expired_operations_are_not_sent() {
         let (session, mut batcher, _end) =
             Session::parts("a:1", &ClientOptions::default(), 1 << 20);
         let mut late = pin!(session.call(put(b"1"), soon()));
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_caller_that_goes_away_leaves_nothing_behind() {
+    async fn dropped_caller_leaves_no_table_entry() {
         let (session, mut batcher, _end) =
             Session::parts("a:1", &ClientOptions::default(), 1 << 20);
         let (mut sent, mut stays) =
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn messages_close_before_they_grow_too_large() {
+    async fn messages_respect_byte_and_operation_limits() {
         let options =
             ClientOptions { max_batch_bytes: 250, max_batch_ops: 3, ..ClientOptions::default() };
         let (session, mut batcher, _end) = Session::parts("a:1", &options, options.max_batch_bytes);

@@ -35,11 +35,11 @@ impl Timeouts {
         Timeouts { to, each, timer }
     }
 
-    fn begin_anew(&mut self) {
+    fn restart(&mut self) {
         self.timer.as_mut().reset(Instant::now() + self.each);
     }
 
-    fn poll_over(&mut self, context: &mut Context<'_>) -> Poll<RpcError> {
+    fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<RpcError> {
         ready!(self.timer.as_mut().poll(context));
         let (to, ms) = (self.to, self.each.as_millis());
         let why = format!("timed out after {ms} ms");
@@ -55,7 +55,7 @@ pub(crate) struct AppendStream<S, F> {
     window: usize,
     /// `None` if each request has its own deadline.
     patience: Option<Timeouts>,
-    under_way: FuturesOrdered<BoxFuture<'static, Answer>>,
+    in_flight: FuturesOrdered<BoxFuture<'static, Answer>>,
     failed: bool,
 }
 
@@ -77,24 +77,24 @@ where
             send,
             window,
             patience,
-            under_way: FuturesOrdered::new(),
+            in_flight: FuturesOrdered::new(),
             failed: false,
         }
     }
 
     /// Sends ready requests until the window is full.
     fn fill(&mut self, context: &mut Context<'_>) {
-        while self.under_way.len() < self.window
+        while self.in_flight.len() < self.window
             && let Some(requests) = &mut self.requests
         {
             match requests.poll_next_unpin(context) {
                 Poll::Ready(Some(request)) => {
-                    if self.under_way.is_empty()
+                    if self.in_flight.is_empty()
                         && let Some(patience) = &mut self.patience
                     {
-                        patience.begin_anew();
+                        patience.restart();
                     }
-                    self.under_way.push_back((self.send)(request));
+                    self.in_flight.push_back((self.send)(request));
                 }
                 Poll::Ready(None) => self.requests = None,
                 Poll::Pending => return,
@@ -116,12 +116,12 @@ where
             return Poll::Ready(None);
         }
         this.fill(context);
-        let mut next = this.under_way.poll_next_unpin(context);
+        let mut next = this.in_flight.poll_next_unpin(context);
         if let Some(patience) = &mut this.patience {
             match &next {
-                Poll::Ready(_) => patience.begin_anew(),
+                Poll::Ready(_) => patience.restart(),
                 Poll::Pending => {
-                    let over = patience.poll_over(context);
+                    let over = patience.poll_expired(context);
                     next = over.map(|error| Some(Err(error)));
                 }
             }
@@ -132,7 +132,7 @@ where
                 if this.failed {
                     // Abandon the remaining requests.
                     this.requests = None;
-                    this.under_way = FuturesOrdered::new();
+                    this.in_flight = FuturesOrdered::new();
                 }
                 Poll::Ready(Some(answer))
             }
@@ -230,8 +230,8 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_ends_the_stream_and_takes_nothing_more() {
-        for refusal in [
+    fn rejection_ends_the_stream_and_stops_sending() {
+        for rejection in [
             StreamAppendError::Conflict(log_id(1, 0)),
             StreamAppendError::HigherVote(Vote::new(9, 2)),
         ] {
@@ -239,8 +239,8 @@ mod tests {
             let requests = futures::stream::iter((0..9).map(request));
             let mut stream = AppendStream::new(requests, 2, None, sender(&sent));
             assert!(stream.next().now_or_never().is_none());
-            answer(&sent, 0, Err(refusal.clone()));
-            assert_eq!(stream.next().now_or_never().unwrap().unwrap().unwrap(), Err(refusal));
+            answer(&sent, 0, Err(rejection.clone()));
+            assert_eq!(stream.next().now_or_never().unwrap().unwrap().unwrap(), Err(rejection));
             assert!(stream.next().now_or_never().unwrap().is_none());
             assert_eq!(sent_indexes(&sent), [0, 1]);
         }

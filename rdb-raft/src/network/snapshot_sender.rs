@@ -70,9 +70,9 @@ impl Transfer<'_> {
             ));
         };
         let settings = &self.outbound.settings;
-        let way = frozen.snapshots_in_flight().begin();
+        let in_flight = frozen.snapshots_in_flight().begin();
         // Set once the receiver loses its progress. The log is not retained for a receiver that keeps restarting.
-        let mut began_anew = false;
+        let mut receiver_restarted = false;
         let mut reader = frozen.reader();
         let mut id = frozen.id().to_owned();
         let mut offset = 0;
@@ -102,15 +102,15 @@ impl Transfer<'_> {
             };
             let end = piece.offset + piece.data.len() as u64;
             let is_done = piece.done;
-            let patience = if is_done {
+            let stall_timeout = if is_done {
                 settings.snapshot_stall.max(self.install_timeout)
             } else {
                 settings.snapshot_stall
             };
-            if offset > 0 && !began_anew {
-                way.goes_on_for(patience.saturating_sub(now() - last_progress));
+            if offset > 0 && !receiver_restarted {
+                in_flight.hold_log_for(stall_timeout.saturating_sub(now() - last_progress));
             }
-            let sent = match self.send_piece(&id, piece).await {
+            let sent = match self.send_chunk(&id, piece).await {
                 Err(error @ TransportError::Unreachable { .. }) if offset == 0 => {
                     return Err(streaming_error(rpc_error(error)));
                 }
@@ -128,7 +128,7 @@ impl Transfer<'_> {
                     }
                     if reply.installed {
                         tracing::info!(region, term, to = %self.to, snapshot = %id, bytes = end, "snapshot sent and installed");
-                        way.arrived();
+                        in_flight.arrived();
                         return Ok(SnapshotResponse::new(self.vote));
                     }
                     offset = reply.received;
@@ -138,7 +138,7 @@ impl Transfer<'_> {
                         continue;
                     }
                     // The receiver restarted the transfer, or did not accept the chunk.
-                    began_anew |= offset == 0;
+                    receiver_restarted |= offset == 0;
                     let why =
                         format!("store {} wants offset {offset} after it was sent {end}", self.to);
                     StreamingError::Network(NetworkError::from_string(why))
@@ -146,8 +146,8 @@ impl Transfer<'_> {
                 Err(error) => {
                     // The receiver has all chunks, so a long install is not a stall.
                     if is_done
-                        && let TransportError::Refused(refusal) = &error
-                        && refusal.metadata.contains_key(INSTALLING)
+                        && let TransportError::Refused(rejection) = &error
+                        && rejection.metadata.contains_key(INSTALLING)
                     {
                         last_progress = now();
                     }
@@ -155,7 +155,7 @@ impl Transfer<'_> {
                 }
             };
             let stalled = now() - last_progress;
-            if stalled >= patience {
+            if stalled >= stall_timeout {
                 return Err(failure);
             }
             tracing::debug!(region = self.outbound.region.0, to = %self.to, offset, %failure, "could not send a snapshot chunk");
@@ -169,7 +169,7 @@ impl Transfer<'_> {
         Some(last.leader_id.term)
     }
 
-    async fn send_piece(
+    async fn send_chunk(
         &self,
         id: &str,
         piece: Chunk,

@@ -30,15 +30,15 @@ fn frozen() -> FrozenSnapshot {
     snapshot
 }
 
-fn pieces(reader: &mut SnapshotReader, mut offset: u64, max_bytes: usize) -> Vec<Chunk> {
-    let mut pieces = Vec::new();
+fn chunks(reader: &mut SnapshotReader, mut offset: u64, max_bytes: usize) -> Vec<Chunk> {
+    let mut chunks = Vec::new();
     loop {
-        let piece = reader.read(offset, max_bytes).unwrap().unwrap();
-        assert_eq!(piece.offset, offset);
-        offset += piece.data.len() as u64;
-        pieces.push(piece);
-        if pieces.last().is_some_and(|piece| piece.done) {
-            return pieces;
+        let chunk = reader.read(offset, max_bytes).unwrap().unwrap();
+        assert_eq!(chunk.offset, offset);
+        offset += chunk.data.len() as u64;
+        chunks.push(chunk);
+        if chunks.last().is_some_and(|chunk| chunk.done) {
+            return chunks;
         }
     }
 }
@@ -49,7 +49,7 @@ fn received(stream: Vec<u8>) -> Vec<Result<SnapshotItem, StorageError>> {
 }
 
 #[test]
-fn what_is_sent_in_pieces_is_what_was_frozen() {
+fn chunks_reassemble_to_the_frozen_records() {
     let own: Vec<_> = SnapshotData::Frozen(frozen()).into_records().map(Result::unwrap).collect();
     assert_eq!(own.len(), 110);
     assert_eq!(
@@ -61,26 +61,26 @@ fn what_is_sent_in_pieces_is_what_was_frozen() {
         Some((Family::Region, vec![9]))
     );
     for max_bytes in [1, 100, 1000, 1 << 20] {
-        let sent = pieces(&mut frozen().reader(), 0, max_bytes);
-        assert!(sent.iter().all(|piece| piece.data.len() < max_bytes + 120));
-        let stream = sent.iter().flat_map(|piece| piece.data.to_vec()).collect();
+        let sent = chunks(&mut frozen().reader(), 0, max_bytes);
+        assert!(sent.iter().all(|chunk| chunk.data.len() < max_bytes + 120));
+        let stream = sent.iter().flat_map(|chunk| chunk.data.to_vec()).collect();
         let back: Vec<_> = received(stream).into_iter().map(Result::unwrap).collect();
         assert_eq!(back, own, "pieces of {max_bytes}");
     }
 }
 
 #[test]
-fn a_transfer_goes_on_at_any_offset_it_had_reached() {
-    let whole = pieces(&mut frozen().reader(), 0, 300);
+fn transfer_resumes_at_any_chunk_offset() {
+    let whole = chunks(&mut frozen().reader(), 0, 300);
     assert!(whole.len() > 10);
-    for (nth, piece) in whole.iter().enumerate() {
+    for (nth, chunk) in whole.iter().enumerate() {
         // A new reader, as after a sender restart. It then rereads a lost chunk, and continues.
         let mut reader = frozen().reader();
-        assert_eq!(reader.read(piece.offset, 300).unwrap().as_ref(), Some(piece));
-        assert_eq!(reader.read(piece.offset, 300).unwrap().as_ref(), Some(piece));
-        let next = piece.offset + piece.data.len() as u64;
-        if !piece.done {
-            assert_eq!(pieces(&mut reader, next, 300), whole[nth + 1..]);
+        assert_eq!(reader.read(chunk.offset, 300).unwrap().as_ref(), Some(chunk));
+        assert_eq!(reader.read(chunk.offset, 300).unwrap().as_ref(), Some(chunk));
+        let next = chunk.offset + chunk.data.len() as u64;
+        if !chunk.done {
+            assert_eq!(chunks(&mut reader, next, 300), whole[nth + 1..]);
         }
     }
     let mut reader = frozen().reader();
@@ -89,23 +89,23 @@ fn a_transfer_goes_on_at_any_offset_it_had_reached() {
 }
 
 #[test]
-fn an_empty_snapshot_is_one_empty_piece() {
+fn empty_snapshot_is_one_empty_chunk() {
     let engine = MemoryEngine::new();
     for ranges in [vec![], vec![(Family::Data, KeyRange::all())]] {
         let snapshot = FrozenSnapshot::new("s", engine.snapshot(), ranges);
-        let sent = pieces(&mut snapshot.reader(), 0, 100);
+        let sent = chunks(&mut snapshot.reader(), 0, 100);
         assert_eq!(sent, [Chunk { offset: 0, data: Bytes::new(), done: true }]);
     }
     assert_eq!(received(vec![]).len(), 0);
 }
 
 #[test]
-fn a_damaged_stream_is_an_error_and_then_the_end() {
-    let whole: Vec<u8> = pieces(&mut frozen().reader(), 0, 1 << 20).remove(0).data.to_vec();
-    let cut = received(whole[..whole.len() - 1].to_vec());
-    assert_eq!(cut.len(), 110);
-    assert!(cut.last().unwrap().as_ref().unwrap_err().is_corruption());
-    assert_eq!(cut.iter().filter(|item| item.is_err()).count(), 1);
+fn corrupt_stream_yields_one_error_and_ends() {
+    let whole: Vec<u8> = chunks(&mut frozen().reader(), 0, 1 << 20).remove(0).data.to_vec();
+    let truncated = received(whole[..whole.len() - 1].to_vec());
+    assert_eq!(truncated.len(), 110);
+    assert!(truncated.last().unwrap().as_ref().unwrap_err().is_corruption());
+    assert_eq!(truncated.iter().filter(|item| item.is_err()).count(), 1);
 
     let huge = received(vec![0xff; 30]);
     assert!(huge[0].as_ref().unwrap_err().is_corruption());

@@ -129,21 +129,21 @@ impl Faults {
         self.state.lock().cut.contains(&(from, to))
     }
 
-    fn fate(&self, from: StoreId, to: StoreId, lane: Lane) -> CallFaults {
+    fn draw_faults(&self, from: StoreId, to: StoreId, lane: Lane) -> CallFaults {
         let mut state = self.state.lock();
         let State { delay, loss_percent, generators, .. } = &mut *state;
         let generator = generators
             .entry((from, to, lane))
             .or_insert_with(|| SplitMix64::for_lane(self.seed, from, to, lane));
         // Always draw four numbers, so that the nth call gets the same ones whichever faults are on.
-        let mut passage = || {
+        let mut draw_message = || {
             let (loss, fraction) = (generator.below(100), generator.below(1 << 20));
             let spread = delay.end().saturating_sub(*delay.start());
             let delay =
                 delay.start().saturating_add(spread.mul_f64(fraction as f64 / f64::from(1 << 20)));
             MessageFaults { lost: loss < u64::from(*loss_percent), delay: delay.min(MAX_WAIT) }
         };
-        CallFaults { request: passage(), answer: passage() }
+        CallFaults { request: draw_message(), answer: draw_message() }
     }
 }
 
@@ -162,7 +162,7 @@ struct Queue {
     /// The arrival time of the last request. The next must not arrive earlier.
     last: Instant,
     /// Requests that the task has not passed on yet. At zero, an undelayed request skips the queue.
-    under_way: Arc<AtomicUsize>,
+    in_flight: Arc<AtomicUsize>,
 }
 
 struct Delayed {
@@ -190,9 +190,9 @@ impl FaultyTransport {
         // The count drops only after the inner transport has taken a request, so at zero there is nothing to overtake.
         // The lock stops later requests from overtaking this one.
         if at_once
-            && (reorder || queue.is_none_or(|queue| queue.under_way.load(Ordering::Acquire) == 0))
+            && (reorder || queue.is_none_or(|queue| queue.in_flight.load(Ordering::Acquire) == 0))
         {
-            return delayed.hand_over(&self.inner);
+            return delayed.send_now(&self.inner);
         }
         let (me, inner, faults) = (self.me, Arc::clone(&self.inner), Arc::clone(&self.faults));
         if reorder {
@@ -202,22 +202,22 @@ impl FaultyTransport {
         }
         let queue = queues.entry((delayed.to, delayed.lane)).or_insert_with(|| {
             let (requests, mut receiver) = mpsc::channel::<Delayed>(QUEUED);
-            let under_way = Arc::new(AtomicUsize::new(0));
-            let count = Arc::clone(&under_way);
+            let in_flight = Arc::new(AtomicUsize::new(0));
+            let count = Arc::clone(&in_flight);
             let task = tokio::spawn(async move {
                 while let Some(delayed) = receiver.recv().await {
                     delayed.deliver(me, &inner, &faults).await;
                     count.fetch_sub(1, Ordering::Release);
                 }
             });
-            Queue { requests, task: task.abort_handle(), last: Instant::now(), under_way }
+            Queue { requests, task: task.abort_handle(), last: Instant::now(), in_flight }
         });
         queue.last = queue.last.max(delayed.arrives);
         delayed.arrives = queue.last;
-        queue.under_way.fetch_add(1, Ordering::Relaxed);
+        queue.in_flight.fetch_add(1, Ordering::Relaxed);
         if queue.requests.try_send(delayed).is_err() {
             // The queue is full, so drop the request silently, as a network would.
-            queue.under_way.fetch_sub(1, Ordering::Relaxed);
+            queue.in_flight.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -227,11 +227,11 @@ impl Delayed {
     async fn deliver(self, me: StoreId, inner: &SharedTransport, faults: &Faults) {
         sleep_until(self.arrives).await;
         if !faults.is_cut(me, self.to) {
-            self.hand_over(inner);
+            self.send_now(inner);
         }
     }
 
-    fn hand_over(self, inner: &SharedTransport) {
+    fn send_now(self, inner: &SharedTransport) {
         let left = self.deadline.saturating_duration_since(Instant::now());
         // The request is sent even if the caller has stopped waiting.
         let _ = self.sent.send(inner.call(self.to, self.lane, self.region, self.request, left));
@@ -249,10 +249,10 @@ impl Transport for FaultyTransport {
     ) -> BoxFuture<'static, Answer> {
         let now = Instant::now();
         let deadline = now + timeout.min(MAX_WAIT);
-        let fate = self.faults.fate(self.me, to, lane);
+        let draw_faults = self.faults.draw_faults(self.me, to, lane);
         let (sent, answer) = oneshot::channel();
-        if !fate.request.lost && !self.faults.is_cut(self.me, to) {
-            let arrives = now + fate.request.delay;
+        if !draw_faults.request.lost && !self.faults.is_cut(self.me, to) {
+            let arrives = now + draw_faults.request.delay;
             self.send(Delayed { arrives, to, lane, region, request, deadline, sent });
         }
         let (me, faults) = (self.me, Arc::clone(&self.faults));
@@ -260,11 +260,11 @@ impl Transport for FaultyTransport {
             let arrival = async {
                 let answer = answer.await.ok()?.await;
                 // A partition also hides errors of the inner transport.
-                if fate.answer.lost || faults.is_cut(to, me) {
+                if draw_faults.answer.lost || faults.is_cut(to, me) {
                     return None;
                 }
-                if fate.answer.delay > Duration::ZERO {
-                    sleep(fate.answer.delay).await;
+                if draw_faults.answer.delay > Duration::ZERO {
+                    sleep(draw_faults.answer.delay).await;
                 }
                 (!faults.is_cut(to, me)).then_some(answer)
             };

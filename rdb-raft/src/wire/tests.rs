@@ -5,7 +5,7 @@ use crate::log_id as id;
 use prost::Message;
 
 /// Encodes and decodes a message, to get what another store would read.
-fn again<M: Message + Default>(message: M) -> M {
+fn round_trip<M: Message + Default>(message: M) -> M {
     M::decode(message.encode_to_vec().as_slice()).unwrap()
 }
 
@@ -26,29 +26,29 @@ fn entries() -> Vec<Entry> {
 }
 
 #[test]
-fn ids_votes_entries_and_memberships_come_back_as_they_went() {
-    assert_eq!(log_id(&again(log_id_to_wire(&id(7, 9)))), id(7, 9));
+fn ids_votes_entries_and_memberships_round_trip() {
+    assert_eq!(log_id(&round_trip(log_id_to_wire(&id(7, 9)))), id(7, 9));
     for original in [Vote::new(0, 0), Vote::new(5, 2), Vote::new_committed(5, 2)] {
-        assert_eq!(vote(&again(vote_to_wire(&original))), original);
+        assert_eq!(vote(&round_trip(vote_to_wire(&original))), original);
     }
     for original in entries() {
-        assert_eq!(entry(again(entry_to_wire(&original))).unwrap(), original);
+        assert_eq!(entry(round_trip(entry_to_wire(&original))).unwrap(), original);
     }
     for original in
         [StoredMembership::default(), StoredMembership::new(Some(id(4, 11)), some_membership())]
     {
         assert_eq!(
-            stored_membership(&again(stored_membership_to_wire(&original))).unwrap(),
+            stored_membership(&round_trip(stored_membership_to_wire(&original))).unwrap(),
             original
         );
         let meta = crate::SnapshotMeta { last_log_id: Some(id(4, 20)), last_membership: original };
-        let wire = again(snapshot_meta_to_wire(&meta, "s"));
+        let wire = round_trip(snapshot_meta_to_wire(&meta, "s"));
         assert_eq!((wire.snapshot_id.as_str(), snapshot_meta(&wire).unwrap()), ("s", meta));
     }
 }
 
 #[test]
-fn requests_come_back_as_they_went() {
+fn requests_round_trip() {
     for prev_log_id in [None, Some(id(2, 7))] {
         let entries = match prev_log_id {
             None => vec![Entry { log_id: id(1, 0), payload: EntryPayload::Blank }],
@@ -62,7 +62,7 @@ fn requests_come_back_as_they_went() {
         };
         let view = QuorumView::new();
         view.set(17);
-        let wire = again(append_to_wire(&request, &view));
+        let wire = round_trip(append_to_wire(&request, &view));
         assert_eq!((wire.quorum_age_ms, wire.growing), (17, true));
         let back = append(wire).unwrap();
         assert_eq!(
@@ -74,16 +74,16 @@ fn requests_come_back_as_they_went() {
     for leadership_transfer in [false, true] {
         let (vote, last_log_id) = (Vote::new(9, 3), Some(id(8, 80)));
         let request = VoteRequest::<TypeConfig> { vote, last_log_id, leadership_transfer };
-        assert_eq!(vote_request(&again(vote_request_to_wire(&request))).unwrap(), request);
+        assert_eq!(vote_request(&round_trip(vote_request_to_wire(&request))).unwrap(), request);
     }
     let reply = VoteResponse::<TypeConfig>::new(Vote::new(9, 3), Some(id(8, 80)), true);
-    assert_eq!(vote_reply(&again(vote_reply_to_wire(&reply))).unwrap(), reply);
+    assert_eq!(vote_reply(&round_trip(vote_reply_to_wire(&reply))).unwrap(), reply);
     let request = TransferLeaderRequest::<TypeConfig>::new(Vote::new_committed(9, 3), 2, None);
-    assert_eq!(transfer(&again(transfer_to_wire(&request))).unwrap(), request);
+    assert_eq!(transfer(&round_trip(transfer_to_wire(&request))).unwrap(), request);
 }
 
 #[test]
-fn every_answer_to_an_append_comes_back_as_it_went() {
+fn append_replies_round_trip() {
     let (prev, last) = (Some(id(1, 4)), Some(id(2, 9)));
     for result in [
         Ok(last),
@@ -92,13 +92,13 @@ fn every_answer_to_an_append_comes_back_as_it_went() {
         Err(StreamAppendError::Conflict(id(1, 4))),
         Err(StreamAppendError::HigherVote(Vote::new(3, 2))),
     ] {
-        let wire = again(append_reply_to_wire(&result, last));
+        let wire = round_trip(append_reply_to_wire(&result, last));
         assert_eq!(append_reply(&wire, prev, last).unwrap(), result);
     }
 }
 
 #[test]
-fn what_cannot_be_is_refused_and_does_not_panic() {
+fn invalid_messages_are_rejected_without_a_panic() {
     let wrong_reply = |wire: raft::AppendReply| {
         append_reply(&wire, None, Some(id(2, 9))).unwrap_err().to_string()
     };

@@ -91,7 +91,7 @@ impl Net {
         handler.handle(store_id(from), REGION, request, Duration::from_secs(1))
     }
 
-    pub(crate) fn most_appends_under_way(&self) -> usize {
+    pub(crate) fn peak_appends_in_flight(&self) -> usize {
         self.state.lock().appends.1
     }
 

@@ -33,7 +33,7 @@ async fn a_thousand_writes_reach_all_three() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_cut_off_is_replaced_and_rejoins() {
+async fn a_partitioned_leader_is_replaced_and_rejoins() {
     let cluster = cluster(RaftSettings::default()).await;
     cluster.write_all(&[1, 2, 3], keys("before", 100)).await;
     let old = cluster.leader(&[1, 2, 3]).await;
@@ -58,7 +58,7 @@ async fn a_leader_that_is_cut_off_is_replaced_and_rejoins() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_others_go_on_within_a_second_at_the_median() {
+async fn median_failover_takes_under_a_second() {
     let mut pauses = Vec::new();
     for _ in 0..9 {
         let mut cluster = cluster(RaftSettings::default()).await;
@@ -77,7 +77,7 @@ async fn the_others_go_on_within_a_second_at_the_median() {
 
 /// With pre-vote, a partitioned replica's elections do not raise the term.
 #[tokio::test(start_paused = true)]
-async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
+async fn a_rejoining_follower_does_not_depose_the_leader() {
     let cluster = cluster(RaftSettings::default()).await;
     let leader = cluster.leader(&[1, 2, 3]).await;
     let term = cluster.metrics(leader).current_term;
@@ -93,7 +93,7 @@ async fn a_follower_that_was_cut_off_does_not_depose_the_leader() {
 /// The leader's heartbeats arrive but the responses are lost. The heartbeats must not stop the followers from electing
 /// a new leader.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_can_speak_but_not_hear_is_replaced() {
+async fn a_leader_that_can_send_but_not_receive_is_replaced() {
     let cluster = cluster(RaftSettings::default()).await;
     let deaf = cluster.leader(&[1, 2, 3]).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != deaf).collect();
@@ -110,15 +110,15 @@ async fn a_leader_that_can_speak_but_not_hear_is_replaced() {
 /// Regression: a paused leader was replaced, and served a stale read when it resumed. It had mistaken a delayed
 /// response for the response to a later message.
 #[tokio::test(start_paused = true)]
-async fn who_was_replaced_is_not_followed_whatever_it_takes_itself_for() {
+async fn a_deposed_leader_cannot_confirm_leadership() {
     let cluster = cluster(RaftSettings::default()).await;
     let old = cluster.leader(&[1, 2, 3]).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
     let voters = [BTreeSet::from([1, 2, 3])];
     let is_followed = async |id: u64, vote: Vote| {
         let mut followers = Followers::new(cluster.stores[&id].network.clone());
-        let patience = Duration::from_millis(500);
-        followers.follow(id, vote, &voters, patience).await
+        let timeout = Duration::from_millis(500);
+        followers.follow(id, vote, &voters, timeout).await
     };
     let vote = cluster.metrics(old).vote;
     assert!(is_followed(old, vote).await);
@@ -132,7 +132,7 @@ async fn who_was_replaced_is_not_followed_whatever_it_takes_itself_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn latency_of_a_wan_is_hidden_by_many_appends_at_once() {
+async fn pipelined_appends_hide_wan_latency() {
     let settings = RaftSettings {
         heartbeat: Duration::from_millis(200),
         election_min: Duration::from_millis(800),
@@ -149,13 +149,13 @@ async fn latency_of_a_wan_is_hidden_by_many_appends_at_once() {
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
     // Two followers with a window each.
     let window = NetworkSettings::default().append_window;
-    let most = cluster.net.most_appends_under_way();
+    let most = cluster.net.peak_appends_in_flight();
     assert!((window / 2..=2 * window).contains(&most), "{most} appends were under way");
     all_present(&cluster.converged().await, &keys("a", 400));
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_killed_at_once_come_back_with_all_that_was_acknowledged() {
+async fn acknowledged_writes_survive_a_full_cluster_crash() {
     let mut cluster = cluster(short_log()).await;
     let mut acknowledged = Vec::new();
     for round in 0..5 {
@@ -179,7 +179,7 @@ async fn all_killed_at_once_come_back_with_all_that_was_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_was_away_beyond_the_log_is_filled_by_a_snapshot() {
+async fn a_store_behind_the_purged_log_catches_up_by_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let network = NetworkSettings { snapshot_chunk_bytes: 10_000, ..NetworkSettings::default() };
     let spool = Arc::new(FileSpool::new(dir.path()).unwrap());
@@ -245,7 +245,7 @@ async fn a_replica_votes_and_acknowledges_entries_while_it_installs_a_snapshot()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_goes_on_after_a_broken_connection() {
+async fn a_snapshot_resumes_after_a_broken_connection() {
     let network = NetworkSettings { snapshot_chunk_bytes: 10_000, ..NetworkSettings::default() };
     let mut cluster = Cluster::formed(short_log(), network, Arc::new(MemorySpool::default())).await;
     let leader = cluster.leader(&[1, 2, 3]).await;
@@ -276,7 +276,7 @@ async fn a_snapshot_goes_on_after_a_broken_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leadership_can_be_handed_over() {
+async fn leadership_can_be_transferred() {
     let cluster = cluster(RaftSettings::default()).await;
     let old = cluster.leader(&[1, 2, 3]).await;
     let next = (1..=3).find(|id| *id != old).unwrap();
@@ -290,7 +290,7 @@ async fn leadership_can_be_handed_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_makes_no_sense_is_refused_and_harms_nobody() {
+async fn invalid_requests_are_rejected_without_side_effects() {
     let cluster = cluster(RaftSettings::default()).await;
     let leader = cluster.leader(&[1, 2, 3]).await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
@@ -315,8 +315,8 @@ async fn what_makes_no_sense_is_refused_and_harms_nobody() {
         Body::SnapshotChunk(raft::SnapshotChunk { vote: Some(elected), ..Default::default() }),
     ] {
         for to in [leader, follower] {
-            let refusal = cluster.net.ask(3, to, request.clone()).await.unwrap_err();
-            assert_eq!(refusal.reason, Reason::InvalidArgument, "{request:?}");
+            let error = cluster.net.ask(3, to, request.clone()).await.unwrap_err();
+            assert_eq!(error.reason, Reason::InvalidArgument, "{request:?}");
         }
     }
     assert_eq!(cluster.leader(&[1, 2, 3]).await, leader);
@@ -325,7 +325,7 @@ async fn what_makes_no_sense_is_refused_and_harms_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_stopped_says_that_it_is_not_ready() {
+async fn a_stopped_replica_returns_not_ready() {
     let cluster = cluster(RaftSettings::default()).await;
     let leader = cluster.leader(&[1, 2, 3]).await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
@@ -340,9 +340,9 @@ async fn a_replica_that_stopped_says_that_it_is_not_ready() {
         Body::PreVote(raft::VoteRequest { vote, ..Default::default() }),
         Body::TransferLeader(raft::TransferLeaderRequest { from: vote, ..Default::default() }),
     ] {
-        let refusal = cluster.net.ask(leader, follower, request.clone()).await.unwrap_err();
-        assert_eq!(refusal.reason, Reason::NotReady, "{request:?}");
-        assert!(refusal.message.contains("region 7"), "{}", refusal.message);
+        let error = cluster.net.ask(leader, follower, request.clone()).await.unwrap_err();
+        assert_eq!(error.reason, Reason::NotReady, "{request:?}");
+        assert!(error.message.contains("region 7"), "{}", error.message);
     }
 }
 
@@ -359,7 +359,7 @@ async fn the_queue_of_appends_is_bounded() {
     let (taken, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
     assert!((100..1000).contains(&taken.len()), "{} were taken", taken.len());
     assert!(
-        refused.iter().all(|refusal| refusal.as_ref().unwrap_err().reason == Reason::Overloaded)
+        refused.iter().all(|error| error.as_ref().unwrap_err().reason == Reason::Overloaded)
     );
     assert!(cluster.net.ask(leader, follower, Body::Append(append.clone())).await.is_ok());
 }

@@ -187,7 +187,7 @@ async fn entries_and_votes_of_two_regions_share_one_sync() {
 }
 
 #[tokio::test]
-async fn a_power_loss_takes_nothing_that_was_acknowledged() {
+async fn acknowledged_entries_survive_power_loss() {
     for keep in 0..3 {
         let mut bench = Bench::new();
         let vote = Vote::new_committed(1, 1);
@@ -218,7 +218,7 @@ async fn a_power_loss_takes_nothing_that_was_acknowledged() {
 
 /// A replica that loses its vote could vote twice in one term.
 #[tokio::test]
-async fn a_vote_is_on_the_disk_when_the_call_returns_and_not_known_before() {
+async fn a_vote_is_visible_only_once_durable() {
     let mut bench = Bench::new();
     bench.save_vote(Vote::new(1, 1)).await;
     bench = bench.crash(0);
@@ -236,7 +236,7 @@ async fn a_vote_is_on_the_disk_when_the_call_returns_and_not_known_before() {
 /// Truncation and purge do not wait for a sync, and the commit index joins the next write. Any surviving prefix of
 /// these writes must be a valid log.
 #[tokio::test]
-async fn whatever_prefix_of_the_writes_survives_is_a_log() {
+async fn any_surviving_prefix_of_writes_is_a_valid_log() {
     for keep in 0..5 {
         let mut bench = Bench::new();
         drop(bench.append(1, 0..5).await);
@@ -278,7 +278,7 @@ async fn whatever_prefix_of_the_writes_survives_is_a_log() {
 }
 
 #[tokio::test]
-async fn a_full_disk_ends_the_log_and_leaves_no_gap_behind() {
+async fn a_full_disk_stops_the_log_without_a_gap() {
     let mut bench = Bench::new();
     let good = bench.append(1, 0..3).await;
     bench.run_disk();
@@ -328,7 +328,7 @@ fn entry_key(index: u64) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_is_missing_or_damaged_is_named_and_never_skipped() {
+async fn missing_or_corrupt_entries_are_reported_not_skipped() {
     let damaged = async |inflict: &dyn Fn(&mut WriteBatch)| {
         let mut bench = Bench::new();
         let flushed = bench.append(1, 0..5).await;
@@ -336,9 +336,9 @@ async fn what_is_missing_or_damaged_is_named_and_never_skipped() {
         flushed.await.unwrap().unwrap();
         bench.log.purge(log_id(1, 0)).await.unwrap();
         bench.run_disk();
-        let mut damage = WriteBatch::new();
-        inflict(&mut damage);
-        bench.engine.write(&damage).unwrap();
+        let mut corruption = WriteBatch::new();
+        inflict(&mut corruption);
+        bench.engine.write(&corruption).unwrap();
         let (committer, _driver) = Committer::manual(bench.engine.clone(), Box::new(|_| ()));
         match RaftLogStore::open(bench.engine.clone(), committer, REGION) {
             Ok(mut log) => {
@@ -381,7 +381,7 @@ async fn what_is_missing_or_damaged_is_named_and_never_skipped() {
 }
 
 #[tokio::test]
-async fn reads_for_a_follower_are_bounded_and_the_cache_is() {
+async fn replication_reads_and_the_cache_are_bounded() {
     let mut bench = Bench::new();
     let one = wire::entry_to_wire(&entry(1, 5)).encoded_len();
     let options = LogStoreOptions { cache_bytes: 1000, read_bytes: 3 * one };
@@ -418,7 +418,7 @@ async fn reads_for_a_follower_are_bounded_and_the_cache_is() {
 }
 
 #[tokio::test]
-async fn a_log_is_found_again_after_a_restart() {
+async fn the_log_survives_a_restart() {
     let mut bench = Bench::new();
     bench.save_vote(Vote::new(3, 2)).await;
     drop(bench.append(3, 0..10).await);
@@ -438,7 +438,7 @@ async fn a_log_is_found_again_after_a_restart() {
 
 /// A leader requests this only if a store has lost acknowledged entries.
 #[tokio::test]
-async fn what_is_committed_is_not_cut_off() {
+async fn committed_entries_cannot_be_truncated() {
     let mut bench = Bench::new();
     drop(bench.append(1, 0..6).await);
     bench.log.save_committed(id(1, 3)).await.unwrap();
@@ -491,7 +491,7 @@ async fn a_leader_whose_log_contradicts_what_is_committed_is_noticed() {
 }
 
 #[tokio::test]
-async fn an_append_that_waits_is_answered_when_the_store_shuts_down() {
+async fn a_pending_append_completes_at_shutdown() {
     let mut bench = Bench::new();
     let flushed = bench.append(1, 0..3).await;
     bench.committer.shutdown();

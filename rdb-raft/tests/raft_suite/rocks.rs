@@ -53,7 +53,7 @@ fn openrafts_suite_passes_over_rocksdb() {
 }
 
 #[tokio::test]
-async fn a_log_is_found_again_when_the_database_is_opened_again() {
+async fn the_log_survives_reopening_the_database() {
     let dir = tempfile::tempdir().unwrap();
     let entry = |index| {
         let payload = EntryPayload::Normal(Command(format!("command {index}").into()));

@@ -43,11 +43,11 @@ async fn connect(
 }
 
 #[tokio::test]
-async fn a_refused_hello_tells_the_caller_why() {
+async fn a_rejected_hello_reports_the_reason() {
     let server = Server::start(3).await; // dialled as store 2
     let transport = dialler(&server.address);
     for _ in 0..2 {
-        match ask(&*transport, store(2), "echo", PATIENT).await {
+        match ask(&*transport, store(2), "echo", LONG_TIMEOUT).await {
             Err(TransportError::Unreachable { why, .. }) => {
                 assert!(why.contains("this is store 3, not 2"), "{why}")
             }
@@ -58,7 +58,7 @@ async fn a_refused_hello_tells_the_caller_why() {
 }
 
 #[tokio::test]
-async fn a_store_that_answers_as_somebody_else_gets_nothing() {
+async fn no_request_is_sent_to_the_wrong_store() {
     // Store 3, which accepts a `Hello` addressed to any store.
     struct Impostor(Arc<Identity>);
     impl rdb_raft::transport::Handshake for Impostor {
@@ -97,7 +97,7 @@ async fn a_store_that_answers_as_somebody_else_gets_nothing() {
             .add_service(service.server())
             .serve_with_incoming(Incoming::new(listener, Permits::new(MAX_CONNECTIONS))),
     );
-    match ask(&*dialler(&address), store(2), "echo", PATIENT).await {
+    match ask(&*dialler(&address), store(2), "echo", LONG_TIMEOUT).await {
         Err(TransportError::Unreachable { why, .. }) => {
             assert!(why.contains("dialled store 2, found 3"), "{why}")
         }
@@ -107,7 +107,7 @@ async fn a_store_that_answers_as_somebody_else_gets_nothing() {
 }
 
 #[tokio::test]
-async fn a_stream_without_hello_is_let_go() {
+async fn a_stream_without_hello_is_closed() {
     let server = Server::start(2).await;
     let (sender, stream) = connect(&server.address).await;
     let started = Instant::now();
@@ -139,10 +139,10 @@ async fn a_stream_without_hello_is_let_go() {
 }
 
 #[tokio::test]
-async fn who_is_only_told_who_answers_is_served_nothing() {
+async fn an_identity_only_handshake_serves_no_requests() {
     let server = Server::start(2).await;
     let (sender, stream) = connect(&server.address).await;
-    sender.send(hello(PARTED, 2)).await.unwrap();
+    sender.send(hello(UNSERVED_STORE, 2)).await.unwrap();
     let behind = PeerRequest { id: 1, body: Some(request("echo")), ..PeerRequest::default() };
     sender.send(behind).await.unwrap();
     let mut answers = stream.await.unwrap();
@@ -155,7 +155,7 @@ async fn who_is_only_told_who_answers_is_served_nothing() {
 }
 
 #[tokio::test]
-async fn requests_that_make_no_sense_are_answered_and_the_stream_goes_on() {
+async fn invalid_requests_fail_and_the_stream_stays_open() {
     let server = Server::start(2).await;
     let (sender, stream) = connect(&server.address).await;
     sender.send(hello(1, 2)).await.unwrap();
@@ -214,10 +214,10 @@ async fn requests_that_make_no_sense_are_answered_and_the_stream_goes_on() {
 }
 
 #[tokio::test]
-async fn garbage_on_the_port_harms_nobody() {
+async fn garbage_on_the_port_does_not_affect_other_connections() {
     let server = Server::start(2).await;
     let transport = dialler(&server.address);
-    ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
+    ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let noise: Vec<u8> =
@@ -236,15 +236,15 @@ async fn garbage_on_the_port_harms_nobody() {
         stream.shutdown().await.unwrap();
         let mut answer = Vec::new();
         // The connection must end. A reset counts.
-        let _ = tokio::time::timeout(PATIENT, stream.read_to_end(&mut answer))
+        let _ = tokio::time::timeout(LONG_TIMEOUT, stream.read_to_end(&mut answer))
             .await
             .expect("the connection is held open");
     }
-    assert_eq!(ask(&*transport, store(2), "echo still", PATIENT).await.unwrap(), "echo still");
+    assert_eq!(ask(&*transport, store(2), "echo still", LONG_TIMEOUT).await.unwrap(), "echo still");
 }
 
 #[tokio::test]
-async fn a_connection_that_says_nothing_is_closed() {
+async fn a_silent_connection_is_closed() {
     let server = Server::start(2).await;
     let mut silent = TcpStream::connect(&server.address).await.unwrap();
     let mut half = TcpStream::connect(&server.address).await.unwrap();
@@ -252,17 +252,17 @@ async fn a_connection_that_says_nothing_is_closed() {
     let started = Instant::now();
     for stream in [&mut silent, &mut half] {
         let mut answer = Vec::new();
-        let end = tokio::time::timeout(PATIENT, stream.read_to_end(&mut answer)).await;
+        let end = tokio::time::timeout(LONG_TIMEOUT, stream.read_to_end(&mut answer)).await;
         assert!(end.is_ok(), "held open, with {answer:?} for an answer");
     }
     assert!(started.elapsed() >= HANDSHAKE_TIMEOUT - Duration::from_millis(100));
 }
 
 #[tokio::test]
-async fn there_are_so_many_connections_and_no_more() {
+async fn connections_beyond_the_limit_are_closed() {
     let server = Server::start(2).await;
     let transport = dialler(&server.address);
-    ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
+    ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
     // The accepted store's connection does not count.
     let mut others = Vec::new();
     for _ in 0..MAX_CONNECTIONS + PROBATION {
@@ -271,7 +271,7 @@ async fn there_are_so_many_connections_and_no_more() {
     let mut one_more = TcpStream::connect(&server.address).await.unwrap();
     let started = Instant::now();
     // Read to the end, because an admitted connection would get a greeting first.
-    let _ = tokio::time::timeout(PATIENT, one_more.read_to_end(&mut Vec::new()))
+    let _ = tokio::time::timeout(LONG_TIMEOUT, one_more.read_to_end(&mut Vec::new()))
         .await
         .expect("one too many is held open");
     assert!(
@@ -279,7 +279,7 @@ async fn there_are_so_many_connections_and_no_more() {
         "not closed at once, but after {:?}",
         started.elapsed()
     );
-    assert_eq!(ask(&*transport, store(2), "echo still", PATIENT).await.unwrap(), "echo still");
+    assert_eq!(ask(&*transport, store(2), "echo still", LONG_TIMEOUT).await.unwrap(), "echo still");
     // Released permits can be reused.
     drop(others);
     let other = dialler(&server.address);
@@ -290,7 +290,7 @@ async fn there_are_so_many_connections_and_no_more() {
 async fn garbage_in_a_stream_ends_that_stream_alone() {
     let server = Server::start(2).await;
     let transport = dialler(&server.address);
-    ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
+    ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
 
     // Call the same method with invalid protobuf: an unterminated varint.
     let channel = tonic::transport::Endpoint::from_shared(format!("http://{}", server.address))
@@ -315,7 +315,7 @@ async fn garbage_in_a_stream_ends_that_stream_alone() {
         "{status:?}"
     );
 
-    assert_eq!(ask(&*transport, store(2), "echo still", PATIENT).await.unwrap(), "echo still");
+    assert_eq!(ask(&*transport, store(2), "echo still", LONG_TIMEOUT).await.unwrap(), "echo still");
 }
 
 /// A codec that sends raw bytes.
@@ -364,7 +364,7 @@ impl tonic::codec::Decoder for RawCodec {
 }
 
 #[tokio::test]
-async fn a_message_over_the_receivers_limit_breaks_the_stream_and_not_the_pair() {
+async fn an_oversized_message_breaks_only_the_current_stream() {
     let server = Server::start_with(
         2,
         "127.0.0.1:0",
@@ -373,7 +373,7 @@ async fn a_message_over_the_receivers_limit_breaks_the_stream_and_not_the_pair()
     .await;
     let transport = dialler(&server.address);
     let large = transport
-        .call(store(2), Lane::Control, RegionId(1), request(vec![b'x'; 1 << 20]), PATIENT)
+        .call(store(2), Lane::Control, RegionId(1), request(vec![b'x'; 1 << 20]), LONG_TIMEOUT)
         .await;
     match large {
         Err(TransportError::NoAnswer { why, .. }) => assert!(why.contains("limit"), "{why}"),
@@ -397,9 +397,9 @@ async fn a_closed_service_ends_its_streams_and_lets_the_server_stop() {
             async move { drop(stopped.await) },
         ));
     let transport = dialler(&address);
-    ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
+    ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
     let outstanding =
-        transport.call(store(2), Lane::Control, RegionId(1), request("never"), PATIENT);
+        transport.call(store(2), Lane::Control, RegionId(1), request("never"), LONG_TIMEOUT);
     tokio::time::sleep(Duration::from_millis(50)).await;
     service.close();
     stop.send(()).unwrap();
@@ -409,7 +409,7 @@ async fn a_closed_service_ends_its_streams_and_lets_the_server_stop() {
         }
         other => panic!("{other:?}"),
     }
-    tokio::time::timeout(PATIENT, serving)
+    tokio::time::timeout(LONG_TIMEOUT, serving)
         .await
         .expect("its streams keep the server from stopping")
         .unwrap()

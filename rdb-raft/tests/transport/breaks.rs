@@ -11,13 +11,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 #[tokio::test]
-async fn a_store_that_is_not_there_is_unreachable_at_once() {
+async fn a_closed_port_is_immediately_unreachable() {
     // Bind and close a port, so that nothing listens on it.
     let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
     let transport = dialler(&address);
     for _ in 0..20 {
         let started = Instant::now();
-        match ask(&*transport, store(2), "echo", PATIENT).await {
+        match ask(&*transport, store(2), "echo", LONG_TIMEOUT).await {
             Err(TransportError::Unreachable { why, .. }) => {
                 assert!(why.to_lowercase().contains("refused"), "{why}")
             }
@@ -28,7 +28,7 @@ async fn a_store_that_is_not_there_is_unreachable_at_once() {
 }
 
 #[tokio::test]
-async fn a_store_that_comes_back_is_found_again() {
+async fn reconnects_after_a_store_restarts() {
     let mut server = Server::start(2).await;
     let address = server.address.clone();
     let transport = dialler(&address);
@@ -36,27 +36,27 @@ async fn a_store_that_comes_back_is_found_again() {
         let command = format!("echo {round}");
         assert_eq!(ask_until_answered(&*transport, store(2), &command).await, command);
         let outstanding =
-            transport.call(store(2), Lane::Control, RegionId(1), request("never"), PATIENT);
+            transport.call(store(2), Lane::Control, RegionId(1), request("never"), LONG_TIMEOUT);
         while server.seen().len() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         server.kill();
         let error = outstanding.await.unwrap_err();
         assert!(matches!(error, TransportError::NoAnswer { .. }), "{error}");
-        let error = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
+        let error = ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap_err();
         assert!(matches!(error, TransportError::Unreachable { .. }), "{error}");
         server = Server::start_with(2, &address, &GrpcOptions::default()).await;
     }
 }
 
 #[tokio::test]
-async fn what_had_left_is_unknown_and_what_had_not_is_unreachable() {
+async fn sent_requests_fail_as_no_answer_and_unsent_as_unreachable() {
     // The server takes one request at a time and never answers the first. The HTTP/2 window fills and the rest queue.
     let options = GrpcOptions { max_in_flight: 1, ..GrpcOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler(&server.address);
     let call = |command: Vec<u8>| {
-        tokio::spawn(transport.call(store(2), Lane::Append, RegionId(1), request(command), PATIENT))
+        tokio::spawn(transport.call(store(2), Lane::Append, RegionId(1), request(command), LONG_TIMEOUT))
     };
     let mut calls = vec![call(b"never".to_vec())];
     calls.extend((0..24).map(|_| call(vec![b'x'; 1 << 20])));
@@ -80,7 +80,7 @@ async fn what_had_left_is_unknown_and_what_had_not_is_unreachable() {
 }
 
 #[tokio::test]
-async fn a_new_address_is_picked_up_when_the_connection_is_made_anew() {
+async fn a_reconnect_uses_the_new_address() {
     let (first, second) = (Server::start(2).await, Server::start(2).await);
     let identity = Identity::knows(store(1), store(2), &first.address);
     let transport = rdb_raft::transport::grpc::GrpcTransport::new(
@@ -88,7 +88,7 @@ async fn a_new_address_is_picked_up_when_the_connection_is_made_anew() {
         Arc::clone(&identity) as _,
         GrpcOptions::default(),
     );
-    ask(&*transport, store(2), "echo one", PATIENT).await.unwrap();
+    ask(&*transport, store(2), "echo one", LONG_TIMEOUT).await.unwrap();
     identity.moved(store(2), &second.address);
     first.kill();
     assert_eq!(ask_until_answered(&*transport, store(2), "echo two").await, "echo two");
@@ -135,11 +135,11 @@ async fn a_silent_partition_breaks_the_connection_and_heals() {
     let server = Server::start(2).await;
     let (address, hold) = proxy(server.address.clone()).await;
     let transport = dialler(&address);
-    ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
+    ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
 
     hold.store(true, Ordering::Relaxed);
     let started = Instant::now();
-    let error = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
+    let error = ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, TransportError::NoAnswer { .. }), "{error}");
     let waited = started.elapsed();
     assert!(waited < Duration::from_secs(10), "only the timeout ended it, after {waited:?}");
@@ -149,7 +149,7 @@ async fn a_silent_partition_breaks_the_connection_and_heals() {
 }
 
 #[tokio::test]
-async fn a_peer_that_accepts_and_says_nothing_fails_the_calls() {
+async fn calls_to_a_silent_peer_fail() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let dialled = Arc::new(AtomicUsize::new(0));
@@ -170,14 +170,14 @@ async fn a_peer_that_accepts_and_says_nothing_fails_the_calls() {
     );
     // A call with a long timeout fails at the keep-alive or handshake timeout.
     let started = Instant::now();
-    let long = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
+    let long = ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap_err();
     assert!(matches!(long, TransportError::Unreachable { .. }), "{long}");
     assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
     assert!(dialled.load(Ordering::Relaxed) > 0);
 }
 
 #[tokio::test]
-async fn a_store_that_hangs_up_is_not_dialled_without_rest() {
+async fn reconnects_back_off_when_a_store_hangs_up() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let dialled = Arc::new(AtomicUsize::new(0));
@@ -191,7 +191,7 @@ async fn a_store_that_hangs_up_is_not_dialled_without_rest() {
     let transport = dialler(&address);
     let (started, mut calls) = (Instant::now(), 0);
     while started.elapsed() < Duration::from_millis(1500) {
-        let error = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
+        let error = ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap_err();
         assert!(matches!(error, TransportError::Unreachable { .. }), "{error}");
         calls += 1;
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -212,13 +212,13 @@ async fn after_a_shutdown_no_task_is_left_and_calls_fail() {
     for by_drop in [false, true] {
         let transport = dialler(&server.address);
         for lane in Lane::ALL {
-            text(transport.call(store(2), lane, RegionId(1), request("echo"), PATIENT).await)
+            text(transport.call(store(2), lane, RegionId(1), request("echo"), LONG_TIMEOUT).await)
                 .unwrap();
         }
         // Include a lane that can never connect.
-        let _ = ask(&*transport, store(3), "echo", PATIENT).await;
+        let _ = ask(&*transport, store(3), "echo", LONG_TIMEOUT).await;
         let outstanding =
-            transport.call(store(2), Lane::Control, RegionId(1), request("never"), PATIENT);
+            transport.call(store(2), Lane::Control, RegionId(1), request("never"), LONG_TIMEOUT);
         while !server.seen().iter().any(|command| command == "never") {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -228,7 +228,7 @@ async fn after_a_shutdown_no_task_is_left_and_calls_fail() {
             drop(transport);
         } else {
             transport.shutdown();
-            let later = ask(&*transport, store(2), "echo", PATIENT).await.unwrap_err();
+            let later = ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap_err();
             assert!(matches!(later, TransportError::Unreachable { .. }), "{later}");
         }
         let error = outstanding.await.unwrap_err();

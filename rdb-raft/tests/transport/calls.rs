@@ -16,7 +16,7 @@ async fn requests_of_a_lane_arrive_in_the_order_of_their_calls() {
     let calls: Vec<_> = commands
         .iter()
         .map(|command| {
-            transport.call(store(2), Lane::Append, RegionId(1), request(command.clone()), PATIENT)
+            transport.call(store(2), Lane::Append, RegionId(1), request(command.clone()), LONG_TIMEOUT)
         })
         .collect();
     // Await in reverse, to show that the order depends on the calls and not on polling.
@@ -28,7 +28,7 @@ async fn requests_of_a_lane_arrive_in_the_order_of_their_calls() {
 }
 
 #[tokio::test]
-async fn answers_find_their_calls_in_whatever_order_they_come() {
+async fn out_of_order_responses_reach_their_callers() {
     let server = Server::start(2).await;
     let transport = dialler(&server.address);
     let mut calls: FuturesUnordered<_> = [600, 300, 0]
@@ -36,7 +36,7 @@ async fn answers_find_their_calls_in_whatever_order_they_come() {
         .map(|ms| {
             let transport = &transport;
             async move {
-                (ms, ask(&**transport, store(2), &format!("sleep {ms}"), PATIENT).await.unwrap())
+                (ms, ask(&**transport, store(2), &format!("sleep {ms}"), LONG_TIMEOUT).await.unwrap())
             }
         })
         .collect();
@@ -54,7 +54,7 @@ async fn answers_find_their_calls_in_whatever_order_they_come() {
 async fn a_call_that_is_not_answered_ends_at_its_timeout() {
     let server = Server::start(2).await;
     let transport = dialler(&server.address);
-    ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
+    ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
 
     let started = Instant::now();
     let error = ask(&*transport, store(2), "never", Duration::from_millis(200)).await.unwrap_err();
@@ -66,14 +66,14 @@ async fn a_call_that_is_not_answered_ends_at_its_timeout() {
     let late =
         ask(&*transport, store(2), "sleep 300 late", Duration::from_millis(100)).await.unwrap_err();
     assert!(matches!(late, TransportError::NoAnswer { .. }), "{late}");
-    assert_eq!(ask(&*transport, store(2), "sleep 500", PATIENT).await.unwrap(), "sleep 500");
+    assert_eq!(ask(&*transport, store(2), "sleep 500", LONG_TIMEOUT).await.unwrap(), "sleep 500");
 }
 
 #[tokio::test]
-async fn a_refusal_reaches_the_caller_unchanged() {
+async fn a_remote_error_reaches_the_caller_unchanged() {
     let server = Server::start(2).await;
     let transport = dialler(&server.address);
-    match ask(&*transport, store(2), "refuse", PATIENT).await {
+    match ask(&*transport, store(2), "refuse", LONG_TIMEOUT).await {
         Err(TransportError::Refused(error)) => {
             assert_eq!((error.reason, error.message.as_str()), (Reason::NotLeader, "ask store 3"));
             assert_eq!(error.metadata.get("leader").map(String::as_str), Some("3"));
@@ -83,16 +83,16 @@ async fn a_refusal_reaches_the_caller_unchanged() {
 }
 
 #[tokio::test]
-async fn dropping_a_call_gives_up_the_answer_and_not_the_request() {
+async fn a_dropped_call_still_sends_its_request() {
     let server = Server::start(2).await;
     let transport =
         dialler_with(&server.address, GrpcOptions { max_in_flight: 4, ..GrpcOptions::default() });
-    drop(transport.call(store(2), Lane::Control, RegionId(1), request("echo dropped"), PATIENT));
-    ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
+    drop(transport.call(store(2), Lane::Control, RegionId(1), request("echo dropped"), LONG_TIMEOUT));
+    ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
     assert_eq!(server.seen(), ["echo dropped", "echo"]);
     // A dropped call frees its slot, so more than `max_in_flight` of them are accepted in turn.
     for n in 0..12 {
-        let call = ask(&*transport, store(2), "never", PATIENT);
+        let call = ask(&*transport, store(2), "never", LONG_TIMEOUT);
         assert!(
             tokio::time::timeout(Duration::from_millis(20), call).await.is_err(),
             "call {n} was refused"
@@ -101,13 +101,13 @@ async fn dropping_a_call_gives_up_the_answer_and_not_the_request() {
 }
 
 #[tokio::test]
-async fn a_lane_takes_so_many_calls_and_no_more() {
+async fn in_flight_calls_are_limited_per_lane() {
     let server = Server::start(2).await;
     let transport =
         dialler_with(&server.address, GrpcOptions { max_in_flight: 3, ..GrpcOptions::default() });
-    ask(&*transport, store(2), "echo", PATIENT).await.unwrap();
+    ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
     let call = |command: &'static str, lane| {
-        transport.call(store(2), lane, RegionId(1), request(command), PATIENT)
+        transport.call(store(2), lane, RegionId(1), request(command), LONG_TIMEOUT)
     };
     let waiting: Vec<_> = (0..3).map(|_| call("sleep 200", Lane::Control)).collect();
     match call("echo", Lane::Control).await {
@@ -124,12 +124,12 @@ async fn a_lane_takes_so_many_calls_and_no_more() {
 }
 
 #[tokio::test]
-async fn a_message_at_the_limit_passes_and_one_over_it_is_refused_in_words() {
+async fn the_message_size_limit_is_exact_and_explained() {
     let options = GrpcOptions { max_message_bytes: 2 << 20, ..GrpcOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler_with(&server.address, options.clone());
     let call = |bytes: usize| {
-        transport.call(store(2), Lane::Bulk, RegionId(1), request(vec![b'x'; bytes]), PATIENT)
+        transport.call(store(2), Lane::Bulk, RegionId(1), request(vec![b'x'; bytes]), LONG_TIMEOUT)
     };
 
     // The frame's region and length fields count toward the limit. Its id and timeout do not.
@@ -168,7 +168,7 @@ async fn a_message_at_the_limit_passes_and_one_over_it_is_refused_in_words() {
         other => panic!("{other:?}"),
     }
     match text(
-        transport.call(store(2), Lane::Bulk, RegionId(1), request("large 2097153"), PATIENT).await,
+        transport.call(store(2), Lane::Bulk, RegionId(1), request("large 2097153"), LONG_TIMEOUT).await,
     ) {
         Err(TransportError::Refused(error)) => assert!(error.message.contains("answer"), "{error}"),
         other => panic!("{other:?}"),
@@ -178,7 +178,7 @@ async fn a_message_at_the_limit_passes_and_one_over_it_is_refused_in_words() {
 }
 
 #[tokio::test]
-async fn lanes_that_stand_still_do_not_hold_up_another() {
+async fn stalled_lanes_do_not_block_other_lanes() {
     // The receiver takes one request at a time and never finishes the first: the lane fills up.
     let options = GrpcOptions { max_in_flight: 1, ..GrpcOptions::default() };
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
@@ -186,7 +186,7 @@ async fn lanes_that_stand_still_do_not_hold_up_another() {
     let mut stuck = Vec::new();
     for lane in [Lane::Append, Lane::Forward, Lane::Bulk] {
         let call = |command: Vec<u8>| {
-            transport.call(store(2), lane, RegionId(1), request(command), PATIENT)
+            transport.call(store(2), lane, RegionId(1), request(command), LONG_TIMEOUT)
         };
         stuck.push(call(b"never".to_vec()));
         stuck.extend((0..16).map(|_| call(vec![b'x'; 1 << 20])));
@@ -197,19 +197,19 @@ async fn lanes_that_stand_still_do_not_hold_up_another() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     for n in 0..20 {
         let command = format!("echo {n}");
-        assert_eq!(ask(&*transport, store(2), &command, PATIENT).await.unwrap(), command);
+        assert_eq!(ask(&*transport, store(2), &command, LONG_TIMEOUT).await.unwrap(), command);
     }
     drop(stuck);
 }
 
 #[tokio::test]
-async fn a_store_that_calls_itself_and_one_without_an_address_are_told_so() {
+async fn calls_to_self_or_an_unknown_store_fail_clearly() {
     let transport = dialler("127.0.0.1:1");
-    match ask(&*transport, store(1), "echo", PATIENT).await {
+    match ask(&*transport, store(1), "echo", LONG_TIMEOUT).await {
         Err(TransportError::Refused(error)) => assert!(error.message.contains("itself"), "{error}"),
         other => panic!("{other:?}"),
     }
-    match ask(&*transport, store(9), "echo", PATIENT).await {
+    match ask(&*transport, store(9), "echo", LONG_TIMEOUT).await {
         Err(TransportError::Unreachable { to, why }) => {
             assert_eq!(to, store(9));
             assert!(why.contains("not a member"), "{why}");

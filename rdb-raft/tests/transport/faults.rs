@@ -77,7 +77,7 @@ impl Net {
 }
 
 #[tokio::test]
-async fn a_cut_is_silent_until_the_timeout_and_ends_with_the_heal() {
+async fn a_partition_causes_timeouts_until_healed() {
     let net = Net::new(1);
     assert!(net.passes(1, 2).await);
     net.faults.cut(store(1), store(2));
@@ -92,7 +92,7 @@ async fn a_cut_is_silent_until_the_timeout_and_ends_with_the_heal() {
 }
 
 #[tokio::test]
-async fn a_one_way_cut_drops_requests_one_way_and_answers_the_other() {
+async fn a_one_way_partition_drops_requests_and_responses_in_that_direction() {
     let net = Net::new(1);
     net.faults.cut_one_way(store(1), store(2));
     assert!(!net.passes(1, 2).await);
@@ -117,7 +117,7 @@ async fn isolation_cuts_one_store_off_from_all() {
 }
 
 #[tokio::test]
-async fn what_is_on_its_way_when_the_link_is_cut_is_dropped() {
+async fn a_partition_drops_messages_in_flight() {
     let net = Net::new(1);
     // Partition while the response is being computed.
     let call = tokio::spawn(net.call(1, 2, "sleep 200", Duration::from_secs(1)));
@@ -139,14 +139,14 @@ async fn what_is_on_its_way_when_the_link_is_cut_is_dropped() {
 }
 
 #[tokio::test]
-async fn delay_takes_its_time_and_keeps_the_order() {
+async fn delay_adds_latency_and_preserves_order() {
     let net = Net::new(7);
     net.faults.delay(Duration::from_millis(1)..=Duration::from_millis(80));
     let commands: Vec<String> = (0..200).map(|n| format!("echo {n}")).collect();
-    let calls: Vec<_> = commands.iter().map(|command| net.call(1, 2, command, PATIENT)).collect();
+    let calls: Vec<_> = commands.iter().map(|command| net.call(1, 2, command, LONG_TIMEOUT)).collect();
     // A request sent after the delay is removed must not overtake the delayed ones.
     net.faults.delay(Duration::ZERO..=Duration::ZERO);
-    let last = net.call(1, 2, "echo last", PATIENT);
+    let last = net.call(1, 2, "echo last", LONG_TIMEOUT);
     for (answer, command) in join_all(calls).await.into_iter().zip(&commands) {
         assert_eq!(answer.unwrap(), *command);
     }
@@ -157,7 +157,7 @@ async fn delay_takes_its_time_and_keeps_the_order() {
 
     net.faults.delay(Duration::from_millis(60)..=Duration::from_millis(60));
     let started = Instant::now();
-    net.call(1, 2, "echo", PATIENT).await.unwrap();
+    net.call(1, 2, "echo", LONG_TIMEOUT).await.unwrap();
     assert!(
         started.elapsed() >= Duration::from_millis(120),
         "there and back: {:?}",
@@ -165,18 +165,18 @@ async fn delay_takes_its_time_and_keeps_the_order() {
     );
     // The timeout applies even if the delay is longer.
     let started = Instant::now();
-    net.faults.delay(PATIENT..=PATIENT);
+    net.faults.delay(LONG_TIMEOUT..=LONG_TIMEOUT);
     net.call(1, 2, "echo", SHORT).await.unwrap_err();
-    assert!(started.elapsed() < PATIENT / 2);
+    assert!(started.elapsed() < LONG_TIMEOUT / 2);
 }
 
 #[tokio::test]
-async fn requests_overtake_each_other_only_where_it_is_asked_for() {
+async fn reordering_neither_loses_nor_repeats_requests() {
     let net = Net::new(7);
     net.faults.reorder(true);
     net.faults.delay(Duration::from_millis(1)..=Duration::from_millis(200));
     let commands: Vec<String> = (0..50).map(|n| format!("echo {n}")).collect();
-    let calls: Vec<_> = commands.iter().map(|command| net.call(1, 2, command, PATIENT)).collect();
+    let calls: Vec<_> = commands.iter().map(|command| net.call(1, 2, command, LONG_TIMEOUT)).collect();
     for (answer, command) in join_all(calls).await.into_iter().zip(&commands) {
         assert_eq!(answer.unwrap(), *command);
     }
@@ -189,7 +189,7 @@ async fn requests_overtake_each_other_only_where_it_is_asked_for() {
 }
 
 #[tokio::test]
-async fn loss_falls_where_the_seed_says() {
+async fn loss_is_determined_by_the_seed() {
     async fn survivors(seed: u64) -> Vec<usize> {
         let net = Net::new(seed);
         net.faults.loss(30);

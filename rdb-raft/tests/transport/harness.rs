@@ -18,10 +18,10 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 /// The timeout of calls that should succeed. It is generous even for a busy machine.
-pub(crate) const PATIENT: Duration = Duration::from_secs(30);
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The id of a caller that receives the handshake reply but is not served.
-pub(crate) const PARTED: u32 = 1000;
+pub(crate) const UNSERVED_STORE: u32 = 1000;
 
 /// The client connection limit of a [`Server`].
 pub(crate) const MAX_CONNECTIONS: usize = 16;
@@ -156,7 +156,7 @@ impl Handshake for Identity {
         }
         Ok(Greeting {
             reply: HelloReply { me: self.member(), ..HelloReply::default() },
-            served: hello.from.as_ref().map_or(0, |from| from.store_id) != PARTED,
+            served: hello.from.as_ref().map_or(0, |from| from.store_id) != UNSERVED_STORE,
         })
     }
 

@@ -18,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Applier<'_> {
     /// Adds writes that a store has quarantined to the list. Duplicate reports are ignored.
-    pub(super) fn set_aside(&mut self, told: &raft::SetAside) -> Result<Answer, StorageError> {
-        let (region, namespace) = (self.state.id(), NamespaceId(told.namespace_id));
+    pub(super) fn set_aside(&mut self, report: &raft::SetAside) -> Result<Answer, StorageError> {
+        let (region, namespace) = (self.state.id(), NamespaceId(report.namespace_id));
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
-            return Ok(refuse(self.not_here(namespace)));
+            return Ok(refuse(self.missing_namespace_error(namespace)));
         };
         let (list, mut new) = (&mut state.set_aside, BTreeMap::new());
-        for row in &told.rows {
+        for row in &report.rows {
             let at = own::set_aside(region, namespace, Timestamp(row.stamp), &row.key);
             if new.contains_key(&at) || self.view.get(Family::Conflicts, &at)?.is_some() {
                 continue;
@@ -35,8 +35,8 @@ impl Applier<'_> {
             list.bytes += row.len() as u64;
             new.insert(at, row);
         }
-        let bound_bytes = conflicts::bound_bytes(told.bound_bytes);
-        let whole = own::all_set_aside(region, namespace);
+        let bound_bytes = conflicts::bound_bytes(report.bound_bytes);
+        let whole = own::all_quarantined(region, namespace);
         let mut stored = self.view.scan(Family::Conflicts, &whole, false).peekable();
         let mut gone = None;
         // Evict the oldest rows, whether stored or new.
@@ -74,7 +74,7 @@ impl Applier<'_> {
     ) -> Result<Answer, StorageError> {
         let (region, namespace) = (self.state.id(), NamespaceId(remove.namespace_id));
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
-            return Ok(refuse(self.not_here(namespace)));
+            return Ok(refuse(self.missing_namespace_error(namespace)));
         };
         let places = remove.rows.iter().map(|place| (place.stamp, &place.key));
         let places: BTreeSet<_> = places.collect();

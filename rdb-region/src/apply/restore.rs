@@ -78,7 +78,7 @@ impl Applier<'_> {
         let namespace = NamespaceId(begin.namespace_id);
         let index = self.state.applied.map_or(0, |id| id.index);
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
-            return Ok(refuse(self.not_here(namespace)));
+            return Ok(refuse(self.missing_namespace_error(namespace)));
         };
         let same = state.restore.as_ref().filter(|restore| restore.id == begin.restore_id);
         let cleared_through = match same {
@@ -154,7 +154,7 @@ impl Applier<'_> {
     pub(super) fn finish_restore(&mut self, finish: &FinishRestore) -> Answer {
         let namespace = NamespaceId(finish.namespace_id);
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
-            return refuse(self.not_here(namespace));
+            return refuse(self.missing_namespace_error(namespace));
         };
         match &mut state.restore {
             Some(restore)

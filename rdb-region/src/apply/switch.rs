@@ -30,7 +30,7 @@ const SWEPT_PER_BATCH: usize = 256;
 /// The most value bytes that one batch sweeps, because writers wait for the reads. The last record may exceed it.
 const SWEPT_BYTES: usize = 4 << 20;
 /// The most removals recorded per namespace until its next seal. Each takes a key and a few dozen bytes.
-const REMOVALS_NOTED: u64 = 1 << 18;
+const MAX_REMOVAL_NOTES: u64 = 1 << 18;
 
 impl Applier<'_> {
     pub(super) fn switch(&mut self, step: &SwitchStep) -> Result<Answer, StorageError> {
@@ -115,11 +115,11 @@ impl Applier<'_> {
         };
         (state.keys, state.bytes) = (own.keys, own.bytes);
         // A store left out of the seal may return with writes to quarantine, so removals must be recorded.
-        let is_asked_for = seal.participants.len() < members.all.len() || state.set_aside.rows > 0;
+        let needs_removal_notes = seal.participants.len() < members.all.len() || state.set_aside.rows > 0;
         // Remaining tombstones are recorded when swept. Any already garbage-collected have raised the GC watermark.
         let before = state.fences.iter().rev().nth(1);
         let is_known = before.map_or(&VersionVector::new(), |fence| &fence.vector) == &own.floor;
-        if !(is_asked_for && is_known) {
+        if !(needs_removal_notes && is_known) {
             state.removed_in = state.before_last_seal();
             state.removals_noted = None;
             let notes = layout::all_removed(region, namespace);
@@ -127,7 +127,7 @@ impl Applier<'_> {
                 self.batch.delete_range(Family::Expiry, notes.start, end);
             }
         }
-        if is_asked_for {
+        if needs_removal_notes {
             state.removals_noted.get_or_insert(0);
         }
         let sealed = EventualState {
@@ -179,7 +179,7 @@ impl Applier<'_> {
             return;
         };
         match &mut state.removals_noted {
-            Some(noted) if *noted < REMOVALS_NOTED => {
+            Some(noted) if *noted < MAX_REMOVAL_NOTES => {
                 *noted += 1;
                 let (row, note) = (layout::removed(region, global), removals::note(at));
                 self.batch.put(Family::Expiry, row, note);
@@ -191,7 +191,7 @@ impl Applier<'_> {
     /// Removes a bounded number of dead records from the last eventual period. A strong namespace already treats them
     /// as absent.
     pub(super) fn sweep(&mut self) -> Result<(), StorageError> {
-        let (region, mut room) = (self.state.id(), SWEPT_PER_BATCH);
+        let (region, mut budget) = (self.state.id(), SWEPT_PER_BATCH);
         let unswept: Vec<NamespaceId> = self.state.unswept.iter().copied().collect();
         for namespace in unswept {
             if !self.state.is_strong(namespace) {
@@ -200,7 +200,7 @@ impl Applier<'_> {
             }
             let range = layout::all_dead(region, namespace);
             let rows: Result<Vec<_>, _> =
-                self.view.scan(Family::Expiry, &range, false).take(room).collect();
+                self.view.scan(Family::Expiry, &range, false).take(budget).collect();
             let rows = rows?;
             let (found, mut bytes) = (rows.len(), 0);
             for (row, global) in rows {
@@ -209,11 +209,11 @@ impl Applier<'_> {
                 }
                 bytes += self.sweep_one(row, global)?;
             }
-            if found < room {
+            if found < budget {
                 self.state.unswept.remove(&namespace);
             }
-            room -= found;
-            if room == 0 {
+            budget -= found;
+            if budget == 0 {
                 return Ok(());
             }
         }

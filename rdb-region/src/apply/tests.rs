@@ -137,7 +137,7 @@ fn a_write_grows_the_revision_and_keeps_the_create_revision() {
 }
 
 #[test]
-fn stamps_follow_log_order_even_if_the_new_leaders_clock_is_behind() {
+fn timestamps_follow_log_order_even_if_the_new_leaders_clock_is_behind() {
     let mut region = Region::new();
     let ahead = region.write(5000, put(b"k", b"1")).unwrap();
     let behind = region.write(0, put(b"k", b"2")).unwrap();
@@ -145,7 +145,7 @@ fn stamps_follow_log_order_even_if_the_new_leaders_clock_is_behind() {
 }
 
 #[test]
-fn compare_and_swap_takes_the_version_and_answers_what_was_there() {
+fn compare_and_swap_checks_and_returns_the_current_version() {
     let mut region = Region::new();
     let swap = |expected, value: &[u8]| WriteOp {
         expected_version: expected,
@@ -179,7 +179,7 @@ fn entries_of_one_batch_see_each_other() {
 }
 
 #[test]
-fn a_repeated_request_id_is_answered_once_and_the_same() {
+fn a_repeated_request_id_replays_the_first_response() {
     let mut region = Region::new();
     let swap = with_id(WriteOp { expected_version: 0, ..op(Kind::CasPut, b"k", b"x") }, b"id-1");
     let first = region.write(0, swap.clone()).unwrap();
@@ -202,7 +202,7 @@ fn a_request_id_used_for_something_else_is_refused() {
 }
 
 #[test]
-fn an_id_is_remembered_for_its_retention_and_then_refused_if_its_age_shows() {
+fn a_uuid_v7_request_id_is_rejected_after_its_retention() {
     let mut region = Region::new();
     let old = with_id(put(b"k", b"1"), &uuid_v7(0, 1));
     region.write(0, old.clone()).unwrap();
@@ -222,7 +222,7 @@ fn an_id_is_remembered_for_its_retention_and_then_refused_if_its_age_shows() {
 
 /// Regression: the last of many no-op writes saw a key as expired that the next read still returned.
 #[test]
-fn what_a_write_finds_expired_stays_so() {
+fn writes_and_later_reads_agree_on_expiry() {
     let mut region = Region::new();
     let short = WriteOp { ttl_ms: 10, ..op(Kind::Put, b"short", b"v") };
     let version = region.write(0, short).unwrap().version;
@@ -238,7 +238,7 @@ fn what_a_write_finds_expired_stays_so() {
 }
 
 #[test]
-fn expiry_is_judged_by_the_regions_time_and_swept_by_a_tick() {
+fn expiry_follows_region_time_and_is_swept_by_a_tick() {
     let mut region = Region::new();
     region.write(0, WriteOp { ttl_ms: 100, ..put(b"k", b"1") }).unwrap();
     assert!(region.get(b"k").is_some());
@@ -289,7 +289,7 @@ fn another_epoch_mode_range_or_namespace_is_refused_and_leaves_no_trace() {
 }
 
 #[test]
-fn a_loaded_state_is_the_one_that_was_written() {
+fn region_state_round_trips_through_the_engine() {
     let mut region = Region::new();
     region.write(0, with_id(WriteOp { ttl_ms: 100, ..put(b"k", b"1") }, b"id")).unwrap();
     region.write(1, put(b"j", b"2")).unwrap();
@@ -319,7 +319,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     /// Rows, responses and digests do not depend on how entries are batched. Counts and digest always match the rows.
     #[test]
-    fn batching_changes_nothing_and_digests_tell_the_truth(
+    fn batching_changes_nothing_and_digests_match_the_rows(
         steps in prop::collection::vec(step(), 1..60), cuts in prop::collection::vec(1usize..8, 60),
     ) {
         let commands: Vec<raft::Command> = steps.iter().enumerate().map(|(at, step)| {

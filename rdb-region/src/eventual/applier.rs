@@ -221,7 +221,7 @@ impl<'a> EventualApplier<'a> {
             now: stamp,
         });
         if let Some(asked) = asked {
-            self.turn_ids(stamp, retention_ms);
+            self.rotate_ids(stamp, retention_ms);
             match self.ids.look_up(self.view, &self.fresh_ids, asked, retention_ms)? {
                 Ok(Known::New) => {}
                 Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
@@ -259,7 +259,7 @@ impl<'a> EventualApplier<'a> {
             _ => None,
         };
         let Some(state) = self.states.get_mut(&namespace) else {
-            return Ok(Err(not_here(self.region, namespace)));
+            return Ok(Err(missing_namespace_error(self.region, namespace)));
         };
         state.epoch = epoch;
         let sequence = state.vector.get(me) + 1;
@@ -364,7 +364,7 @@ impl<'a> EventualApplier<'a> {
         }
         if let Some(id) = RequestId::new(entry.request_id.clone()) {
             // Use the latest time, not that of a late write, which could drop responses given since.
-            self.turn_ids(now, retention_ms);
+            self.rotate_ids(now, retention_ms);
             let asked = IdentifiedWrite {
                 region: layout::beside(self.region),
                 namespace,
@@ -434,16 +434,16 @@ impl<'a> EventualApplier<'a> {
         if let Some(state) = self.change(namespace) {
             state.vector.raise(dot.origin, dot.sequence);
             state.log_bytes += bytes;
-            state.settle_partial();
+            state.clear_partial_if_covered();
         }
     }
 
-    fn turn_ids(&mut self, now: Timestamp, retention_ms: u64) {
+    fn rotate_ids(&mut self, now: Timestamp, retention_ms: u64) {
         // Set this even without a rotation. A retry's batch is then not empty, so its response waits for a sync like
         // the original's.
         self.ids_changed = true;
         let region = layout::beside(self.region);
-        self.ids.turn_over(&mut self.batch, region, now, retention_ms);
+        self.ids.rotate_generation(&mut self.batch, region, now, retention_ms);
     }
 
     fn merge_record(
@@ -587,7 +587,7 @@ impl EventualState {
     }
 
     /// Clears `partial` once the vector covers all synced records.
-    fn settle_partial(&mut self) {
+    fn clear_partial_if_covered(&mut self) {
         if !self.partial.is_empty() && self.vector.covers(&self.partial) {
             self.partial = VersionVector::new();
         }
@@ -600,7 +600,7 @@ const COPIED: &str = "a newer write won, in a copy of a replica that lacked this
 const UNKNOWN: &str =
     "it arrived after a newer write whose log entry is gone: whether that had seen it is not known";
 
-fn not_here(region: RegionId, namespace: NamespaceId) -> Error {
+fn missing_namespace_error(region: RegionId, namespace: NamespaceId) -> Error {
     Error::new(
         Reason::NotReady,
         format!("region {region} does not know namespace {namespace} yet; try again"),

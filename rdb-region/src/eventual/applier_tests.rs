@@ -42,9 +42,9 @@ impl Replica {
         let mut fold = EventualApplier::new(self.me, REGION, &self.engine, IdTable::default());
         fold.with(NAMESPACE, || self.state());
         fill(&mut fold);
-        let folded = fold.finish();
-        self.engine.write(&folded.batch).unwrap();
-        folded
+        let applied_batch = fold.finish();
+        self.engine.write(&applied_batch.batch).unwrap();
+        applied_batch
     }
 
     fn record(&self, key: &str) -> Option<Record> {
@@ -102,7 +102,7 @@ fn merge(fold: &mut EventualApplier<'_>, of: u64, sequence: u64, key: &'static s
 
 /// Regression: a replica read and overwrote a record during a sync, and the others listed the two writes as concurrent.
 #[test]
-fn what_overwrites_a_record_that_came_by_a_copy_has_seen_it() {
+fn overwriting_a_synced_record_is_not_a_conflict() {
     let (taking, other) = (Replica::new(1), Replica::new(3));
     let copied =
         Record { stamp: stamp(0, 2), origin_sequence: 1, epoch: Epoch(1), ..Record::default() };
@@ -131,7 +131,7 @@ fn what_overwrites_a_record_that_came_by_a_copy_has_seen_it() {
 /// Regression: one store's write arrived after another store's write that had overwritten it. The local replica had
 /// overwritten that in turn, yet listed the late write as a conflict, which could be restored over newer values.
 #[test]
-fn what_overwrites_a_write_has_seen_what_that_had_replaced() {
+fn causal_overwrites_are_transitive() {
     let replica = Replica::new(3);
     let entry = |of: u64, ms, seen: &[(u64, u64)]| OriginEntry {
         sequence: 1,
@@ -158,12 +158,12 @@ fn what_overwrites_a_write_has_seen_what_that_had_replaced() {
 /// Regression: a backlog of old writes filled a request id generation and backdated the next one. The next write then
 /// dropped the last minute's responses.
 #[test]
-fn old_writes_that_come_late_make_no_answers_old() {
+fn late_writes_do_not_expire_recent_request_ids() {
     let mut ids =
         IdTable { started_ms: NOW_MS, count: MAX_IDS_PER_GENERATION, ..IdTable::default() };
     let mut turn = |ms_ago| {
         let now = Timestamp::pack(NOW_MS - ms_ago, 0, store(1));
-        ids.turn_over(&mut WriteBatch::new(), REGION, now, RETENTION_MS);
+        ids.rotate_generation(&mut WriteBatch::new(), REGION, now, RETENTION_MS);
         ids.generation
     };
     assert_eq!(turn(10 * RETENTION_MS), 1);
@@ -172,7 +172,7 @@ fn old_writes_that_come_late_make_no_answers_old() {
 
 /// Regression: a record that was written and expired in one batch stayed in the digest forever.
 #[test]
-fn what_expires_in_the_batch_that_brings_it_leaves_the_digest() {
+fn a_record_written_and_expired_in_one_batch_leaves_the_digest() {
     let replica = Replica::new(1);
     replica.batch(|fold| {
         accept(fold, &put("k", 50), stamp(0, 1));
@@ -194,7 +194,7 @@ fn what_expires_in_the_batch_that_brings_it_leaves_the_digest() {
 /// Regression: a client's write shared a batch with another store's entries. Its timestamp was assigned first and was
 /// older than theirs, but it still replaced the record on this replica only.
 #[test]
-fn a_write_that_is_stamped_below_what_is_here_does_not_replace_it() {
+fn a_local_write_with_an_older_timestamp_loses() {
     let replica = Replica::new(1);
     replica.batch(|fold| {
         merge(fold, 2, 1, "k", 500);
@@ -207,10 +207,10 @@ fn a_write_that_is_stamped_below_what_is_here_does_not_replace_it() {
 /// Regression: a store merged a write from ahead of its clock, crashed, and then issued lower timestamps. The persisted
 /// clock bound covers only its own timestamps.
 #[test]
-fn the_largest_stamp_that_was_applied_is_on_disk() {
+fn the_largest_applied_timestamp_is_persisted() {
     let replica = Replica::new(1);
-    let folded = replica.batch(|fold| merge(fold, 2, 1, "k", 700));
-    assert_eq!(folded.largest, stamp(700, 2));
+    let applied_batch = replica.batch(|fold| merge(fold, 2, 1, "k", 700));
+    assert_eq!(applied_batch.largest, stamp(700, 2));
     assert_eq!(replica.state().last_stamp, stamp(700, 2));
     replica.batch(|fold| accept(fold, &put("k", 0), stamp(800, 1)));
     assert_eq!(replica.state().last_stamp, stamp(800, 1));
@@ -219,7 +219,7 @@ fn the_largest_stamp_that_was_applied_is_on_disk() {
 /// Regression: the GC watermark was checked when a sync response arrived, while a tombstone was being collected. The
 /// merge then resurrected the deleted key on this replica only.
 #[test]
-fn a_copy_from_before_a_tombstone_was_dropped_is_refused() {
+fn a_sync_from_behind_the_gc_watermark_is_rejected() {
     let vector = |parts: &[(u64, u64)]| parts.iter().map(|(id, n)| (store(*id), *n)).collect();
     let replica = Replica::new(1);
     replica.batch(|fold| merge(fold, 2, 1, "k", 0));
@@ -264,7 +264,7 @@ fn a_log_keeps_its_bound_when_writes_grow() {
 /// Regression: a session token covered a write that was not synced yet. After a power loss the next write reused its
 /// sequence number, and satisfied the token on every replica.
 #[test]
-fn a_number_that_could_be_read_before_its_sync_is_not_given_out_again() {
+fn an_unsynced_sequence_number_is_not_reused_after_a_crash() {
     let replica = Replica::new(1);
     replica.batch(|fold| accept(fold, &put("k", 0), stamp(0, 1)));
     let on_disk = replica.state();
@@ -284,7 +284,7 @@ fn a_number_that_could_be_read_before_its_sync_is_not_given_out_again() {
 /// Regression: a store expired records while its clock was ahead. After the clock was corrected, a write with a TTL
 /// fell below the expiry watermark and was unreadable there.
 #[test]
-fn a_write_with_a_time_to_live_lives_where_the_clock_was_ahead() {
+fn a_ttl_write_is_live_after_the_clock_was_ahead() {
     let replica = Replica::new(1);
     replica.batch(|fold| {
         assert!(fold.expire(NAMESPACE, NOW_MS + 3_600_000).unwrap());
@@ -297,7 +297,7 @@ fn a_write_with_a_time_to_live_lives_where_the_clock_was_ahead() {
 
 /// Regression: when one batch overflowed the conflict log, only a few old rows were evicted, followed by the new ones.
 #[test]
-fn of_many_conflicts_at_once_the_newest_stay() {
+fn a_conflict_log_overflow_keeps_the_newest_rows() {
     let replica = Replica::new(1);
     let bring = |from: u64| {
         replica.batch(|fold| {
@@ -325,7 +325,7 @@ fn of_many_conflicts_at_once_the_newest_stay() {
 /// Regression: once the logs were truncated past a restart's skipped numbers, an absent replica appeared to lack tens
 /// of thousands of writes.
 #[test]
-fn what_was_skipped_is_known_until_all_have_passed_it() {
+fn skipped_numbers_are_kept_until_causally_stable() {
     let replica = Replica::new(1);
     replica.batch(|fold| {
         fold.fill(NAMESPACE, 1000);
@@ -340,7 +340,7 @@ fn what_was_skipped_is_known_until_all_have_passed_it() {
 }
 
 #[test]
-fn truncation_tells_the_engine_how_much_it_removed() {
+fn truncation_reports_removed_bytes_to_the_engine() {
     let replica = Replica::new(3);
     for at in [10, 11] {
         replica.batch(|fold| accept(fold, &put("k", 0), stamp(at, 3)));
@@ -354,7 +354,7 @@ fn truncation_tells_the_engine_how_much_it_removed() {
 /// Regression: after log truncation the resent write was listed as a conflict, and `restore --if-untouched` wrote it
 /// over the newer value.
 #[test]
-fn what_was_overwritten_here_is_no_conflict_when_a_copy_brings_it_again() {
+fn an_overwritten_write_resent_by_a_sync_is_not_a_conflict() {
     let replica = Replica::new(3);
     replica.batch(|fold| merge(fold, 1, 1, "k", 0));
     let (old, of) = (replica.record("k").unwrap(), replica.state().vector);
@@ -368,8 +368,8 @@ fn what_was_overwritten_here_is_no_conflict_when_a_copy_brings_it_again() {
 }
 
 #[test]
-fn a_conflict_of_a_donor_is_taken_over_unless_it_is_judged_here() {
-    let vector = |of_donor| VersionVector::from_iter([(store(3), 1), (store(1), of_donor)]);
+fn a_sources_conflict_is_adopted_unless_resolved_locally() {
+    let vector = |source_sequence| VersionVector::from_iter([(store(3), 1), (store(1), source_sequence)]);
     for (story, had, brought, own_writes, listed) in [
         ("it is news", 0, 1, 1, 1),
         ("both writes were here", 1, 1, 1, 0),

@@ -45,7 +45,7 @@ struct Open {
     /// Identifies the eventual period.
     last_seal: Epoch,
     /// Whether all records that expire before the checkpoint's time have been removed.
-    is_buried: bool,
+    is_expiry_done: bool,
 }
 
 impl Open {
@@ -106,7 +106,7 @@ impl Checkpoints {
                     keys: state.keys,
                 },
                 last_seal: state.last_seal,
-                is_buried: false,
+                is_expiry_done: false,
             });
         }
     }
@@ -150,13 +150,13 @@ impl Checkpoints {
     /// Notes that expiry has reached Unix time `through_ms`. Returns whether that completes a checkpoint.
     pub fn buried(&mut self, namespace: NamespaceId, through_ms: u64) -> bool {
         let open = self.open.get_mut(&namespace).filter(|_| through_ms >= self.at_ms);
-        open.is_some_and(|open| !std::mem::replace(&mut open.is_buried, true))
+        open.is_some_and(|open| !std::mem::replace(&mut open.is_expiry_done, true))
     }
 
     /// The namespace's checkpoint, if it is ready to be reported.
     pub fn of(&self, namespace: NamespaceId) -> Option<&Checkpoint> {
         let open = self.open.get(&namespace)?;
-        open.is_buried.then_some(&open.checkpoint)
+        open.is_expiry_done.then_some(&open.checkpoint)
     }
 
     /// Saves a key's version before its first change.

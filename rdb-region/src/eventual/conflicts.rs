@@ -25,7 +25,7 @@ pub fn bound_bytes(of_policies: u64) -> u64 {
 
 /// The most rows per key. The oldest are evicted first. A key that two sides keep writing gets a row per write, and
 /// each new write examines all of them.
-pub(crate) const ROWS_OF_KEY: usize = 64;
+pub(crate) const MAX_ROWS_PER_KEY: usize = 64;
 
 /// The most rows that one batch evicts, in addition to as many as it adds.
 const DROPPED_PER_BATCH: usize = 256;

@@ -54,7 +54,7 @@ mod tests {
     const NAMESPACE: NamespaceId = NamespaceId(7);
 
     #[test]
-    fn the_lists_of_a_replica_come_as_one_in_order() {
+    fn lists_are_merged_in_order_without_duplicates() {
         let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
         let mut put = |list: fn(RegionId, NamespaceId, Timestamp, &[u8]) -> _,
                        stamp,

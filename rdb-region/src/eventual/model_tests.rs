@@ -37,7 +37,7 @@ enum Step {
     /// A replica syncs all records from another.
     Copy { from: usize, to: usize },
     /// A sync that is interrupted after `records` records.
-    BrokenCopy { from: usize, to: usize, records: u8 },
+    InterruptedSync { from: usize, to: usize, records: u8 },
     /// A replica receives another's report.
     Report { from: usize, to: usize },
     /// A replica expires the records that are due.
@@ -57,7 +57,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(from, to, origin, count)| Step::Push { from, to, origin, count }),
         1 => (replica(), replica()).prop_map(|(from, to)| Step::Copy { from, to }),
         1 => (replica(), replica(), 0u8..4)
-            .prop_map(|(from, to, records)| Step::BrokenCopy { from, to, records }),
+            .prop_map(|(from, to, records)| Step::InterruptedSync { from, to, records }),
         5 => (replica(), replica()).prop_map(|(from, to)| Step::Report { from, to }),
         2 => replica().prop_map(|at| Step::Expire { at }),
         3 => replica().prop_map(|at| Step::Forget { at }),
@@ -177,7 +177,7 @@ impl World {
                 self.push(from, to, store(origin), usize::from(count));
             }
             Step::Copy { from, to } => self.copy(from, to, None),
-            Step::BrokenCopy { from, to, records } => {
+            Step::InterruptedSync { from, to, records } => {
                 self.copy(from, to, Some(usize::from(records)));
             }
             Step::Report { from, to } => self.tell(from, to),
@@ -226,8 +226,8 @@ impl World {
 
     /// Runs a sync. If `broken` is set, only that many records arrive.
     fn copy(&mut self, from: usize, to: usize, broken: Option<usize>) {
-        let donor = &self.replicas[from].state;
-        let (of, beyond) = (donor.vector.clone(), donor.partial.clone());
+        let source_state = &self.replicas[from].state;
+        let (of, beyond) = (source_state.vector.clone(), source_state.partial.clone());
         if from == to {
             return;
         }
@@ -290,7 +290,7 @@ impl World {
     }
 
     /// Writes that lost, and that no other write to their key had seen.
-    fn lost_unseen(&self) -> impl Iterator<Item = &OriginEntry> {
+    fn concurrent_losers(&self) -> impl Iterator<Item = &OriginEntry> {
         self.accepted.values().flat_map(|writes| {
             let lost = writes.values().rev().skip(1);
             lost.filter(|lost| !writes.values().any(|later| saw(later, lost)))
@@ -363,7 +363,7 @@ proptest! {
     }
 
     #[test]
-    fn a_checkpoint_is_of_the_writes_that_it_names(steps in prop::collection::vec(step(), 20..120)) {
+    fn a_checkpoint_matches_the_writes_in_its_vector(steps in prop::collection::vec(step(), 20..120)) {
         let mut world = World::new();
         for step in &steps {
             world.step(step);
@@ -375,7 +375,7 @@ proptest! {
 
     /// A replica's state can be reloaded from its rows.
     #[test]
-    fn the_rows_say_all(steps in prop::collection::vec(step(), 1..60)) {
+    fn state_reloads_from_its_rows(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::new();
         for step in &steps {
             world.step(step);
@@ -391,29 +391,29 @@ proptest! {
 
     /// Holds whether writes travel through logs or through uninterrupted syncs.
     #[test]
-    fn what_lost_unseen_is_listed_by_all(steps in prop::collection::vec(step(), 1..80)) {
+    fn every_replica_lists_concurrent_losers(steps in prop::collection::vec(step(), 1..80)) {
         let mut world = World::new();
-        for step in steps.iter().filter(|step| !matches!(step, Step::BrokenCopy { .. })) {
+        for step in steps.iter().filter(|step| !matches!(step, Step::InterruptedSync { .. })) {
             world.step(step);
         }
         world.heal();
         for replica in &world.replicas {
             let rows = replica.conflicts();
-            for lost in world.lost_unseen() {
+            for lost in world.concurrent_losers() {
                 prop_assert!(rows.iter().any(|row| row.stamp == lost.stamp), "{} lacks {lost:?}", replica.me);
             }
         }
     }
 
     #[test]
-    fn what_lost_unseen_is_listed_somewhere_though_copies_break(steps in prop::collection::vec(step(), 1..80)) {
+    fn some_replica_lists_concurrent_losers_despite_interrupted_syncs(steps in prop::collection::vec(step(), 1..80)) {
         let mut world = World::new();
         for step in &steps {
             world.step(step);
         }
         world.heal();
         let rows: Vec<_> = world.replicas.iter().flat_map(Replica::conflicts).collect();
-        for lost in world.lost_unseen() {
+        for lost in world.concurrent_losers() {
             prop_assert!(rows.iter().any(|row| row.stamp == lost.stamp), "nobody lists {lost:?}");
         }
         // A row that claims certain concurrency is right.
@@ -471,7 +471,7 @@ fn a_vector_that_was_never_written_is_empty() {
 }
 
 #[test]
-fn replicas_that_never_hold_the_same_meet_at_a_checkpoint() {
+fn replicas_with_different_vectors_agree_on_a_checkpoint() {
     let mut world = World::new();
     let all_write = |world: &mut World, key| {
         for at in 0..REPLICAS {

@@ -50,7 +50,7 @@ struct Progress {
 pub struct Outbox {
     progress: BTreeMap<NamespaceId, Progress>,
     /// The number of unanswered pushes.
-    under_way: usize,
+    in_flight: usize,
     /// A push failed, even if later ones succeeded. Sending pauses until all pushes are answered, and then resends the
     /// lost entries.
     stuck: bool,
@@ -76,12 +76,12 @@ impl Outbox {
 
     /// Whether another push may be sent.
     pub fn is_open(&self) -> bool {
-        self.under_way < WINDOW && !self.stuck
+        self.in_flight < WINDOW && !self.stuck
     }
 
     /// Records a push of these runs.
     pub fn sent(&mut self, runs: &[Run]) {
-        self.under_way += 1;
+        self.in_flight += 1;
         for run in runs {
             if let Some(progress) = self.progress.get_mut(&run.namespace) {
                 progress.sent.raise(run.origin, run.last);
@@ -97,8 +97,8 @@ impl Outbox {
             progress.is_some_and(|progress| progress.acknowledged.get(run.origin) >= run.last)
         });
         self.stuck |= !taken;
-        self.under_way = self.under_way.saturating_sub(1);
-        if self.under_way == 0 && std::mem::take(&mut self.stuck) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        if self.in_flight == 0 && std::mem::take(&mut self.stuck) {
             for progress in self.progress.values_mut() {
                 progress.sent = progress.acknowledged.clone();
             }
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lost_is_sent_again_and_what_was_acknowledged_is_not() {
+    fn only_unacknowledged_entries_are_resent() {
         let (mut outbox, held) = (Outbox::new(), up_to(5));
         outbox.acknowledged(NAMESPACE, &VersionVector::new());
         let lost = push(&mut outbox, &held, NAMESPACE);
@@ -207,7 +207,7 @@ mod tests {
     /// Regression: the first of two pushes was lost and the second, for another namespace, succeeded last. The first
     /// push's entries then counted as sent until another store relayed them.
     #[test]
-    fn a_push_that_was_lost_goes_out_again_whatever_became_of_the_one_behind_it() {
+    fn a_lost_push_is_resent_even_if_a_later_one_succeeds() {
         let other = NamespaceId(4);
         for first_answer in ["of the lost one", "of the taken one"] {
             let (mut outbox, held) = (Outbox::new(), up_to(5));
@@ -252,7 +252,7 @@ mod tests {
 
     /// A report acknowledges the entries, so the push's own response is not needed.
     #[test]
-    fn what_arrived_without_an_answer_is_not_sent_again() {
+    fn entries_acknowledged_by_a_report_are_not_resent() {
         let (mut outbox, held) = (Outbox::new(), up_to(5));
         outbox.acknowledged(NAMESPACE, &VersionVector::new());
         let unanswered = push(&mut outbox, &held, NAMESPACE);
@@ -263,19 +263,19 @@ mod tests {
 
     /// Without the remote vector, a push in flight counts as failed and nothing is sent until the next report.
     #[test]
-    fn a_push_of_a_namespace_that_was_forgotten_is_not_taken() {
+    fn a_push_fails_if_its_namespace_progress_was_dropped() {
         let (mut outbox, held) = (Outbox::new(), up_to(5));
         outbox.acknowledged(NAMESPACE, &VersionVector::new());
-        let under_way = push(&mut outbox, &held, NAMESPACE);
+        let in_flight = push(&mut outbox, &held, NAMESPACE);
         outbox.forget(NAMESPACE);
-        assert!(!outbox.answered(&under_way));
+        assert!(!outbox.answered(&in_flight));
         assert!(runs(&outbox, &held, false).is_empty());
         outbox.acknowledged(NAMESPACE, &vector(&[(1, 2)]));
         assert_eq!(runs(&outbox, &held, false), [(1, 3, 5)]);
     }
 
     #[test]
-    fn what_the_log_no_longer_has_is_not_promised() {
+    fn truncated_entries_are_not_selected() {
         let mut outbox = Outbox::new();
         outbox.acknowledged(NAMESPACE, &vector(&[(1, 2)]));
         let held = Held { vector: vector(&[(1, 5)]), truncated: vector(&[(1, 3)]) };

@@ -68,7 +68,7 @@ struct ReceivedReport {
     /// The latest time at which everything on the remote replica is known to be here too.
     fresh_as_of: Option<Instant>,
     /// The vector to catch up with, and the time to which that advances `fresh_as_of`.
-    chasing: Option<(Instant, VersionVector)>,
+    catch_up_target: Option<(Instant, VersionVector)>,
     /// The last acknowledged vector and its time. Reports are too infrequent to measure a busy replica's lag.
     acknowledged: Option<(VersionVector, Instant)>,
 }
@@ -87,7 +87,7 @@ struct NamespaceReports {
     heard: BTreeMap<StoreId, ReceivedReport>,
     round: Option<Round>,
     /// Checkpoints up to this Unix time may predate the last sync or repair.
-    mended_ms: u64,
+    repaired_ms: u64,
     /// By replica and origin: the first missing sequence number, the Unix time when it was accepted, and when it was
     /// first seen missing.
     lacking: BTreeMap<(StoreId, StoreId), (u64, u64, Instant)>,
@@ -108,7 +108,7 @@ impl Reports {
         asked: Instant,
     ) {
         let of = self.0.entry(namespace).or_default();
-        let chasing = (asked, report.vector.clone());
+        let catch_up_target = (asked, report.vector.clone());
         let heard = match of.heard.remove(&from) {
             Some(old) if old.at > asked => old,
             Some(old) => ReceivedReport {
@@ -118,7 +118,7 @@ impl Reports {
                     old.before
                 },
                 // Keep an unreached target. Otherwise a busy replica could never be caught up with.
-                chasing: old.chasing.or(Some(chasing)),
+                catch_up_target: old.catch_up_target.or(Some(catch_up_target)),
                 fresh_as_of: old.fresh_as_of,
                 acknowledged: old.acknowledged.filter(|(_, at)| *at > asked),
                 acted_on: false,
@@ -128,7 +128,7 @@ impl Reports {
             },
             None => ReceivedReport {
                 before: (report.vector.clone(), asked),
-                chasing: Some(chasing),
+                catch_up_target: Some(catch_up_target),
                 fresh_as_of: None,
                 acknowledged: None,
                 acted_on: false,
@@ -264,7 +264,7 @@ impl Reports {
             return;
         };
         for heard in of.heard.values_mut() {
-            if let Some((asked, _)) = heard.chasing.take_if(|(_, vector)| own.covers(vector)) {
+            if let Some((asked, _)) = heard.catch_up_target.take_if(|(_, vector)| own.covers(vector)) {
                 heard.fresh_as_of = heard.fresh_as_of.max(Some(asked));
             }
         }
@@ -393,7 +393,7 @@ impl Reports {
                 }
                 let both = own.checkpoint.as_ref().zip(report.checkpoint.as_ref());
                 both.is_some_and(|(own, theirs)| {
-                    own.at_ms > of.mended_ms && own.contradicts(theirs)
+                    own.at_ms > of.repaired_ms && own.contradicts(theirs)
                 })
             })
             .map(|(store, _)| *store)
@@ -416,7 +416,7 @@ impl Reports {
         if let Some(of) = self.0.get_mut(&namespace)
             && let Some(heard) = of.heard.get_mut(&store)
         {
-            (heard.acted_on, of.mended_ms) = (true, now_ms);
+            (heard.acted_on, of.repaired_ms) = (true, now_ms);
         }
     }
 }
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_settled_before_every_replica_has_reported() {
+    fn nothing_is_stable_before_every_replica_has_reported() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = report(&[(1, 5), (2, 5)]);
         reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
@@ -493,7 +493,7 @@ mod tests {
     /// Store 3 has seen the tombstone (1, 5), but also has an older write that is not here yet. The tombstone must stay
     /// until that write arrives.
     #[test]
-    fn all_have_seen_it_is_not_enough() {
+    fn stability_waits_for_older_writes_in_flight() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let mut own = report(&[(1, 5)]);
         reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn the_data_is_as_fresh_as_the_replica_that_was_caught_up_with_longest_ago() {
+    fn staleness_follows_the_oldest_catch_up() {
         let (mut reports, began) = (Reports::default(), Instant::now());
         let at = |ms| began + Duration::from_millis(ms);
         let mut own = vector(&[(1, 5)]);
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn lag_counts_what_anybody_has() {
+    fn lag_counts_writes_on_any_replica() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = vector(&[(1, 5)]);
         reports.heard(NAMESPACE, store(2), report(&[(1, 2)]), 0, now);
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn who_never_reported_has_what_was_settled_and_its_own_however_short_the_logs_are() {
+    fn a_replica_without_a_report_has_stable_writes_and_its_own() {
         let all = vector(&[(1, 105), (3, 30)]);
         let own =
             EventualState { settled: vector(&[(1, 5)]), truncated: all.clone(), ..holding(&all) };
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_lags_by_what_another_replica_skipped_or_a_seal_set_aside() {
+    fn lag_excludes_skipped_and_quarantined_writes() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let mut restarted = report(&[(3, 1002)]);
         restarted.skipped.add(store(3), 1, 1000);
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_were_skipped_are_no_writes() {
+    fn skipped_numbers_do_not_count_as_writes() {
         let mut skipped = Skipped::default();
         skipped.add(store(1), 6, 1000);
         let lag = lag_of(&vector(&[(1, 3)]), &vector(&[(1, 1001)]), &skipped);
@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_stays_as_old_as_it_is_when_the_log_is_shortened() {
+    fn truncation_does_not_reset_the_age_of_missing_writes() {
         let (mut reports, mut now) = (Reports::default(), Instant::now());
         let mut since = |first_missing, logged_ms| {
             let of = (store(2), store(1));
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn what_expired_elsewhere_counts_here_unless_a_clock_is_ahead() {
+    fn remote_expiry_watermarks_count_unless_a_clock_is_ahead() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         for (of, expired_through_ms) in [(2, 50), (3, 900)] {
             let report = Report { expired_through_ms, ..report(&[(1, 5)]) };
@@ -619,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acted_on_asks_for_nothing_more_and_counts_for_lag() {
+    fn a_report_triggers_one_repair_and_still_counts_for_lag() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = report(&[(1, 5)]);
         let differs = Report { digest: Digest(9), ..own.clone() };
@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_needed_only_when_nobodys_log_has_it() {
+    fn a_sync_is_needed_only_when_no_log_has_the_writes() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let (own, floor) = (report(&[(1, 1)]), VersionVector::new());
         let truncated = |to| Report { truncated: vector(&[(1, to)]), ..report(&[(1, 9)]) };
@@ -670,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_that_are_never_at_one_place_are_compared_at_each_checkpoint_once() {
+    fn replicas_with_different_vectors_are_compared_once_per_checkpoint() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let at = |at_ms, last, digest| Report {
             checkpoint: Some(Checkpoint {
@@ -695,7 +695,7 @@ mod tests {
     }
 
     #[test]
-    fn only_equal_cuts_are_compared() {
+    fn digests_are_compared_only_at_equal_progress() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = report(&[(1, 5)]);
         let other = Report { digest: Digest(9), ..own.clone() };

@@ -93,14 +93,14 @@ impl EventualState {
     /// the local sequence numbers and conflict counts. `was_there` says whether this replica took part in the last
     /// eventual period until its seal.
     #[must_use]
-    pub fn replaced_by(self, me: StoreId, donor: EventualState, was_there: bool) -> EventualState {
+    pub fn replaced_by(self, me: StoreId, source: EventualState, was_there: bool) -> EventualState {
         EventualState {
             unanswered_through_ms: match was_there {
                 true => self.unanswered_through_ms,
-                false => donor.last_stamp.unix_ms(),
+                false => source.last_stamp.unix_ms(),
             },
             // Origin logs are not transferred.
-            truncated: donor.vector.clone(),
+            truncated: source.vector.clone(),
             log_bytes: 0,
             skipped: Skipped::default(),
             // Sequence numbers are never reused.
@@ -109,8 +109,8 @@ impl EventualState {
             conflict_bytes: self.conflict_bytes,
             conflicts_dropped: self.conflicts_dropped,
             // New writes must also be newer than the records that the source has collected.
-            last_stamp: self.last_stamp.max(donor.last_stamp),
-            ..donor
+            last_stamp: self.last_stamp.max(source.last_stamp),
+            ..source
         }
     }
 
@@ -270,7 +270,7 @@ mod tests {
     use rdb_storage::{Engine, MemoryEngine};
 
     #[test]
-    fn a_row_comes_back_whole() {
+    fn the_state_row_round_trips() {
         let one = StoreId::new(1).unwrap();
         let at = |sequence| [(one, sequence)].into_iter().collect::<VersionVector>();
         let mut skipped = Skipped::default();

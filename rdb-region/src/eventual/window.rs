@@ -15,20 +15,20 @@ const PUSH_BYTES: usize = 96 << 10;
 #[derive(Clone, Debug)]
 pub struct Window {
     bytes: usize,
-    under_way_bytes: usize,
+    in_flight_bytes: usize,
 }
 
 impl Default for Window {
     /// Starts at the maximum size.
     fn default() -> Window {
-        Window { bytes: WINDOW_BYTES.1, under_way_bytes: 0 }
+        Window { bytes: WINDOW_BYTES.1, in_flight_bytes: 0 }
     }
 }
 
 impl Window {
     /// Whether another push may be sent.
     pub fn is_open(&self) -> bool {
-        self.under_way_bytes < self.bytes
+        self.in_flight_bytes < self.bytes
     }
 
     /// The size limit of the next push. Its last entry may exceed it.
@@ -38,7 +38,7 @@ impl Window {
 
     /// Records a sent push.
     pub fn sent(&mut self, bytes: usize) {
-        self.under_way_bytes += bytes;
+        self.in_flight_bytes += bytes;
     }
 
     /// Records a timely response. The window grows by the push's size, so it doubles per round trip (slow start, RFC
@@ -53,7 +53,7 @@ impl Window {
     }
 
     fn ended(&mut self, bytes: usize, window_bytes: usize) {
-        self.under_way_bytes -= bytes;
+        self.in_flight_bytes -= bytes;
         self.bytes = window_bytes.clamp(WINDOW_BYTES.0, WINDOW_BYTES.1);
     }
 }
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_loss_little_is_sent_and_twice_as_much_with_each_round_trip() {
+    fn the_window_shrinks_on_loss_and_doubles_per_round_trip() {
         let mut window = Window::default();
         assert_eq!(round_trip(&mut window, 1, Window::failed) >> 10, 1536);
         let kib = [(); 7].map(|()| round_trip(&mut window, 1, Window::answered) >> 10);

@@ -12,7 +12,7 @@
 
 use crate::change::{At, Change, Kind, Own, Time};
 use crate::state::{FENCES_KEPT, NamespaceState};
-use rdb_types::{Epoch, Mode, NamespaceId, RegionId, SessionToken, VersionVector, WatchPlace};
+use rdb_types::{Epoch, Mode, NamespaceId, RegionId, SessionToken, VersionVector, WatchCursor};
 
 /// A position in a region's Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl Position {
     }
 
     /// Like [`Position::of_session`], for a watch token.
-    pub fn of_watch(token: &WatchPlace, state: &NamespaceState, first: Epoch) -> Option<Position> {
+    pub fn of_watch(token: &WatchCursor, state: &NamespaceState, first: Epoch) -> Option<Position> {
         let seen = Position::of_session(&token.seen, state, first)?;
         Some(Position {
             log: LogPosition::Next(token.index, token.nth),
@@ -128,13 +128,13 @@ impl Position {
     }
 
     /// Encodes the position as a watch token.
-    pub fn token(&self, region: RegionId, namespace: NamespaceId) -> WatchPlace {
+    pub fn token(&self, region: RegionId, namespace: NamespaceId) -> WatchCursor {
         let seen = SessionToken::new(region, namespace, self.epoch);
         let (index, nth) = match self.log {
             LogPosition::Next(index, nth) => (index, nth),
             LogPosition::After(_) => (0, 0),
         };
-        WatchPlace {
+        WatchCursor {
             seen: match self.time.eventual {
                 true => seen.with_writes(self.time.since, &self.vector),
                 false => seen.at_revision(self.revision),
@@ -162,8 +162,8 @@ impl Position {
             (At::Log { .. }, LogPosition::After(revision)) => change.revision > revision,
             (At::Own { dot, buried_ms: 0 }, _) => dot.is_none_or(|dot| !self.vector.has(dot)),
             (At::Own { dot, buried_ms }, _) => {
-                let told = self.expired_through_ms.is_some_and(|told| buried_ms <= told);
-                !told || dot.is_some_and(|dot| !self.vector.has(dot))
+                let delivered = self.expired_through_ms.is_some_and(|delivered| buried_ms <= delivered);
+                !delivered || dot.is_some_and(|dot| !self.vector.has(dot))
             }
         }
     }
@@ -174,9 +174,9 @@ impl Position {
             std::cmp::Ordering::Less => true,
             std::cmp::Ordering::Greater => false,
             std::cmp::Ordering::Equal if self.time.eventual => {
-                let told = self.expired_through_ms;
+                let delivered = self.expired_through_ms;
                 self.vector.covers(&lost.own.vector)
-                    && told.is_none_or(|told| told >= lost.own.expired_through_ms)
+                    && delivered.is_none_or(|delivered| delivered >= lost.own.expired_through_ms)
             }
             std::cmp::Ordering::Equal => match self.log {
                 LogPosition::Next(index, nth) => (index, nth) >= lost.next,
@@ -212,8 +212,8 @@ impl Position {
         }
         self.epoch = self.epoch.max(epoch);
         self.vector.join(&own.vector);
-        let told = self.expired_through_ms.unwrap_or_default();
-        self.expired_through_ms = Some(told.max(own.expired_through_ms));
+        let delivered = self.expired_through_ms.unwrap_or_default();
+        self.expired_through_ms = Some(delivered.max(own.expired_through_ms));
     }
 
     /// Advances to log entry `index`, after everything before it was delivered.

@@ -19,7 +19,7 @@ use std::sync::Arc;
 /// The number of changes scanned per read. The history's lock is held meanwhile.
 const SCAN_LIMIT: usize = 4096;
 /// The size at which a read's batch is full.
-const PIECE_BYTES: usize = 64 << 10;
+const READ_BATCH_BYTES: usize = 64 << 10;
 
 /// The keys that a watch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,7 +161,7 @@ impl Ring {
 
     /// Updates the namespace's period and epoch. A new period starts at `revision` and, if eventual, with the progress
     /// `own`.
-    pub(crate) fn is_in(
+    pub(crate) fn set_period(
         &mut self,
         time: Time,
         epoch: Epoch,
@@ -185,7 +185,7 @@ impl Ring {
         self.changes.clear();
         self.bytes = 0;
         self.breaks += 1;
-        self.is_in(time, epoch, lost.revision, Own::default);
+        self.set_period(time, epoch, lost.revision, Own::default);
         self.since_revision = lost.revision;
         self.lost = Some(lost);
         self.own = own;
@@ -273,22 +273,22 @@ impl Ring {
             // can be delivered here first.
             let (place, own) = (&mut cursor.place, &self.own);
             place.vector = place.vector.meet(&own.vector);
-            let told = place.expired_through_ms;
-            place.expired_through_ms = told.map(|told| told.min(own.expired_through_ms));
+            let delivered = place.expired_through_ms;
+            place.expired_through_ms = delivered.map(|delivered| delivered.min(own.expired_through_ms));
         }
         // Find the keys for which the client has already received a newer write.
-        let mut told: HashSet<&[u8]> = HashSet::new();
+        let mut delivered: HashSet<&[u8]> = HashSet::new();
         for (at, change) in self.changes.iter().enumerate().rev() {
             if !cursor.from.time.eventual || change.time() != cursor.from.time {
                 continue;
             }
             let number = self.first + at as u64;
             if cursor.from.wants(change) {
-                if told.contains(change.pair.key()) {
+                if delivered.contains(change.pair.key()) {
                     cursor.overtaken.insert(number);
                 }
             } else if matches!(change.at, At::Own { dot: Some(_), buried_ms: 0 }) {
-                told.insert(change.pair.key());
+                delivered.insert(change.pair.key());
             }
         }
         Some(cursor)
@@ -334,7 +334,7 @@ impl Ring {
         let mut bytes = 0;
         let mut previous = None;
         for (scanned, change) in self.changes.iter().skip(skipped).enumerate() {
-            let is_full = scanned >= SCAN_LIMIT || bytes >= PIECE_BYTES;
+            let is_full = scanned >= SCAN_LIMIT || bytes >= READ_BATCH_BYTES;
             let is_same_txn = previous.is_some_and(|previous| change.shares_txn(previous));
             if cursor.next >= end || (is_full && !is_same_txn) {
                 break;

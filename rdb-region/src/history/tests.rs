@@ -77,7 +77,7 @@ fn strong(changes: impl IntoIterator<Item = Change>) -> Ring {
 }
 
 #[test]
-fn a_revision_is_followed_by_what_expired_behind_it() {
+fn a_watch_from_a_revision_gets_the_expiries_after_it() {
     let ring = strong([
         logged(Kind::Put, 3, 0, 1),
         logged(Kind::Put, 3, 1, 2),
@@ -93,7 +93,7 @@ fn a_revision_is_followed_by_what_expired_behind_it() {
 }
 
 #[test]
-fn what_was_let_go_is_compacted_and_a_reader_that_stood_there_overrun() {
+fn eviction_rejects_old_positions_and_overruns_slow_readers() {
     let mut ring = strong((1..=4).map(|at| logged(Kind::Put, at, 0, at)));
     let mut slow = ring.watch_from(Position::after(STRONG, Epoch(1), 0)).unwrap();
     assert!(ring.forget_one() && ring.forget_one());
@@ -107,12 +107,12 @@ fn what_was_let_go_is_compacted_and_a_reader_that_stood_there_overrun() {
 }
 
 #[test]
-fn a_watch_begins_at_what_is_next_and_ends_with_the_mode_after_all_that_came_before() {
+fn a_mode_switch_ends_a_watch_after_all_earlier_changes() {
     let mut ring = strong([logged(Kind::Put, 1, 0, 1)]);
     let mut cursor = ring.watch_from_now(head(2, 1));
     assert!(told(&ring, &mut cursor, head(2, 1)).unwrap().is_empty());
     ring.push(logged(Kind::Put, 2, 0, 2));
-    ring.is_in(EVENTUAL, Epoch(2), 2, Own::default);
+    ring.set_period(EVENTUAL, Epoch(2), 2, Own::default);
     ring.push(own("k", 1, 1, 3));
     let piece = ring.look(&mut cursor, &all(), head(4, 2)).unwrap();
     assert_eq!((piece.changes.len(), piece.more), (1, true));
@@ -127,13 +127,13 @@ fn a_watch_begins_at_what_is_next_and_ends_with_the_mode_after_all_that_came_bef
 /// Regression: a watch from a revision before two switches started in the current period, and skipped the changes in
 /// between.
 #[test]
-fn a_revision_of_before_a_switch_is_followed_by_all_that_came_since() {
+fn a_watch_from_before_a_switch_gets_all_later_changes() {
     const AGAIN: Time = Time { since: Epoch(3), eventual: false };
     let mut ring = strong([logged(Kind::Put, 1, 0, 1), logged(Kind::Put, 2, 0, 2)]);
-    ring.is_in(EVENTUAL, Epoch(2), 2, Own::default);
+    ring.set_period(EVENTUAL, Epoch(2), 2, Own::default);
     ring.push(own("k", 1, 1, 3));
     // Writes to the region's other namespaces advance the revision meanwhile.
-    ring.is_in(AGAIN, Epoch(4), 6, Own::default);
+    ring.set_period(AGAIN, Epoch(4), 6, Own::default);
     let mut later = logged(Kind::Put, 9, 0, 7);
     (later.epoch, later.since) = (Epoch(4), AGAIN.since);
     ring.push(later);
@@ -157,7 +157,7 @@ fn a_revision_of_before_a_switch_is_followed_by_all_that_came_since() {
 }
 
 #[test]
-fn a_snapshot_ends_watches_and_only_what_comes_behind_it_is_held() {
+fn a_snapshot_ends_watches_and_evicts_earlier_changes() {
     let mut ring = strong([logged(Kind::Put, 1, 0, 1)]);
     let mut cursor = ring.watch_from_now(head(2, 1));
     let before = cursor.place.clone();
@@ -169,7 +169,7 @@ fn a_snapshot_ends_watches_and_only_what_comes_behind_it_is_held() {
 }
 
 #[test]
-fn an_eventual_watch_is_not_told_older_than_what_it_was_told_of_a_key() {
+fn a_resumed_eventual_watch_skips_superseded_changes() {
     let mut ring = Ring::new(EVENTUAL, Epoch(2), Own::default(), None);
     for change in [own("k", 1, 1, 1), own("k", 2, 1, 2), own("other", 1, 2, 3)] {
         ring.push(change);
@@ -185,7 +185,7 @@ fn an_eventual_watch_is_not_told_older_than_what_it_was_told_of_a_key() {
 }
 
 #[test]
-fn expiries_of_an_eventual_time_are_told_unless_they_were() {
+fn eventual_expiries_are_delivered_unless_already_seen() {
     let mut ring = Ring::new(EVENTUAL, Epoch(2), Own::default(), None);
     let mut expiry = own("k", 1, 1, 7);
     expiry.kind = Kind::Expire;
@@ -214,7 +214,7 @@ fn expiries_of_an_eventual_time_are_told_unless_they_were() {
 }
 
 #[test]
-fn a_session_token_says_in_which_time_it_was() {
+fn a_session_token_identifies_its_period() {
     let fence = |epoch| Fence { epoch: Epoch(epoch), vector: VersionVector::new() };
     let state = NamespaceState {
         epoch: Epoch(9),
@@ -254,7 +254,7 @@ fn a_session_token_says_in_which_time_it_was() {
 }
 
 #[test]
-fn a_restart_loses_no_place_behind_the_last_change() {
+fn positions_after_the_last_change_survive_a_restart() {
     let mut region =
         RegionState::empty(raft::RegionDescriptor { id: REGION.0, ..Default::default() });
     region.applied = Some(log_id(1, 9));
@@ -286,7 +286,7 @@ fn a_restart_loses_no_place_behind_the_last_change() {
 /// Regression: a scan's token does not cover the numbers that a restart skipped, so a watch from it failed as
 /// compacted.
 #[test]
-fn a_watch_from_a_scan_misses_nothing_of_what_a_restart_skipped() {
+fn skipped_numbers_do_not_count_as_evicted() {
     let mut own =
         crate::eventual::EventualState { vector: vector(&[(1, 65_600)]), ..Default::default() };
     own.skipped.add(store(1), 101, 65_600);
@@ -349,7 +349,7 @@ fn entry(change: &Change) -> u64 {
 proptest! {
     /// However a strong watch moves between stores, it gets each change once, or learns that one was evicted.
     #[test]
-    fn a_strong_watch_is_told_every_change_once(
+    fn a_strong_watch_gets_every_change_once(
         entries in prop::collection::vec(0u32..4, 1..12),
         stores in prop::collection::vec((0u64..12, 1usize..30, 0u64..14, 0usize..4), 1..6),
     ) {
@@ -387,7 +387,7 @@ proptest! {
     /// However an eventual watch moves between replicas, its last change for each key is the final value, once the last
     /// replica has every write.
     #[test]
-    fn an_eventual_watch_ends_with_what_is_there(
+    fn an_eventual_watch_converges_to_the_final_values(
         writes in prop::collection::vec((1u64..4, 0u8..3), 1..14),
         stores in prop::collection::vec(prop::collection::vec(1u64..4, 0..14), 1..5),
     ) {

@@ -128,7 +128,7 @@ async fn an_accepted_snapshot_is_installed_despite_a_crash_at_any_moment() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_none_of_this_region_changes_nothing() {
+async fn an_invalid_snapshot_changes_nothing() {
     let engine = region(2, b'o', log_id(1, 7));
     let old = rows(engine.as_ref());
     let source = region(2, b'n', log_id(2, 90));
@@ -154,7 +154,7 @@ async fn a_snapshot_that_is_none_of_this_region_changes_nothing() {
 
 /// This also holds after a crash during the install.
 #[tokio::test]
-async fn what_this_replica_held_of_a_namespace_that_was_deleted_goes_with_it() {
+async fn a_snapshot_removes_local_rows_of_deleted_namespaces() {
     let namespace = NamespaceId::DEFAULT;
     let row = |row: raft::RegionNamespaceRow| {
         let mut batch = WriteBatch::new();
@@ -212,7 +212,7 @@ async fn what_this_replica_held_of_a_namespace_that_was_deleted_goes_with_it() {
 /// Regression: every snapshot install dropped the stored eventual responses, so a retried write was applied again over
 /// newer ones.
 #[tokio::test]
-async fn answers_stay_good_where_nothing_was_set_aside() {
+async fn stored_responses_survive_unless_writes_were_quarantined() {
     let namespace = NamespaceId::DEFAULT;
     let fence = |epoch| Fence { epoch: rdb_types::Epoch(epoch), vector: VersionVector::new() };
     let sealed =
@@ -227,18 +227,18 @@ async fn answers_stay_good_where_nothing_was_set_aside() {
         engine.write(&batch).unwrap();
         engine.sync().unwrap();
     };
-    let donor = EventualState {
+    let source_state = EventualState {
         last_stamp: rdb_types::Timestamp::pack(2_000_000_000_000, 0, StoreId::new(2).unwrap()),
         ..EventualState::default()
     };
     let source = region(0, b'n', log_id(2, 90));
-    write(&source, &sealed(vec![fence(2)]), &donor);
+    write(&source, &sealed(vec![fence(2)]), &source_state);
     for (here, answers, unanswered_ms) in [
         (sealed(vec![fence(2)]), 1, 0),
         // The replica missed the whole eventual period.
-        (sealed(vec![]), 1, donor.last_stamp.unix_ms()),
+        (sealed(vec![]), 1, source_state.last_stamp.unix_ms()),
         // The replica was left out of the seal.
-        (NamespaceState::new(Mode::Eventual), 0, donor.last_stamp.unix_ms()),
+        (NamespaceState::new(Mode::Eventual), 0, source_state.last_stamp.unix_ms()),
     ] {
         let engine = region(2, b'o', log_id(1, 7));
         write(&engine, &here, &EventualState::default());
@@ -254,7 +254,7 @@ async fn answers_stay_good_where_nothing_was_set_aside() {
 }
 
 #[tokio::test]
-async fn a_half_filled_region_whose_snapshot_is_gone_does_not_open() {
+async fn an_interrupted_install_without_its_snapshot_fails_to_open() {
     let engine = region(1, b'o', log_id(1, 7));
     let mut batch = WriteBatch::new();
     let row = raft::InstallMark {

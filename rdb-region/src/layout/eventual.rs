@@ -65,8 +65,8 @@ pub fn ids(region: RegionId) -> Bytes {
     key.freeze()
 }
 
-fn namespace_prefix(region: RegionId, namespace: NamespaceId, room: usize) -> BytesMut {
-    let mut key = BytesMut::with_capacity(12 + room);
+fn namespace_prefix(region: RegionId, namespace: NamespaceId, extra_capacity: usize) -> BytesMut {
+    let mut key = BytesMut::with_capacity(12 + extra_capacity);
     key.put_u64(region.0);
     key.put_u32(namespace.0);
     key
@@ -138,8 +138,8 @@ pub(crate) fn lists_after(
     after: Option<(Timestamp, &[u8])>,
 ) -> [KeyRange; 3] {
     let mut lists = [
-        all_set_aside(region, namespace),
-        all_untold(region, namespace),
+        all_quarantined(region, namespace),
+        all_unreported(region, namespace),
         conflicts(region, namespace),
     ];
     if let Some((stamp, user_key)) = after {
@@ -203,12 +203,12 @@ pub fn set_aside(
 }
 
 /// A namespace's replicated quarantine list, oldest first.
-pub(crate) fn all_set_aside(region: RegionId, namespace: NamespaceId) -> KeyRange {
+pub(crate) fn all_quarantined(region: RegionId, namespace: NamespaceId) -> KeyRange {
     conflicts(beside(region), namespace)
 }
 
 /// The replicated quarantine lists of all of a region's namespaces.
-pub(crate) fn set_aside_in(region: RegionId) -> KeyRange {
+pub(crate) fn quarantined_in(region: RegionId) -> KeyRange {
     KeyRange::prefix(&beside(region).0.to_be_bytes())
 }
 
@@ -227,14 +227,14 @@ pub fn untold(
 }
 
 /// All of a namespace's unreported quarantined writes, oldest first.
-pub fn all_untold(region: RegionId, namespace: NamespaceId) -> KeyRange {
+pub fn all_unreported(region: RegionId, namespace: NamespaceId) -> KeyRange {
     let mut key = namespace_prefix(region, namespace, 1);
     key.put_u8(UNREPORTED);
     KeyRange::prefix(&key)
 }
 
 /// Parses a key made by [`untold`].
-pub fn parse_untold(key: &Bytes) -> Option<(Timestamp, Bytes)> {
+pub fn parse_unreported(key: &Bytes) -> Option<(Timestamp, Bytes)> {
     let stamp = key.get(13..21)?.try_into().ok().map(u64::from_be_bytes)?;
     Some((Timestamp(stamp), key.slice(21..)))
 }
@@ -257,7 +257,7 @@ mod tests {
     const NAMESPACE: NamespaceId = NamespaceId(7);
 
     #[test]
-    fn keys_come_apart_again() {
+    fn keys_round_trip() {
         let origin = StoreId::new(3).unwrap();
         let dot = Dot { origin, sequence: 300 };
         let key = entry(REGION, NAMESPACE, dot);
@@ -267,13 +267,13 @@ mod tests {
         let row = conflict_of_key(REGION, NAMESPACE, b"k", Timestamp(5));
         assert_eq!(stamp_of(&row), Some(Timestamp(5)));
         let mark = untold(REGION, NAMESPACE, Timestamp(5), b"k");
-        assert!(all_untold(REGION, NAMESPACE).contains(&mark));
+        assert!(all_unreported(REGION, NAMESPACE).contains(&mark));
         assert!(!conflicts(REGION, NAMESPACE).contains(&mark));
-        assert_eq!(parse_untold(&mark), Some((Timestamp(5), Bytes::from_static(b"k"))));
+        assert_eq!(parse_unreported(&mark), Some((Timestamp(5), Bytes::from_static(b"k"))));
     }
 
     #[test]
-    fn ranges_hold_what_they_say_and_no_more() {
+    fn ranges_are_exact() {
         let origin = StoreId::new(3).unwrap();
         let at = |sequence| Dot { origin, sequence };
         let range = entries(REGION, NAMESPACE, origin, 5, 7);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_a_list_begins_behind_the_one_before() {
+    fn a_page_of_a_list_starts_after_the_previous_one() {
         let rows = [set_aside, untold, conflict];
         let lists = lists_after(REGION, NAMESPACE, Some((Timestamp(5), b"k")));
         let whole = lists_after(REGION, NAMESPACE, None);
@@ -308,7 +308,7 @@ mod tests {
             let holding = whole.iter().filter(|list| list.contains(&first));
             assert_eq!(holding.count(), 1);
             assert!(whole[at].contains(&first));
-            let is_the_logs = set_aside_in(REGION).contains(&first);
+            let is_the_logs = quarantined_in(REGION).contains(&first);
             assert_eq!(is_the_logs, at == 0);
             assert_eq!(all_conflicts(REGION, NAMESPACE).contains(&first), at > 0);
         }

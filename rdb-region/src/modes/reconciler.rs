@@ -10,7 +10,7 @@
 //! - A rollback is never aborted, because there is no other state to return to.
 
 use super::{RegionView, text_of};
-use crate::meta::modes::{being_undone, under_way};
+use crate::meta::modes::{being_undone, in_flight};
 use rdb_proto::raft::{NamespaceRow, SwitchProgress};
 use rdb_types::RegionId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +40,7 @@ pub fn next(
     seen_for: Duration,
     switch_timeout: Duration,
 ) -> Next {
-    if !under_way(row) {
+    if !in_flight(row) {
         return Next::Wait;
     }
     let mut left =
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_does_not_lead_back_is_given_up_and_only_in_time() {
+    fn switch_aborts_after_timeout_but_rollback_never_does() {
         let given_up = |row: &NamespaceRow, seen_for| {
             let regions = of(&[at(EVENTUAL, 3), at(STRONG, 9)]);
             let next = next(row, &regions, seen_for, LIMIT);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_gives_up_says_what_kept_it() {
+    fn abort_reports_the_blocking_regions_and_stores() {
         let waits = RegionView {
             progress: Some(SwitchProgress {
                 step: "draining".into(),

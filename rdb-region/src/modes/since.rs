@@ -4,7 +4,7 @@
 //!
 //! Invariant: an aborted switch counts as in progress until its rollback is complete.
 
-use crate::meta::modes::under_way;
+use crate::meta::modes::in_flight;
 use rdb_proto::raft::NamespaceRow;
 use rdb_types::NamespaceId;
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ impl SwitchTimes {
     /// Updates the timers from the rows of all namespaces.
     pub fn look<'a>(&mut self, rows: impl Iterator<Item = &'a NamespaceRow>, now: Instant) {
         let mut before = std::mem::take(&mut self.0);
-        for row in rows.filter(|row| !row.deleted && under_way(row)) {
+        for row in rows.filter(|row| !row.deleted && in_flight(row)) {
             let id = NamespaceId(row.id);
             let known =
                 before.remove(&id).filter(|begun| begun.settled_attempt == row.settled_attempt);
@@ -36,7 +36,7 @@ impl SwitchTimes {
     }
 
     /// Returns the elapsed time of each switch in progress.
-    pub fn under_way(&self, now: Instant) -> BTreeMap<NamespaceId, Duration> {
+    pub fn in_flight(&self, now: Instant) -> BTreeMap<NamespaceId, Duration> {
         let begun = self.0.iter();
         begun.map(|(id, begun)| (*id, now.saturating_duration_since(begun.at))).collect()
     }
@@ -51,14 +51,14 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_that_is_undone_goes_on_and_the_next_one_begins_anew() {
+    fn timer_runs_through_rollback_and_resets_for_next_switch() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let mut times = SwitchTimes::default();
         let mut seen = |row: [NamespaceRow; 1], seconds| {
             times.look(row.iter(), after(seconds));
-            let under_way = times.under_way(after(seconds + 1));
-            under_way.get(&NamespaceId(4)).map(Duration::as_secs)
+            let in_flight = times.in_flight(after(seconds + 1));
+            in_flight.get(&NamespaceId(4)).map(Duration::as_secs)
         };
         assert_eq!(seen(row(2, 2), 0), None);
         assert_eq!(seen(row(3, 2), 10), Some(1));

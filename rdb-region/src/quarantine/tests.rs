@@ -91,13 +91,13 @@ fn finish(
 }
 
 fn untold(engine: &MemoryEngine) -> Vec<ConflictRow> {
-    let list = layout::all_untold(REGION, NAMESPACE);
+    let list = layout::all_unreported(REGION, NAMESPACE);
     let rows = engine.scan(Family::Conflicts, &list, false);
     rows.map(|row| conflicts::decode(REGION, row.unwrap().1).unwrap()).collect()
 }
 
 #[test]
-fn what_is_set_aside_comes_in_bounded_batches_and_is_whole_after_a_crash_between_any_two() {
+fn quarantine_batches_are_bounded_and_survive_crashes() {
     let engine = replica();
     let mut beyond = walk(&engine);
     let batches = finish(&engine, || beyond.next_batch(&engine));
@@ -122,7 +122,7 @@ fn what_is_set_aside_comes_in_bounded_batches_and_is_whole_after_a_crash_between
 
 /// The snapshot contains one of the writes, overwrites the next, and lacks the other keys.
 #[test]
-fn what_the_fresh_copy_holds_all_the_same_is_not_set_aside() {
+fn writes_in_the_snapshot_are_released_from_quarantine() {
     let engine = replica();
     let mut beyond = walk(&engine);
     finish(&engine, || beyond.next_batch(&engine));

@@ -45,7 +45,7 @@ fn open() -> Step {
 }
 
 /// Applies the steps in order and describes the outcome of each.
-fn story(state: &mut NamespaceState, steps: Vec<SwitchStep>) -> Vec<String> {
+fn run_steps(state: &mut NamespaceState, steps: Vec<SwitchStep>) -> Vec<String> {
     let mut told = Vec::new();
     for step in steps {
         let before = state.clone();
@@ -66,7 +66,7 @@ fn story(state: &mut NamespaceState, steps: Vec<SwitchStep>) -> Vec<String> {
 #[test]
 fn there_and_back() {
     let mut state = NamespaceState::new(Mode::Strong);
-    let told = story(
+    let told = run_steps(
         &mut state,
         vec![
             step(1, 1, open()),
@@ -95,9 +95,9 @@ fn there_and_back() {
 }
 
 #[test]
-fn what_was_delayed_does_not_come_back() {
+fn delayed_steps_have_no_effect() {
     let mut state = NamespaceState::new(Mode::Eventual);
-    let told = story(
+    let told = run_steps(
         &mut state,
         vec![
             step(1, 1, begin(&[])),
@@ -132,7 +132,7 @@ fn what_was_delayed_does_not_come_back() {
 #[test]
 fn participants_are_a_quorum_and_the_same_to_the_end() {
     let mut state = NamespaceState::new(Mode::Eventual);
-    let told = story(
+    let told = run_steps(
         &mut state,
         vec![
             step(1, 1, begin(&[2, 3])),
@@ -153,45 +153,45 @@ fn participants_are_a_quorum_and_the_same_to_the_end() {
 }
 
 #[test]
-fn a_replica_goes_on_only_with_just_what_was_sealed() {
+fn replica_becomes_strong_only_with_exactly_the_sealed_data() {
     let mut state = NamespaceState::new(Mode::Eventual);
-    story(&mut state, vec![step(1, 1, begin(&[3]))]);
+    run_steps(&mut state, vec![step(1, 1, begin(&[3]))]);
     let Step::Seal(seal) = seal(&[1, 2]) else { unreachable!() };
     let own = EventualState {
         vector: vector(&[(1, 5), (2, 3)]),
         digest: Digest(9),
         ..EventualState::default()
     };
-    assert_eq!(may_go_on(&state, store(1), &seal, &own), Ok(()));
-    assert!(may_go_on(&state, store(3), &seal, &own).is_err(), "no participant");
+    assert_eq!(check_can_seal(&state, store(1), &seal, &own), Ok(()));
+    assert!(check_can_seal(&state, store(3), &seal, &own).is_err(), "no participant");
     for wrong in [
         EventualState { vector: vector(&[(1, 5)]), ..own.clone() },
         EventualState { vector: vector(&[(1, 5), (2, 4)]), ..own.clone() },
         EventualState { digest: Digest(8), ..own.clone() },
         EventualState { partial: vector(&[(2, 9)]), ..own.clone() },
     ] {
-        assert!(may_go_on(&state, store(1), &seal, &wrong).is_err(), "{wrong:?}");
+        assert!(check_can_seal(&state, store(1), &seal, &wrong).is_err(), "{wrong:?}");
     }
 }
 
 #[test]
-fn times_are_told_apart_by_the_last_seal() {
+fn periods_are_identified_by_the_last_seal() {
     let mut later = NamespaceState::new(Mode::Eventual);
     let first = later.clone();
-    story(&mut later, vec![step(1, 1, begin(&[]))]);
-    assert!(same_time(&first, &later), "while it is sealed, too");
+    run_steps(&mut later, vec![step(1, 1, begin(&[]))]);
+    assert!(same_period(&first, &later), "while it is sealed, too");
     assert_eq!(fence_after(&first, &later), None);
-    story(&mut later, vec![step(1, 2, seal(&[1, 2, 3]))]);
-    assert!(!same_time(&first, &later));
+    run_steps(&mut later, vec![step(1, 2, seal(&[1, 2, 3]))]);
+    assert!(!same_period(&first, &later));
     assert_eq!(fence_after(&first, &later).unwrap().epoch, Epoch(3));
     let strong = later.clone();
-    story(&mut later, vec![step(2, 3, open())]);
-    assert!(!same_time(&first, &later) && !same_time(&strong, &later));
+    run_steps(&mut later, vec![step(2, 3, open())]);
+    assert!(!same_period(&first, &later) && !same_period(&strong, &later));
     let second = later.clone();
     assert_eq!(fence_after(&first, &later).unwrap().epoch, Epoch(3));
     for _ in 0..2 * FENCES_KEPT {
         let (attempt, epoch) = (later.attempt + 1, later.epoch.0);
-        story(
+        run_steps(
             &mut later,
             vec![
                 step(attempt, epoch, begin(&[])),

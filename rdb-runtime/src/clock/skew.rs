@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_off() {
+    fn skew_verdicts() {
         let off = |ms| Verdict::Off(Skew(ms));
         let cases: &[(usize, &[i64], Verdict, &str)] = &[
             (1, &[], Verdict::Fine, "alone"),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_or_took_long_does_not_count() {
+    fn stale_and_slow_readings_are_ignored() {
         let readings = heard(3, &[HOUR, HOUR]);
         assert!(matches!(readings.judge(NOW + FRESH_MS, 0), Verdict::Off(_)));
         assert_eq!(readings.judge(NOW + FRESH_MS + 1, 0), Verdict::Unknown);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_says_nonsense_breaks_nothing() {
+    fn extreme_readings_are_harmless() {
         let mut readings = Readings::new(3, MAX);
         readings.note(store(2), NOW, NOW, u64::MAX);
         readings.note(store(3), NOW, NOW, 0);
@@ -278,7 +278,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_middle_is_fine_and_who_agrees_with_a_majority_is_never_off(
+        fn median_and_majority_clocks_are_never_skewed(
             clocks in prop::collection::vec(-5_000i64..5_000, 1..8),
             trips in prop::collection::vec((0u64..=LONGEST_TRIP_MS, 0u64..=LONGEST_TRIP_MS), 8),
         ) {
@@ -296,7 +296,7 @@ mod tests {
         }
 
         #[test]
-        fn a_verdict_stands_whatever_the_unheard_say(
+        fn verdict_holds_regardless_of_missing_readings(
             clocks in prop::collection::vec(-5_000i64..5_000, 1..8),
             silent in prop::collection::vec(any::<bool>(), 8),
         ) {
@@ -314,7 +314,7 @@ mod tests {
         }
 
         #[test]
-        fn a_step_that_is_followed_is_never_into_the_wrong(
+        fn adopted_step_never_causes_skew(
             clocks in prop::collection::vec(-5_000i64..5_000, 1..8),
             step in -6_000i64..6_000,
         ) {

@@ -34,7 +34,7 @@ impl PhysicalClock for ManualClock {
     }
 }
 
-struct Place {
+struct ClockFixture {
     hands: Arc<ManualClock>,
     engine: Arc<MemoryEngine>,
     clock: Arc<StoreClock>,
@@ -45,26 +45,26 @@ fn store(id: u64) -> StoreId {
 }
 
 /// The clock of store 1 on this engine, started at `began_ms`.
-fn clock_on(engine: Arc<MemoryEngine>, began_ms: u64) -> Place {
+fn clock_on(engine: Arc<MemoryEngine>, began_ms: u64) -> ClockFixture {
     clock_of(engine, began_ms, 1, 0)
 }
 
 /// Like [`clock_on`], with the given boot id and uptime.
-fn clock_of(engine: Arc<MemoryEngine>, began_ms: u64, run: u128, up_ms: i64) -> Place {
+fn clock_of(engine: Arc<MemoryEngine>, began_ms: u64, run: u128, up_ms: i64) -> ClockFixture {
     let hands =
         Arc::new(ManualClock { up_ms: up_ms - began_ms as i64, run, ..ManualClock::default() });
     hands.monotonic_ms.store(began_ms, Ordering::Relaxed);
     let committer = Committer::start(engine.clone(), Box::new(|error| panic!("{error}")));
     let skew = Duration::from_millis(500);
     let clock = StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew);
-    Place { hands, engine, clock: clock.unwrap() }
+    ClockFixture { hands, engine, clock: clock.unwrap() }
 }
 
-fn clock_at(began_ms: u64) -> Place {
+fn clock_at(began_ms: u64) -> ClockFixture {
     clock_on(Arc::new(MemoryEngine::new()), began_ms)
 }
 
-impl Place {
+impl ClockFixture {
     /// Records these times as the readings of stores 2, 3, ...
     fn hear(&self, times_ms: &[u64]) {
         for (id, at_ms) in (2..).zip(times_ms) {
@@ -92,13 +92,13 @@ fn ahead(by_ms: i64) -> u64 {
 /// time would keep a store with a slow disk from issuing any timestamp.
 #[tokio::test]
 async fn a_stamp_waits_for_one_sync_however_long_that_takes() {
-    let Place { hands, engine, .. } = clock_at(NOW);
+    let ClockFixture { hands, engine, .. } = clock_at(NOW);
     let (committer, mut disk) = Committer::manual(engine.clone(), Box::new(|_| {}));
     let skew = Duration::from_millis(500);
     let clock =
         StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew).unwrap();
     clock.joined(1);
-    let place = Place { hands, engine, clock };
+    let place = ClockFixture { hands, engine, clock };
     let mut stamp = std::pin::pin!(place.clock.stamp_writes(1));
     assert!(futures::poll!(&mut stamp).is_pending());
     place.hands.monotonic_ms.fetch_add(2_000, Ordering::Relaxed);
@@ -110,7 +110,7 @@ async fn a_stamp_waits_for_one_sync_however_long_that_takes() {
 }
 
 #[tokio::test]
-async fn a_store_alone_believes_itself() {
+async fn single_store_trusts_its_clock() {
     let place = clock_at(NOW);
     place.clock.joined(1);
     assert_eq!(place.clock.standing(), Standing::Fine);
@@ -122,7 +122,7 @@ async fn a_store_alone_believes_itself() {
 }
 
 #[tokio::test]
-async fn a_clock_that_is_off_refuses_eventual_writes_and_gets_into_no_strong_stamp() {
+async fn skewed_clock_rejects_eventual_writes_and_stays_out_of_strong_timestamps() {
     let place = clock_at(ahead(HOUR));
     place.clock.joined(3);
     place.hear(&[NOW, NOW]);
@@ -148,7 +148,7 @@ async fn a_clock_that_is_off_refuses_eventual_writes_and_gets_into_no_strong_sta
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_of_its_own_time_is_stamped_before_a_majority_had_its_say() {
+async fn local_time_is_unused_until_confirmed() {
     let place = clock_at(ahead(HOUR));
     place.clock.joined(3);
     let clock = place.clock.clone();
@@ -185,7 +185,7 @@ async fn the_wait_for_a_majority_is_bounded() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_off_stays_off_while_it_hears_nobody() {
+async fn skewed_store_stays_skewed_without_readings() {
     let place = clock_at(ahead(HOUR));
     place.clock.joined(3);
     place.hear(&[NOW, NOW]);
@@ -219,38 +219,38 @@ async fn a_step_of_the_wall_clock_is_followed_only_to_where_a_majority_is() {
 }
 
 #[tokio::test]
-async fn a_clock_that_is_set_back_goes_on_beyond_its_stamps_without_waiting() {
+async fn backward_step_continues_above_issued_timestamps_without_waiting() {
     let place = clock_at(ahead(HOUR));
     place.clock.joined(2);
-    let wild = place.clock.stamp_writes(1).await.unwrap();
-    assert_eq!(wild.unix_ms(), ahead(HOUR));
+    let skewed = place.clock.stamp_writes(1).await.unwrap();
+    assert_eq!(skewed.unix_ms(), ahead(HOUR));
     place.hear(&[NOW]);
     place.step_wall(-HOUR);
     place.clock.compare();
     assert_eq!(place.clock.unix_ms(), NOW);
-    assert_eq!(place.clock.reserve(1).await.unwrap(), wild.next());
+    assert_eq!(place.clock.reserve(1).await.unwrap(), skewed.next());
 }
 
 #[tokio::test]
-async fn a_wild_stamp_is_told_by_the_time_of_the_others() {
+async fn skewed_timestamp_is_detected_against_cluster_time() {
     let of = |at_ms| Timestamp::pack(at_ms, 0, store(2));
     let place = clock_at(NOW);
     place.clock.joined(3);
     place.hear(&[NOW, NOW]);
-    assert_eq!(place.clock.is_wild(of(NOW + 1000)), None);
-    assert_eq!(place.clock.is_wild(of(NOW + 1001)), Some(1001));
+    assert_eq!(place.clock.excessive_skew_ms(of(NOW + 1000)), None);
+    assert_eq!(place.clock.excessive_skew_ms(of(NOW + 1001)), Some(1001));
     // Observed timestamps advance the clock.
     place.clock.observe(of(NOW + 900));
     assert_eq!(place.clock.hybrid_ms(), NOW + 900);
-    assert_eq!(place.clock.is_wild(of(NOW + 1900)), None);
+    assert_eq!(place.clock.excessive_skew_ms(of(NOW + 1900)), None);
 
     // A store that is behind still accepts correct timestamps, and one that is ahead still detects skewed ones.
     for wrong in [-HOUR, HOUR] {
         let place = clock_at(ahead(wrong));
         place.clock.joined(3);
         place.hear(&[NOW, NOW]);
-        assert_eq!(place.clock.is_wild(of(NOW + 900)), None);
-        assert_eq!(place.clock.is_wild(of(ahead(HOUR))), Some(HOUR as u64));
+        assert_eq!(place.clock.excessive_skew_ms(of(NOW + 900)), None);
+        assert_eq!(place.clock.excessive_skew_ms(of(ahead(HOUR))), Some(HOUR as u64));
     }
 }
 
@@ -270,7 +270,7 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     before.clock.joined(3);
     before.hear(&[NOW, NOW]);
     let given = before.clock.stamp_writes(1).await.unwrap();
-    let later = |place: &Place| place.hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
+    let later = |place: &ClockFixture| place.hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
 
     // A minute later, with the wall clock set wrong.
     let again = clock_of(before.engine.clone(), ahead(HOUR), 1, 65_000);

@@ -6,14 +6,14 @@ use rdb_proto::raft::write_result;
 const MIB: u64 = 1 << 20;
 const RESERVE: u64 = 256 * MIB;
 
-fn look(judge: &mut SpaceMonitor, free_mib: u64, held_mib: u64) -> (Level, Action) {
+fn look(monitor: &mut SpaceMonitor, free_mib: u64, held_mib: u64) -> (Level, Action) {
     let space = Space { free_bytes: free_mib * MIB, total_bytes: 100_000 * MIB };
-    judge.look(Some(space), held_mib * MIB, false, RESERVE)
+    monitor.look(Some(space), held_mib * MIB, false, RESERVE)
 }
 
 #[test]
-fn a_disk_fills_and_empties_with_a_step_between_entering_and_leaving() {
-    let mut judge = SpaceMonitor::default();
+fn levels_change_with_hysteresis() {
+    let mut monitor = SpaceMonitor::default();
     for (free, held, level, act) in [
         // The reserve file is allocated as soon as it fits on top of the reserve.
         (310, 0, Level::Normal, Action::Keep),
@@ -33,39 +33,39 @@ fn a_disk_fills_and_empties_with_a_step_between_entering_and_leaving() {
         (319, 0, Level::AlmostFull, Action::Keep),
         (320, 0, Level::Normal, Action::Hold(64 * MIB)),
     ] {
-        assert_eq!(look(&mut judge, free, held), (level, act), "{free} free, {held} held");
+        assert_eq!(look(&mut monitor, free, held), (level, act), "{free} free, {held} held");
     }
 }
 
 #[test]
-fn a_write_that_found_no_room_gets_the_reserve_at_once() {
-    let mut judge = SpaceMonitor::default();
+fn enospc_releases_the_reserve_immediately() {
+    let mut monitor = SpaceMonitor::default();
     let space = Space { free_bytes: 5_000 * MIB, total_bytes: 100_000 * MIB };
     // For example, a quota that the file system does not report.
-    let found = judge.look(Some(space), 64 * MIB, true, RESERVE);
+    let found = monitor.look(Some(space), 64 * MIB, true, RESERVE);
     assert_eq!(found, (Level::Full, Action::GiveUp));
-    let found = judge.look(Some(space), 0, false, RESERVE);
+    let found = monitor.look(Some(space), 0, false, RESERVE);
     assert_eq!(found, (Level::Normal, Action::Hold(64 * MIB)));
     // Free space is unknown.
-    assert_eq!(judge.look(None, 0, true, RESERVE), (Level::Full, Action::Keep));
-    assert_eq!(judge.look(None, 0, false, RESERVE), (Level::Normal, Action::Keep));
+    assert_eq!(monitor.look(None, 0, true, RESERVE), (Level::Full, Action::Keep));
+    assert_eq!(monitor.look(None, 0, false, RESERVE), (Level::Normal, Action::Keep));
 }
 
 #[test]
-fn a_small_file_system_keeps_a_tenth_and_none_keeps_none() {
+fn reserve_is_capped_at_a_tenth_and_can_be_disabled() {
     assert_eq!(kept_bytes(RESERVE, 1000 * MIB), 100 * MIB);
     assert_eq!(kept_bytes(RESERVE, 100_000 * MIB), RESERVE);
-    let mut judge = SpaceMonitor::default();
+    let mut monitor = SpaceMonitor::default();
     let small = |free_mib| Some(Space { free_bytes: free_mib * MIB, total_bytes: 100 * MIB });
-    assert_eq!(judge.look(small(9), 0, false, RESERVE).0, Level::AlmostFull);
-    assert_eq!(judge.look(small(0), 0, false, 0), (Level::Normal, Action::Keep));
-    assert_eq!(judge.look(small(0), 0, true, 0), (Level::Full, Action::Keep));
+    assert_eq!(monitor.look(small(9), 0, false, RESERVE).0, Level::AlmostFull);
+    assert_eq!(monitor.look(small(0), 0, false, 0), (Level::Normal, Action::Keep));
+    assert_eq!(monitor.look(small(0), 0, true, 0), (Level::Full, Action::Keep));
     // A file left by another configuration is released at the next measurement with enough space.
-    assert_eq!(judge.look(small(50), MIB, false, 0), (Level::Normal, Action::Hold(0)));
+    assert_eq!(monitor.look(small(50), MIB, false, 0), (Level::Normal, Action::Hold(0)));
 }
 
 #[test]
-fn a_region_takes_data_while_a_quorum_has_room() {
+fn region_accepts_data_while_a_quorum_has_space() {
     use Voter::{AlmostFull, Normal, Silent};
     for (voters, takes) in [
         (&[Normal][..], true),
@@ -82,7 +82,7 @@ fn a_region_takes_data_while_a_quorum_has_room() {
         (&[Normal, Normal, Normal, AlmostFull, AlmostFull], true),
         (&[Normal, Normal, Silent, AlmostFull, AlmostFull], false),
     ] {
-        assert_eq!(judge_region(voters), takes, "{voters:?}");
+        assert_eq!(region_has_space(voters), takes, "{voters:?}");
     }
 }
 
@@ -96,7 +96,7 @@ fn applied(version: u64) -> WriteResult {
 }
 
 #[test]
-fn of_a_mixed_request_only_what_grows_is_refused() {
+fn mixed_request_rejects_only_writes_that_add_data() {
     use write_op::Kind::{CasDelete, CasPut, Delete, Put};
     let no_room = NoSpace::in_region(RegionId(2), &[StoreId::new(3).unwrap()]);
     let ops = [Put, Delete, CasPut, CasDelete].map(op).to_vec();
@@ -118,7 +118,7 @@ fn of_a_mixed_request_only_what_grows_is_refused() {
 }
 
 #[test]
-fn every_refusal_for_room_says_when_to_come_back_and_what_became_of_the_write() {
+fn no_space_errors_carry_retry_delay_and_outcome() {
     let me = StoreId::new(1).unwrap();
     for no_room in [
         NoSpace::here(me, RegionId(2)),
@@ -132,7 +132,7 @@ fn every_refusal_for_room_says_when_to_come_back_and_what_became_of_the_write() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_store_said_of_its_room_is_forgotten_after_a_while() {
+async fn reported_levels_expire() {
     let (disk_levels, other) = (DiskLevels::default(), StoreId::new(2).unwrap());
     assert_eq!(disk_levels.of(other), Level::Normal);
     disk_levels.heard(other, Level::from_wire(7));

@@ -93,7 +93,7 @@ impl Api {
                 }
             }
             if regions.is_empty() {
-                let elsewhere = peers.iter().find_map(|peer| peer.led_elsewhere());
+                let elsewhere = peers.iter().find_map(|peer| peer.not_leader_error());
                 let nobody =
                     || Error::invalid("to_store", "no other store could lead these regions");
                 return Err(elsewhere.unwrap_or_else(nobody));

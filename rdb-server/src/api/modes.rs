@@ -19,7 +19,7 @@ impl Api {
         name: &str,
     ) -> ApiResult<raft::NamespaceMode> {
         let work = |deadline| async move {
-            let tables = self.namespaces.refresh_or_own(deadline).await?;
+            let tables = self.namespaces.refresh_or_local(deadline).await?;
             let row = find_row(&tables, name)?;
             let statuses = self.stores.statuses(&tables).await;
             Ok(listing::of(row, &tables, &statuses, self.router.unix_ms()))
@@ -33,7 +33,7 @@ impl Api {
         context: &RequestContext,
     ) -> ApiResult<Vec<raft::NamespaceMode>> {
         let work = |deadline| async move {
-            let tables = self.namespaces.refresh_or_own(deadline).await?;
+            let tables = self.namespaces.refresh_or_local(deadline).await?;
             let statuses = self.stores.statuses(&tables).await;
             let now_ms = self.router.unix_ms();
             let rows = tables.namespaces.values().filter(|row| !row.deleted);

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn each_replica_is_measured_against_all_that_any_of_them_has() {
+    fn lag_is_measured_against_the_union_of_all_vectors() {
         let statuses: Statuses = [
             // Both sides of a partition wrote. The third store does not respond.
             (store(1), says(eventual(&[(1, 10), (2, 3)], &[(2, 1, 5, 1), (3, 9, 700, 80)]), 4, 4)),
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_nobody_ever_heard_of_says_so() {
+    fn never_contacted_store_has_no_last_contact() {
         let statuses: Statuses =
             [(store(1), says(eventual(&[], &[]), 1, 1)), (store(2), Err("gone".to_owned()))].into();
         let regions = of(&row(), &regions(), &statuses, |_| None);

@@ -141,28 +141,28 @@ pub fn judge(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
             }
             match (removal(theirs), place_in(plan, newer, them)) {
                 (Some(error), _) => Verdict::Stranger(error),
-                (None, Ok(())) => judge_disks(me, them).unwrap_or(Verdict::Member),
+                (None, Ok(())) => check_incarnations(me, them).unwrap_or(Verdict::Member),
                 (None, Err(error)) => Verdict::Refuse(error),
             }
         }
         (Some(plan), None) => match place_in(plan, me, them) {
-            Ok(()) => judge_disks(me, them).unwrap_or(Verdict::Wait),
+            Ok(()) => check_incarnations(me, them).unwrap_or(Verdict::Wait),
             Err(error) => Verdict::Stranger(error),
         },
         (None, Some(plan)) => match place_in(plan, them, me) {
-            Ok(()) => judge_disks(me, them)
+            Ok(()) => check_incarnations(me, them)
                 .unwrap_or_else(|| Verdict::Adopt(plan.clone(), them.roster.clone())),
             Err(error) => Verdict::Fatal(Error {
                 message: format!("{} (reported by store {theirs}, a member)", error.message),
                 ..error
             }),
         },
-        (None, None) => judge_first_members(me, them, end),
+        (None, None) => check_initial_members(me, them, end),
     }
 }
 
 /// Checks that each disk continues from the incarnation that the other store last saw. Returns `None` if both do.
-fn judge_disks(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Verdict> {
+fn check_incarnations(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Verdict> {
     if let Some(seen) = them.seen.filter(|seen| !goes_on(&me.starts, *seen)) {
         return Some(Verdict::Outdated(older_copy(me, seen, them)));
     }
@@ -180,7 +180,7 @@ fn older_copy(of: &HandshakeInfo, seen: Start, by: &HandshakeInfo) -> Error {
 }
 
 /// Decides the handshake between two stores without a cluster.
-fn judge_first_members(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
+fn check_initial_members(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
     let (mine, theirs) = (me.member.store_id, them.member.store_id);
     if me.peers != them.peers || !me.peers.contains(&theirs) {
         return Verdict::Refuse(refused(format!(
@@ -190,7 +190,7 @@ fn judge_first_members(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Ve
     }
     match (&me.promised, &them.promised) {
         (Some(a), Some(b)) if !same_disk(a, b) => {
-            return Verdict::Refuse(two_planners(me, a, them, b));
+            return Verdict::Refuse(two_coordinators_error(me, a, them, b));
         }
         _ => {}
     }
@@ -209,7 +209,7 @@ fn same_disk(a: &Member, b: &Member) -> bool {
 }
 
 /// The error for a bootstrap that involves two data directories of the coordinator.
-fn two_planners(me: &HandshakeInfo, mine: &Member, them: &HandshakeInfo, theirs: &Member) -> Error {
+fn two_coordinators_error(me: &HandshakeInfo, mine: &Member, them: &HandshakeInfo, theirs: &Member) -> Error {
     // The coordinator is bound to its own directory. The other store is bound by its promise.
     let (bound, to) = if me.is_planner() { (them, theirs) } else { (me, mine) };
     let other = if me.is_planner() { mine } else { theirs };
@@ -226,9 +226,9 @@ fn two_planners(me: &HandshakeInfo, mine: &Member, them: &HandshakeInfo, theirs:
     ))
 }
 
-/// Whether `card` is a member, with the right disk, according to the roster of `by`.
-fn place_in(plan: &ClusterPlan, by: &HandshakeInfo, card: &HandshakeInfo) -> Result<(), Error> {
-    let id = card.member.store_id;
+/// Whether `info` is a member, with the right disk, according to the roster of `by`.
+fn place_in(plan: &ClusterPlan, by: &HandshakeInfo, info: &HandshakeInfo) -> Result<(), Error> {
+    let id = info.member.store_id;
     let members = by.members();
     match roster::find(members, id) {
         None => {
@@ -238,9 +238,9 @@ fn place_in(plan: &ClusterPlan, by: &HandshakeInfo, card: &HandshakeInfo) -> Res
                 plan.cluster_id
             )))
         }
-        Some(member) if member.store_uuid != card.member.store_uuid => Err(refused(format!(
+        Some(member) if member.store_uuid != info.member.store_uuid => Err(refused(format!(
             "store {id} of cluster {} has another data directory (UUID {}, at {}); this one (UUID {}) is new or was wiped. Bring back the directory that was used last, or end this process if the other one runs; a store that lost its disk must not vote under its old id, so start its replacement with a new --store-id, --join and --replace {id}",
-            plan.cluster_id, member.store_uuid, member.address, card.member.store_uuid
+            plan.cluster_id, member.store_uuid, member.address, info.member.store_uuid
         ))),
         Some(_) => Ok(()),
     }
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_is_given_to_the_planner_that_listens_at_its_address_and_to_nobody_else() {
+    fn promise_is_given_only_to_the_dialled_coordinator() {
         let planner = first(1, "u1", Some("u1"));
         let two = first(2, "u2", None);
         let Verdict::Promise(to) = judge(&two, &planner, End::Caller) else {
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn the_planner_counts_only_who_promised_itself_to_its_own_disk() {
+    fn coordinator_counts_only_promises_to_its_own_disk() {
         let planner = first(1, "u1", Some("u1"));
         let verdict = judge(&planner, &first(2, "u2", None), End::Caller);
         assert!(matches!(verdict, Verdict::Wait), "{verdict:?}");
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn another_disk_of_the_planner_is_refused_with_what_to_do_on_both_ends() {
+    fn second_coordinator_disk_is_rejected_at_both_ends() {
         let twin = first(1, "twin", Some("twin"));
         let two = first(2, "u2", Some("u1"));
         let parts = [
@@ -359,10 +359,10 @@ mod tests {
     }
 
     #[test]
-    fn nothing_but_one_cluster_on_both_disks_lets_requests_through() {
+    fn only_members_of_the_same_cluster_are_admitted() {
         let one = plan("c", &[(1, "u1"), (2, "u2"), (3, "u3")]);
         let other = plan("d", &[(1, "u1"), (2, "u2"), (3, "u3")]);
-        let cards = [
+        let infos = [
             first(2, "u2", None),
             first(2, "u2", Some("u1")),
             in_cluster(2, "u2", other),
@@ -373,7 +373,7 @@ mod tests {
             in_cluster(1, "u1", one.clone()),
             first(1, "twin", Some("twin")),
         ];
-        for (me, them) in mine.iter().flat_map(|me| cards.iter().map(move |them| (me, them))) {
+        for (me, them) in mine.iter().flat_map(|me| infos.iter().map(move |them| (me, them))) {
             for end in [End::Caller, End::Called] {
                 assert!(!matches!(judge(me, them, end), Verdict::Member), "{me:?} {them:?}");
             }
@@ -390,21 +390,21 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_place_in_the_cluster_is_shown_it_and_ends() {
+    fn non_member_is_rejected_and_stops() {
         let known = in_cluster(2, "u2", plan("c", &[(1, "u1"), (2, "u2")]));
         let wiped = first(1, "new", Some("new"));
         let fourth = HandshakeInfo { peers: BTreeSet::from([1, 2, 4]), ..first(4, "u4", None) };
-        for (card, part) in [(&wiped, "was wiped"), (&fourth, "not a member of cluster c")] {
-            let verdict = judge(&known, card, End::Called);
+        for (info, part) in [(&wiped, "was wiped"), (&fourth, "not a member of cluster c")] {
+            let verdict = judge(&known, info, End::Called);
             assert!(matches!(verdict, Verdict::Stranger(_)), "{verdict:?}");
-            let verdict = judge(card, &known, End::Caller);
+            let verdict = judge(info, &known, End::Caller);
             assert!(matches!(verdict, Verdict::Fatal(_)), "{verdict:?}");
             refuses(verdict, &[part, "reported by store 2"]);
         }
     }
 
     #[test]
-    fn who_holds_an_older_copy_is_a_stranger_to_the_other_and_outdated_to_itself() {
+    fn older_copy_is_detected_by_both_stores() {
         let one_plan = plan("c", &[(1, "u1"), (2, "u2")]);
         let starts = |count, newest_first: &[u64]| Starts {
             count,
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_outlives_the_list_that_it_was_given_for() {
+    fn promise_survives_a_changed_peer_list() {
         let (me, promised) = (member(2, "u2"), member(1, "u1"));
         let keeps = |peers: &[u32]| keeps_promise(&me, &peers.iter().copied().collect(), &promised);
         assert_eq!((keeps(&[1, 2, 3]), keeps(&[1, 2])), (Ok(()), Ok(())));

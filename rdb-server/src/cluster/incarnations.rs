@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_goes_on_only_from_a_start_of_its_own() {
+    fn directory_continues_only_from_its_own_incarnations() {
         let three = directory([7, 8, 9]);
         assert_eq!(latest(&three), Some(seen(3, 9)));
         let cases = [
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn only_so_many_starts_are_remembered() {
+    fn incarnation_history_is_bounded() {
         let often = directory(1..=200);
         assert_eq!(often.incarnations.len(), REMEMBERED);
         assert_eq!(often.count, 200);

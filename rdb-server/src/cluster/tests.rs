@@ -47,7 +47,7 @@ fn dial_and_write(caller: &Cluster, called: &Cluster) {
 
 /// Restarts a store from its persisted state, or from a copy of it.
 fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
-    let card = store.card_for(0);
+    let card = store.handshake_for(0);
     let kept = StoredMembership {
         promised: card.promised.filter(|to| to.store_id != card.member.store_id),
         plan: card.plan,
@@ -60,7 +60,7 @@ fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
 }
 
 fn restarted(store: &Cluster) -> Arc<Cluster> {
-    let count = store.card_for(0).starts.count;
+    let count = store.handshake_for(0).starts.count;
     started_again(store, count + 1)
 }
 
@@ -88,7 +88,7 @@ fn begins(planner: &Cluster, cluster_id: &str) -> Option<ClusterPlan> {
 }
 
 #[test]
-fn only_the_smallest_id_plans_and_only_when_all_have_promised() {
+fn smallest_id_bootstraps_once_all_have_promised() {
     let (one, two, three) = (store(1, "u1"), store(2, "u2"), store(3, "u3"));
     for other in [&two, &three] {
         let _ = dial(&one, other);
@@ -124,7 +124,7 @@ fn only_the_smallest_id_plans_and_only_when_all_have_promised() {
 }
 
 #[test]
-fn who_agreed_is_whoever_listens_there_now() {
+fn only_the_current_listener_counts_as_agreed() {
     let (one, three) = (store(1, "u1"), store(3, "u3"));
     for uuid in ["old", "new"] {
         let two = store(2, uuid);
@@ -149,10 +149,10 @@ fn no_two_plans_have_a_disk_in_common() {
     for seed in 0..600u64 {
         let mut all = disks.map(|(id, uuid)| store(id, uuid));
         let mut plans: Vec<ClusterPlan> = Vec::new();
-        let mut chance = seed;
+        let mut rng_state = seed;
         let mut draw = |below: usize| {
-            chance = chance.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            (chance >> 33) as usize % below
+            rng_state = rng_state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            (rng_state >> 33) as usize % below
         };
         for _ in 0..80 {
             let (a, b) = (draw(disks.len()), draw(disks.len()));
@@ -193,7 +193,7 @@ fn a_wiped_store_finds_a_cluster_instead_of_planning_one() {
 }
 
 #[test]
-fn who_has_joined_does_not_end_by_what_it_heard_before() {
+fn joining_overrides_an_earlier_fatal_verdict() {
     let (two, stranger) = (store(2, "u2"), store(3, "u3"));
     let named = |cluster: &str, uuid: &str| ClusterPlan {
         cluster_id: cluster.into(),

@@ -18,19 +18,19 @@ fn peers_of_wire(peers: &[Member]) -> BTreeSet<u32> {
 
 impl Handshake for Cluster {
     fn hello(&self, to: StoreId) -> Hello {
-        let card = self.card_for(u32::from(to.get()));
+        let own_handshake = self.handshake_for(u32::from(to.get()));
         Hello {
             wire_major: WIRE_MAJOR,
             wire_minor: WIRE_MINOR,
-            cluster_id: card.cluster_id(),
-            from: Some(card.member),
+            cluster_id: own_handshake.cluster_id(),
+            from: Some(own_handshake.member),
             to_store: u32::from(to.get()),
-            peers: peers_to_wire(&card.peers),
-            plan: card.plan,
-            roster: card.roster,
-            promised: card.promised,
-            starts: Some(card.starts),
-            seen: card.seen,
+            peers: peers_to_wire(&own_handshake.peers),
+            plan: own_handshake.plan,
+            roster: own_handshake.roster,
+            promised: own_handshake.promised,
+            starts: Some(own_handshake.starts),
+            seen: own_handshake.seen,
             // The transport knows it.
             dialed: String::new(),
         }
@@ -60,20 +60,20 @@ impl Handshake for Cluster {
             dialed: hello.dialed.clone(),
         };
         let served = is_addressee && self.meet(&them, End::Called)?;
-        let card = self.card_for(them.member.store_id);
+        let own_handshake = self.handshake_for(them.member.store_id);
         Ok(Greeting {
             served,
             reply: HelloReply {
                 wire_major: WIRE_MAJOR,
                 wire_minor: WIRE_MINOR,
-                cluster_id: card.cluster_id(),
-                me: Some(card.member),
-                peers: peers_to_wire(&card.peers),
-                plan: card.plan,
-                roster: card.roster,
-                promised: card.promised,
-                starts: Some(card.starts),
-                seen: card.seen,
+                cluster_id: own_handshake.cluster_id(),
+                me: Some(own_handshake.member),
+                peers: peers_to_wire(&own_handshake.peers),
+                plan: own_handshake.plan,
+                roster: own_handshake.roster,
+                promised: own_handshake.promised,
+                starts: Some(own_handshake.starts),
+                seen: own_handshake.seen,
             },
         })
     }
@@ -91,7 +91,7 @@ impl Handshake for Cluster {
             dialed: String::new(),
         };
         if them.member.store_id != u32::from(to.get()) {
-            if let Some(error) = foreign::superseded(&self.card_for(0), &them) {
+            if let Some(error) = foreign::superseded(&self.handshake_for(0), &them) {
                 self.outdated.get_or_init(|| error);
                 self.ended.notify_one();
             }
@@ -116,7 +116,7 @@ impl Handshake for Cluster {
         let state = self.state.lock();
         let id = u32::from(store.get());
         let is_known =
-            state.card.plan.is_none() || roster::find(state.card.members(), id).is_some();
+            state.own_handshake.plan.is_none() || roster::find(state.own_handshake.members(), id).is_some();
         state.addresses.of(id).filter(|_| is_known).cloned()
     }
 

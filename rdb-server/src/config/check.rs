@@ -56,10 +56,10 @@ fn timing(builder: &mut Builder) {
 
     let quorum = ("consistency.quorum_timeout", consistency.quorum_timeout);
     let request = ("consistency.request_timeout", consistency.request_timeout);
-    odd_unless_less(builder, quorum, request, "requests time out before NO_QUORUM can be reported");
-    odd_unless_less(builder, max, quorum, "an ordinary election will be answered with NO_QUORUM");
+    warn_unless_less(builder, quorum, request, "requests time out before NO_QUORUM can be reported");
+    warn_unless_less(builder, max, quorum, "an ordinary election will be answered with NO_QUORUM");
     let retention = ("consistency.request_id_retention", consistency.request_id_retention);
-    odd_unless_less(
+    warn_unless_less(
         builder,
         request,
         retention,
@@ -67,7 +67,7 @@ fn timing(builder: &mut Builder) {
     );
     let seal = ("consistency.seal_timeout", consistency.seal_timeout);
     let switch = ("consistency.switch_timeout", consistency.switch_timeout);
-    odd_unless_less(
+    warn_unless_less(
         builder,
         seal,
         switch,
@@ -256,7 +256,7 @@ fn less(builder: &mut Builder, small: (&str, Duration), large: (&str, Duration),
 }
 
 /// A warning unless `small` is less than `large`.
-fn odd_unless_less(
+fn warn_unless_less(
     builder: &mut Builder,
     small: (&str, Duration),
     large: (&str, Duration),

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_read_as_they_are_written() {
+    fn modes_and_durabilities_round_trip() {
         for mode in [Mode::Strong, Mode::Eventual] {
             assert_eq!(parse_mode(&mode.to_string()), Some(mode));
         }

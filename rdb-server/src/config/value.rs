@@ -346,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_to_connect_to() {
+    fn host_port_is_validated() {
         for good in ["127.0.0.1:50051", "db1:1", "a_b.c-d:65535", "[::1]:50051", "localhost:80"] {
             assert_eq!(Value::Bare(good.into()).host_port().as_deref(), Ok(good));
         }

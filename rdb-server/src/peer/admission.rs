@@ -49,12 +49,12 @@ impl AdmissionLimiter {
     /// # Errors
     /// The queue is full.
     pub fn take(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, Error> {
-        self.count_in(ops, bytes).map_err(|(before, bytes_before)| {
+        self.try_acquire(ops, bytes).map_err(|(before, bytes_before)| {
             let message = format!(
                 "{before} writes of {bytes_before} bytes are already queued in this region; slow down, or raise limits.max_inflight ({})",
                 self.max_ops
             );
-            self.refusal(message).outcome(Outcome::NotApplied)
+            self.overloaded_error(message).outcome(Outcome::NotApplied)
         })
     }
 
@@ -67,8 +67,8 @@ impl AdmissionLimiter {
         reads: usize,
         key_bytes: usize,
     ) -> Result<AdmissionPermit, Error> {
-        self.count_in(reads, key_bytes).map_err(|(before, _)| {
-            self.refusal(format!(
+        self.try_acquire(reads, key_bytes).map_err(|(before, _)| {
+            self.overloaded_error(format!(
                 "{before} reads are already in flight on this store; slow down, or raise limits.max_inflight ({})",
                 self.max_ops
             ))
@@ -76,12 +76,12 @@ impl AdmissionLimiter {
         })
     }
 
-    fn refusal(&self, message: String) -> Error {
+    fn overloaded_error(&self, message: String) -> Error {
         Error::new(Reason::Overloaded, message).with("limit", self.max_ops)
     }
 
     /// Acquires a permit. Over the limit, returns the operations and bytes already admitted.
-    fn count_in(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, (usize, usize)> {
+    fn try_acquire(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, (usize, usize)> {
         let before = self.count.ops.fetch_add(ops, Ordering::AcqRel);
         let bytes_before = self.count.bytes.fetch_add(bytes, Ordering::AcqRel);
         let slots = AdmissionPermit { ops, bytes, count: self.count.clone() };
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_over_the_bound_is_refused_and_room_comes_back() {
+    fn rejects_over_the_limit_and_frees_capacity_on_drop() {
         let load = AdmissionLimiter::new(3);
         let first = load.take(2, 10).unwrap();
         assert_eq!(load.take(2, 10).err().unwrap().reason, Reason::Overloaded);

@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 use tokio::time::Instant;
 
 /// The number of samples kept: enough to estimate an age of months to within 20%.
-const LOOKS: usize = 128;
+const MAX_SAMPLES: usize = 128;
 
 /// Timestamped samples of the commit index.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
-    looks: VecDeque<(u64, Instant)>,
+    samples: VecDeque<(u64, Instant)>,
     /// The commit index when this replica became leader.
     led_from: Option<u64>,
 }
@@ -20,36 +20,36 @@ impl Commits {
     /// Records that the log is committed up to `index` at `now`.
     pub(super) fn note(&mut self, index: u64, leads: bool, now: Instant) {
         self.led_from = leads.then(|| self.led_from.unwrap_or(index));
-        if self.looks.back().is_some_and(|(last, _)| *last >= index) {
+        if self.samples.back().is_some_and(|(last, _)| *last >= index) {
             return;
         }
-        if self.looks.len() == LOOKS {
+        if self.samples.len() == MAX_SAMPLES {
             self.forget_one(now);
         }
-        self.looks.push_back((index, now));
+        self.samples.push_back((index, now));
     }
 
     /// Drops the sample whose removal leaves the smallest gap relative to its age.
     fn forget_one(&mut self, now: Instant) {
         let part = |at: usize| {
-            let age = |at: usize| (now - self.looks[at].1).as_secs_f64();
+            let age = |at: usize| (now - self.samples[at].1).as_secs_f64();
             age(at + 1) / age(at - 1)
         };
-        let least = (1..self.looks.len() - 1).max_by(|a, b| part(*a).total_cmp(&part(*b)));
+        let least = (1..self.samples.len() - 1).max_by(|a, b| part(*a).total_cmp(&part(*b)));
         if let Some(least) = least {
-            self.looks.remove(least);
+            self.samples.remove(least);
         }
     }
 
     /// Returns the lag of a replica whose log matches up to `matching`: the number of missing entries, and when the
     /// first was committed. If it has not reported to this leader, the lag counts from the start of this leadership.
     pub(super) fn missing(&self, matching: Option<u64>) -> (u64, Option<Instant>) {
-        let Some((committed, _)) = self.looks.back() else {
+        let Some((committed, _)) = self.samples.back() else {
             return (0, None);
         };
         let holds = matching.or(self.led_from).unwrap_or(*committed);
-        let first = self.looks.partition_point(|(index, _)| *index <= holds);
-        let since = self.looks.get(first).map(|(_, at)| *at);
+        let first = self.samples.partition_point(|(index, _)| *index <= holds);
+        let since = self.samples.get(first).map(|(_, at)| *at);
         (committed.saturating_sub(holds), since)
     }
 }
@@ -60,7 +60,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_replica_lacks_what_was_committed_beyond_it_and_since_then() {
+    fn lag_counts_entries_and_time_past_the_match_index() {
         let began = Instant::now();
         let at = |second: u64| began + Duration::from_secs(second);
         let mut commits = Commits::default();
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_absence_is_remembered_about_as_long_as_it_was() {
+    fn old_lag_stays_accurate_after_thinning() {
         let began = Instant::now();
         let mut commits = Commits::default();
         for second in 1..=100_000 {
@@ -90,6 +90,6 @@ mod tests {
         assert!((50_001..55_000).contains(&seconds), "{seconds}");
         let (_, since) = commits.missing(Some(99_990));
         assert!((since.unwrap() - began).as_secs() < 99_994);
-        assert!(commits.looks.len() <= LOOKS);
+        assert!(commits.samples.len() <= MAX_SAMPLES);
     }
 }

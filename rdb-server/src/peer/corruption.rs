@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damage_is_kept_and_counted_and_other_errors_pass() {
+    fn records_corruption_and_ignores_other_errors() {
         let damage = Corruption::none(RegionId(2));
         assert!(damage.check(ReadKind::Record, Ok(1)).is_ok());
         let closed = damage.check::<()>(ReadKind::Record, Err(StorageError::Closed));

@@ -8,7 +8,7 @@
 use super::Peer;
 use rdb_proto::raft::{WriteOp, WriteResult, peer_request};
 use rdb_raft::{LogRetention, RetentionInputs};
-use rdb_runtime::disk_space::{Level, NoSpace, Voter, WriteFilter, judge_region};
+use rdb_runtime::disk_space::{Level, NoSpace, Voter, WriteFilter, region_has_space};
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, Reason, StoreId};
 use std::time::Duration;
@@ -19,7 +19,7 @@ const SILENCE: Duration = Duration::from_secs(3);
 /// Entries retained by an early log purge, for followers that lag slightly.
 const KEPT_ENTRIES: u64 = 64;
 /// The wait for a triggered snapshot to register. A snapshot is only a view, so it is ready at once.
-const SNAPSHOT_NOTED: Duration = Duration::from_millis(200);
+const SNAPSHOT_WAIT: Duration = Duration::from_millis(200);
 
 impl Peer {
     /// Handles strong writes, local or forwarded. The leader rejects those that add data if no quorum has disk space.
@@ -29,15 +29,15 @@ impl Peer {
         forwarded: bool,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
-        let Some(no_room) = self.no_room_in_region() else {
+        let Some(no_space) = self.no_space_in_region() else {
             return self.write_unanswered(ops, forwarded, deadline).await;
         };
-        let (sieve, taken) = WriteFilter::new(ops, no_room);
+        let (write_filter, taken) = WriteFilter::new(ops, no_space);
         let written = match taken.is_empty() {
             true => Vec::new(),
             false => self.write_unanswered(taken, forwarded, deadline).await?,
         };
-        Ok(sieve.answers(written))
+        Ok(write_filter.answers(written))
     }
 
     /// Handles clients' eventual writes; see [`super::eventual::Eventual::write`]. Rejects those that add data if the
@@ -47,20 +47,20 @@ impl Peer {
         ops: Vec<WriteOp>,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
-        let no_room = match self.disk_levels.own() {
+        let no_space = match self.disk_levels.own() {
             _ if self.disk_levels.stalled() => NoSpace::stalled(self.me, self.id()),
             Level::Normal => return self.eventual.write(ops, deadline).await,
             Level::AlmostFull | Level::Full => NoSpace::here(self.me, self.id()),
         };
-        let (sieve, taken) = WriteFilter::new(ops, no_room.of_eventual());
+        let (write_filter, taken) = WriteFilter::new(ops, no_space.of_eventual());
         let written = match taken.is_empty() {
             true => Vec::new(),
             false => self.eventual.write(taken, deadline).await?,
         };
-        Ok(sieve.answers(written))
+        Ok(write_filter.answers(written))
     }
 
-    fn no_room_in_region(&self) -> Option<NoSpace> {
+    fn no_space_in_region(&self) -> Option<NoSpace> {
         let stalled = self.disk_levels.stalled();
         if (self.view.growing() && !stalled) || !self.quorum.is_leader() {
             return None;
@@ -99,12 +99,12 @@ impl Peer {
     /// Updates whether a quorum has disk space. The result gates writes and is sent to followers.
     pub(super) fn check_disk_space(&self) {
         // The common case: no store is low on space.
-        let nobody = self.disk_levels.own() == Level::Normal && !self.disk_levels.any_short();
+        let nobody = self.disk_levels.own() == Level::Normal && !self.disk_levels.any_low_on_space();
         let takes = nobody || {
             let voters = self.quorum.voters().into_iter();
             let voters: Vec<Voter> = voters.map(|store| self.voter(store)).collect();
             // A full leader that cannot transfer leadership must not use up its remaining space.
-            judge_region(&voters) && self.disk_levels.own() != Level::Full
+            region_has_space(&voters) && self.disk_levels.own() != Level::Full
         };
         if self.view.growing() != takes {
             self.view.set_growing(takes);
@@ -133,27 +133,27 @@ impl Peer {
     }
 
     /// If the leader's disk is full and a quorum has space, transfers leadership to a voter with space. New writes then
-    /// need not be stored here. `told` records that the transfer was logged.
-    pub(super) async fn step_down_if_full(&self, told: &mut bool) {
+    /// need not be stored here. `was_logged` records that the transfer was logged.
+    pub(super) async fn step_down_if_full(&self, was_logged: &mut bool) {
         if self.disk_levels.own() == Level::Normal {
-            *told = false;
+            *was_logged = false;
             return;
         }
         let voters = self.quorum.voters();
-        let ample: Vec<StoreId> =
+        let with_space: Vec<StoreId> =
             voters.iter().copied().filter(|store| self.voter(*store) == Voter::Normal).collect();
-        if ample.len() < voters.len() / 2 + 1 {
+        if with_space.len() < voters.len() / 2 + 1 {
             return;
         }
         let furthest = self
             .followers()
             .into_iter()
-            .filter(|(store, _)| ample.contains(store))
+            .filter(|(store, _)| with_space.contains(store))
             .max_by_key(|(_, index)| *index);
         let Some((best, _)) = furthest else { return };
         let region = self.id().0;
         match self.transfer_leader(Some(best)).await {
-            Ok(true) if !std::mem::replace(told, true) => tracing::warn!(
+            Ok(true) if !std::mem::replace(was_logged, true) => tracing::warn!(
                 region,
                 to = best.get(),
                 "transferring leadership because the local disk is full"
@@ -253,7 +253,7 @@ impl Peer {
         let upto = slowest.unwrap_or(applied).min(applied);
         self.snapshots_in_flight.force();
         self.raft.trigger_snapshot().await;
-        tokio::time::sleep(SNAPSHOT_NOTED).await;
+        tokio::time::sleep(SNAPSHOT_WAIT).await;
         let upto = upto.saturating_sub(KEPT_ENTRIES);
         self.raft.purge_log(upto).await;
     }

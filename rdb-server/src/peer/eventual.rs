@@ -98,7 +98,7 @@ pub trait Counters: Send + Sync + 'static {
     /// Counts writes that lost to concurrent ones.
     fn conflicts(&self, namespace: NamespaceId, found: u64);
     /// Counts a timestamp that exceeded the clock skew limit.
-    fn wild_stamp(&self, namespace: NamespaceId);
+    fn record_skewed_timestamp(&self, namespace: NamespaceId);
     /// Counts a repair: replicas that had seen the same writes held different data.
     fn repaired(&self, namespace: NamespaceId);
     /// Counts a replica falling behind the namespace's lag objective.
@@ -299,7 +299,7 @@ impl Eventual {
     }
 
     /// The timestamp against which local reads check expiry.
-    pub(crate) fn read_stamp(&self) -> Timestamp {
+    pub(crate) fn read_timestamp(&self) -> Timestamp {
         Timestamp::pack(self.0.core.clock.stamping_ms(), 0, self.0.core.me)
     }
 
@@ -455,7 +455,7 @@ impl Eventual {
                 Ok(peer_response::Body::Sealing(reply))
             })),
             peer_request::Body::FetchOrigins(fetch) => Ok(Box::pin(async move {
-                let reply = sealing::fetched(&shared, &fetch)?;
+                let reply = sealing::serve_fetch(&shared, &fetch)?;
                 Ok(peer_response::Body::FetchOrigins(reply))
             })),
             peer_request::Body::Reports(_) => {
@@ -565,7 +565,7 @@ impl Shared {
     }
 
     /// Frees the in-memory state of deleted namespaces. Applying the deletion removed their rows.
-    fn forget_dropped(&self) {
+    fn evict_dropped(&self) {
         let mut known: BTreeSet<NamespaceId> = self.written.read().keys().copied().collect();
         known.extend(self.durable.read().keys());
         self.core.cell.with(|summary| {

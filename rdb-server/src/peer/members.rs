@@ -34,7 +34,7 @@ impl Peer {
             namespaces.filter(|_| summary.retired.contains(&self.me)).collect()
         });
         namespaces.into_iter().any(|namespace| {
-            let rows = layout::all_untold(self.id(), namespace);
+            let rows = layout::all_unreported(self.id(), namespace);
             self.engine.scan(Family::Conflicts, &rows, false).next().is_some()
         })
     }

@@ -33,11 +33,11 @@ impl Peer {
 
     /// A replica that waits for a snapshot resync neither stands for election nor leads, because a leader serves the
     /// whole region.
-    async fn stand_back(&self, standing_back: &mut bool) {
+    async fn abstain_while_resyncing(&self, is_abstaining: &mut bool) {
         let waits = self.is_resyncing();
-        if waits != *standing_back {
+        if waits != *is_abstaining {
             self.raft.allow_elections(!waits);
-            *standing_back = waits;
+            *is_abstaining = waits;
         }
         if waits {
             // Retried on the next iteration.
@@ -48,7 +48,7 @@ impl Peer {
     /// Transfers leadership while the local clock cannot be used for timestamps, because the region's time would stand
     /// still. It does not do so again if leadership returns: the other stores may be no better, or gone. `done` records
     /// that it has lost leadership since the clock was found wrong.
-    async fn give_up_timing(&self, standing: Standing, told: &mut bool, done: &mut bool) {
+    async fn step_down_if_clock_skewed(&self, standing: Standing, was_logged: &mut bool, done: &mut bool) {
         let wrong = match standing {
             Standing::Fine => None,
             Standing::Unconfirmed(until) if Instant::now() < until => None,
@@ -56,15 +56,15 @@ impl Peer {
             Standing::Off(skew) => Some(skew.to_string()),
         };
         let Some(wrong) = wrong else {
-            (*told, *done) = (false, false);
+            (*was_logged, *done) = (false, false);
             return;
         };
-        *done |= *told && !self.quorum.is_leader();
+        *done |= *was_logged && !self.quorum.is_leader();
         if *done || self.quorum.voters().len() < 2 {
             return;
         }
         match self.transfer_leader(None).await {
-            Ok(true) if !std::mem::replace(told, true) => tracing::warn!(
+            Ok(true) if !std::mem::replace(was_logged, true) => tracing::warn!(
                 region = self.id().0,
                 "transferring leadership because the local clock is {wrong}"
             ),
@@ -78,7 +78,7 @@ impl Peer {
     /// Transfers leadership away from a replica with corrupt data, because a leader serves everyone's reads and
     /// snapshots. The replica still votes, keeps the log and stands for election. It may be the only one with all
     /// acknowledged writes, and then leads until another one has them.
-    async fn give_up_leading(&self) {
+    async fn step_down_if_corrupt(&self) {
         if self.damage.first().is_none() || self.quorum.voters().len() < 2 {
             return;
         }
@@ -97,7 +97,7 @@ impl Peer {
 
 /// Refreshes the quorum state sent to followers. Logs leader changes, quorum loss and recovery, and the failure of the
 /// Raft node.
-pub(super) async fn watch_over(
+pub(super) async fn monitor_replica(
     peer: std::sync::Weak<Peer>,
     clock: Arc<StoreClock>,
     fatal: watch::Sender<Option<Ending>>,
@@ -106,7 +106,7 @@ pub(super) async fn watch_over(
     let (mut leader, mut available) = (None, true);
     // A leader remembered from before the start is not a new election, and may be long gone.
     let before = peer.upgrade().map(|peer| (peer.quorum.leader(), peer.position().term));
-    let (mut told, mut done, mut standing_back) = (false, false, false);
+    let (mut was_logged, mut done, mut is_abstaining) = (false, false, false);
     let (mut turn, mut warned_of_space) = (0u32, false);
     let mut retention = LogRetention::default();
     let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
@@ -123,22 +123,22 @@ pub(super) async fn watch_over(
         if turn.is_multiple_of(5) {
             peer.check_disk_space();
             peer.note_committed();
-            peer.stand_back(&mut standing_back).await;
+            peer.abstain_while_resyncing(&mut is_abstaining).await;
             // A store that has just started is not ready before it has caught up.
             peer.reads.catch_up();
         }
         if turn.is_multiple_of(50) {
             // Confirms freshness once a second, so that a stale read during a partition can report its bound.
             peer.reads.staleness();
-            if peer.snapshots_in_flight.is_owed() {
+            if peer.snapshots_in_flight.take_deferred_compaction() {
                 peer.raft.trigger_snapshot().await;
             }
             peer.keep_log_for_learners();
             peer.trim_log(&mut retention).await;
             peer.drop_abandoned_snapshots();
-            peer.give_up_leading().await;
+            peer.step_down_if_corrupt().await;
             peer.step_down_if_full(&mut warned_of_space).await;
-            peer.give_up_timing(clock.standing(), &mut told, &mut done).await;
+            peer.step_down_if_clock_skewed(clock.standing(), &mut was_logged, &mut done).await;
         }
         let now = peer.quorum.leader();
         let term = peer.position().term;
@@ -195,12 +195,12 @@ pub(super) async fn watch_over(
 }
 
 /// The timeout for applying a tick.
-const TICK: Duration = Duration::from_secs(60);
+const TICK_TIMEOUT: Duration = Duration::from_secs(60);
 /// A record that is overdue by more than this after a tick was left over by that tick.
 const LONG_DUE_MS: u64 = 500;
 
 /// On the leader, proposes a tick to advance the region's time when a record is due to expire and there are no writes.
-pub(super) async fn keep_time(
+pub(super) async fn propose_ticks(
     peer: std::sync::Weak<Peer>,
     clock: Arc<StoreClock>,
     stop: CancellationToken,
@@ -234,7 +234,7 @@ pub(super) async fn keep_time(
             };
             // Ticks run one at a time. Each removes a limited number of records, so the next follows at once if overdue
             // ones remain.
-            let applied = peer.command(tick, Instant::now() + TICK).await.is_ok();
+            let applied = peer.command(tick, Instant::now() + TICK_TIMEOUT).await.is_ok();
             let long_due_ms = clock.stamping_ms().saturating_sub(LONG_DUE_MS);
             more = applied && peer.expiry_due(long_due_ms);
         }

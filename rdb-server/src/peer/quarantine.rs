@@ -134,13 +134,13 @@ impl QuarantineReporter {
     ) -> Result<Page, StorageError> {
         let (mut page, mut bytes) = (Page::default(), 0);
         let (engine, region) = (self.engine.as_ref(), peer.id());
-        let untold = layout::all_untold(region, namespace);
+        let untold = layout::all_unreported(region, namespace);
         for item in engine.scan(Family::Conflicts, &untold, false) {
             if bytes >= ENTRY_BYTES {
                 break;
             }
             let (at, stored) = item?;
-            let row = match (stored.is_empty(), layout::parse_untold(&at)) {
+            let row = match (stored.is_empty(), layout::parse_unreported(&at)) {
                 // An earlier build stored only a marker here, and kept the row in the replica's conflict log.
                 (true, Some((stamp, key))) => {
                     conflicts::read(engine, region, namespace, stamp, &key)?

@@ -150,11 +150,11 @@ impl QuorumWatch {
     /// Returns the number of voters with recent contact, including this one, and the quorum size. Recent means half of
     /// `quorum_timeout`, so that the stores that caused a quorum loss are not counted when it is reported.
     pub(crate) fn reached_and_needed(&self) -> (u32, u32) {
-        let (voters, lately) = (self.voters(), self.timeout() / 2);
+        let (voters, recent_window) = (self.voters(), self.timeout() / 2);
         let reached = voters
             .iter()
             .filter(|store| {
-                **store == self.me || self.contacts.age(**store).is_some_and(|age| age < lately)
+                **store == self.me || self.contacts.age(**store).is_some_and(|age| age < recent_window)
             })
             .count();
         (reached as u32, (voters.len() / 2 + 1) as u32)
@@ -218,7 +218,7 @@ mod tests {
     use arc_swap::ArcSwap;
 
     #[tokio::test(start_paused = true)]
-    async fn a_replica_that_heard_of_no_membership_counts_its_cluster() {
+    async fn replica_without_a_membership_counts_the_initial_voters() {
         let store = |id| StoreId::new(id).unwrap();
         let status = RaftStatus::initial(store(2));
         let contacts = Arc::new(Contacts::new());
@@ -231,18 +231,18 @@ mod tests {
             Arc::new(QuorumView::default()),
             (1..=3).map(store).collect(),
         );
-        let refusal = watch.lost(None);
+        let rejection = watch.lost(None);
         let counted = |error: &Error| {
             let of = |key| error.metadata[key].clone();
             (of("reached"), of("needed"))
         };
-        assert_eq!(counted(&refusal), ("1".into(), "2".into()), "{refusal}");
+        assert_eq!(counted(&rejection), ("1".into(), "2".into()), "{rejection}");
         contacts.heard_from(store(3));
         assert_eq!(counted(&watch.lost(None)), ("2".into(), "2".into()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stale_read_is_advised_only_where_there_is_one() {
+    async fn stale_reads_are_advised_only_for_data_regions() {
         let me = StoreId::new(1).unwrap();
         for (region, advised) in [(RegionId::META, false), (RegionId(2), true)] {
             let status = RaftStatus::initial(me);

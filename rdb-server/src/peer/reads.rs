@@ -30,9 +30,9 @@ use tokio::time::Instant;
 /// The maximum number of reads in one round. The rest wait for the next.
 const READS_PER_ROUND: usize = 4096;
 /// The initial timeout of a round's attempt. Longer than most healthy round trips.
-const ATTEMPT: Duration = Duration::from_millis(500);
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum timeout of an attempt. Each timeout doubles the next, because stores may be far apart and disks slow.
-const LONGEST_ATTEMPT: Duration = Duration::from_secs(4);
+const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often a round in flight checks for quorum loss.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -41,7 +41,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(1);
 /// A replica counts as behind once a committed entry has been unapplied for this long.
 pub(crate) const BEHIND: Duration = Duration::from_secs(2);
 /// How long a round waits for its read index to be applied before it starts over.
-const APPLIES: Duration = Duration::from_secs(5);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting read or round checks whether to give up.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -66,11 +66,11 @@ struct Known {
     /// The start of the last round that succeeded.
     fresh_as_of: Option<Instant>,
     /// The oldest read index that was still unapplied when last checked.
-    owed: Option<Owed>,
+    owed: Option<PendingIndex>,
 }
 
 #[derive(Clone, Copy)]
-struct Owed {
+struct PendingIndex {
     index: u64,
     since: Instant,
 }
@@ -80,7 +80,7 @@ impl Known {
     fn needs(&mut self, index: u64, applied: u64, now: Instant) {
         self.look(applied);
         if index > applied {
-            let owed = self.owed.get_or_insert(Owed { index, since: now });
+            let owed = self.owed.get_or_insert(PendingIndex { index, since: now });
             owed.index = owed.index.min(index);
         } else {
             // A new leader's read index is its own first entry, which is uncommitted and may be lost with its
@@ -90,7 +90,7 @@ impl Known {
     }
 
     /// Returns the read index that has been unapplied for at least `least`, if any.
-    fn owed_for(&mut self, least: Duration, applied: u64, now: Instant) -> Option<Owed> {
+    fn pending_for(&mut self, least: Duration, applied: u64, now: Instant) -> Option<PendingIndex> {
         self.look(applied);
         self.owed.filter(|owed| now.saturating_duration_since(owed.since) >= least)
     }
@@ -144,7 +144,7 @@ impl Reads {
             )
         };
         // A follower that forwards a read needs only the index, and waits to apply it itself.
-        if let Some(owed) = self.owed_for(TIMEOUT).filter(|_| !forwarded) {
+        if let Some(owed) = self.pending_for(TIMEOUT).filter(|_| !forwarded) {
             // Starts a round to check whether the replica still lags.
             self.staleness();
             return Err(self.stale(owed));
@@ -156,14 +156,14 @@ impl Reads {
         };
         tokio::pin!(wait);
         let left = deadline.saturating_duration_since(Instant::now());
-        let patience = TIMEOUT.min(left / 2);
+        let wait_limit = TIMEOUT.min(left / 2);
         loop {
             let look = deadline.min(Instant::now() + POLL_INTERVAL);
             match tokio::time::timeout_at(look, &mut wait).await {
                 Ok(done) => return done,
                 Err(_) if Instant::now() >= deadline => return Err(too_late()),
                 Err(_) => {
-                    if let Some(owed) = self.owed_for(patience) {
+                    if let Some(owed) = self.pending_for(wait_limit) {
                         return Err(self.stale(owed));
                     }
                 }
@@ -171,12 +171,12 @@ impl Reads {
         }
     }
 
-    fn owed_for(&self, least: Duration) -> Option<Owed> {
+    fn pending_for(&self, least: Duration) -> Option<PendingIndex> {
         let applied = self.cell.applied_index();
-        self.known.lock().owed_for(least, applied, Instant::now())
+        self.known.lock().pending_for(least, applied, Instant::now())
     }
 
-    fn stale(&self, owed: Owed) -> Error {
+    fn stale(&self, owed: PendingIndex) -> Error {
         let applied = self.cell.applied_index();
         Error::new(
             Reason::StaleReplica,
@@ -201,7 +201,7 @@ impl Reads {
     /// Describes the lag if this replica is behind: it has not caught up since it started, or has not applied what was
     /// committed [`BEHIND`] ago.
     pub fn behind(&self) -> Option<String> {
-        let owed = self.owed_for(BEHIND);
+        let owed = self.pending_for(BEHIND);
         if owed.is_some() {
             // No reads may arrive while the store is not ready, so it starts its own round to detect recovery.
             self.staleness();
@@ -238,7 +238,7 @@ impl ReadCore {
     async fn run(self, mut receiver: mpsc::Receiver<Waiter>, known: Arc<Mutex<Known>>) {
         let mut waiters = Vec::new();
         let mut followers = Followers::new(self.network.clone());
-        let mut patience = ATTEMPT;
+        let mut wait_limit = MIN_ATTEMPT_TIMEOUT;
         loop {
             if waiters.is_empty() {
                 if receiver.recv_many(&mut waiters, READS_PER_ROUND).await == 0 {
@@ -252,7 +252,7 @@ impl ReadCore {
                 }
             }
             let began = Instant::now();
-            let round = self.round(&mut waiters, &known, &mut followers, &mut patience);
+            let round = self.round(&mut waiters, &known, &mut followers, &mut wait_limit);
             match self.until_lost(round).await {
                 Ok(index) => {
                     known.lock().fresh_as_of = Some(began);
@@ -299,21 +299,21 @@ impl ReadCore {
         waiters: &mut Vec<Waiter>,
         known: &Mutex<Known>,
         followers: &mut Followers,
-        patience: &mut Duration,
+        wait_limit: &mut Duration,
     ) -> Result<u64, Option<Error>> {
         let (route, asked) = (self.quorum.route(), Instant::now());
         let leads = matches!(route, Route::Lead);
-        let index = self.needed(route, waiters, followers, *patience).await;
+        let index = self.needed(route, waiters, followers, *wait_limit).await;
         let took = asked.elapsed();
-        if index.is_ok() || took >= *patience {
-            *patience = (took * 2).clamp(ATTEMPT, LONGEST_ATTEMPT);
+        if index.is_ok() || took >= *wait_limit {
+            *wait_limit = (took * 2).clamp(MIN_ATTEMPT_TIMEOUT, MAX_ATTEMPT_TIMEOUT);
         }
         let index = index?;
         let applied = self.cell.applied_index();
         known.lock().needs(index, applied, Instant::now());
         // Applying is local and needs no quorum, so a committed index will be applied. A leader's read index may be
         // uncommitted, and is lost with its leadership.
-        let give_up = Instant::now() + APPLIES;
+        let give_up = Instant::now() + APPLY_TIMEOUT;
         let mut applied = std::pin::pin!(self.cell.wait_applied(index));
         loop {
             match tokio::time::timeout(POLL_INTERVAL, &mut applied).await {
@@ -331,13 +331,13 @@ impl ReadCore {
         route: Route,
         waiters: &mut Vec<Waiter>,
         followers: &mut Followers,
-        patience: Duration,
+        wait_limit: Duration,
     ) -> Result<u64, Option<Error>> {
         let leader = match route {
             Route::Lost => return Err(Some(self.quorum.lost(None))),
             Route::Lead => {
-                let index = self.raft.read_index(followers, patience);
-                let index = tokio::time::timeout(patience, index).await;
+                let index = self.raft.read_index(followers, wait_limit);
+                let index = tokio::time::timeout(wait_limit, index).await;
                 return index.ok().flatten().ok_or(None);
             }
             Route::Follow(leader) => Some(leader),
@@ -350,7 +350,7 @@ impl ReadCore {
             return Err(None);
         };
         let request = peer_request::Body::ReadIndex(ReadIndexRequest {});
-        let call = self.transport.call(leader, Lane::Control, self.region, request, patience);
+        let call = self.transport.call(leader, Lane::Control, self.region, request, wait_limit);
         tokio::select! {
             biased;
             answered = call => match answered {
@@ -377,12 +377,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_owes_what_it_was_first_asked_for_until_it_has_applied_that() {
+    fn oldest_read_index_stays_pending_until_applied() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut known = Known::default();
         let owed = |known: &mut Known, applied, now| {
-            known.owed_for(TIMEOUT, applied, now).map(|owed| owed.index)
+            known.pending_for(TIMEOUT, applied, now).map(|owed| owed.index)
         };
         known.needs(10, 10, at(0));
         assert_eq!(owed(&mut known, 10, at(5000)), None, "all is applied");
@@ -400,19 +400,19 @@ mod tests {
     /// It lost leadership and that tail, and no writes followed. It then rejected linearizable reads and stayed not
     /// ready forever.
     #[test]
-    fn what_was_lost_with_a_lead_is_not_owed() {
+    fn index_lost_with_leadership_is_not_pending() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut known = Known::default();
         known.needs(185, 178, at(0));
-        assert!(known.owed_for(TIMEOUT, 183, at(5000)).is_some());
+        assert!(known.pending_for(TIMEOUT, 183, at(5000)).is_some());
         // The next leader needs a lower index. It is already applied, or keeps the start time of the earlier wait.
         known.needs(183, 183, at(5000));
-        assert!(known.owed_for(TIMEOUT, 183, at(9000)).is_none());
+        assert!(known.pending_for(TIMEOUT, 183, at(9000)).is_none());
         known.needs(190, 183, at(9000));
         known.needs(184, 183, at(9500));
-        let owed = known.owed_for(TIMEOUT, 183, at(10_000)).unwrap();
+        let owed = known.pending_for(TIMEOUT, 183, at(10_000)).unwrap();
         assert_eq!(owed.index, 184);
-        assert!(known.owed_for(TIMEOUT, 184, at(10_000)).is_none());
+        assert!(known.pending_for(TIMEOUT, 184, at(10_000)).is_none());
     }
 }

@@ -23,12 +23,12 @@ use tokio_util::sync::CancellationToken;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a chunk is retried before the transfer restarts from another replica. Longer than a reconnect takes, and
 /// shorter than a source keeps its snapshot.
-const LOST: Duration = Duration::from_secs(10);
+const CHUNK_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after no replica could serve the region, or a chunk did not arrive.
 const BACKOFF: Duration = Duration::from_millis(200);
 /// The backoff after a snapshot did not fit on the disk. Each attempt takes up to the region's size away from all other
 /// writers to this disk.
-const FIT_AGAIN: Duration = Duration::from_secs(5 * 60);
+const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5 * 60);
 
 /// Fetches snapshots from other replicas.
 pub(super) struct Resync {
@@ -63,12 +63,12 @@ impl Resync {
     /// # Errors
     /// This replica was stopped, or writing to its disk failed.
     async fn fetch_from_any(&self, wanted: Wanted, slot: RegionId) -> io::Result<SnapshotMeta> {
-        let mut told = false;
+        let mut was_logged = false;
         loop {
             let mut rest = BACKOFF;
             for donor in self.cluster.others() {
                 if self.disk_levels.own() != Level::Normal {
-                    if !std::mem::replace(&mut told, true) {
+                    if !std::mem::replace(&mut was_logged, true) {
                         tracing::warn!(
                             region = self.region.0,
                             "a snapshot resync is waiting for disk space; the region is not served here until it completes"
@@ -94,10 +94,10 @@ impl Resync {
                         tracing::warn!(
                             region = self.region.0,
                             %error,
-                            again_s = FIT_AGAIN.as_secs(),
+                            again_s = NO_SPACE_BACKOFF.as_secs(),
                             "the resync snapshot does not fit on the disk; the region is not served here until space is freed"
                         );
-                        rest = FIT_AGAIN;
+                        rest = NO_SPACE_BACKOFF;
                         break;
                     }
                     Err(error) => return Err(error),
@@ -124,21 +124,21 @@ impl Resync {
         };
         let mut spooled = self.spool.create(slot)?;
         let (mut id, mut offset) = (String::new(), 0);
-        let mut came = Instant::now();
+        let mut last_chunk_at = Instant::now();
         loop {
             let read = ReadRegion { min_index: index, snapshot_id: id.clone(), offset, first };
             let piece = match self.ask(donor, read).await {
                 Ok(piece) => piece,
                 // The source keeps the snapshot for a while, and can resend its last chunk.
                 Err(TransportError::Unreachable { .. } | TransportError::NoAnswer { .. })
-                    if offset > 0 && came.elapsed() < LOST =>
+                    if offset > 0 && last_chunk_at.elapsed() < CHUNK_RETRY_TIMEOUT =>
                 {
                     tokio::time::sleep(BACKOFF).await;
                     continue;
                 }
                 Err(error) => return Ok(Err(error.to_string())),
             };
-            came = Instant::now();
+            last_chunk_at = Instant::now();
             let Some(meta) = &piece.meta else {
                 return Ok(Err("it names no snapshot".to_owned()));
             };

@@ -30,10 +30,10 @@ pub(super) struct ServedSnapshot {
 }
 
 /// How long an unread snapshot is kept. While it exists, compaction cannot remove the data that it references.
-const ABANDONED: Duration = Duration::from_secs(60);
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The size limit of a chunk, which one record may exceed.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 impl ServedSnapshot {
     /// Prepares a snapshot for serving. `first_of` is the region, if this is a new replica's first snapshot.
@@ -55,7 +55,7 @@ impl ServedSnapshot {
 
     async fn read(&self, offset: u64) -> Result<Option<raft::SnapshotPiece>, Error> {
         let (reader, meta) = (self.reader.clone(), self.meta.clone());
-        let piece = tasks::blocking(move || reader.lock().read(offset, PIECE_BYTES))
+        let piece = tasks::blocking(move || reader.lock().read(offset, CHUNK_BYTES))
             .await
             .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
         Ok(piece.map(|piece| raft::SnapshotPiece {
@@ -72,7 +72,7 @@ impl Peer {
     pub(super) fn drop_abandoned_snapshots(&self) {
         // If the lock is held, a snapshot is being read.
         if let Ok(mut served_snapshots) = self.served_snapshots.try_lock() {
-            served_snapshots.retain(|_, given| given.asked.elapsed() <= ABANDONED);
+            served_snapshots.retain(|_, given| given.asked.elapsed() <= ABANDON_TIMEOUT);
         }
     }
 

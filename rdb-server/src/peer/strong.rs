@@ -40,12 +40,12 @@ const IN_FLIGHT: usize = 2;
 /// distant stores.
 const SPACING: Duration = Duration::from_millis(5);
 /// The hard limit on proposals in flight.
-const MOST_IN_FLIGHT: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// The size limit of the operations in one log entry. A single operation may be larger.
 const ENTRY_BYTES: usize = 1 << 20;
 /// The size limit of one work item, which becomes one entry. Stores accept messages of up to 16 MiB, and an entry that
 /// no follower accepts would block the log forever.
-const LARGEST_BYTES: usize = 15 << 20;
+const MAX_WORK_BYTES: usize = 15 << 20;
 /// How long to keep waiting for a response from a leader that has been replaced.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
 /// The same if that leader is still responsive and a write cannot be repeated. It answers once its successor has committed
@@ -167,7 +167,7 @@ fn piece(ops: &[WriteOp]) -> usize {
     let mut bytes = 0;
     let fits = |op: &&WriteOp| {
         bytes += size_of(op);
-        bytes <= LARGEST_BYTES
+        bytes <= MAX_WORK_BYTES
     };
     ops.iter().take_while(fits).count().max(1).min(ops.len())
 }
@@ -248,8 +248,8 @@ impl StrongQueue {
         answer: oneshot::Receiver<Result<T, Error>>,
     ) -> Result<T, Error> {
         let (ops, bytes) = work.size();
-        if bytes > LARGEST_BYTES {
-            let error = Error::over_limit("request", LARGEST_BYTES as u64, bytes as u64);
+        if bytes > MAX_WORK_BYTES {
+            let error = Error::over_limit("request", MAX_WORK_BYTES as u64, bytes as u64);
             return Err(error.outcome(Outcome::NotApplied));
         }
         let slots = self.load.take(ops, bytes)?;
@@ -276,8 +276,8 @@ impl StrongQueue {
 }
 
 /// Whether another proposal may start, given the number in flight and the time since the last one started.
-fn may_begin(under_way: usize, since_last: Duration) -> bool {
-    under_way < IN_FLIGHT || (under_way < MOST_IN_FLIGHT && since_last >= SPACING)
+fn may_begin(in_flight: usize, since_last: Duration) -> bool {
+    in_flight < IN_FLIGHT || (in_flight < MAX_IN_FLIGHT && since_last >= SPACING)
 }
 
 /// Dependencies of the write queue's task.
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_mean_something_else_by_then_is_not_proposed_again() {
+    fn non_idempotent_command_is_not_proposed_again() {
         let load = AdmissionLimiter::new(4);
         let waiting = |once| Waiting {
             work: Work::Command { command: Bytes::new(), once, reply: oneshot::channel().0 },
@@ -446,13 +446,13 @@ mod tests {
     }
 
     #[test]
-    fn a_write_waits_for_no_answer_that_comes_from_afar() {
+    fn writes_do_not_wait_for_responses_from_distant_stores() {
         assert_eq!(waits(4), (2, 2), "stores side by side: two, as full as can be");
         for far_ms in [20, 80, 300] {
             let (longest, most) = waits(far_ms);
             assert!(longest <= 5, "{far_ms} ms apart, {longest} ms waited");
-            assert!(most <= MOST_IN_FLIGHT);
+            assert!(most <= MAX_IN_FLIGHT);
         }
-        assert!(!may_begin(MOST_IN_FLIGHT, Duration::from_secs(1)));
+        assert!(!may_begin(MAX_IN_FLIGHT, Duration::from_secs(1)));
     }
 }

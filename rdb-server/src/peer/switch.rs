@@ -224,7 +224,7 @@ impl SwitchMachine {
     }
 
     /// Aborts a seal that has timed out.
-    pub fn patience_is_over(&mut self, facts: Facts<'_>) -> Vec<Effect> {
+    pub fn on_seal_timeout(&mut self, facts: Facts<'_>) -> Vec<Effect> {
         if facts.state.sealing.is_none() || self.phase == Phase::Proposed {
             return Vec::new();
         }

@@ -57,7 +57,7 @@ impl Watches {
         self.0.events.fetch_add(events, Ordering::Relaxed);
     }
 
-    pub(crate) fn count_cut(&self) {
+    pub(crate) fn count_overrun(&self) {
         self.0.cut.fetch_add(1, Ordering::Relaxed);
     }
 

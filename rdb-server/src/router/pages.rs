@@ -26,7 +26,7 @@ impl Default for PageTimeout {
     }
 }
 /// Pages buffered for the reader.
-const WAITING: usize = 2;
+const BUFFERED_PAGES: usize = 2;
 
 /// The reader's end of a scan.
 pub struct Pages<Page = ScanResponse> {
@@ -42,7 +42,7 @@ impl<Page: Send + 'static> Pages<Page> {
         permit: OwnedSemaphorePermit,
         patience: PageTimeout,
     ) -> Self {
-        let (room, pages) = mpsc::channel(WAITING);
+        let (room, pages) = mpsc::channel(BUFFERED_PAGES);
         let (ended, end) = oneshot::channel();
         tasks::spawn(async move {
             let _permit = permit;
@@ -60,7 +60,7 @@ impl<Page: Send + 'static> Pages<Page> {
         match self.end.take()?.await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(Err(error)),
-            Err(_unsaid) => Some(Err(broken_off("the store stopped it"))),
+            Err(_unsaid) => Some(Err(interrupted_error("the store stopped it"))),
         }
     }
 }
@@ -80,7 +80,7 @@ async fn send_all<Page: Send + 'static>(
                 read = again;
                 page?
             }
-            Err(error) => return Err(broken_off(error)),
+            Err(error) => return Err(interrupted_error(error)),
         };
         let Some(page) = page else { return Ok(()) };
         match room.send_timeout(page, patience.0).await {
@@ -92,7 +92,7 @@ async fn send_all<Page: Send + 'static>(
     }
 }
 
-fn broken_off(why: impl std::fmt::Display) -> Error {
+fn interrupted_error(why: impl std::fmt::Display) -> Error {
     Error::new(
         Reason::NotReady,
         format!("the scan was interrupted: {why}; resume after the last key"),
@@ -143,18 +143,18 @@ mod tests {
 
     /// Regression: a client that stalled for 30 s received two pages and then a normal end of stream.
     #[tokio::test(start_paused = true)]
-    async fn a_reader_that_stalls_is_told_that_it_was_cut() {
+    async fn stalled_reader_gets_an_error() {
         let (mut pages, places) = pages(9, Ok(()));
         tokio::time::sleep(PageTimeout::default().0 * 2).await;
         assert_eq!(places.available_permits(), 1, "it holds no snapshot");
         let (count, error) = read_all(&mut pages).await;
-        assert_eq!(count, WAITING);
+        assert_eq!(count, BUFFERED_PAGES);
         assert_eq!(error.unwrap().reason, Reason::Overloaded);
         assert!(pages.next().await.is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reader_that_takes_its_time_gets_all() {
+    async fn slow_reader_gets_all_pages() {
         let (mut pages, _places) = pages(9, Ok(()));
         for _ in 0..9 {
             tokio::time::sleep(PageTimeout::default().0 * 9 / 10).await;
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_ends_a_scan_early_is_its_last_item() {
+    async fn scan_error_is_the_last_item() {
         let damaged = Error::new(Reason::Corruption, "damaged");
         let (mut broken, _places) = pages(5, Err(damaged));
         let (count, error) = read_all(&mut broken).await;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// The longest that a request waits for a mode change that its client has seen elsewhere. A follower learns of a commit
 /// with the next heartbeat, so a longer delay means that it is lagging.
-pub(super) const REACH: Duration = Duration::from_millis(150);
+pub(super) const EPOCH_WAIT: Duration = Duration::from_millis(150);
 
 /// How long the leader may take to confirm that there is no later epoch. That needs two round trips.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(600);
@@ -51,10 +51,10 @@ pub(super) fn place_in(
 ) -> Result<Route, Error> {
     let namespace = NamespaceId(row.id);
     let said = peer.cell().with(|summary| match &summary.fresh_copy {
-        Some(why) => Err(waits_for_copy(&peer, why)),
+        Some(why) => Err(resync_pending_error(&peer, why)),
         None if summary.dropped.contains_key(&namespace) => Err(deleted(&row.name)),
         None if summary.replacing.contains(&namespace) => {
-            Err(waits_for_copy(&peer, "the snapshot is being installed"))
+            Err(resync_pending_error(&peer, "the snapshot is being installed"))
         }
         None => match summary.namespaces.get(&namespace) {
             None => Ok(None),
@@ -101,7 +101,7 @@ pub(super) async fn placed(
     }
 }
 
-fn waits_for_copy(peer: &Peer, why: &str) -> Error {
+fn resync_pending_error(peer: &Peer, why: &str) -> Error {
     Error::new(
         Reason::StaleReplica,
         format!(
@@ -207,7 +207,7 @@ pub(super) async fn reach(peer: &Peer, namespace: NamespaceId, epoch: u64, deadl
     let mut applied = peer.cell().subscribe();
     let waited = async { while !reached() && applied.changed().await.is_ok() {} };
     // The caller checks which epoch was reached.
-    let _ = timeout_at(deadline.min(Instant::now() + REACH), waited).await;
+    let _ = timeout_at(deadline.min(Instant::now() + EPOCH_WAIT), waited).await;
 }
 
 /// The time against which expiry is checked. Take it before reading the data, so that a record renewed meanwhile is
@@ -220,7 +220,7 @@ pub(super) fn time_of(place: &Route, namespace: NamespaceId) -> Timestamp {
             let state = eventual.state(namespace);
             // Records that expired by the leader's clock in the preceding strong period stay expired.
             eventual
-                .read_stamp()
+                .read_timestamp()
                 .max(state.last_stamp)
                 .at_unix_ms_or_later(state.expired_through_ms)
         }

@@ -5,7 +5,7 @@
 //! # Invariants
 //!
 //! - A page holds at most [`PAGE_BYTES`], or a single entry.
-//! - At most [`SCANS`] scans run at once.
+//! - At most [`MAX_SCANS`] scans run at once.
 //! - At least one page is sent, so an empty result also has a receipt.
 
 use super::pages::{PageTimeout, Pages};
@@ -34,7 +34,7 @@ const READ_BYTES: usize = 16 << 20;
 /// The size of an entry in addition to its key and value.
 const ENTRY_BYTES: usize = 48;
 /// Maximum concurrent scans. Each pins a snapshot until its reader finishes.
-pub(super) const SCANS: usize = 64;
+pub(super) const MAX_SCANS: usize = 64;
 
 impl Router {
     /// Scans a namespace in pages, from one snapshot of all regions that hold the range.
@@ -53,7 +53,7 @@ impl Router {
         let mut parts = self.parts(&row, &spec, &mut Waits::until(deadline)).await?;
         let permit = self.scan_permit()?;
         let view = freeze(parts.iter_mut())?;
-        let mut reading = Reading::new(view, parts, &spec);
+        let mut reading = ScanCursor::new(view, parts, &spec);
         Ok(Pages::send(move || reading.next(), permit, spec.patience))
     }
 
@@ -73,7 +73,7 @@ impl Router {
         }
         let permit = self.scan_permit()?;
         let view = freeze(namespaces.iter_mut().flatten())?;
-        let readings = namespaces.into_iter().map(|parts| Reading::new(view.clone(), parts, &spec));
+        let readings = namespaces.into_iter().map(|parts| ScanCursor::new(view.clone(), parts, &spec));
         let mut readings: VecDeque<_> = readings.enumerate().collect();
         let next = move || {
             while let Some((position, reading)) = readings.front_mut() {
@@ -112,7 +112,7 @@ impl Router {
             let (place, settled) = match settled {
                 Ok(settled) => settled,
                 Err(error) => {
-                    return Err(self.unless_created_again(row, error, waits.deadline).await);
+                    return Err(self.map_recreated_error(row, error, waits.deadline).await);
                 }
             };
             let installs = match place.mode {
@@ -141,8 +141,8 @@ impl Router {
 
     fn scan_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
         self.scans.clone().try_acquire_owned().map_err(|_| {
-            let text = format!("{SCANS} scans are already open on this store; try again, or finish reading the open ones");
-            Error::new(Reason::Overloaded, text).with("limit", SCANS).of_this_store()
+            let text = format!("{MAX_SCANS} scans are already open on this store; try again, or finish reading the open ones");
+            Error::new(Reason::Overloaded, text).with("limit", MAX_SCANS).of_this_store()
         })
     }
 }
@@ -201,7 +201,7 @@ impl Part {
 }
 
 /// A scan in progress.
-struct Reading {
+struct ScanCursor {
     view: Arc<dyn View>,
     parts: VecDeque<Part>,
     /// Entries that may still be sent.
@@ -217,10 +217,10 @@ struct Page {
     rest: Option<KeyRange>,
 }
 
-impl Reading {
+impl ScanCursor {
     /// Reads `parts`, in their order, from `view`.
-    fn new(view: Arc<dyn View>, parts: Vec<Part>, spec: &ScanSpec) -> Reading {
-        Reading {
+    fn new(view: Arc<dyn View>, parts: Vec<Part>, spec: &ScanSpec) -> ScanCursor {
+        ScanCursor {
             view,
             parts: parts.into(),
             left: if spec.limit == 0 { usize::MAX } else { spec.limit },
@@ -329,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scan_goes_on_at_the_first_key_that_found_no_room() {
+    fn scan_resumes_at_first_key_that_did_not_fit() {
         let range = KeyRange::new("a", "d");
         let rest = from(&range, Bytes::from_static(b"b"), false);
         assert!(!rest.contains(b"a\xff") && rest.contains(b"b") && rest.contains(b"c"));

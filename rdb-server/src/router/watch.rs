@@ -15,7 +15,7 @@
 //! - The number of watches on a store is limited (`peer_manager::watches`).
 
 use super::route::{Route as Served, deleted, place_in, reach};
-use super::{CATCH_UP, Router, without_outcome};
+use super::{CATCH_UP_TIMEOUT, Router, without_outcome};
 use crate::peer::Peer;
 use crate::peer_manager::watches::{Watches, leaving};
 use base64::Engine;
@@ -33,7 +33,7 @@ use rdb_region::session::{self, SessionToken, Token};
 use rdb_runtime::error::Error;
 use rdb_runtime::watch;
 use rdb_storage::KeyRange;
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, RegionId, WatchPlace, WatchToken};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, RegionId, WatchCursor, WatchToken};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
@@ -67,7 +67,7 @@ pub struct ActiveWatch {
     /// The caller's deadline for the whole watch.
     until: Option<Instant>,
     ended: bool,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 struct Region {
@@ -112,7 +112,7 @@ impl Router {
             let grown = peer.cell().history().subscribe();
             let cursor = match self.cursor(&peer, &row, from, deadline).await {
                 Ok(cursor) => cursor,
-                Err(error) => return Err(self.unless_created_again(&row, error, deadline).await),
+                Err(error) => return Err(self.map_recreated_error(&row, error, deadline).await),
             };
             regions.push(Region { peer, cursor, grown });
         }
@@ -126,7 +126,7 @@ impl Router {
             due: Instant::now(),
             until,
             ended: false,
-            _place: permit,
+            _permit: permit,
         })
     }
 
@@ -170,10 +170,10 @@ impl Router {
             check_current(peer)?;
         }
         if let From::Revision(first, _) = from {
-            not_ahead(peer, &row.name, first, deadline).await?;
+            check_revision_not_ahead(peer, &row.name, first, deadline).await?;
         }
         if let Some(token) = from.session() {
-            let until = deadline.min(Instant::now() + CATCH_UP);
+            let until = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
             match self.caught_up(peer, row, &token, until).await {
                 Ok(()) => {}
                 Err(error) if error.reason == Reason::SessionLost => {
@@ -230,7 +230,7 @@ fn check_current(peer: &Peer) -> Result<(), Error> {
 
 /// Rejects a revision beyond the next one. It is a caller's mistake, such as a version or a revision of another region
 /// or cluster. Waiting for it would look like watching an idle namespace.
-async fn not_ahead(peer: &Peer, name: &str, first: u64, deadline: Instant) -> Result<(), Error> {
+async fn check_revision_not_ahead(peer: &Peer, name: &str, first: u64, deadline: Instant) -> Result<(), Error> {
     let revision = || peer.cell().with(|summary| summary.revision);
     if first - 1 <= revision() {
         return Ok(());
@@ -259,7 +259,7 @@ enum From {
     /// The first revision to deliver, and a token for everything before it.
     Revision(u64, SessionToken),
     Session(SessionToken),
-    Watch(WatchPlace),
+    Watch(WatchCursor),
 }
 
 impl From {
@@ -418,7 +418,7 @@ impl ActiveWatch {
             }
             Ended::Deleted => without_outcome(deleted(&self.name)),
             Ended::Overrun => {
-                self.watches.count_cut();
+                self.watches.count_overrun();
                 Error::new(
                     Reason::Overloaded,
                     format!(
@@ -434,9 +434,9 @@ impl ActiveWatch {
 }
 
 /// The part of a watch token that covers one region.
-fn token_at(peer: &Peer, namespace: NamespaceId, position: &Position) -> WatchPlace {
+fn token_at(peer: &Peer, namespace: NamespaceId, position: &Position) -> WatchCursor {
     let place = position.token(peer.id(), namespace);
-    WatchPlace { seen: place.seen.issued_by(peer.cluster()), ..place }
+    WatchCursor { seen: place.seen.issued_by(peer.cluster()), ..place }
 }
 
 fn event(change: Change) -> watch_response::Event {

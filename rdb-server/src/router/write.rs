@@ -164,7 +164,7 @@ impl Router {
         };
         let answers: Vec<_> =
             answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(forgotten()))).collect();
-        self.or_created_again(&row, answers, |error| error, deadline).await
+        self.map_recreated_errors(&row, answers, |error| error, deadline).await
     }
 
     /// Answers the retry of a transaction that was applied before its namespace became eventual. Otherwise returns `error`.

@@ -63,18 +63,18 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
 }
 
 /// The write buffers total at most the reserve divided by this.
-const PART_OF_RESERVE: u64 = 8;
+const RESERVE_DIVISOR: u64 = 8;
 /// The minimum write buffer budget. Less would produce many small files.
-const SMALLEST_BUFFERS_BYTES: u64 = 4 << 20;
+const MIN_WRITE_BUFFER_BYTES: u64 = 4 << 20;
 
 /// The default `storage.memory` is the process's memory limit divided by this.
-const PART_OF_MEMORY: u64 = 4;
+const MEMORY_DIVISOR: u64 = 4;
 /// The default `storage.memory` where the system reports no limit.
 const FALLBACK_MEMORY_BYTES: u64 = 256 << 20;
 
 fn memory_bytes(config: &Config) -> usize {
     let of_host =
-        || host::memory_limit_bytes().map_or(FALLBACK_MEMORY_BYTES, |limit| limit / PART_OF_MEMORY);
+        || host::memory_limit_bytes().map_or(FALLBACK_MEMORY_BYTES, |limit| limit / MEMORY_DIVISOR);
     let bytes = match config.storage.memory.as_bytes() {
         0 => of_host().max(MIN_MEMORY.as_bytes()),
         bytes => bytes,
@@ -88,5 +88,5 @@ fn memory_bytes(config: &Config) -> usize {
 fn max_buffer_bytes(reserve: &dyn Reserve, reserve_bytes: u64) -> usize {
     let kept = reserve.space().map(|space| kept_bytes(reserve_bytes, space.total_bytes));
     kept.filter(|kept| *kept > 0)
-        .map_or(usize::MAX, |kept| (kept / PART_OF_RESERVE).max(SMALLEST_BUFFERS_BYTES) as usize)
+        .map_or(usize::MAX, |kept| (kept / RESERVE_DIVISOR).max(MIN_WRITE_BUFFER_BYTES) as usize)
 }

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_what_a_store_can_spare() {
+    fn connections_are_capped_by_the_file_limit() {
         assert_eq!(connections(1 << 20, 1024), 1024);
         assert_eq!(connections(reserved_files() + 100, 1024), 100);
         assert_eq!(connections(reserved_files() + 100, 20), 20);

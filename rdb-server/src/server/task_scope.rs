@@ -117,9 +117,9 @@ mod tests {
     use std::future::{pending, poll_fn};
 
     /// A response body that spawns a task and ends.
-    struct Starts;
+    struct SpawningBody;
 
-    impl http_body::Body for Starts {
+    impl http_body::Body for SpawningBody {
         type Data = Bytes;
         type Error = tonic::Status;
 
@@ -133,13 +133,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_call_and_its_answers_start_ends_with_the_store() {
+    async fn tasks_spawned_by_handler_and_body_end_with_the_store() {
         let store = Tasks::new(1, Blocking::Inline);
         let handler = tower::service_fn(|_: Request<()>| {
             tasks::spawn(pending::<()>());
             async {
                 tasks::spawn(pending::<()>());
-                Ok::<_, Infallible>(Response::new(Body::new(Starts)))
+                Ok::<_, Infallible>(Response::new(Body::new(SpawningBody)))
             }
         });
         let mut service = TaskScopeLayer::new(store.clone()).layer(handler);

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 /// The interval between polling rounds.
 const PERIOD: Duration = Duration::from_secs(1);
 /// The interval between rounds while the clock is unconfirmed.
-const SOON: Duration = Duration::from_millis(100);
+const UNCONFIRMED_PERIOD: Duration = Duration::from_millis(100);
 /// A slower response says little about the other clock.
 const TIMEOUT: Duration = Duration::from_millis(rdb_runtime::clock::skew::LONGEST_TRIP_MS);
 
@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_millis(rdb_runtime::clock::skew::LONGES
 /// back.
 const LATEST_UNIX_MS: u64 = 4_102_444_800_000;
 /// How often the meta region's time is checked while nothing is applied.
-const FOLLOW: Duration = Duration::from_secs(1);
+const META_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Advances the timestamps of all stores to `to_unix_ms`, for use after a majority's clocks were wrong. Returns once
 /// the meta region has committed it. Each store's clock follows when it applies the entry. A time in the past changes
@@ -72,7 +72,7 @@ impl StoreCore {
                 if let Some(meta) = manager.peer(RegionId::META) {
                     let stamp = meta.cell().with(|summary| summary.last_stamp);
                     let clock = &manager.context().clock;
-                    if let Some(ahead_ms) = clock.is_wild(stamp) {
+                    if let Some(ahead_ms) = clock.excessive_skew_ms(stamp) {
                         tracing::warn!(
                             ahead_ms,
                             "advanced this store's timestamps because the cluster's clocks were advanced"
@@ -80,7 +80,7 @@ impl StoreCore {
                     }
                     clock.observe(stamp);
                 }
-                namespaces.changed(seen, FOLLOW).await;
+                namespaces.changed(seen, META_POLL_INTERVAL).await;
             }
         });
     }
@@ -112,7 +112,7 @@ async fn compare(
         // Compare even if no store responded: the wall clock may have been stepped.
         clock.compare();
         let pause = match clock.standing() {
-            Standing::Unconfirmed(_) => SOON,
+            Standing::Unconfirmed(_) => UNCONFIRMED_PERIOD,
             Standing::Fine | Standing::Off(_) => PERIOD,
         };
         tokio::time::sleep(pause).await;

@@ -24,10 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between samples of the store's file sizes, for its status.
 const FILE_SIZE_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before retrying a failed allocation of the reserve.
-const HOLD_AGAIN: Duration = Duration::from_secs(60);
+const RESERVE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Writes that stall this long despite free space will not resume. RocksDB checks every five seconds, and then has to
 /// flush.
-const STUCK: Duration = Duration::from_secs(60);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Free space that counts as sufficient. On a disk less than twice this size, half of the disk does.
 const ENOUGH_FREE_BYTES: u64 = 256 << 20;
 /// The minimum pause after a reclaim, which also lasts at least `BACKOFF_FACTOR` times the reclaim's duration. A
@@ -43,7 +43,7 @@ impl StoreCore {
             committer: self.committer.clone(),
             reserve: self.manager.context().reserve.clone(),
             judge: SpaceMonitor::default(),
-            told: (Level::Normal, false),
+            last_logged: (Level::Normal, false),
             hold_after: Instant::now(),
             stuck_since: None,
             reclaim: Reclaim::default(),
@@ -59,7 +59,7 @@ impl StoreCore {
         self.tasks.spawn(async move {
             loop {
                 let manager = manager.clone();
-                if blocking(move || manager.look_at_disk()).await.is_err() {
+                if blocking(move || manager.sample_disk()).await.is_err() {
                     return;
                 }
                 tokio::time::sleep(FILE_SIZE_INTERVAL).await;
@@ -87,7 +87,7 @@ struct Watch {
     reserve: Arc<dyn Reserve>,
     judge: SpaceMonitor,
     /// The level and stall state that were last logged.
-    told: (Level, bool),
+    last_logged: (Level, bool),
     hold_after: Instant,
     /// The time since which writes have stalled despite free space.
     stuck_since: Option<Instant>,
@@ -114,7 +114,7 @@ impl Watch {
         let (level, act) = self.judge.look(space, held, stalled, context.reserve_bytes);
         context.disk_levels.set_own(level, stalled);
         self.tell(level, stalled, space, held);
-        self.look_for_the_stuck(stalled, space);
+        self.check_stuck_writes(stalled, space);
         match act {
             Action::Keep => {}
             Action::GiveUp => {
@@ -133,7 +133,7 @@ impl Watch {
                 match blocking(move || reserve.hold(bytes)).await {
                     Ok(Ok(())) => tracing::info!(held_bytes = bytes, "disk reserve allocated"),
                     Ok(Err(error)) => {
-                        self.hold_after = Instant::now() + HOLD_AGAIN;
+                        self.hold_after = Instant::now() + RESERVE_RETRY_DELAY;
                         tracing::warn!(%error, "could not allocate the disk reserve: deletes will fail if other programs fill the disk");
                     }
                     Err(_) => {}
@@ -143,25 +143,25 @@ impl Watch {
         }
         if level != Level::Normal {
             let submitted = self.committer.stats().submissions;
-            self.reclaim.keep_going(&self.manager, submitted);
+            self.reclaim.start_if_due(&self.manager, submitted);
         }
     }
 
     /// Requests a restart if writes stay stalled after space was freed. RocksDB does not recover by itself from every
     /// error that a full disk can cause. The measures against those errors are no guarantee, so this is the last
     /// resort.
-    fn look_for_the_stuck(&mut self, stalled: bool, space: Option<Space>) {
+    fn check_stuck_writes(&mut self, stalled: bool, space: Option<Space>) {
         let reserve_bytes = self.manager.context().reserve_bytes;
-        let has_room = space.is_some_and(|space| {
+        let has_space = space.is_some_and(|space| {
             let kept = disk_space::kept_bytes(reserve_bytes, space.total_bytes);
             space.free_bytes >= kept.max(ENOUGH_FREE_BYTES.min(space.total_bytes / 2))
         });
-        if !(stalled && has_room) {
+        if !(stalled && has_space) {
             self.stuck_since = None;
             return;
         }
         let since = *self.stuck_since.get_or_insert_with(Instant::now);
-        if since.elapsed() > STUCK {
+        if since.elapsed() > STUCK_TIMEOUT {
             let why = "the disk was full, and the database did not resume after space was freed: start the store again; nothing acknowledged is lost";
             tracing::error!("{why}");
             let _ = self
@@ -174,7 +174,7 @@ impl Watch {
     }
 
     fn tell(&mut self, level: Level, stalled: bool, space: Option<Space>, held_bytes: u64) {
-        if std::mem::replace(&mut self.told, (level, stalled)) == (level, stalled) {
+        if std::mem::replace(&mut self.last_logged, (level, stalled)) == (level, stalled) {
             return;
         }
         let free_bytes = space.map(|space| space.free_bytes);
@@ -209,42 +209,42 @@ impl Watch {
 #[derive(Default)]
 struct Reclaim {
     /// Cancelled with the store. The engine works on its own thread, which shutdown would otherwise wait for.
-    stop: CancelledAtTheEnd,
+    stop: CancelOnDrop,
     /// The running reclaim, which returns its end time, and its start time.
-    under_way: Option<(JoinHandle<Instant>, Instant)>,
+    in_flight: Option<(JoinHandle<Instant>, Instant)>,
     /// The committer's submission count when the last reclaim started.
     submitted: Option<u64>,
-    rest_until: Option<Instant>,
+    backoff_until: Option<Instant>,
 }
 
 #[derive(Default)]
-struct CancelledAtTheEnd(CancellationToken);
+struct CancelOnDrop(CancellationToken);
 
-impl Drop for CancelledAtTheEnd {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.cancel();
     }
 }
 
 impl Reclaim {
-    fn keep_going(&mut self, manager: &Arc<PeerManager>, submitted: u64) {
-        if let Some((mut task, began)) = self.under_way.take() {
+    fn start_if_due(&mut self, manager: &Arc<PeerManager>, submitted: u64) {
+        if let Some((mut task, began)) = self.in_flight.take() {
             let Some(ended) = (&mut task).now_or_never() else {
-                self.under_way = Some((task, began));
+                self.in_flight = Some((task, began));
                 return;
             };
             // It may have ended long ago: the task is not polled while the disk has space.
             let ended = ended.unwrap_or_else(|_| Instant::now());
             let rest = ((ended - began) * BACKOFF_FACTOR).max(BACKOFF);
-            self.rest_until = Some(ended + rest);
+            self.backoff_until = Some(ended + rest);
         }
-        let rests = self.rest_until.is_some_and(|until| Instant::now() < until);
+        let rests = self.backoff_until.is_some_and(|until| Instant::now() < until);
         if rests || self.submitted == Some(submitted) {
             return;
         }
         self.submitted = Some(submitted);
         let task = rdb_runtime::tasks::spawn(reclaim(manager.clone(), self.stop.0.clone()));
-        self.under_way = Some((task, Instant::now()));
+        self.in_flight = Some((task, Instant::now()));
     }
 }
 

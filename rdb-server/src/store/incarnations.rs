@@ -106,7 +106,7 @@ mod tests {
     use rdb_storage::MemoryEngine;
 
     #[test]
-    fn a_start_is_counted_before_a_power_loss_can_undo_it() {
+    fn incarnation_survives_power_loss() {
         let engine = MemoryEngine::new();
         for count in 1..=3 {
             let now = count_start(&engine, 100 + count, &[]).unwrap();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_refused_does_not_start_again() {
+    async fn rejected_directory_does_not_start_again() {
         let engine = std::sync::Arc::new(MemoryEngine::new());
         let (committer, mut driver) = Committer::manual(engine.clone(), Box::new(|_| ()));
         count_start(&*engine, 1, &[]).unwrap();
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_seen_of_others_is_found_again() {
+    async fn incarnations_of_other_stores_are_persisted() {
         let engine = std::sync::Arc::new(MemoryEngine::new());
         let (committer, mut driver) = Committer::manual(engine.clone(), Box::new(|_| ()));
         let note = persist(committer);

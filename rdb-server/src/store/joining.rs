@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// How long a store with an empty directory and no peer list waits before it bootstraps alone. Members dial a down
 /// member twice a second, so one that lost its disk learns in this time that it is a member.
-const LISTEN: Duration = Duration::from_millis(750);
+const SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_millis(750);
 
 /// How long one join request may take.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -160,15 +160,15 @@ impl StoreCore {
     /// Waits until this store belongs to a cluster, by joining one or by bootstrapping one with the consent of all
     /// initial members.
     pub(super) async fn join(&self) -> Result<ClusterPlan, Error> {
-        let mut last_word = None;
+        let mut last_logged_at = None;
         // The errors of the last round of contact attempts.
         let mut heard = Vec::new();
-        let listens_until = Instant::now() + LISTEN;
+        let listens_until = Instant::now() + SOLO_BOOTSTRAP_DELAY;
         loop {
             match self.cluster.next_step()? {
                 Step::Run(plan) => {
                     // The database is authoritative. The directory's own cluster id may be missing after a crash.
-                    self.note_cluster(&plan)?;
+                    self.record_cluster_id(&plan)?;
                     return Ok(plan);
                 }
                 Step::Promise(planner) => {
@@ -194,23 +194,23 @@ impl StoreCore {
                         ),
                     };
                     tracing::info!(cluster = %plan.cluster_id, "bootstrapping a cluster");
-                    self.keep_plan(plan, None, true).await?;
+                    self.persist_bootstrap_config(plan, None, true).await?;
                 }
-                Step::Adopt(plan, roster) => self.keep_plan(plan, roster, false).await?,
+                Step::Adopt(plan, roster) => self.persist_bootstrap_config(plan, roster, false).await?,
                 Step::Join(_) => {
                     let Some(why) = self.ask_to_join().await? else {
                         continue;
                     };
-                    if last_word.is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5)) {
-                        last_word = Some(Instant::now());
+                    if last_logged_at.is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5)) {
+                        last_logged_at = Some(Instant::now());
                         tracing::warn!(why, "cannot join the cluster yet; retrying");
                     }
                     self.cluster.wait_to_join(why);
                     tokio::time::sleep(JOIN_RETRY).await;
                 }
                 Step::Ask { missing, planner } => {
-                    if last_word.is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5)) {
-                        last_word = Some(Instant::now());
+                    if last_logged_at.is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5)) {
+                        last_logged_at = Some(Instant::now());
                         tracing::info!(
                             ?missing,
                             planner,
@@ -260,7 +260,7 @@ impl StoreCore {
         for address in &config.cluster.join {
             let why = match (self.send_join)(address, request.clone()).await {
                 Ok(raft::JoinReply { plan: Some(plan), roster, .. }) => {
-                    self.keep_plan(plan, roster, false).await?;
+                    self.persist_bootstrap_config(plan, roster, false).await?;
                     return Ok(None);
                 }
                 Ok(reply) => match Error::from_wire(reply.error.unwrap_or_default()) {
@@ -280,7 +280,7 @@ impl StoreCore {
         Ok(Some(failures.join("; ")))
     }
 
-    async fn keep_plan(
+    async fn persist_bootstrap_config(
         &self,
         plan: ClusterPlan,
         roster: Option<Roster>,
@@ -295,12 +295,12 @@ impl StoreCore {
             batch.put(Family::Region, layout::row("bootstraps"), Bytes::from_static(b"1"));
         }
         self.committer.commit(batch, Durability::Synced).await?;
-        self.note_cluster(&plan)?;
+        self.record_cluster_id(&plan)?;
         self.cluster.joined(plan, roster);
         Ok(())
     }
 
-    fn note_cluster(&self, plan: &ClusterPlan) -> Result<(), Error> {
+    fn record_cluster_id(&self, plan: &ClusterPlan) -> Result<(), Error> {
         let Some(data_dir) = &self.data_dir else {
             return Ok(());
         };

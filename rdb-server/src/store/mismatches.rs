@@ -25,7 +25,7 @@ pub(crate) fn declared_mode(declared: &[DeclaredNamespace], name: &str) -> i32 {
 impl StoreCore {
     /// Republishes this store's declared modes whenever they differ from the cluster metadata.
     pub(super) async fn declare_changes(&self) {
-        let mut told = false;
+        let mut warned = false;
         loop {
             let tables = self.namespaces.tables();
             let known = tables.stores.get(&self.me).map(|row| &row.declared);
@@ -33,11 +33,11 @@ impl StoreCore {
                 // A failure is retried in a second.
                 match self.register_store().await {
                     Ok(()) => {
-                        told = false;
+                        warned = false;
                         tracing::info!("published this store's declared modes");
                     }
-                    Err(error) if !told => {
-                        told = true;
+                    Err(error) if !warned => {
+                        warned = true;
                         tracing::warn!(%error, "could not publish this store's declared modes yet");
                     }
                     Err(error) => {
@@ -47,7 +47,7 @@ impl StoreCore {
             }
             tokio::select! {
                 biased;
-                () = self.reloader.taken_up() => {}
+                () = self.reloader.config_applied() => {}
                 () = tokio::time::sleep(PERIOD) => {}
             }
         }

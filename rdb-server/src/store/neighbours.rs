@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silence_is_told_once_and_its_end_once() {
+    fn outage_and_recovery_are_each_reported_once() {
         let [one, two] = [1, 2].map(|id| StoreId::new(id).unwrap());
         let row = StoreRow { registered: true, ..Default::default() };
         let stores: BTreeMap<StoreId, StoreRow> = [(one, row.clone()), (two, row)].into();

@@ -40,7 +40,7 @@ pub struct Reloader {
     config: LiveConfig,
     /// Locked for a whole reload, so the later of two concurrent reloads wins.
     read: Mutex<Option<ReadConfig>>,
-    taken_up: Notify,
+    config_applied: Notify,
     log_level: OnceLock<Arc<LogLevel>>,
     security: OnceLock<Arc<Security>>,
 }
@@ -51,7 +51,7 @@ impl Reloader {
         Arc::new(Reloader {
             config,
             read: Mutex::new(None),
-            taken_up: Notify::new(),
+            config_applied: Notify::new(),
             log_level: OnceLock::new(),
             security: OnceLock::new(),
         })
@@ -68,7 +68,7 @@ impl Reloader {
     }
 
     /// Makes a reload include the certificates.
-    pub(crate) fn also_reloads(&self, security: Arc<Security>) {
+    pub(crate) fn set_security(&self, security: Arc<Security>) {
         self.security.get_or_init(|| security);
     }
 
@@ -91,8 +91,8 @@ impl Reloader {
     }
 
     /// Resolves once a configuration has been applied since the last call. Supports a single waiter.
-    pub async fn taken_up(&self) {
-        self.taken_up.notified().await;
+    pub async fn config_applied(&self) {
+        self.config_applied.notified().await;
     }
 
     /// Reloads the configuration. An invalid one changes nothing.
@@ -112,7 +112,7 @@ impl Reloader {
             let text = format!("the new configuration was rejected: {}", errors.join("; "));
             Error::invalid("config", text)
         })?;
-        let (mut changed, mut waiting) = self.take_up(&new.config);
+        let (mut changed, mut waiting) = self.apply_reloadable(&new.config);
         let mut warnings = new.warnings;
         let error = self.security.get().and_then(|security| security.reload());
         warnings
@@ -137,11 +137,11 @@ impl Reloader {
     }
 
     /// Applies the reloadable settings. Returns the applied changes, and those that need a restart.
-    fn take_up(&self, new: &Config) -> (Vec<KeyChange>, Vec<KeyChange>) {
+    fn apply_reloadable(&self, new: &Config) -> (Vec<KeyChange>, Vec<KeyChange>) {
         let old = self.config.load();
         let changes = old.diff_reloadable(new);
         self.config.store(Arc::new(old.reloaded(new)));
-        self.taken_up.notify_one();
+        self.config_applied.notify_one();
         changes
     }
 }

@@ -37,7 +37,7 @@ impl StoreCore {
             tracing::warn!("{warning}");
         }
         security.tls.get_or_init(|| tls);
-        self.reloader.also_reloads(security.clone());
+        self.reloader.set_security(security.clone());
         self.tasks.spawn(async move {
             loop {
                 sleep(INTERVAL).await;

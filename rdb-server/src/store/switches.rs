@@ -12,7 +12,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use rdb_proto::raft::{NamespaceRow, RegionReport, SettleTarget};
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::{being_undone, under_way};
+use rdb_region::meta::modes::{being_undone, in_flight};
 use rdb_region::modes::reconciler::{Next, next};
 use rdb_region::modes::{RegionView, data_regions, regions, text_of, write_pause_us};
 use rdb_types::{NamespaceId, RegionId};
@@ -27,7 +27,7 @@ const IDLE: Duration = Duration::from_secs(1);
 const BUSY: Duration = Duration::from_millis(30);
 /// The interval between status queries to other stores during a switch. The local replicas' state is usually
 /// sufficient.
-const ASKING: Duration = Duration::from_millis(250);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a meta region command.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -48,7 +48,7 @@ struct Others<'a> {
 impl StoreCore {
     /// Passes metadata changes to the local regions as they are applied, and logs changes in the reachability of other
     /// stores.
-    pub(super) async fn keep_books(&self) {
+    pub(super) async fn follow_metadata(&self) {
         let mut neighbours = Neighbours::default();
         loop {
             let seen = self.namespaces.applied_index();
@@ -102,7 +102,7 @@ impl StoreCore {
             return Vec::new();
         }
         let rows = tables.namespaces.values();
-        rows.filter(|row| !row.deleted && under_way(row)).cloned().collect()
+        rows.filter(|row| !row.deleted && in_flight(row)).cloned().collect()
     }
 
     async fn drive(
@@ -173,7 +173,7 @@ impl StoreCore {
 
 impl Others<'_> {
     fn ask_if_due(&mut self, tables: &Arc<MetaState>) {
-        let fresh = self.answered_at.is_some_and(|at| at.elapsed() < ASKING);
+        let fresh = self.answered_at.is_some_and(|at| at.elapsed() < STATUS_POLL_INTERVAL);
         if self.asking.is_some() || fresh {
             return;
         }
@@ -202,8 +202,8 @@ impl Others<'_> {
 }
 
 /// Whether the row's new state resulted from this store's command.
-fn is_end_of(before: &NamespaceRow, after: &NamespaceRow, given_up: bool) -> bool {
-    if given_up {
+fn is_end_of(before: &NamespaceRow, after: &NamespaceRow, aborted: bool) -> bool {
+    if aborted {
         after.attempt == before.attempt + 1 && being_undone(after)
     } else {
         after.settled_attempt == before.attempt

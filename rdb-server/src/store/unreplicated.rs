@@ -44,7 +44,7 @@ impl Survivor {
             for (id, of) in &state.namespaces {
                 let name = tables.namespaces.get(id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| id.to_string());
-                let quarantined = eventual::all_untold(RegionId(descriptor.id), *id);
+                let quarantined = eventual::all_unreported(RegionId(descriptor.id), *id);
                 for row in self.engine.scan(Family::Conflicts, &quarantined, false) {
                     let row = conflicts::decode(RegionId(descriptor.id), row?.1)?;
                     if !row.key.is_empty() {

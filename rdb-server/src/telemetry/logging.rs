@@ -49,13 +49,13 @@ impl LogLevel {
             return Ok(before);
         }
         // Log under the old level if it passes warnings, and otherwise under the new one.
-        let told = tracing::enabled!(tracing::Level::WARN);
+        let logged_before = tracing::enabled!(tracing::Level::WARN);
         let tell = || tracing::warn!(before, level, "log level changed");
-        if told {
+        if logged_before {
             tell();
         }
         (self.put)(filter)?;
-        if !told {
+        if !logged_before {
             tell();
         }
         level.clone_into(&mut now);
@@ -99,13 +99,13 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
     // Fails if logging was already initialized, for example by a test.
     let _ = tracing_subscriber::registry().with(level).with(lines).try_init();
     // The default hook would block the panicking thread on the reader of standard error.
-    std::panic::set_hook(Box::new(|panic| outlet.at_once(&panicked(panic))));
+    std::panic::set_hook(Box::new(|panic| outlet.at_once(&panic_message(panic))));
     let put: Put = Box::new(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
     Ok(LogLevel { put, now: Mutex::new(config.level.clone()) })
 }
 
 /// The message that the default hook would print.
-fn panicked(panic: &std::panic::PanicHookInfo<'_>) -> String {
+fn panic_message(panic: &std::panic::PanicHookInfo<'_>) -> String {
     let thread = thread::current();
     let name = thread.name().unwrap_or("<unnamed>");
     let words = format!("thread '{name}' {panic}");
@@ -137,7 +137,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn a_level_that_is_none_changes_nothing() {
+    fn invalid_level_changes_nothing() {
         let puts = Arc::<Mutex<Vec<String>>>::default();
         let seen = puts.clone();
         let level = LogLevel {

@@ -86,7 +86,7 @@ pub struct Metrics {
     quota_rejections: Series<QuotaLabels, Counter>,
     convergence: Series<NamespaceLabel, Histogram>,
     conflicts: Series<NamespaceLabel, Counter>,
-    wild_stamps: Series<NamespaceLabel, Counter>,
+    clock_skew_errors: Series<NamespaceLabel, Counter>,
     repairs: Series<NamespaceLabel, Counter>,
     lag_breaches: Series<StoreLabels, Counter>,
     switches: Series<SwitchLabels, Counter>,
@@ -97,7 +97,7 @@ pub struct Metrics {
 
 impl Counters for Metrics {
     fn served(&self) -> Vec<ServedRequests> {
-        self.forget_deleted();
+        self.prune_deleted_namespaces();
         self.served.all()
     }
 
@@ -115,8 +115,8 @@ impl Counters for Metrics {
         counter.inc_by(found);
     }
 
-    fn wild_stamp(&self, namespace: NamespaceId) {
-        let counter = self.wild_stamps.of(self.label_of_id(namespace));
+    fn record_skewed_timestamp(&self, namespace: NamespaceId) {
+        let counter = self.clock_skew_errors.of(self.label_of_id(namespace));
         counter.inc();
     }
 
@@ -158,7 +158,7 @@ impl Metrics {
             quota_rejections: Series::new(Counter::default),
             convergence: Series::new(convergence_histogram),
             conflicts: Series::new(Counter::default),
-            wild_stamps: Series::new(Counter::default),
+            clock_skew_errors: Series::new(Counter::default),
             repairs: Series::new(Counter::default),
             lag_breaches: Series::new(Counter::default),
             switches: Series::new(Counter::default),
@@ -207,7 +207,7 @@ impl Metrics {
         registry.register(
             "clock_skew_rejections",
             "Requests rejected and replication streams paused because of local or remote clock skew",
-            self.wild_stamps.clone(),
+            self.clock_skew_errors.clone(),
         );
         registry.register(
             "replica_repairs",
@@ -261,7 +261,7 @@ impl Metrics {
 
     /// The response body of `/metrics`.
     pub fn encode(&self) -> Result<String, fmt::Error> {
-        self.forget_deleted();
+        self.prune_deleted_namespaces();
         let mut out = String::new();
         // Create the series at zero: `rate()` would miss the first rejection of a series that starts at 1.
         let tables = self.tables();
@@ -282,7 +282,7 @@ impl Metrics {
                 &self.quorum_rejections,
                 &self.no_space_rejections,
                 &self.conflicts,
-                &self.wild_stamps,
+                &self.clock_skew_errors,
                 &self.repairs,
             ] {
                 drop(counter.of(label.clone()));
@@ -295,7 +295,7 @@ impl Metrics {
     }
 
     /// Drops the series of deleted namespaces, so a recreated name starts from zero.
-    fn forget_deleted(&self) {
+    fn prune_deleted_namespaces(&self) {
         let Some(tables) = self.tables() else { return };
         let stays = |name: &str| {
             [NamespaceName::DEFAULT, UNKNOWN].contains(&name) || tables.namespace(name).is_some()
@@ -304,7 +304,7 @@ impl Metrics {
             &self.quorum_rejections,
             &self.no_space_rejections,
             &self.conflicts,
-            &self.wild_stamps,
+            &self.clock_skew_errors,
             &self.repairs,
         ] {
             counter.keep(|labels| stays(&labels.namespace));
@@ -366,7 +366,7 @@ impl Metrics {
                     let counter = match error.reason {
                         Reason::NoQuorum => Some(&self.quorum_rejections),
                         Reason::NoSpace => Some(&self.no_space_rejections),
-                        Reason::ClockSkew => Some(&self.wild_stamps),
+                        Reason::ClockSkew => Some(&self.clock_skew_errors),
                         _ => None,
                     };
                     if let Some(counter) = counter {

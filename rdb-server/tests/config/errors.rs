@@ -36,7 +36,7 @@ impl<'a> Case<'a> {
 }
 
 #[test]
-fn every_error_reads_as_it_is_written_down() {
+fn error_messages_match_the_golden_file() {
     let mut wrong = Vec::new();
     let text = include_str!("errors.txt");
     // The file's header ends at the first empty line.
@@ -73,7 +73,7 @@ fn a_file_that_cannot_be_read_is_one_error() {
 }
 
 #[test]
-fn errors_can_be_taken_apart() {
+fn errors_expose_origin_and_key() {
     let errors = try_load("[store]\nid = 0\n", &[], &["--engine", "x"]).expect_err("two errors");
     let [file, flag] = errors.as_slice() else { panic!("{errors}") };
     assert!(matches!(&file.origin, Origin::File { line: Some(2), .. }));
@@ -119,7 +119,7 @@ fn the_split_flag_may_be_given_again() {
 }
 
 #[test]
-fn what_is_legal_but_odd_is_a_warning() {
+fn suspicious_settings_produce_warnings() {
     for (file, expected) in [
         (
             "[consistency]\nquorum_timeout = \"10s\"",
@@ -146,7 +146,7 @@ fn what_is_legal_but_odd_is_a_warning() {
 }
 
 #[test]
-fn a_file_that_is_no_text_is_refused_by_line_and_byte() {
+fn invalid_utf8_is_reported_by_line_and_byte() {
     let cli = Cli { config: Some("flaredb.toml".into()), ..Cli::default() };
     let refused = |bytes: &'static [u8]| {
         load(&cli, std::iter::empty(), |_| Ok(bytes)).expect_err("no text").to_string()

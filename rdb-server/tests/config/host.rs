@@ -74,7 +74,7 @@ fn a_listen_address_may_name_a_host() {
 }
 
 #[test]
-fn a_path_means_what_its_writer_meant() {
+fn paths_resolve_against_the_config_file_and_home() {
     for (flags, written, meant) in [
         ("--config /etc/db/f.toml", "./data", "/etc/db/data"),
         ("--config conf/f.toml", "../data", "conf/../data"),

@@ -15,11 +15,11 @@ use tonic_types::StatusExt;
 pub(crate) use rdb_testkit::cluster::timed;
 
 /// The timeout for calls that should succeed. It is far more than a busy machine needs.
-pub(crate) const PATIENT: Duration = Duration::from_secs(20);
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A decoded gRPC error.
 #[derive(Clone, Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct CallError {
     pub(crate) code: Code,
     /// Empty if the status had no `ErrorInfo`.
     pub(crate) reason: String,
@@ -29,11 +29,11 @@ pub(crate) struct Refusal {
     pub(crate) retry_after: Option<Duration>,
 }
 
-impl Refusal {
-    pub(crate) fn of(status: &Status) -> Refusal {
+impl CallError {
+    pub(crate) fn of(status: &Status) -> CallError {
         let details = status.get_error_details();
         let info = details.error_info();
-        Refusal {
+        CallError {
             code: status.code(),
             reason: info.map(|info| info.reason.clone()).unwrap_or_default(),
             domain: info.map(|info| info.domain.clone()).unwrap_or_default(),
@@ -52,7 +52,7 @@ impl Refusal {
 
     /// Asserts the error's code and reason.
     #[track_caller]
-    pub(crate) fn is(&self, code: Code, reason: &str) -> &Refusal {
+    pub(crate) fn is(&self, code: Code, reason: &str) -> &CallError {
         assert_eq!(
             (self.code, self.reason.as_str(), self.domain.as_str()),
             (code, reason, "flaredb"),
@@ -63,13 +63,13 @@ impl Refusal {
     }
 
     #[track_caller]
-    pub(crate) fn field(&self, field: &str) -> &Refusal {
+    pub(crate) fn field(&self, field: &str) -> &CallError {
         assert_eq!(self.meta("field"), field, "{self:?}");
         self
     }
 
     #[track_caller]
-    pub(crate) fn outcome(&self, outcome: &str) -> &Refusal {
+    pub(crate) fn outcome(&self, outcome: &str) -> &CallError {
         assert_eq!(self.meta("outcome"), outcome, "{self:?}");
         self
     }
@@ -77,10 +77,10 @@ impl Refusal {
 
 /// Asserts that a call failed, and returns its error.
 #[track_caller]
-pub(crate) fn refused<T: std::fmt::Debug>(answer: Result<T, Status>) -> Refusal {
+pub(crate) fn refused<T: std::fmt::Debug>(answer: Result<T, Status>) -> CallError {
     match answer {
         Ok(answer) => panic!("this must be refused, but was answered: {answer:?}"),
-        Err(status) => Refusal::of(&status),
+        Err(status) => CallError::of(&status),
     }
 }
 
@@ -104,7 +104,7 @@ impl Plain {
     }
 
     pub(crate) async fn at(addr: SocketAddr) -> Plain {
-        Plain { kv: KvClient::new(channel(addr).await), namespace: String::new(), timeout: PATIENT }
+        Plain { kv: KvClient::new(channel(addr).await), namespace: String::new(), timeout: LONG_TIMEOUT }
     }
 
     pub(crate) fn namespace(&self, namespace: &str) -> Plain {

@@ -160,11 +160,11 @@ impl Cluster {
 
     /// Waits until a store has logged `words`, and returns its log.
     pub(crate) async fn says(&self, store: usize, words: &str) -> String {
-        self.says_after(store, 0, words).await
+        self.wait_for_log_after(store, 0, words).await
     }
 
     /// Like [`Self::says`], but ignores the first `before` bytes of the log.
-    pub(crate) async fn says_after(&self, store: usize, before: usize, words: &str) -> String {
+    pub(crate) async fn wait_for_log_after(&self, store: usize, before: usize, words: &str) -> String {
         let what = format!("store {} logs {words:?}", store + 1);
         eventually(Duration::from_secs(30), &what, async || {
             let log = self.log(store);

@@ -67,7 +67,7 @@ fn given_up(left: Budget) -> GcModel {
 }
 
 /// The last store writes, and a seal may exclude it.
-fn left_out() -> GcModel {
+fn with_excluded_store() -> GcModel {
     let mut model = GcModel::new(Budget { turns: 1, ..RACE });
     model.may_be_missing = Set::one(2);
     model
@@ -75,7 +75,7 @@ fn left_out() -> GcModel {
 
 #[test]
 fn a_deletion_and_a_write_that_race() {
-    holds(GcModel::new(RACE), &[Reach::Forgotten, Reach::ForgottenHere]);
+    holds(GcModel::new(RACE), &[Reach::CollectedEverywhere, Reach::CollectedSomewhere]);
 }
 
 #[test]
@@ -84,13 +84,13 @@ fn two_deletions_and_a_write() {
     let mut model = GcModel::new(left);
     model.deleters = vec![0];
     model.writers = vec![1];
-    holds(model, &[Reach::Forgotten, Reach::ForgottenHere]);
+    holds(model, &[Reach::CollectedEverywhere, Reach::CollectedSomewhere]);
 }
 
 #[test]
-fn a_copy_that_comes_late() {
+fn delayed_sync() {
     let left = Budget { late: 1, ..RACE };
-    holds(GcModel::new(left), &[Reach::Forgotten, Reach::ForgottenHere]);
+    holds(GcModel::new(left), &[Reach::CollectedEverywhere, Reach::CollectedSomewhere]);
 }
 
 #[test]
@@ -99,23 +99,23 @@ fn a_deletion_and_a_crash() {
     let mut model = GcModel::new(left);
     model.deleters = vec![0];
     model.writers = vec![1];
-    holds(model, &[Reach::Forgotten, Reach::ForgottenHere]);
+    holds(model, &[Reach::CollectedEverywhere, Reach::CollectedSomewhere]);
 }
 
 #[test]
 fn a_store_with_the_lowest_id_joins() {
-    holds(joined_by(0, RACE), &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites]);
+    holds(joined_by(0, RACE), &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::JoinerWrites]);
 }
 
 #[test]
 fn a_store_with_the_highest_id_joins() {
-    holds(joined_by(2, RACE), &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites]);
+    holds(joined_by(2, RACE), &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::JoinerWrites]);
 }
 
 #[test]
-fn a_store_joins_and_a_copy_comes_late() {
+fn join_with_delayed_sync() {
     let model = joined_by(0, Budget { late: 1, ..RACE });
-    holds(model, &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites]);
+    holds(model, &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::JoinerWrites]);
 }
 
 #[test]
@@ -123,22 +123,22 @@ fn a_store_joins_and_a_process_dies() {
     let mut model = joined_by(0, Budget { crashes: 1, ..RACE });
     model.deleters = vec![1];
     model.writers = vec![0];
-    holds(model, &[Reach::Forgotten, Reach::ForgottenHere, Reach::NewOneWrites]);
+    holds(model, &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::JoinerWrites]);
 }
 
 #[test]
-fn a_seal_that_is_given_up() {
+fn aborted_seal() {
     let left = Budget { late: 1, ..RACE };
-    holds(given_up(left), &[Reach::Forgotten, Reach::ForgottenHere]);
+    holds(given_up(left), &[Reach::CollectedEverywhere, Reach::CollectedSomewhere]);
 }
 
 #[test]
 fn a_seal_that_leaves_a_store_out() {
-    holds(left_out(), &[Reach::Forgotten, Reach::ForgottenHere, Reach::CameBack]);
+    holds(with_excluded_store(), &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::CameBack]);
 }
 
 #[test]
-fn that_all_have_seen_it_is_not_enough() {
+fn collecting_before_covering_all_reports_is_caught() {
     caught(Rule::OwnCoversReports, GcModel::new(RACE));
 }
 
@@ -148,61 +148,61 @@ fn a_learner_that_need_not_report_is_caught() {
 }
 
 #[test]
-fn a_report_of_a_newer_log_that_counts_is_caught() {
+fn counting_a_report_from_a_later_log_index_is_caught() {
     caught(Rule::ReportOfLog, joined_by(0, RACE));
 }
 
 #[test]
-fn a_report_that_is_newer_than_it_says_is_caught() {
+fn report_vector_newer_than_its_index_is_caught() {
     caught(Rule::IndexAfterVector, joined_by(0, RACE));
 }
 
 #[test]
-fn replicas_of_an_older_index_are_caught() {
+fn membership_older_than_the_index_is_caught() {
     caught(Rule::ReplicasOfIndex, joined_by(0, RACE));
 }
 
 #[test]
-fn a_copy_from_before_a_drop_that_is_merged_is_caught() {
+fn merging_a_sync_below_the_gc_watermark_is_caught() {
     let left = Budget { late: 1, ..DELETED };
-    caught(Rule::FloorRefuses, GcModel::new(left));
+    caught(Rule::WatermarkRejectsOldSync, GcModel::new(left));
 }
 
 #[test]
-fn a_floor_that_is_looked_at_too_early_is_caught() {
+fn gc_watermark_checked_too_early_is_caught() {
     let left = Budget { late: 1, ..DELETED };
-    caught(Rule::FloorAtMerge, GcModel::new(left));
+    caught(Rule::WatermarkCheckedAtMerge, GcModel::new(left));
 }
 
 #[test]
-fn a_floor_that_a_crash_costs_is_caught() {
+fn gc_watermark_lost_in_a_crash_is_caught() {
     let left = Budget { late: 1, crashes: 1, ..DELETED };
-    caught(Rule::FloorWithDrop, GcModel::new(left));
+    caught(Rule::WatermarkPersistedWithGc, GcModel::new(left));
 }
 
 #[test]
-fn a_copy_without_its_floor_is_caught() {
+fn snapshot_without_gc_watermark_is_caught() {
     let left = Budget { late: 1, ..DELETED };
-    caught(Rule::FloorComesAlong, joined_by(2, left));
+    caught(Rule::SnapshotCarriesWatermark, joined_by(2, left));
 }
 
 #[test]
-fn a_copy_that_brings_no_stamps_is_caught() {
-    caught(Rule::StampsGoOn, joined_by(0, RACE));
+fn snapshot_without_last_timestamp_is_caught() {
+    caught(Rule::SnapshotCarriesTimestamp, joined_by(0, RACE));
 }
 
 #[test]
-fn what_leaves_unsynced_is_caught() {
+fn sending_unsynced_writes_is_caught() {
     let left = Budget { crashes: 1, ..DELETED };
     caught(Rule::SyncBeforeSending, GcModel::new(left));
 }
 
 #[test]
-fn a_copy_from_before_the_store_was_named_is_caught() {
-    caught(Rule::CopyAfterNamed, joined_by(2, DELETED));
+fn snapshot_from_before_the_join_is_caught() {
+    caught(Rule::SnapshotAfterJoin, joined_by(2, DELETED));
 }
 
 #[test]
-fn a_new_store_that_goes_by_the_log_is_caught() {
-    caught(Rule::NewTakesCopy, joined_by(2, DELETED));
+fn joining_without_a_snapshot_is_caught() {
+    caught(Rule::JoinerStartsFromSnapshot, joined_by(2, DELETED));
 }

@@ -26,7 +26,7 @@ fn a_voter_that_joins_anywhere() {
     let model = of_two(eventual(&[STRONG], 4, left), true);
     holds(
         model,
-        &[Reach::StrongWithWritesOfTwo, Reach::StrongWithTheNewOne, Reach::ChangeDuringSeal],
+        &[Reach::StrongWithWritesOfTwo, Reach::StrongWithJoinerWrite, Reach::ChangeDuringSeal],
     );
 }
 
@@ -35,7 +35,7 @@ fn a_learner_that_joins_a_region_which_changes_its_leader() {
     let left = Budget { writes: 1, elections: 1, ..NONE };
     let mut model = of_two(eventual(&[STRONG], 4, left), false);
     model.writers = vec![2];
-    holds(model, &[Reach::StrongWithTheNewOne]);
+    holds(model, &[Reach::StrongWithJoinerWrite]);
 }
 
 #[test]
@@ -43,23 +43,23 @@ fn a_store_that_joins_while_processes_die() {
     let left = Budget { writes: 1, crashes: 1, ..NONE };
     let mut model = of_two(eventual(&[STRONG], 4, left), true);
     model.writers = vec![2];
-    holds(model, &[Reach::StrongWithTheNewOne]);
+    holds(model, &[Reach::StrongWithJoinerWrite]);
 }
 
 #[test]
-fn a_store_that_joins_while_a_seal_is_given_up() {
+fn join_during_an_aborted_seal() {
     let left = Budget { writes: 1, aborts: 1, ..NONE };
     let mut model = of_two(eventual(&[STRONG], 5, left), true);
     model.writers = vec![2];
-    holds(model, &[Reach::StrongWithTheNewOne, Reach::GivenUp]);
+    holds(model, &[Reach::StrongWithJoinerWrite, Reach::GivenUp]);
 }
 
 #[test]
-fn a_store_that_joins_with_a_copy_that_comes_late() {
+fn join_with_a_delayed_snapshot() {
     let left = Budget { writes: 1, late: 1, ..NONE };
     let mut model = of_two(eventual(&[STRONG, EVENTUAL], 4, left), true);
     model.writers = vec![0, 2];
-    holds(model, &[Reach::StrongWithTheNewOne, Reach::EventualAgain]);
+    holds(model, &[Reach::StrongWithJoinerWrite, Reach::EventualAgain]);
 }
 
 #[test]
@@ -67,21 +67,21 @@ fn a_store_that_joins_between_strong_and_eventual() {
     let left = Budget { writes: 1, puts: 1, ..NONE };
     let mut model = of_two(from(Mode::Strong, &[EVENTUAL, STRONG], 5, left), true);
     model.writers = vec![2];
-    holds(model, &[Reach::StrongWithTheNewOne, Reach::StrongWrite]);
+    holds(model, &[Reach::StrongWithJoinerWrite, Reach::StrongWrite]);
 }
 
 #[test]
-fn a_learner_that_has_no_part_is_caught() {
+fn seal_without_learners_is_caught() {
     let left = Budget { writes: 1, ..NONE };
     let model = of_two(eventual(&[STRONG], 3, left), false);
     caught(Rule::LearnersTakePart, model);
 }
 
 #[test]
-fn a_store_that_takes_writes_before_it_is_named_is_caught() {
+fn writes_before_membership_are_caught() {
     let left = Budget { writes: 1, ..NONE };
     let model = of_two(eventual(&[STRONG], 3, left), true);
-    caught(Rule::WritesAfterNamed, model);
+    caught(Rule::WritesAfterJoin, model);
 }
 
 /// The switch may exclude the joining store if it does not respond.
@@ -92,5 +92,5 @@ fn a_new_store_that_may_be_missing() {
     model.orders =
         vec![DesiredMode { target: Mode::Strong, attempt: 1, accept_missing: [store(2)].into() }];
     model.writers = vec![2];
-    holds(model, &[Reach::StrongWithTheNewOne, Reach::SetAside]);
+    holds(model, &[Reach::StrongWithJoinerWrite, Reach::SetAside]);
 }

@@ -157,7 +157,7 @@ impl World {
         self.depose();
         self.apply_all(model.rules, me);
         let waits = self.written(me).waits();
-        if !waits || !model.rules.keep(Rule::StuckLeadsNobody) {
+        if !waits || !model.rules.keep(Rule::StuckReplicaCannotLead) {
             self.leader = Some(me);
             self.look(model);
         }

@@ -4,7 +4,7 @@ use super::log::{Entry, Log, voters};
 use super::membership::Request;
 use super::properties::{self, Reach};
 use super::rules::{Rule, Rules};
-use super::world::{Budget, COPY_OF_NO_USE, Call, Late, Node, REPLICAS, STORES, Set, World, store};
+use super::world::{Budget, USELESS_SNAPSHOT, Call, Late, Node, REPLICAS, STORES, Set, World, store};
 use rdb_region::switching::Members;
 use rdb_server::peer::desired_state::DesiredMode;
 use rdb_types::Mode;
@@ -54,7 +54,7 @@ pub enum Action {
         at: u8,
     },
     /// A stuck or joining replica installs a snapshot.
-    FreshCopy {
+    SnapshotResync {
         from: u8,
         to: u8,
     },
@@ -139,7 +139,7 @@ impl SwitchModel {
                 let arrives = match *late {
                     Late::Writes { from, epoch, vector, .. } => {
                         from != to
-                            && world.takes_of(self.rules, to, epoch)
+                            && world.accepts_replicated(self.rules, to, epoch)
                             && !world.written(to).vector.covers(vector)
                     }
                     Late::Snapshot { applied, .. } => {
@@ -169,25 +169,25 @@ impl SwitchModel {
         }
         let may_lead = world.leader.is_none() || left.elections > 0;
         let votes = world.log.last().members.voters.contains(&store(me));
-        let waits = mine.waits() && self.rules.keep(Rule::StuckLeadsNobody);
+        let waits = mine.waits() && self.rules.keep(Rule::StuckReplicaCannotLead);
         if may_lead && votes && world.leader != Some(me) && !waits {
             actions.push(Action::Elect(me));
         }
-        let passes = world.passes_on(me);
+        let passes = world.writes_to_replicate(me);
         for to in (0..STORES).filter(|to| *to != me) {
             let theirs = world.written(to);
             if let Some((epoch, vector, _)) = passes
                 && seen.epoch == world.seen(to).epoch
-                && world.takes_of(self.rules, to, epoch)
+                && world.accepts_replicated(self.rules, to, epoch)
                 && !theirs.vector.covers(vector)
             {
                 actions.push(Action::Pass { from: me, to });
             }
-            let anybody = !self.rules.keep(Rule::CopyBeyondSeal);
+            let anybody = !self.rules.keep(Rule::SnapshotAfterSeal);
             let gives = world.named(to, mine.applied)
                 && (anybody || !mine.waits() && mine.applied > theirs.applied);
             if theirs.waits() && gives {
-                actions.push(Action::FreshCopy { from: me, to });
+                actions.push(Action::SnapshotResync { from: me, to });
             }
         }
         if left.late > 0 && !mine.waits() {
@@ -231,7 +231,7 @@ impl SwitchModel {
 }
 
 /// Drops messages that can have no further effect, so that equivalent states compare equal.
-fn tidy(world: &mut World) {
+fn normalize(world: &mut World) {
     let World { calls, nodes, log, leader, left, late, .. } = world;
     calls.retain(|call| {
         let epoch = log.at(nodes[usize::from(call.to)].durable.applied).seen.epoch;
@@ -287,7 +287,7 @@ impl Model for SwitchModel {
     fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
         self.act(&mut world, action);
-        tidy(&mut world);
+        normalize(&mut world);
         (world != *last).then_some(world)
     }
 
@@ -363,16 +363,16 @@ impl SwitchModel {
             }
             Action::GiveUp => {
                 world.left.aborts -= 1;
-                world.drive(self, |drive, facts| drive.patience_is_over(facts));
+                world.drive(self, |drive, facts| drive.on_seal_timeout(facts));
             }
             Action::Pass { from, to } => {
-                if let Some((_, vector, data)) = world.passes_on(from) {
+                if let Some((_, vector, data)) = world.writes_to_replicate(from) {
                     world.merge(to, vector, data);
                 }
             }
             Action::KeepWrites(from) => {
                 world.left.late -= 1;
-                if let Some((epoch, vector, data)) = world.passes_on(from) {
+                if let Some((epoch, vector, data)) = world.writes_to_replicate(from) {
                     world.late.push(Late::Writes { from, epoch, vector, data });
                 }
             }
@@ -387,7 +387,7 @@ impl SwitchModel {
                     world.install(rules, at, applied, vector, data)
                 }
             },
-            Action::FreshCopy { from, to } => {
+            Action::SnapshotResync { from, to } => {
                 if let Late::Snapshot { applied, vector, data } = world.freeze(from) {
                     let was_stuck = world.written(to).stuck;
                     world.install(rules, to, applied, vector, data);
@@ -395,7 +395,7 @@ impl SwitchModel {
                     let mut next = world.clone();
                     let goes_on = next.apply(rules, to) || !next.written(to).stuck;
                     if was_stuck && !goes_on {
-                        world.broken = world.broken.with(Set::one(COPY_OF_NO_USE));
+                        world.broken = world.broken.with(Set::one(USELESS_SNAPSHOT));
                     }
                 }
             }

@@ -6,7 +6,7 @@ use super::ModelState;
 use super::log::{Entry, Role};
 use super::model::SwitchModel;
 use super::world::{
-    ACKNOWLEDGED_BEHIND_SEAL, CANCELLED_CAME_BACK, COPY_OF_NO_USE, PARTICIPANT_LEFT_BEHIND,
+    ACKNOWLEDGED_AFTER_SEAL, CANCELLED_CAME_BACK, USELESS_SNAPSHOT, PARTICIPANT_LEFT_BEHIND,
     REPLICAS, Replica, STORES, Set, Vector, World, Write, small, store,
 };
 use rdb_region::switching::Change;
@@ -49,7 +49,7 @@ pub fn all() -> Vec<Property<SwitchModel>> {
             eventual.all(|new| strong().all(|old| old.epoch > new.epoch || old.stamp < new.stamp))
         }),
         always("nothing is acknowledged behind a seal", |_, world| {
-            !world.broken.has(ACKNOWLEDGED_BEHIND_SEAL)
+            !world.broken.has(ACKNOWLEDGED_AFTER_SEAL)
         }),
         always("a participant goes on with what it promised", |_, world| {
             !world.broken.has(PARTICIPANT_LEFT_BEHIND)
@@ -61,7 +61,7 @@ pub fn all() -> Vec<Property<SwitchModel>> {
             let leader = world.leader.map(|leader| world.written(leader));
             leader.is_none_or(|leader| leader.applied == world.log.end())
         }),
-        always("a fresh copy lets its replica go on", |_, world| !world.broken.has(COPY_OF_NO_USE)),
+        always("a fresh copy lets its replica go on", |_, world| !world.broken.has(USELESS_SNAPSHOT)),
         always("nothing cancelled comes back", |_, world| !world.broken.has(CANCELLED_CAME_BACK)),
     ]
 }
@@ -76,7 +76,7 @@ pub enum Reach {
     SetAside,
     StrongWrite,
     /// The fence includes a write of the last replica, which joined.
-    StrongWithTheNewOne,
+    StrongWithJoinerWrite,
     /// The members change between the start and the end of a seal.
     ChangeDuringSeal,
     /// A store is removed, and the last fence includes a write of it.
@@ -95,7 +95,7 @@ impl Reach {
             Reach::EventualAgain => "it is strong, then eventual",
             Reach::GivenUp => "a seal is given up",
             Reach::SetAside => "a write is set aside",
-            Reach::StrongWithTheNewOne => {
+            Reach::StrongWithJoinerWrite => {
                 "it becomes strong, with a write of the store that joined"
             }
             Reach::ChangeDuringSeal => "the members change during a seal",
@@ -113,7 +113,7 @@ impl Reach {
                 let fence = world.log.last().seen.fence;
                 (0..STORES).filter(|at| fence.get(*at) > 0).count() > 1
             },
-            Reach::StrongWithTheNewOne => {
+            Reach::StrongWithJoinerWrite => {
                 |_, world| world.log.last().seen.fence.get(REPLICAS - 1) > 0
             }
             Reach::EventualAgain => {

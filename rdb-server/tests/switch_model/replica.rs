@@ -2,12 +2,12 @@
 //! and resyncing.
 //!
 //! This is a reduced version of `rdb_server::peer::eventual` and `rdb_region::machine`. Production code
-//! ([`switching::may_go_on`], [`switching::same_time`], [`switching::fence_after`]) decides whether a replica may
+//! ([`switching::check_can_seal`], [`switching::same_period`], [`switching::fence_after`]) decides whether a replica may
 //! become strong with its local data, and whether another replica's data may be merged into it.
 
 use super::rules::{Rule, Rules};
 use super::world::{
-    ACKNOWLEDGED_BEHIND_SEAL, Late, PARTICIPANT_LEFT_BEHIND, Question, Replica, Reply, STORES, Set,
+    ACKNOWLEDGED_AFTER_SEAL, Late, PARTICIPANT_LEFT_BEHIND, Question, Replica, Reply, STORES, Set,
     Vector, World, Write, small, store,
 };
 use rdb_proto::raft::switch_step::Step;
@@ -39,7 +39,7 @@ impl World {
                     digest: self.digest(mine.data),
                     ..EventualState::default()
                 };
-                let may = switching::may_go_on(&before.state, store(me), seal, &own);
+                let may = switching::check_can_seal(&before.state, store(me), seal, &own);
                 if may.is_err() && rules.keep(Rule::FenceChecked) {
                     if before.seen.sealing.is_some_and(|set| set.has(me)) {
                         self.broken = self.broken.with(Set::one(PARTICIPANT_LEFT_BEHIND));
@@ -67,7 +67,7 @@ impl World {
         let mine = self.written(me);
         let retired =
             self.log.at(mine.applied).retired.has(me) && rules.keep(Rule::RetiredRejectsWrites);
-        open && !retired && !mine.stuck && (!mine.blank || !rules.keep(Rule::WritesAfterNamed))
+        open && !retired && !mine.stuck && (!mine.blank || !rules.keep(Rule::WritesAfterJoin))
     }
 
     /// Accepts a client write, and syncs it before acknowledging.
@@ -83,13 +83,13 @@ impl World {
             sealed && place.seen.epoch > seen.epoch && takes_part(index - 1)
         });
         if behind {
-            self.broken = self.broken.with(Set::one(ACKNOWLEDGED_BEHIND_SEAL));
+            self.broken = self.broken.with(Set::one(ACKNOWLEDGED_AFTER_SEAL));
         }
         let write = Write {
             epoch: seen.epoch,
             origin: me,
             sequence,
-            stamp: match rules.keep(Rule::StampsBeyondStrong) {
+            stamp: match rules.keep(Rule::TimestampsExceedStrong) {
                 true => self.newest(mine.data).max(seen.last_stamp) + 1,
                 false => self.newest(self.eventual(mine.data)) + 1,
             },
@@ -124,7 +124,7 @@ impl World {
     }
 
     /// Whether a replica accepts replicated writes that were sent in this epoch.
-    pub fn takes_of(&self, rules: Rules, me: u8, epoch: u8) -> bool {
+    pub fn accepts_replicated(&self, rules: Rules, me: u8, epoch: u8) -> bool {
         let seen = self.seen(me);
         let sealed = seen.sealing.is_some() && rules.keep(Rule::PromiseBinds);
         // A replica that merges during a seal accepts writes sent in the preceding epoch.
@@ -142,7 +142,7 @@ impl World {
     }
 
     /// The writes that a replica would replicate: only synced ones, and only while the namespace is open.
-    pub fn passes_on(&self, me: u8) -> Option<(u8, Vector, Set)> {
+    pub fn writes_to_replicate(&self, me: u8) -> Option<(u8, Vector, Set)> {
         let (node, seen) = (self.node(me), self.seen(me));
         let durable = &node.durable;
         (seen.open() && !node.written.waits()).then(|| {
@@ -241,7 +241,7 @@ impl World {
         } else if both && !rules.keep(Rule::SameTime) {
             next.vector.join(vector);
             next.data = next.data.with(data);
-        } else if !switching::same_time(known, comes) {
+        } else if !switching::same_period(known, comes) {
             if !was_strong && rules.keep(Rule::SetAside) {
                 let fence = switching::fence_after(known, comes);
                 let fence = fence.map(|fence| Vector::from_real(&fence.vector));
@@ -249,7 +249,7 @@ impl World {
                 let beyond = self.filter(mine.data, |write| !write.within(fence));
                 next.aside = next.aside.with(beyond.without(data));
             }
-            next.given = match rules.keep(Rule::NumbersOnce) {
+            next.given = match rules.keep(Rule::SequencesNeverReused) {
                 true => next.given.max(mine.vector.get(me)),
                 false => 0,
             };

@@ -28,7 +28,7 @@ pub enum Rule {
     /// A snapshot is merged only into the eventual period that it comes from.
     SameTime,
     /// A snapshot resync does not reset sequence numbers.
-    NumbersOnce,
+    SequencesNeverReused,
     /// The region's time advances past all sealed writes.
     SealLiftsTime,
     /// The participants of a seal contain a quorum of the voters.
@@ -36,15 +36,15 @@ pub enum Rule {
     /// Promises from replicas with different data do not complete a seal.
     DigestsCompared,
     /// An eventual write's timestamp exceeds those of earlier strong writes.
-    StampsBeyondStrong,
+    TimestampsExceedStrong,
     /// A replica that waits for a snapshot resync does not lead.
-    StuckLeadsNobody,
+    StuckReplicaCannotLead,
     /// A snapshot is from after the seal that made it necessary, so a replica that needs one never serves one.
-    CopyBeyondSeal,
+    SnapshotAfterSeal,
     /// Learners take part in a seal, as voters do.
     LearnersTakePart,
     /// A store accepts writes only after it has applied the entry that adds it as a member.
-    WritesAfterNamed,
+    WritesAfterJoin,
     /// A store stays a member until no fence is due.
     RemoveAfterFence,
     /// A drained store stays a member until it has applied the fence, and so has quarantined any excess.
@@ -69,21 +69,21 @@ pub enum Rule {
     /// The replicas that must report are the members at the index against which reports are checked.
     ReplicasOfIndex,
     /// A sync from before a local tombstone was collected is rejected.
-    FloorRefuses,
+    WatermarkRejectsOldSync,
     /// The GC watermark is checked when a sync is merged, not when it arrives.
-    FloorAtMerge,
+    WatermarkCheckedAtMerge,
     /// The GC watermark is persisted atomically with the tombstone's removal.
-    FloorWithDrop,
+    WatermarkPersistedWithGc,
     /// A snapshot carries its source's GC watermark.
-    FloorComesAlong,
+    SnapshotCarriesWatermark,
     /// After a snapshot resync, timestamps exceed all that the source has seen, including collected ones.
-    StampsGoOn,
+    SnapshotCarriesTimestamp,
     /// Nothing leaves a store before it is synced.
     SyncBeforeSending,
     /// A joining store gets only a snapshot from after the entry that adds it.
-    CopyAfterNamed,
+    SnapshotAfterJoin,
     /// A joining store starts from a snapshot, which replaces what it got from the log.
-    NewTakesCopy,
+    JoinerStartsFromSnapshot,
 }
 
 /// The enabled rules: all, or all but one.

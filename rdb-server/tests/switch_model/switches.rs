@@ -63,7 +63,7 @@ fn a_leader_that_changes_anywhere() {
 }
 
 #[test]
-fn writes_and_copies_that_come_late() {
+fn delayed_writes_and_snapshots() {
     let left = Budget { writes: 2, late: 1, ..NONE };
     holds(eventual(&[STRONG], 4, left), &[Reach::StrongWithWritesOfTwo]);
 }
@@ -75,7 +75,7 @@ fn a_store_that_may_be_missing() {
 }
 
 #[test]
-fn a_missing_store_that_comes_back_into_the_next_time() {
+fn excluded_store_returns_in_the_next_period() {
     let left = Budget { writes: 1, losses: 1, ..NONE };
     holds(eventual(&[STRONG_WITHOUT, EVENTUAL], 3, left), &[Reach::SetAside, Reach::EventualAgain]);
 }
@@ -170,19 +170,19 @@ fn a_seal_one_promise_short_is_caught() {
 }
 
 #[test]
-fn a_fence_that_nobody_looks_at_is_caught() {
+fn unchecked_fence_is_caught() {
     let left = Budget { writes: 1, losses: 1, ..NONE };
     caught(Rule::FenceChecked, eventual(&[STRONG_WITHOUT], 2, left));
 }
 
 #[test]
-fn late_writes_that_are_not_set_aside_are_caught() {
+fn unquarantined_late_writes_are_caught() {
     let left = Budget { writes: 1, losses: 1, ..NONE };
     caught(Rule::SetAside, eventual(&[STRONG_WITHOUT], 2, left));
 }
 
 #[test]
-fn a_copy_that_is_merged_across_a_seal_is_caught() {
+fn snapshot_merged_across_a_seal_is_caught() {
     let left = Budget { writes: 1, losses: 1, late: 1, ..NONE };
     let orders = [STRONG_WITHOUT, EVENTUAL];
     let mut model = eventual(&orders, 3, left);
@@ -191,16 +191,16 @@ fn a_copy_that_is_merged_across_a_seal_is_caught() {
 }
 
 #[test]
-fn numbers_that_a_copy_begins_anew_are_caught() {
+fn sequence_reset_by_a_snapshot_is_caught() {
     let left = Budget { writes: 2, losses: 1, ..NONE };
     let orders = [STRONG_WITHOUT, EVENTUAL];
     let mut model = eventual(&orders, 3, left);
     model.writers = vec![2];
-    caught(Rule::NumbersOnce, model);
+    caught(Rule::SequencesNeverReused, model);
 }
 
 #[test]
-fn a_seal_that_does_not_lift_the_time_is_caught() {
+fn seal_that_does_not_advance_the_clock_is_caught() {
     let left = Budget { writes: 2, puts: 1, ..NONE };
     caught(Rule::SealLiftsTime, eventual(&[STRONG], 3, left));
 }
@@ -228,17 +228,17 @@ fn a_seal_of_a_minority_is_caught() {
 #[test]
 fn an_eventual_write_below_a_strong_one_is_caught() {
     let left = Budget { writes: 1, puts: 1, ..NONE };
-    caught(Rule::StampsBeyondStrong, from(Mode::Strong, &[EVENTUAL], 2, left));
+    caught(Rule::TimestampsExceedStrong, from(Mode::Strong, &[EVENTUAL], 2, left));
 }
 
 #[test]
-fn a_leader_that_waits_for_a_copy_is_caught() {
+fn leader_awaiting_a_resync_is_caught() {
     let left = Budget { losses: 1, elections: 1, ..NONE };
-    caught(Rule::StuckLeadsNobody, eventual(&[STRONG_WITHOUT], 2, left));
+    caught(Rule::StuckReplicaCannotLead, eventual(&[STRONG_WITHOUT], 2, left));
 }
 
 #[test]
-fn a_copy_from_before_the_seal_that_it_is_needed_for_is_caught() {
+fn snapshot_from_before_the_seal_is_caught() {
     let left = Budget { losses: 1, ..NONE };
-    caught(Rule::CopyBeyondSeal, eventual(&[STRONG_WITHOUT], 2, left));
+    caught(Rule::SnapshotAfterSeal, eventual(&[STRONG_WITHOUT], 2, left));
 }

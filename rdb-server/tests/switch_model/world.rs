@@ -302,10 +302,10 @@ pub struct World {
 }
 
 /// Properties that a transition violates, not a state.
-pub const ACKNOWLEDGED_BEHIND_SEAL: u8 = 0;
+pub const ACKNOWLEDGED_AFTER_SEAL: u8 = 0;
 pub const PARTICIPANT_LEFT_BEHIND: u8 = 1;
 pub const CANCELLED_CAME_BACK: u8 = 2;
-pub const COPY_OF_NO_USE: u8 = 3;
+pub const USELESS_SNAPSHOT: u8 = 3;
 
 impl World {
     pub fn node(&self, replica: u8) -> &Node {

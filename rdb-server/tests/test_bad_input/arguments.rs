@@ -238,7 +238,7 @@ async fn lifetimes_and_deadlines_are_checked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_read_asks_for_is_checked_however_it_is_served() {
+async fn read_options_are_validated_at_every_consistency() {
     let (cluster, store) = one().await;
     store.put("k", "v").await.unwrap();
     for consistency in [3, 77, -1, i32::MAX] {

@@ -1,6 +1,6 @@
 //! Connection limits.
 
-use crate::support::calls::{PATIENT, Plain, refused, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, refused, text};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::wait::eventually;
@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::Code;
 
-const PLACES: usize = 8;
+const CONNECTION_LIMIT: usize = 8;
 const MAX_CONNECTIONS: [&str; 2] = ["--max-connections", "8"];
 
 async fn number(cluster: &Cluster, store: usize, series: &str) -> Result<u64, String> {
@@ -19,14 +19,14 @@ async fn number(cluster: &Cluster, store: usize, series: &str) -> Result<u64, St
 }
 
 /// Opens idle client connections until the store's limit is reached. They stay open until the result is dropped.
-async fn take_all_places(
+async fn fill_connection_limit(
     cluster: &Cluster,
     store: usize,
 ) -> (Vec<h2::client::SendRequest<Bytes>>, tokio::task::JoinSet<()>) {
     let (mut held, mut driven) = (Vec::new(), tokio::task::JoinSet::new());
-    let full = eventually(PATIENT, "all places are taken", async || {
+    let full = eventually(LONG_TIMEOUT, "all places are taken", async || {
         let open = number(cluster, store, "flaredb_connections{kind=\"client\"}").await?;
-        if open as usize == PLACES {
+        if open as usize == CONNECTION_LIMIT {
             return Ok(());
         }
         let stream = TcpStream::connect(cluster.addr(store)).await.unwrap();
@@ -40,11 +40,11 @@ async fn take_all_places(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_comes_back_while_clients_hold_every_place() {
+async fn store_rejoins_while_clients_hold_all_connections() {
     let mut cluster = Cluster::start(3, &MAX_CONNECTIONS).await;
     let first = Plain::on(&cluster, 0).await;
     first.put("before", "1").await.unwrap();
-    let _held = [take_all_places(&cluster, 0).await, take_all_places(&cluster, 1).await];
+    let _held = [fill_connection_limit(&cluster, 0).await, fill_connection_limit(&cluster, 1).await];
     cluster.kill(2);
     first.put("while away", "2").await.unwrap();
 
@@ -72,13 +72,13 @@ async fn a_store_comes_back_while_clients_hold_every_place() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_no_store_leaves_probation_and_is_counted() {
+async fn non_store_on_probation_is_closed_and_counted() {
     let cluster = Cluster::start(1, &MAX_CONNECTIONS).await;
-    let _held = take_all_places(&cluster, 0).await;
+    let _held = fill_connection_limit(&cluster, 0).await;
     let refused = "flaredb_connections_refused_total";
     assert_eq!(number(&cluster, 0, refused).await, Ok(0));
     let mut one_more = TcpStream::connect(cluster.addr(0)).await.unwrap();
-    let end = tokio::time::timeout(PATIENT, one_more.read_to_end(&mut Vec::new())).await;
+    let end = tokio::time::timeout(LONG_TIMEOUT, one_more.read_to_end(&mut Vec::new())).await;
     assert!(end.is_ok(), "it is let go");
     eventually(Duration::from_secs(5), "it is counted", async || {
         match number(&cluster, 0, refused).await? {
@@ -90,7 +90,7 @@ async fn who_is_no_store_leaves_probation_and_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_http_port_has_a_bound_and_lets_go_of_silent_connections() {
+async fn http_port_evicts_idle_connections_at_its_limit() {
     let cluster = Cluster::start(1, &[]).await;
     let port = cluster.http_addr(0);
     let mut silent = Vec::new();

@@ -1,6 +1,6 @@
 //! Oversized, malformed and wrong-version messages, alone and in batches.
 
-use crate::support::calls::{Plain, Refusal, channel, refused};
+use crate::support::calls::{Plain, CallError, channel, refused};
 use crate::support::cluster::Cluster;
 use crate::{MIB, assert_serves, one, put_request};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 #[tokio::test]
-async fn a_lead_is_given_to_nobody_who_could_not_have_it() {
+async fn leader_transfer_to_an_invalid_store_is_rejected() {
     let (cluster, _) = one().await;
     let mut admin = AdminClient::new(channel(cluster.addr(0)).await);
     for to_store in [5, 0, 70_000] {
@@ -94,7 +94,7 @@ async fn messages_have_a_limit() {
 
 /// Asserts the error for a message over `limits.max_request`.
 #[track_caller]
-fn too_large(refusal: &Refusal) {
+fn too_large(refusal: &CallError) {
     refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("message").outcome("not_applied");
     assert_eq!(refusal.meta("limit"), "4194304", "{refusal:?}");
     assert!(refusal.message.contains("limits.max_request"), "{refusal:?}");
@@ -141,7 +141,7 @@ async fn a_message_too_large_ends_its_stream_after_the_answers_before_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deadline_is_answered_by_the_store_and_not_by_the_transport() {
+async fn deadline_error_comes_from_the_store_not_the_transport() {
     use prost::Message;
     let (cluster, _) = one().await;
     let connection = h2_connection(&cluster).await;
@@ -169,7 +169,7 @@ async fn a_deadline_is_answered_by_the_store_and_not_by_the_transport() {
     let put = framed(&put_request().encode_to_vec());
     for turn in 0..200 {
         if let Err(status) = call(&format!("{}u", 50 * turn), Some(put.clone())).await {
-            let refusal = Refusal::of(&status);
+            let refusal = CallError::of(&status);
             refusal.is(Code::DeadlineExceeded, "DEADLINE_EXCEEDED");
             assert!(["not_applied", "unknown"].contains(&refusal.meta("outcome")), "{refusal:?}");
         }
@@ -178,7 +178,7 @@ async fn a_deadline_is_answered_by_the_store_and_not_by_the_transport() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_of_another_version_or_of_none() {
+async fn newer_and_malformed_messages() {
     use prost::Message;
     let (cluster, store) = one().await;
     // Unknown fields of a newer client are ignored: 200 (a number) and 201 (bytes).

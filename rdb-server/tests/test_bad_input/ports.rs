@@ -72,7 +72,7 @@ async fn garbage_and_half_a_handshake_on_both_ports() {
 
 /// A browser on the wrong port, or a client that expects TLS, gets a plain-text explanation, and the store logs it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_protocol_on_the_grpc_port_is_told_which_port_that_is() {
+async fn wrong_protocol_on_the_grpc_port_gets_an_explanation() {
     for (sent, logged) in [
         (&b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"[..], "HTTP/1; probes and metrics"),
         (&[0x16, 3, 1, 0, 5, 1, 0, 1, 0, 1], "TLS, but this store was started without"),

@@ -2,7 +2,7 @@
 
 use super::eventual::{NAME, agree, at, converge, create, report, value};
 use super::modes::{STRONG, request, update};
-use crate::support::calls::PATIENT;
+use crate::support::calls::LONG_TIMEOUT;
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
 use rdb_proto::kv;
@@ -37,7 +37,7 @@ async fn a_store_away_past_truncation_syncs_with_request_ids_and_keeps_its_own_w
     one.delete("deleted meanwhile", "").await.unwrap();
     two.put("shared", "new").await.unwrap();
     // Wait long enough for the origin logs to be truncated.
-    eventually(PATIENT, "the two others agree", async || {
+    eventually(LONG_TIMEOUT, "the two others agree", async || {
         let reports = [report(&cluster, 0, id).await?, report(&cluster, 1, id).await?];
         ensure(reports[0].vector == reports[1].vector, format!("{reports:?}"))
     })
@@ -86,7 +86,7 @@ async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other()
         one.put(&format!("one/{number:03}"), &large).await.unwrap();
         three.put(&format!("three/{number:03}"), &large).await.unwrap();
     }
-    eventually(PATIENT, "both sides have buried what expired", async || {
+    eventually(LONG_TIMEOUT, "both sides have buried what expired", async || {
         for store in [0, 2] {
             let report = report(&cluster, store, id).await?;
             if report.keys != 100 {
@@ -101,7 +101,7 @@ async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other()
     cluster.mesh().heal();
     let reports = converge(&cluster, id).await;
     assert_eq!(reports[0].keys, 200);
-    eventually(PATIENT, "both sides took copies", async || {
+    eventually(LONG_TIMEOUT, "both sides took copies", async || {
         let took = |store| cluster.log(store).contains("anti-entropy sync complete");
         ensure(took(2) && (took(0) || took(1)), "one of them did not")
     })
@@ -125,7 +125,7 @@ async fn conflicts_come_along_with_a_sync() {
         }
     }
     cluster.mesh().heal();
-    eventually(PATIENT, "both list what lost", async || {
+    eventually(LONG_TIMEOUT, "both list what lost", async || {
         let found =
             [report(&cluster, 0, id).await?.conflicts, report(&cluster, 1, id).await?.conflicts];
         (found == [50; 2]).then_some(()).ok_or(format!("{found:?}"))
@@ -163,7 +163,7 @@ async fn syncing(stores: usize) -> (Cluster, u32) {
 }
 
 async fn holds(cluster: &Cluster, store: usize, id: u32, at_least: u64) -> u64 {
-    eventually(PATIENT, "the keys arrive", async || {
+    eventually(LONG_TIMEOUT, "the keys arrive", async || {
         let keys = report(cluster, store, id).await?.keys;
         ensure(keys >= at_least, keys).map(|()| keys)
     })

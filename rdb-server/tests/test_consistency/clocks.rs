@@ -1,6 +1,6 @@
 //! Skewed and unconfirmed clocks, and advancing the cluster's clock.
 
-use crate::support::calls::{PATIENT, Plain, channel, refused, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, channel, refused, text};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
 use rdb_proto::admin::{AdvanceClockRequest, admin_client::AdminClient};
@@ -28,10 +28,10 @@ async fn written_at(store: &Plain) -> Result<u64, String> {
 }
 
 /// Waits until writes of both modes at a store have timestamps of at least `from_ms`, and returns the latest.
-async fn stamps_from(cluster: &Cluster, store: usize, from_ms: u64) -> u64 {
+async fn wait_for_timestamps_from(cluster: &Cluster, store: usize, from_ms: u64) -> u64 {
     let strong = Plain::on(cluster, store).await;
     let eventual = strong.namespace("cart");
-    eventually(PATIENT, "writes bear the later time", async || {
+    eventually(LONG_TIMEOUT, "writes bear the later time", async || {
         let times = [written_at(&strong).await?, written_at(&eventual).await?];
         match times.iter().all(|at| *at >= from_ms) {
             true => Ok(times[0].max(times[1])),
@@ -55,7 +55,7 @@ async fn create_cart(cluster: &Cluster) {
 async fn reads(cluster: &Cluster, store: usize, key: &str, value: &str) {
     let cart = Plain::on(cluster, store).await.namespace("cart");
     let what = format!("{key} is {value} at store {}", store + 1);
-    eventually(PATIENT, &what, async || {
+    eventually(LONG_TIMEOUT, &what, async || {
         let found = cart.get(key).await.map_err(|status| status.to_string())?;
         ensure(text(&found).as_deref() == Some(value), format!("{:?}", text(&found)))
     })
@@ -67,7 +67,7 @@ async fn reads(cluster: &Cluster, store: usize, key: &str, value: &str) {
 async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
     let mut cluster = Cluster::start(3, &[]).await;
     create_cart(&cluster).await;
-    let before = stamps_from(&cluster, 0, 1).await;
+    let before = wait_for_timestamps_from(&cluster, 0, 1).await;
     if !cluster.restart_with_clock(2, "+3600s").await {
         println!(
             "\nSKIPPED: no store had a wrong clock, because libfaketime is not installed (scripts/test-setup.sh)\n"
@@ -75,7 +75,7 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
         return;
     }
     let wrong = Plain::on(&cluster, 2).await.namespace("cart");
-    eventually(PATIENT, "the wrong clock is noticed", async || {
+    eventually(LONG_TIMEOUT, "the wrong clock is noticed", async || {
         match wrong.put("k", "wild").await {
             Err(_) => Ok(()),
             Ok(put) => Err(format!("written at {:?}", Timestamp(put.version))),
@@ -84,7 +84,7 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
     .await;
     refused(wrong.put("k", "wild").await).is(Code::FailedPrecondition, "CLOCK_SKEW");
     for (store, value) in [(0, "first"), (1, "second"), (0, "third")] {
-        let after = stamps_from(&cluster, store, before).await;
+        let after = wait_for_timestamps_from(&cluster, store, before).await;
         assert!(after - before < 600_000, "{before} and {after}");
         let cart = Plain::on(&cluster, store).await.namespace("cart");
         cart.put("k", value).await.unwrap();
@@ -96,7 +96,7 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
     let brief = kv::PutRequest { key: "k".into(), ttl_ms: 1000, ..Default::default() };
     let right = Plain::on(&cluster, 0).await.namespace("cart");
     right.put_as(brief).await.unwrap();
-    eventually(PATIENT, "it has expired at store 3", async || {
+    eventually(LONG_TIMEOUT, "it has expired at store 3", async || {
         let found = wrong.get("k").await.map_err(|status| status.to_string())?;
         text(&found).map_or(Ok(()), Err)
     })
@@ -106,12 +106,12 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
 /// A process restart on the same machine keeps the clock confirmed. The store's writes are newer than those that the
 /// others accepted while it was down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_store_takes_that_restarted_alone_wins_over_what_others_took_before() {
+async fn write_at_a_store_restarted_alone_wins_over_earlier_writes() {
     let mut cluster = Cluster::start(3, &[]).await;
     create_cart(&cluster).await;
     let put = async |cluster: &Cluster, store: usize, value: &str| {
         let cart = Plain::on(cluster, store).await.namespace("cart");
-        eventually(PATIENT, "the store takes a write", async || {
+        eventually(LONG_TIMEOUT, "the store takes a write", async || {
             let put = cart.put("k", value).await;
             put.map(drop).map_err(|status| status.to_string())
         })
@@ -123,7 +123,7 @@ async fn what_a_store_takes_that_restarted_alone_wins_over_what_others_took_befo
     // Wait until the time is past its persisted timestamp bound, from which it would resume in any case.
     let cart = Plain::on(&cluster, 0).await.namespace("cart");
     let killed_at = written_at(&cart).await.unwrap();
-    eventually(PATIENT, "two seconds have passed", async || {
+    eventually(LONG_TIMEOUT, "two seconds have passed", async || {
         match written_at(&cart).await? - killed_at {
             2_000.. => Ok(()),
             passed_ms => Err(format!("{passed_ms} ms")),
@@ -143,10 +143,10 @@ async fn what_a_store_takes_that_restarted_alone_wins_over_what_others_took_befo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn advanced_clocks_go_on_from_there_at_every_store_and_after_a_restart() {
+async fn advanced_clock_applies_to_all_stores_and_survives_a_restart() {
     let mut cluster = Cluster::start_meshed(3, &[]).await;
     create_cart(&cluster).await;
-    let before = stamps_from(&cluster, 0, 1).await;
+    let before = wait_for_timestamps_from(&cluster, 0, 1).await;
     let later = before + FAR_MS;
     // Advance through a follower, while another store is partitioned.
     let leader = cluster.leader_of(1).await;
@@ -156,12 +156,12 @@ async fn advanced_clocks_go_on_from_there_at_every_store_and_after_a_restart() {
     // A time in the past does not move the clock back.
     advance(&cluster, asked, before).await.unwrap();
     for store in [leader, asked] {
-        stamps_from(&cluster, store, later).await;
+        wait_for_timestamps_from(&cluster, store, later).await;
     }
     let status = cluster.status(asked).await.unwrap();
     assert!(status.clock.unwrap().hybrid_unix_ms >= later);
     cluster.mesh().heal();
-    let last = stamps_from(&cluster, away, later).await;
+    let last = wait_for_timestamps_from(&cluster, away, later).await;
 
     cluster.kill_all(&[0, 1, 2]);
     for store in 0..3 {
@@ -170,16 +170,16 @@ async fn advanced_clocks_go_on_from_there_at_every_store_and_after_a_restart() {
     cluster.wait_all_ready().await;
     cluster.leader_of(DATA).await;
     for store in 0..3 {
-        stamps_from(&cluster, store, last).await;
+        wait_for_timestamps_from(&cluster, store, last).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_clock_is_advanced_beyond_what_a_stamp_holds() {
+async fn clock_cannot_be_advanced_beyond_the_timestamp_range() {
     let cluster = Cluster::start(1, &[]).await;
     let before = written_at(&Plain::on(&cluster, 0).await).await.unwrap();
-    for wild in [u64::MAX, 4_102_444_800_001] {
-        let refusal = refused(advance(&cluster, 0, wild).await);
+    for too_late in [u64::MAX, 4_102_444_800_001] {
+        let refusal = refused(advance(&cluster, 0, too_late).await);
         refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT");
         refusal.field("to_unix_ms");
     }

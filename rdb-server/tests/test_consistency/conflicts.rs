@@ -1,6 +1,6 @@
 //! Replication lag, conflicts, policies and metrics of eventual namespaces.
 
-use crate::support::calls::{PATIENT, Plain, Refusal, channel, linearizable, refused, stale, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, channel, linearizable, refused, stale, text};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::wait::eventually;
@@ -72,7 +72,7 @@ async fn carts(cluster: &Cluster) -> Vec<Plain> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
+async fn partition_conflicts_are_listed_and_restored() {
     let cluster = Cluster::start_meshed(3, &["--namespace-mode", "cart=eventual"]).await;
     let carts = carts(&cluster).await;
     carts[0].put("both", "before").await.unwrap();
@@ -82,12 +82,12 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
     cluster.mesh().isolate(2);
     carts[0].put("both", "majority").await.unwrap();
     // Later, so it wins.
-    eventually(PATIENT, "a later millisecond", async || {
+    eventually(LONG_TIMEOUT, "a later millisecond", async || {
         carts[2].put("both", "alone").await.map_err(|e| e.to_string())
     })
     .await;
     carts[2].put("other", "alone, too").await.unwrap();
-    let behind = eventually(PATIENT, "the lag is seen", async || {
+    let behind = eventually(LONG_TIMEOUT, "the lag is seen", async || {
         let region = replication(&cluster, 0).await?;
         let replica = region.replicas[2].clone();
         if !replica.reachable && replica.lag_writes > 0 && replica.lag_ms > 0 {
@@ -110,7 +110,7 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
     for (service, expected) in
         [("default", ServingStatus::NotServing), ("cart", ServingStatus::Serving)]
     {
-        eventually(PATIENT, service, async || {
+        eventually(LONG_TIMEOUT, service, async || {
             let request = HealthCheckRequest { service: service.to_owned() };
             match health.check(request).await {
                 Ok(answer) if answer.get_ref().status() == expected => Ok(()),
@@ -167,7 +167,7 @@ async fn both_sides_of_a_cut_write_and_what_lost_is_listed_and_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_of_all_leaves_alone_what_was_touched_since() {
+async fn restore_all_skips_keys_written_since() {
     let cluster = Cluster::start_meshed(3, &["--namespace-mode", "cart=eventual"]).await;
     let carts = carts(&cluster).await;
     carts[0].put("warm", "up").await.unwrap();
@@ -246,7 +246,7 @@ async fn an_eventual_namespace_is_described_counted_and_updated() {
     refused(carts[0].get_as("k", linearizable()).await).is(Code::FailedPrecondition, "WRONG_MODE");
     assert!(carts[0].get_as("k", stale()).await.unwrap().found);
 
-    eventually(PATIENT, "the metrics say it", async || {
+    eventually(LONG_TIMEOUT, "the metrics say it", async || {
         let answer = http::get(cluster.http_addr(0), "/metrics").await?;
         let wanted = [
             "flaredb_namespace_keys{namespace=\"cart\"} 2",
@@ -267,11 +267,11 @@ async fn an_eventual_namespace_is_described_counted_and_updated() {
         .replication_status(ReplicationStatusRequest { namespace: "nobody".into() })
         .await
         .unwrap_err();
-    Refusal::of(&status).is(Code::NotFound, "NAMESPACE_NOT_FOUND").outcome("");
+    CallError::of(&status).is(Code::NotFound, "NAMESPACE_NOT_FOUND").outcome("");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_strong_namespace_says_how_far_its_replicas_are() {
+async fn strong_namespace_reports_replica_progress() {
     let cluster = Cluster::start(3, &[]).await;
     let mut modes = service(&cluster, 0).await;
     let create = CreateNamespaceRequest {
@@ -281,7 +281,7 @@ async fn a_strong_namespace_says_how_far_its_replicas_are() {
     };
     modes.create_namespace(create).await.unwrap();
     Plain::on(&cluster, 0).await.namespace("cart").put("k", "v").await.unwrap();
-    let region = eventually(PATIENT, "all replicas have applied it", async || {
+    let region = eventually(LONG_TIMEOUT, "all replicas have applied it", async || {
         let region = replication(&cluster, 1).await?;
         let settled =
             region.replicas.iter().all(|replica| replica.lag_writes == 0 && replica.keys == 1);

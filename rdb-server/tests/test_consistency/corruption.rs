@@ -1,6 +1,6 @@
 //! Disk corruption is detected and reported, and does not affect other stores.
 
-use crate::support::calls::{PATIENT, Plain, refused, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, refused, text};
 use crate::support::cluster::{Cluster, DATA, START};
 use crate::support::http;
 use crate::support::wait::eventually;
@@ -44,7 +44,7 @@ fn flush(data_dir: &Path) {
     engine.flush().unwrap();
 }
 
-fn sorted_files(db: &Path) -> Vec<PathBuf> {
+fn sst_files(db: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(db).unwrap().map(|entry| entry.unwrap().path());
     let is_sorted = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "sst");
     let mut files: Vec<PathBuf> = paths.filter(is_sorted).collect();
@@ -54,11 +54,11 @@ fn sorted_files(db: &Path) -> Vec<PathBuf> {
 
 /// A store's SST files, once they have stopped changing. Startup compactions remove some, and a compaction that reads a
 /// flipped bit ends the process.
-async fn settled_files(data_dir: &Path) -> Vec<PathBuf> {
+async fn stable_sst_files(data_dir: &Path) -> Vec<PathBuf> {
     let db = data_dir.join("db");
     let (mut files, mut since) = (Vec::new(), Instant::now());
-    eventually(PATIENT, "the sorted files stay as they are", async || {
-        let found = sorted_files(&db);
+    eventually(LONG_TIMEOUT, "the sorted files stay as they are", async || {
+        let found = sst_files(&db);
         if found != files {
             (files, since) = (found, Instant::now());
         }
@@ -72,14 +72,14 @@ async fn settled_files(data_dir: &Path) -> Vec<PathBuf> {
 
 /// Flips one bit of the value of [`KEY`] in a store's SST files. It does so in place, because the store may be running.
 async fn flip(data_dir: &Path) {
-    settled_files(data_dir).await;
+    stable_sst_files(data_dir).await;
     // Part of the value: compression may begin or end in the middle of it.
     let value = value(KEY);
     flip_bit(data_dir, &value.as_bytes()[300..316]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
+async fn corrupt_read_is_reported_and_ends_leadership() {
     let mut cluster = Cluster::start(3, &[]).await;
     let store = Plain::on(&cluster, 0).await;
     put_all(&store).await;
@@ -112,7 +112,7 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
 
     // Another store leads, serves the same key and accepts writes.
     let leader =
-        eventually(PATIENT, "another store leads", async || match cluster.leader_of(DATA).await {
+        eventually(LONG_TIMEOUT, "another store leads", async || match cluster.leader_of(DATA).await {
             0 => Err("the damaged one does".to_owned()),
             leader => Ok(leader),
         })
@@ -129,7 +129,7 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
     cluster.launch(other);
     cluster.kill(leader);
     cluster.wait_ready(other).await;
-    eventually(PATIENT, "the sound one leads", async || {
+    eventually(LONG_TIMEOUT, "the sound one leads", async || {
         match cluster.leader_among(DATA, &[0, other]).await {
             0 => Err("the damaged one does".to_owned()),
             _ => Ok(()),
@@ -143,7 +143,7 @@ async fn a_store_that_reads_damaged_data_says_so_and_leads_no_more() {
 
 /// Regression, found by `rdb-chaos`: such a store aborted, and was restarted in a loop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_whose_compaction_meets_damage_ends_with_exit_code_1_and_names_the_file() {
+async fn corruption_in_compaction_exits_with_1_and_names_the_file() {
     let mut cluster = Cluster::start(1, &[]).await;
     // Create one overlapping file fewer than triggers a compaction.
     for _ in 1..COMPACTED_FILES {

@@ -1,6 +1,6 @@
 //! kill -9 of a leader, of a majority, of all.
 
-use crate::support::calls::{PATIENT, Plain, Refusal, refused, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, refused, text};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::wait::eventually;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 /// The target after a leader's death is 3 s. The rest is slack for a busy test machine.
-const WRITES_AGAIN: Duration = Duration::from_secs(8);
+const MAX_WRITE_OUTAGE: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_killed_under_load_loses_nothing() {
@@ -31,7 +31,7 @@ async fn leader_killed_under_load_loses_nothing() {
     for fault in faults {
         let outage = loaded.outage(fault);
         println!("writes again {} ms after the leader was killed", outage.as_millis());
-        assert!(outage < WRITES_AGAIN, "no write for {outage:?} after the leader was killed");
+        assert!(outage < MAX_WRITE_OUTAGE, "no write for {outage:?} after the leader was killed");
     }
     println!("longest time without an acknowledged write: {:?}", loaded.longest_pause());
     loaded.check(&cluster).await;
@@ -39,7 +39,7 @@ async fn leader_killed_under_load_loses_nothing() {
 
 /// Asserts a `NO_QUORUM` error with all its documented metadata.
 #[track_caller]
-fn assert_no_quorum(refusal: &Refusal, outcomes: &[&str]) {
+fn assert_no_quorum(refusal: &CallError, outcomes: &[&str]) {
     refusal.is(Code::Unavailable, "NO_QUORUM");
     assert_eq!(
         (refusal.meta("region"), refusal.meta("reached"), refusal.meta("needed")),
@@ -236,7 +236,7 @@ async fn a_follower_killed_and_restarted_costs_no_write() {
     cluster.restart(follower).await;
     let back = Plain::on(&cluster, follower).await;
     assert_eq!(text(&back.get("k").await.unwrap()).as_deref(), Some("without 49"));
-    eventually(PATIENT, "the follower's own copy has it", async || {
+    eventually(LONG_TIMEOUT, "the follower's own copy has it", async || {
         let got = text(&back.get_stale("k").await.map_err(|status| status.to_string())?);
         ensure(got.as_deref() == Some("without 49"), format!("{got:?}"))
     })

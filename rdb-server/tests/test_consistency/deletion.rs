@@ -3,7 +3,7 @@
 
 use super::modes::{EVENTUAL, NAME, STRONG, declared, switch};
 use super::switches::declared_meshed;
-use crate::support::calls::{PATIENT, Plain, Refusal, channel, refused, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, channel, refused, text};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::http;
 use crate::support::wait::eventually;
@@ -26,7 +26,7 @@ fn reason<T: std::fmt::Debug>(answer: Result<T, ClientError>) -> Option<Reason> 
 
 /// Waits until a store has `default`, this namespace, and no other.
 async fn holds_only(cluster: &Cluster, store: usize, id: u32) {
-    eventually(PATIENT, "the store has let go of it", async || {
+    eventually(LONG_TIMEOUT, "the store has let go of it", async || {
         let report = cluster.report(store, DATA).await?;
         let namespaces = report.namespaces.iter();
         let ids: BTreeSet<_> = namespaces.map(|namespace| namespace.namespace_id).collect();
@@ -37,7 +37,7 @@ async fn holds_only(cluster: &Cluster, store: usize, id: u32) {
 
 /// Covers both modes after a switch, with a client that has cached the earlier mode and epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
+async fn deleted_namespace_is_not_found_until_recreated() {
     for (before, mode, after) in
         [(STRONG, EVENTUAL, Mode::Strong), (EVENTUAL, STRONG, Mode::Eventual)]
     {
@@ -72,7 +72,7 @@ async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
         let listed = client.list_namespaces().await.unwrap();
         assert!(listed.iter().all(|namespace| namespace.name != NAME), "{listed:?}");
         let ended = loop {
-            match timeout(PATIENT, watch.message()).await.expect("it ends") {
+            match timeout(LONG_TIMEOUT, watch.message()).await.expect("it ends") {
                 Ok(Some(_)) => {}
                 ended => break ended,
             }
@@ -84,10 +84,10 @@ async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
         // The restarted store never returns `NAMESPACE_NOT_FOUND`, however far behind it is.
         cluster.launch(asleep);
         let woken = Plain::on(&cluster, asleep).await.namespace(NAME);
-        eventually(PATIENT, "the store that slept answers", async || match woken.get("k").await {
+        eventually(LONG_TIMEOUT, "the store that slept answers", async || match woken.get("k").await {
             Ok(_) => Ok(()),
             Err(status) => {
-                let refusal = Refusal::of(&status);
+                let refusal = CallError::of(&status);
                 assert_ne!(refusal.reason, "NAMESPACE_NOT_FOUND", "{refusal:?}");
                 Err(refusal.message)
             }
@@ -97,7 +97,7 @@ async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
         holds_only(&cluster, asleep, made.id).await;
         for store in 0..cluster.len() {
             let plain = Plain::on(&cluster, store).await.namespace(NAME);
-            eventually(PATIENT, "the store shows the new one alone", async || {
+            eventually(LONG_TIMEOUT, "the store shows the new one alone", async || {
                 let all = plain.all("", ReadOptions::default()).await;
                 let all = all.map_err(|status: Status| status.to_string())?;
                 match all.len() {
@@ -114,7 +114,7 @@ async fn a_deleted_name_stands_for_nothing_until_it_is_created_again() {
 
 /// An isolated store accepted writes, and learns of the deletion from a snapshot because the log entry was truncated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_store_held_alone_of_a_deleted_namespace_goes_with_it() {
+async fn unreplicated_writes_are_deleted_with_their_namespace() {
     let mut cluster = declared_meshed("eventual", &["--snapshot-after", "100"]).await;
     let id = cluster.client().describe_namespace(NAME).await.unwrap().id;
     let leader = cluster.leader_of(DATA).await;
@@ -132,7 +132,7 @@ async fn what_a_store_held_alone_of_a_deleted_namespace_goes_with_it() {
     }
     let log_before = cluster.log(alone).len();
     cluster.restart(alone).await;
-    eventually(PATIENT, "the store has let go of it", async || {
+    eventually(LONG_TIMEOUT, "the store has let go of it", async || {
         let report = cluster.report(alone, DATA).await?;
         let mut namespaces = report.namespaces.iter();
         match namespaces.any(|namespace| namespace.namespace_id == id) {
@@ -141,7 +141,7 @@ async fn what_a_store_held_alone_of_a_deleted_namespace_goes_with_it() {
         }
     })
     .await;
-    cluster.says_after(alone, log_before, "installed a snapshot").await;
+    cluster.wait_for_log_after(alone, log_before, "installed a snapshot").await;
     refused(plain.namespace(NAME).get("mine").await).is(Code::NotFound, "NAMESPACE_NOT_FOUND");
     let made = cluster.client().create_namespace(NAME, Some(Mode::Eventual), None).await.unwrap();
     holds_only(&cluster, alone, made.id).await;
@@ -161,7 +161,7 @@ async fn health(cluster: &Cluster, store: usize, namespace: &str) -> Result<Serv
 async fn the_health_service_of_a_deleted_namespace_is_unknown() {
     let cluster = declared("strong", &[]).await;
     let becomes = async |expected: Result<ServingStatus, Code>| {
-        eventually(PATIENT, "the health service follows", async || {
+        eventually(LONG_TIMEOUT, "the health service follows", async || {
             let found = health(&cluster, 1, NAME).await;
             (found == expected).then_some(()).ok_or_else(|| format!("{found:?}"))
         })
@@ -176,7 +176,7 @@ async fn the_health_service_of_a_deleted_namespace_is_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deletion_that_may_not_be_is_refused_and_changes_nothing() {
+async fn invalid_deletion_is_rejected_and_changes_nothing() {
     let cluster = Cluster::start(1, &[]).await;
     let client = cluster.client();
     client.put("default", "k", "v", PutOptions::default()).await.unwrap();
@@ -196,7 +196,7 @@ async fn a_deletion_that_may_not_be_is_refused_and_changes_nothing() {
 /// A store that has not learned of the deletion forwards a write. The region rejects it by id, and the error must still
 /// name the namespace.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_a_deletion_overtook_hears_the_name() {
+async fn write_racing_a_deletion_gets_an_error_with_the_name() {
     // The long timeout makes the write wait until the partition heals.
     let cluster = declared_meshed("strong", &["--quorum-timeout", "20s"]).await;
     let leader = cluster.leader_of(DATA).await;
@@ -217,7 +217,7 @@ async fn a_write_that_a_deletion_overtook_hears_the_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_counted_of_a_deleted_namespace_goes_with_it() {
+async fn metrics_are_deleted_with_their_namespace() {
     let cluster = Cluster::start(1, &[]).await;
     let label = format!("namespace=\"{NAME}\"");
     let counted = async || {

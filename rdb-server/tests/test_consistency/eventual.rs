@@ -1,7 +1,7 @@
 //! Eventual namespaces: isolated replicas accept writes, replicas converge, only a newer write
 //! replaces an acknowledged one, and deleted keys stay deleted.
 
-use crate::support::calls::{PATIENT, Plain, Refusal, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, text};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
 use rdb_proto::kv;
@@ -30,7 +30,7 @@ pub(super) async fn create(cluster: &Cluster, policies: Policies) -> u32 {
     let made = RaftServiceClient::new(channel).create_namespace(request).await.unwrap();
     let id = made.into_inner().id;
     for store in 0..cluster.len() {
-        eventually(PATIENT, "every store knows the namespace", async || {
+        eventually(LONG_TIMEOUT, "every store knows the namespace", async || {
             report(cluster, store, id).await.map(drop)
         })
         .await;
@@ -54,7 +54,7 @@ pub(super) async fn report(
 /// Waits until all stores report the same vector and digest.
 pub(super) async fn agree(cluster: &Cluster, id: u32) -> Vec<NamespaceReport> {
     let started = Instant::now();
-    let reports = eventually(PATIENT, "all replicas hold the same writes", async || {
+    let reports = eventually(LONG_TIMEOUT, "all replicas hold the same writes", async || {
         let asked = (0..cluster.len()).map(|store| report(cluster, store, id));
         let reports = futures::future::try_join_all(asked).await?;
         let same = reports
@@ -92,11 +92,11 @@ async fn after(
     store: &Plain,
     key: &str,
     session: &bytes::Bytes,
-) -> Result<Option<String>, Refusal> {
+) -> Result<Option<String>, CallError> {
     let options = kv::ReadOptions { session: session.clone(), ..Default::default() };
     match store.get_as(key, options).await {
         Ok(answer) => Ok(text(&answer)),
-        Err(status) => Err(Refusal::of(&status)),
+        Err(status) => Err(CallError::of(&status)),
     }
 }
 
@@ -112,7 +112,7 @@ async fn delayed_read_then_convergence() {
     let written = one.put("k", "new").await.unwrap();
     assert_eq!(value(&two, "k").await.as_deref(), Some("old"));
     // The bound grows while the replica is isolated.
-    eventually(PATIENT, "the bound says how long it was alone", async || {
+    eventually(LONG_TIMEOUT, "the bound says how long it was alone", async || {
         let receipt = two.get("k").await.unwrap().receipt.unwrap();
         ensure(receipt.staleness_bound_ms >= 1000, format!("{receipt:?}"))
     })
@@ -123,7 +123,7 @@ async fn delayed_read_then_convergence() {
     cluster.mesh().heal();
     converge(&cluster, id).await;
     assert_eq!(after(&two, "k", &session).await.unwrap().as_deref(), Some("new"));
-    eventually(PATIENT, "the bound is known again", async || {
+    eventually(LONG_TIMEOUT, "the bound is known again", async || {
         let receipt = two.get("k").await.unwrap().receipt.unwrap();
         assert_eq!(receipt.mode, kv::Mode::Eventual as i32);
         ensure((1..60_000).contains(&receipt.staleness_bound_ms), format!("{receipt:?}"))
@@ -152,7 +152,7 @@ async fn partition_writes_on_both_sides_and_the_newest_wins() {
         }
     }
     // An isolated store keeps accepting writes beyond `quorum_timeout`.
-    eventually(PATIENT, "the strong side knows that it is alone", async || {
+    eventually(LONG_TIMEOUT, "the strong side knows that it is alone", async || {
         let refused = Plain::on(&cluster, 0).await.put("k", "v").await;
         refused.err().map(drop).ok_or_else(|| "written".to_owned())
     })
@@ -192,7 +192,7 @@ async fn a_store_killed_before_it_replicated_brings_its_writes_back() {
 
 /// A read of a deleted key returns the deletion's version, so that a later write can be ordered after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_tells_the_version_of_the_deletion_that_it_met() {
+async fn read_returns_the_version_of_a_tombstone() {
     let mut cluster = Cluster::start(3, &[]).await;
     create(&cluster, Policies::default()).await;
     // A store that is down keeps the tombstone from being collected.
@@ -234,18 +234,18 @@ async fn a_write_comes_after_what_its_session_has_seen() {
         }
         Ok::<_, tonic::Status>(())
     };
-    let refused = Refusal::of(&driven.await.unwrap_err());
+    let refused = CallError::of(&driven.await.unwrap_err());
     assert_eq!(refused.reason, "CLOCK_SKEW", "{refused:?}");
     // A version beyond the skew limit is rejected, and does not move the clock.
     let refused = two.put_as(write("third", 3_600_000)).await.unwrap_err();
-    let refused = Refusal::of(&refused);
+    let refused = CallError::of(&refused);
     assert_eq!(refused.reason, "CLOCK_SKEW", "{refused:?}");
     assert!(two.put("other", "v").await.unwrap().version < write("", 60_000).after_version);
 }
 
 /// Keys deleted while a replica is down do not reappear when it returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_deleted_while_a_store_was_away_stays_deleted() {
+async fn keys_deleted_while_a_store_was_down_stay_deleted() {
     let mut cluster = Cluster::start(3, &[]).await;
     let id = create(&cluster, Policies::default()).await;
     let one = at(&cluster, 0).await;
@@ -304,7 +304,7 @@ async fn eventual_writes_survive_the_kill_of_all() {
             acknowledged
         });
     }
-    eventually(PATIENT, "all three write", async || {
+    eventually(LONG_TIMEOUT, "all three write", async || {
         let written = count.load(Ordering::Relaxed);
         ensure(written >= 300, written)
     })
@@ -351,19 +351,19 @@ async fn relaxed_writes_survive_a_killed_process_and_converge() {
 
 /// An eventual namespace rejects strong-only operations with a hint, and applies nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_needs_a_strong_namespace_is_refused_with_a_hint() {
+async fn strong_only_operations_are_rejected_with_a_hint() {
     let cluster = Cluster::start(1, &[]).await;
     create(&cluster, Policies::default()).await;
     let store = at(&cluster, 0).await;
     store.put("k", "v").await.unwrap();
-    let refused = Refusal::of(&store.cas("k", 0, "w", "").await.unwrap_err());
+    let refused = CallError::of(&store.cas("k", 0, "w", "").await.unwrap_err());
     refused.is(Code::FailedPrecondition, "WRONG_MODE");
     assert_eq!(refused.meta("namespace"), NAME);
     assert_eq!(refused.meta("mode"), "eventual");
     assert!(!refused.meta("hint").is_empty());
     assert_eq!(refused.meta("outcome"), "not_applied");
     let linearizable = crate::support::calls::linearizable();
-    let refused = Refusal::of(&store.get_as("k", linearizable).await.unwrap_err());
+    let refused = CallError::of(&store.get_as("k", linearizable).await.unwrap_err());
     refused.is(Code::FailedPrecondition, "WRONG_MODE");
     assert_eq!(value(&store, "k").await.as_deref(), Some("v"));
 }
@@ -386,7 +386,7 @@ async fn a_repeated_eventual_write_is_applied_once() {
     converge(&cluster, id).await;
     assert_eq!(two.put_as(put("v")).await.unwrap().version, first.version);
     assert_eq!(value(&two, "k").await.as_deref(), Some("newer"));
-    let refused = Refusal::of(&one.put_as(put("other")).await.unwrap_err());
+    let refused = CallError::of(&one.put_as(put("other")).await.unwrap_err());
     refused.is(Code::InvalidArgument, "INVALID_ARGUMENT");
 }
 
@@ -416,7 +416,7 @@ async fn expired_records_are_gone_everywhere_and_digests_agree() {
     one.put("long", "v").await.unwrap();
     let reports = agree(&cluster, id).await;
     assert!(reports[0].keys >= 1);
-    eventually(PATIENT, "what expired is counted out everywhere", async || {
+    eventually(LONG_TIMEOUT, "what expired is counted out everywhere", async || {
         let reports = agree(&cluster, id).await;
         ensure(reports.iter().all(|report| report.keys == 1), format!("{reports:?}"))
     })

@@ -1,6 +1,6 @@
 //! Requesting, declaring, planning, cancelling and aborting mode switches, and mode mismatches.
 
-use crate::support::calls::{PATIENT, Plain, Refusal, channel, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, channel, text};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::wait::eventually;
@@ -33,7 +33,7 @@ pub(super) async fn declared(mode: &str, args: &[&str]) -> Cluster {
     }
     cluster.wait_all_ready().await;
     for store in 0..3 {
-        eventually(PATIENT, "every store knows the namespace", async || {
+        eventually(LONG_TIMEOUT, "every store knows the namespace", async || {
             let mode = mode_at(&cluster, store).await?;
             let known = mode.stores.iter().filter(|store| store.applied != 0);
             ensure(known.count() == 3, format!("{mode:?}"))
@@ -90,7 +90,7 @@ pub(super) async fn settles(
     what: &str,
     is_so: impl Fn(&NamespaceMode) -> bool,
 ) -> NamespaceMode {
-    eventually(PATIENT, what, async || {
+    eventually(LONG_TIMEOUT, what, async || {
         let mode = mode_at(cluster, store).await?;
         if is_so(&mode) { Ok(mode) } else { Err(format!("{mode:#?}")) }
     })
@@ -159,7 +159,7 @@ pub(super) async fn metric(cluster: &Cluster, store: usize, line: &str) -> Resul
 /// T016, T018: a mismatch is reported with its store and start time, in the listing, the log, and the metrics of that
 /// store and of the leader. It clears when the file is corrected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mismatch_is_seen_named_and_gone() {
+async fn mismatch_is_reported_and_cleared() {
     let cluster = declared("strong", &[]).await;
     let calm = settles(&cluster, 0, "all agree", |mode| !mode.mismatched).await;
     assert!(calm.mismatch.is_empty());
@@ -189,11 +189,11 @@ async fn a_mismatch_is_seen_named_and_gone() {
 
     let line = |value| format!("flaredb_namespace_mode_mismatch{{namespace=\"{NAME}\"}} {value}");
     let odd_in_log = "a store disagrees with the cluster about a namespace's mode";
-    eventually(PATIENT, "its metrics say it", async || metric(&cluster, 1, &line(1)).await).await;
+    eventually(LONG_TIMEOUT, "its metrics say it", async || metric(&cluster, 1, &line(1)).await).await;
     let log = cluster.says(1, odd_in_log).await;
     assert_eq!(log.matches(odd_in_log).count(), 1);
     let leader = cluster.leader_of(crate::support::cluster::META).await;
-    eventually(PATIENT, "those of the leader say it", async || {
+    eventually(LONG_TIMEOUT, "those of the leader say it", async || {
         metric(&cluster, leader, &line(1)).await
     })
     .await;
@@ -202,7 +202,7 @@ async fn a_mismatch_is_seen_named_and_gone() {
     hang_up(&cluster, 1);
     settles(&cluster, 2, "all agree again", |mode| !mode.mismatched).await;
     for store in [1, leader] {
-        eventually(PATIENT, "the metrics say that, too", async || {
+        eventually(LONG_TIMEOUT, "the metrics say that, too", async || {
             metric(&cluster, store, &line(0)).await
         })
         .await;
@@ -326,7 +326,7 @@ async fn a_dry_run_changes_nothing() {
     ended.unwrap();
     assert!(changes[0].plan.clone().unwrap().would_succeed, "{changes:?}");
     let (_, ended) = update(&cluster, 1, dry(&[2, 3])).await;
-    Refusal::of(&ended.unwrap_err())
+    CallError::of(&ended.unwrap_err())
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")
         .field("accept_missing");
 
@@ -354,7 +354,7 @@ async fn opposite_requests_are_refused_and_a_switch_can_be_cancelled() {
     assert_eq!((switching.mode, switching.state), (EVENTUAL, State::Switching as i32));
     plain.put("k", "w").await.unwrap();
     let (_, ended) = update(&cluster, 1, request(EVENTUAL)).await;
-    let refusal = Refusal::of(&ended.unwrap_err());
+    let refusal = CallError::of(&ended.unwrap_err());
     refusal.is(Code::Aborted, "SWITCH_IN_PROGRESS");
     assert_eq!((refusal.meta("from"), refusal.meta("to")), ("eventual", "strong"));
     refusal.outcome("not_applied");
@@ -376,13 +376,13 @@ async fn opposite_requests_are_refused_and_a_switch_can_be_cancelled() {
 /// A store that is down blocks a switch to strong until `switch_timeout`, and the error names it. The namespace keeps
 /// serving. The switch succeeds once that store is excluded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switch_that_cannot_end_is_given_up_and_says_for_whom_it_waited() {
+async fn blocked_switch_aborts_and_names_the_missing_store() {
     let mut cluster = declared("eventual", &["--switch-timeout", "2s"]).await;
     let plain = Plain::on(&cluster, 0).await.namespace(NAME);
     plain.put("k", "v").await.unwrap();
     cluster.kill(2);
     let (changes, ended) = update(&cluster, 0, request(STRONG)).await;
-    let refusal = Refusal::of(&ended.unwrap_err());
+    let refusal = CallError::of(&ended.unwrap_err());
     refusal.is(Code::Aborted, "SWITCH_ABORTED");
     assert_eq!(refusal.meta("stores"), "3", "{refusal:?}");
     assert!(refusal.message.contains("--accept-missing"), "{refusal:?}");
@@ -396,7 +396,7 @@ async fn a_switch_that_cannot_end_is_given_up_and_says_for_whom_it_waited() {
     let (changes, ended) = update(&cluster, 1, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     assert_eq!(changes.last().unwrap().step, "done", "{changes:#?}");
-    let read = eventually(PATIENT, "it is served as a strong one", async || {
+    let read = eventually(LONG_TIMEOUT, "it is served as a strong one", async || {
         plain.get("k").await.map_err(|status| status.to_string())
     })
     .await;
@@ -423,12 +423,12 @@ async fn a_switch_goes_on_without_its_caller_and_without_the_leader_that_began_i
 
 /// Modes can be queried without a quorum, to diagnose a stalled switch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn modes_are_told_without_a_quorum() {
+async fn modes_are_reported_without_a_quorum() {
     let cluster = created_meshed(&[]).await;
     let leader = cluster.leader_of(crate::support::cluster::META).await;
     let away = (leader + 1) % 3;
     cluster.mesh().isolate(away);
-    eventually(PATIENT, "the one that is alone tells its modes", async || {
+    eventually(LONG_TIMEOUT, "the one that is alone tells its modes", async || {
         let mode = mode_at(&cluster, away).await?;
         let reachable = mode.stores.iter().filter(|store| store.reachable).count();
         match (reachable, of_store(&mode, away).applied) {

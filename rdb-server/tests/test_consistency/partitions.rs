@@ -1,7 +1,7 @@
 //! Partitioned and suspended stores.
 
 use crate::replicas::assert_replicas_agree;
-use crate::support::calls::{PATIENT, Plain, Refusal, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, text};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::wait::eventually;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 /// A minority returns `NO_QUORUM` within this time.
-const MINORITY_KNOWS: Duration = Duration::from_secs(5);
+const NO_QUORUM_WITHIN: Duration = Duration::from_secs(5);
 
 /// The majority accepts writes again within this time. The target is 3 s, and the rest is slack for a busy machine.
 const MAJORITY_WRITES: Duration = Duration::from_secs(8);
@@ -22,7 +22,7 @@ async fn recorded_read(
     recorder: Recorder,
     process: u64,
     store: Plain,
-) -> Result<Option<u64>, Refusal> {
+) -> Result<Option<u64>, CallError> {
     let token = recorder.invoke(process, 0, Op::Read);
     match store.get("k").await {
         Ok(answer) => {
@@ -32,7 +32,7 @@ async fn recorded_read(
         }
         Err(status) => {
             recorder.complete(token, Outcome::NotApplied);
-            Err(Refusal::of(&status))
+            Err(CallError::of(&status))
         }
     }
 }
@@ -49,18 +49,18 @@ async fn recorded_write(recorder: &Recorder, process: u64, stores: &[Plain], val
         {
             Ok(_) => return recorder.complete(token, Outcome::Done),
             Err(status) => {
-                let refusal = Refusal::of(&status);
+                let refusal = CallError::of(&status);
                 if refusal.meta("outcome") == "not_applied" {
                     recorder.complete(token, Outcome::NotApplied);
                 }
-                assert!(started.elapsed() < PATIENT, "the majority takes no write: {refusal:?}");
+                assert!(started.elapsed() < LONG_TIMEOUT, "the majority takes no write: {refusal:?}");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
     }
 }
 
-fn judge(recorder: Recorder) {
+fn assert_history_linearizable(recorder: Recorder) {
     let calls = recorder.calls();
     let verdict = check_linearizable(&calls);
     println!("{} calls: {verdict}", calls.len());
@@ -136,19 +136,19 @@ async fn minority_reads_are_never_stale() {
             println!(
                 "round {round}: NO_QUORUM at the minority after {knew_after:?}, {refusals} times"
             );
-            assert!(knew_after < MINORITY_KNOWS, "the minority took {knew_after:?}");
+            assert!(knew_after < NO_QUORUM_WITHIN, "the minority took {knew_after:?}");
         }
         let refusal = store
             .timeout(Duration::from_secs(3))
             .put("k", "0")
             .await
-            .map_err(|status| Refusal::of(&status))
+            .map_err(|status| CallError::of(&status))
             .unwrap_err();
         refusal.is(Code::Unavailable, "NO_QUORUM").outcome("not_applied");
 
         cluster.mesh().heal();
         let healed = Instant::now();
-        let value = eventually(PATIENT, "the minority reads again", async || {
+        let value = eventually(LONG_TIMEOUT, "the minority reads again", async || {
             recorded_read(recorder.clone(), 3, store.clone())
                 .await
                 .map_err(|refusal| format!("{refusal:?}"))
@@ -157,7 +157,7 @@ async fn minority_reads_are_never_stale() {
         println!("round {round}: the minority reads again {:?} after the heal", healed.elapsed());
         assert_eq!(value, Some(old + 1));
     }
-    judge(recorder);
+    assert_history_linearizable(recorder);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,13 +204,13 @@ async fn paused_leader_serves_nothing_stale_when_it_wakes() {
         for refusal in answers.iter().filter_map(|answer| answer.as_ref().err()) {
             assert_eq!(refusal.code, Code::Unavailable, "{refusal:?}");
         }
-        eventually(PATIENT, "the store that woke reads again", async || {
+        eventually(LONG_TIMEOUT, "the store that woke reads again", async || {
             let read = recorded_read(recorder.clone(), 3, frozen.clone()).await;
             read.map_err(|refusal| format!("{refusal:?}"))
         })
         .await;
     }
-    judge(recorder);
+    assert_history_linearizable(recorder);
 }
 
 /// Under load, the leader is isolated, muted and suspended, and then a follower is isolated. The other stores keep
@@ -248,7 +248,7 @@ async fn leaders_cut_off_muted_and_frozen_under_load_lose_nothing() {
 
 /// A partition between the leader and one follower causes no election while both reach the third store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_between_two_stores_leaves_a_stable_leader() {
+async fn partial_partition_keeps_the_leader() {
     let cluster = Cluster::start_meshed(3, &SLOW_ELECTIONS).await;
     let leader = cluster.leader_of(DATA).await;
     let other = cluster.other_than(&[leader]);
@@ -262,17 +262,17 @@ async fn a_cut_between_two_stores_leaves_a_stable_leader() {
     let serving = [Plain::on(&cluster, leader).await, Plain::on(&cluster, bridge).await];
     let deaf = Plain::on(&cluster, other).await;
     let refusal =
-        eventually(MINORITY_KNOWS, "the store that does not hear the leader refuses", async || {
+        eventually(NO_QUORUM_WITHIN, "the store that does not hear the leader refuses", async || {
             for store in &serving {
                 store
                     .timeout(Duration::from_secs(2))
                     .put("k", "x")
                     .await
-                    .map_err(|status| format!("{:?}", Refusal::of(&status)))?;
+                    .map_err(|status| format!("{:?}", CallError::of(&status)))?;
             }
             match deaf.get("k").await {
                 Ok(_) => Err("it serves reads".to_owned()),
-                Err(status) => Ok(Refusal::of(&status)),
+                Err(status) => Ok(CallError::of(&status)),
             }
         })
         .await;
@@ -287,7 +287,7 @@ async fn a_cut_between_two_stores_leaves_a_stable_leader() {
     assert_eq!((report.leader as usize, report.term), (leader + 1, term), "the leader was deposed");
 
     cluster.mesh().heal();
-    let value = eventually(PATIENT, "it serves again", async || {
+    let value = eventually(LONG_TIMEOUT, "it serves again", async || {
         deaf.get("k").await.map_err(|status| status.to_string())
     })
     .await;

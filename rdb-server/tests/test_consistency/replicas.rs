@@ -1,6 +1,6 @@
 //! Regions and replicas: several regions at once, snapshots, equal digests.
 
-use crate::support::calls::{PATIENT, Plain, channel, linearizable, refused, stale, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, channel, linearizable, refused, stale, text};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use crate::support::http;
 use crate::support::load::{Workload, WorkloadOptions};
@@ -204,7 +204,7 @@ async fn two_data_regions_in_one_cluster() {
     cluster.kill(1);
     let store = Plain::on(&cluster, 0).await;
     store.put("a", "still led").await.unwrap();
-    eventually(PATIENT, "the right region has a leader again", async || {
+    eventually(LONG_TIMEOUT, "the right region has a leader again", async || {
         store.put("z", "led again").await.map_err(|status| status.to_string())
     })
     .await;
@@ -220,7 +220,7 @@ async fn two_data_regions_in_one_cluster() {
 
 /// A follower hears from its leader but cannot catch up: it needs a snapshot, and its snapshot directory is missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_is_far_behind_says_so_and_lets_nobody_wait() {
+async fn lagging_follower_is_unready_and_fails_reads_fast() {
     let cluster = Cluster::start(3, &["--snapshot-after", "100"]).await;
     let leader = cluster.leader_of(DATA).await;
     let follower = cluster.other_than(&[leader]);
@@ -239,7 +239,7 @@ async fn a_follower_that_is_far_behind_says_so_and_lets_nobody_wait() {
     cluster.resume(follower);
 
     let http = cluster.http_addr(follower);
-    let body = eventually(PATIENT, "the follower is not ready", async || {
+    let body = eventually(LONG_TIMEOUT, "the follower is not ready", async || {
         let answer = http::get(http, "/readyz").await?;
         match answer.status {
             503 if answer.body.contains("catching up") => Ok(answer.body),
@@ -267,7 +267,7 @@ async fn a_follower_that_is_far_behind_says_so_and_lets_nobody_wait() {
     assert!(report.behind.contains("catching up"), "{}", report.behind);
 
     std::fs::rename(&aside, &snapshots).unwrap();
-    eventually(PATIENT, "the follower is ready again", async || {
+    eventually(LONG_TIMEOUT, "the follower is ready again", async || {
         let answer = http::get(http, "/readyz").await?;
         (answer.status == 200).then_some(()).ok_or(answer.body)
     })
@@ -330,13 +330,13 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
     let back = Plain::on(&cluster, follower).await;
     assert_eq!(text(&back.get("once").await.unwrap()).as_deref(), Some("newer"));
     assert!(!back.get("deleted later").await.unwrap().found);
-    eventually(PATIENT, "the short-lived key is gone at the store that came back", async || {
+    eventually(LONG_TIMEOUT, "the short-lived key is gone at the store that came back", async || {
         let got = back.get("short").await.map_err(|status| status.to_string())?;
         if got.found { Err("it is there".to_owned()) } else { Ok(()) }
     })
     .await;
     // It must not have caught up from the log.
-    cluster.says_after(follower, log_before, "installed a snapshot").await;
+    cluster.wait_for_log_after(follower, log_before, "installed a snapshot").await;
     assert_replicas_agree(&cluster, DATA).await;
 
     // It can lead, and knows the request ids of writes that were never in its log.

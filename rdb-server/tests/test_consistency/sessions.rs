@@ -139,7 +139,7 @@ fn with_one_retry(cluster: &Cluster) -> Client {
 
 /// A session that has seen quarantined writes gets an error, so they are not silently missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_whose_writes_were_set_aside_is_told_once_and_goes_on() {
+async fn session_with_quarantined_writes_fails_once_and_continues() {
     let cluster = declared_meshed("eventual", &[]).await;
     let [late, other] = [(); 2].map(|()| cluster.client().session());
     cluster.mesh().isolate(2);

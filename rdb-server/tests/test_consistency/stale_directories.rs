@@ -3,7 +3,7 @@
 //! Such a store lacks writes that it acknowledged, so a majority may no longer have them. It could
 //! also vote twice in one term.
 
-use crate::support::calls::{PATIENT, Plain, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, text};
 use crate::support::cluster::Cluster;
 use crate::support::wait::eventually;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Far longer than it takes to contact another store.
-const ENDS: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Copies a directory, as an operator would.
 fn copy(from: &Path, to: &Path) {
@@ -28,10 +28,10 @@ fn copy_of(cluster: &Cluster, store: usize) -> PathBuf {
 
 /// Writes five keys, retrying each until it is acknowledged.
 async fn put_all(cluster: &Cluster, store: usize, what: &str) {
-    let plain = Plain::on(cluster, store).await.timeout(PATIENT);
+    let plain = Plain::on(cluster, store).await.timeout(LONG_TIMEOUT);
     for number in 1..=5 {
         let key = format!("{what}{number}");
-        eventually(PATIENT, &format!("{key} is acknowledged"), async || {
+        eventually(LONG_TIMEOUT, &format!("{key} is acknowledged"), async || {
             plain.put(&key, what).await.map_err(|e| e.to_string())
         })
         .await;
@@ -39,7 +39,7 @@ async fn put_all(cluster: &Cluster, store: usize, what: &str) {
 }
 
 async fn found(cluster: &Cluster, store: usize, key: &str) -> Option<String> {
-    let plain = Plain::on(cluster, store).await.timeout(PATIENT);
+    let plain = Plain::on(cluster, store).await.timeout(LONG_TIMEOUT);
     text(&plain.get(key).await.unwrap())
 }
 
@@ -62,7 +62,7 @@ async fn an_older_copy_of_a_data_directory_is_refused_and_nothing_is_lost() {
         if again == 0 {
             cluster.launch(2);
         }
-        let exit = cluster.node_mut(1).wait_exit(ENDS).await.unwrap();
+        let exit = cluster.node_mut(1).wait_exit(EXIT_TIMEOUT).await.unwrap();
         assert_eq!(exit.code(), Some(1), "start {again}");
         let log = cluster.node(1).log_since_start();
         let line = log.lines().last().unwrap_or_default();
@@ -106,7 +106,7 @@ async fn a_store_whose_leader_contradicts_what_it_applied_stops_and_says_so() {
     assert_eq!(found(&cluster, 2, "after1").await, None, "not the story");
 
     cluster.launch(0);
-    let exit = cluster.node_mut(0).wait_exit(ENDS).await.unwrap();
+    let exit = cluster.node_mut(0).wait_exit(EXIT_TIMEOUT).await.unwrap();
     assert_eq!(exit.code(), Some(1));
     let log = cluster.node(0).log_since_start();
     let line = log.lines().last().unwrap_or_default();

@@ -5,7 +5,7 @@ use super::modes::{
     EVENTUAL, NAME, STRONG, created_meshed, declared, is_stable, metric, mode_at, modes, request,
     settles, switch, update,
 };
-use crate::support::calls::{PATIENT, Plain, refused, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, refused, text};
 use crate::support::cluster::{Cluster, DATA, META};
 use crate::support::wait::eventually;
 use rdb_proto::kv;
@@ -28,7 +28,7 @@ fn start_writers(cluster: &Cluster, each: usize) -> Workload {
         pinned: each * cluster.len(),
         keys: 0,
         pace: Duration::ZERO,
-        timeout: PATIENT,
+        timeout: LONG_TIMEOUT,
         namespace: NAME.to_owned(),
         ..WorkloadOptions::default()
     };
@@ -40,7 +40,7 @@ async fn holds_all(cluster: &Cluster, acknowledged: &BTreeSet<String>) {
     for store in 0..cluster.len() {
         let plain = Plain::on(cluster, store).await.namespace(NAME);
         let what = format!("store {} shows all that was acknowledged", store + 1);
-        eventually(PATIENT, &what, async || {
+        eventually(LONG_TIMEOUT, &what, async || {
             let rows = plain.all("", kv::ReadOptions::default()).await;
             let rows = rows.map_err(|status| status.to_string())?;
             let found: BTreeSet<String> = rows
@@ -112,7 +112,7 @@ async fn a_leader_killed_at_any_moment_of_a_switch_loses_nothing() {
 
 /// Waits until a store has logged `line` more than `before` times.
 async fn logs_again(cluster: &Cluster, store: usize, line: &str, before: usize) {
-    let give_up = Instant::now() + PATIENT;
+    let give_up = Instant::now() + LONG_TIMEOUT;
     while cluster.log(store).matches(line).count() <= before {
         assert!(Instant::now() < give_up, "store {} never said: {line}", store + 1);
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -212,7 +212,7 @@ async fn ten_switches_under_kill_9_lose_nothing() {
         let target = if round.is_multiple_of(2) { EVENTUAL } else { STRONG };
         let (victim, asked) = (round % 3, (round + 1) % 3);
         let request = UpdateNamespaceModeRequest { wait: false, ..request(target) };
-        eventually(PATIENT, "the switch is taken", async || {
+        eventually(LONG_TIMEOUT, "the switch is taken", async || {
             let (_, ended) = update(&cluster, asked, request.clone()).await;
             ended.map_err(|status| status.to_string())
         })
@@ -248,12 +248,12 @@ async fn set_aside(cluster: &Cluster, store: usize) -> Result<Vec<Conflict>, Str
 /// A store that a switch excluded returns. Each write that only it held is quarantined, is absent from the namespace,
 /// and can be restored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restored() {
+async fn late_writes_of_an_excluded_store_are_quarantined_and_restorable() {
     let cluster = declared_meshed("eventual", &[]).await;
     let [one, late] = [0, 2].map(|store| Plain::on(&cluster, store));
     let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
     one.put("shared", "before").await.unwrap();
-    eventually(PATIENT, "the third store has it", async || {
+    eventually(LONG_TIMEOUT, "the third store has it", async || {
         let read = late.get("shared").await.map_err(|status| status.to_string())?;
         text(&read).map(drop).ok_or_else(|| "not yet".to_owned())
     })
@@ -276,20 +276,20 @@ async fn the_late_writes_of_a_store_left_behind_are_set_aside_and_can_be_restore
     one.put("shared", "after").await.unwrap();
     cluster.mesh().heal();
 
-    let found = eventually(PATIENT, "its late writes are set aside", async || {
+    let found = eventually(LONG_TIMEOUT, "its late writes are set aside", async || {
         let found = set_aside(&cluster, 0).await?;
         if found.len() == 7 { Ok(found) } else { Err(format!("{found:#?}")) }
     })
     .await;
     // The conflict log is reported although the namespace is strong.
-    eventually(PATIENT, "the metrics count them", async || {
+    eventually(LONG_TIMEOUT, "the metrics count them", async || {
         let line = format!("flaredb_conflicts_listed{{namespace=\"{NAME}\"}} 7");
         metric(&cluster, 0, &line).await
     })
     .await;
     let keys: Vec<_> = found.iter().map(|row| row.key.clone()).collect();
     assert!(keys.contains(&"late/0".into()) && keys.contains(&"shared".into()));
-    eventually(PATIENT, "the third store serves what the others do", async || {
+    eventually(LONG_TIMEOUT, "the third store serves what the others do", async || {
         let rows = late.all("", kv::ReadOptions::default()).await;
         let rows = rows.map_err(|status| status.to_string())?;
         match rows.as_slice() {
@@ -349,7 +349,7 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     switch(&cluster, 0, EVENTUAL).await;
     cluster.mesh().heal();
 
-    eventually(PATIENT, "all three list its writes", async || {
+    eventually(LONG_TIMEOUT, "all three list its writes", async || {
         let found = set_aside(&cluster, 0).await?;
         ensure(
             found.iter().all(|row| row.stores == [1, 2, 3]) && found.len() == 3,
@@ -361,7 +361,7 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     assert_eq!(set_aside(&cluster, 0).await.unwrap().len(), 3);
     cluster.mesh().heal();
 
-    let restored = eventually(PATIENT, "they are restored", async || {
+    let restored = eventually(LONG_TIMEOUT, "they are restored", async || {
         let restore =
             RestoreConflictRequest { namespace: NAME.to_owned(), all: true, ..Default::default() };
         let restored = modes(&cluster, 0).await.restore_conflict(restore).await;
@@ -374,7 +374,7 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     .await;
     assert!(restored.restored <= 3, "{restored:?}");
     // Store 3 lists them until it has applied the restore.
-    eventually(PATIENT, "nobody lists them", async || {
+    eventually(LONG_TIMEOUT, "nobody lists them", async || {
         ensure(set_aside(&cluster, 1).await?.is_empty(), "somebody does")
     })
     .await;
@@ -387,7 +387,7 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
 /// Regression: writes restored together became one log entry that no follower accepted, which blocked all writes to the
 /// region. Also, when restoring many writes to one key, the later ones mistook the earlier ones for another client's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_late_writes_are_all_restored_and_the_newest_of_a_key_stands() {
+async fn large_late_writes_are_all_restored_and_the_newest_wins() {
     let cluster = declared_meshed("eventual", &[]).await;
     let [one, late] = [0, 2].map(|store| Plain::on(&cluster, store));
     let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
@@ -400,7 +400,7 @@ async fn large_late_writes_are_all_restored_and_the_newest_of_a_key_stands() {
     let (changes, ended) = update(&cluster, 0, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     cluster.mesh().heal();
-    eventually(PATIENT, "all three list them", async || {
+    eventually(LONG_TIMEOUT, "all three list them", async || {
         let found = set_aside(&cluster, 0).await?;
         match found.iter().filter(|row| row.stores == [1, 2, 3]).count() {
             20 => Ok(()),
@@ -425,7 +425,7 @@ async fn large_late_writes_are_all_restored_and_the_newest_of_a_key_stands() {
 /// Regression: a write was quarantined, and the namespace became eventual again. The key was then written and deleted.
 /// Once the tombstone was collected, `if_untouched` restored the deleted key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_that_was_deleted_after_a_write_was_set_aside_is_not_brought_back_unasked() {
+async fn if_untouched_skips_a_key_deleted_after_quarantine() {
     let cluster = declared_meshed("eventual", &[]).await;
     let [one, late] = [0, 2].map(|store| Plain::on(&cluster, store));
     let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
@@ -435,7 +435,7 @@ async fn a_key_that_was_deleted_after_a_write_was_set_aside_is_not_brought_back_
     let (changes, ended) = update(&cluster, 0, without).await;
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     cluster.mesh().heal();
-    eventually(PATIENT, "its write is set aside", async || {
+    eventually(LONG_TIMEOUT, "its write is set aside", async || {
         match set_aside(&cluster, 0).await?.len() {
             1 => Ok(()),
             found => Err(format!("{found} are")),
@@ -466,7 +466,7 @@ async fn a_key_that_was_deleted_after_a_write_was_set_aside_is_not_brought_back_
 /// epoch to clients that know no newer one. After it returns, the namespace has no write of that epoch: neither one
 /// that it accepted alone, nor one that was queued while it was suspended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
+async fn store_that_missed_a_switch_leaks_no_old_writes() {
     let cluster = created_meshed(&["--mismatch-after", "1s"]).await;
     let leader = cluster.leader_of(META).await;
     let away = cluster.other_than(&[leader]);
@@ -560,7 +560,7 @@ async fn a_store_that_slept_through_a_switch_sneaks_nothing_in() {
         };
     }
     println!("taken in the old time: {in_old:?}; in the new one: {in_new:?}");
-    eventually(PATIENT, "what it took alone is set aside", async || {
+    eventually(LONG_TIMEOUT, "what it took alone is set aside", async || {
         let found = set_aside(&cluster, leader).await?;
         let found = found.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned());
         let found: BTreeSet<String> = found.collect();

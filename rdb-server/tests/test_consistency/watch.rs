@@ -3,7 +3,7 @@
 
 use super::modes::{EVENTUAL, NAME, STRONG, switch};
 use super::switches::declared_meshed;
-use crate::support::calls::{PATIENT, Plain, Refusal, channel, timed};
+use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, channel, timed};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
 use bytes::Bytes;
@@ -43,7 +43,7 @@ impl Stream {
     }
 
     async fn message(&mut self) -> Result<WatchResponse, Status> {
-        let message = timeout(PATIENT, self.0.message()).await;
+        let message = timeout(LONG_TIMEOUT, self.0.message()).await;
         message.expect("a message every 2 s").map(Option::unwrap)
     }
 
@@ -61,19 +61,19 @@ impl Stream {
     }
 
     /// Reads until the stream fails, and returns the error.
-    async fn refusal(&mut self) -> Refusal {
+    async fn refusal(&mut self) -> CallError {
         loop {
             if let Err(status) = self.message().await {
-                return Refusal::of(&status);
+                return CallError::of(&status);
             }
         }
     }
 }
 
-async fn refused(cluster: &Cluster, store: usize, request: WatchRequest) -> Refusal {
+async fn refused(cluster: &Cluster, store: usize, request: WatchRequest) -> CallError {
     match Stream::open(cluster, store, request).await {
         Ok(mut stream) => stream.refusal().await,
-        Err(status) => Refusal::of(&status),
+        Err(status) => CallError::of(&status),
     }
 }
 
@@ -126,7 +126,7 @@ async fn read_until(
             }
         }
     };
-    if timeout(PATIENT * 2, all).await.is_err() {
+    if timeout(LONG_TIMEOUT * 2, all).await.is_err() {
         panic!("{last} is not told; the last of {}: {:?}", events.len(), events.last().map(shown));
     }
     events
@@ -135,7 +135,7 @@ async fn read_until(
 /// The in-memory history starts over at each restart. A watch still resumes if the skipped entries, such as elections,
 /// changed no record.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_after_restarts_with_no_write_between_them() {
+async fn a_watch_resumes_after_restarts_with_no_write_between_them() {
     let mut cluster = Cluster::start(1, &[]).await;
     let plain = Plain::on(&cluster, 0).await;
     plain.put("k", "before").await.unwrap();
@@ -173,7 +173,7 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
     cluster.kill(0);
     let down = Instant::now();
     let ended = async { while let Some(Ok(_)) = hasty.next().await {} };
-    timeout(PATIENT, ended).await.expect("its time is up");
+    timeout(LONG_TIMEOUT, ended).await.expect("its time is up");
     // Five attempts take at most 200 ms. The last backoff, at most 500 ms, is skipped if it would end after the
     // deadline.
     assert!(down.elapsed() >= Duration::from_secs(1), "it gave up");
@@ -186,7 +186,7 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
 
 /// One watch stays open while the leader is killed twice. Another starts afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_tells_every_strong_change_once_whoever_is_killed() {
+async fn a_strong_watch_delivers_each_change_once_across_leader_kills() {
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client();
     let first = client.put("default", "first", "", PutOptions::default()).await.unwrap();
@@ -219,10 +219,10 @@ async fn a_watch_tells_every_strong_change_once_whoever_is_killed() {
         let revisions: Vec<u64> = events.iter().map(revision).collect();
         let expected: Vec<u64> = (from_revision..from_revision + revisions.len() as u64).collect();
         assert_eq!(revisions, expected, "{which}: every revision once, in order");
-        let told: BTreeMap<u64, String> =
+        let received: BTreeMap<u64, String> =
             events.iter().map(|event| (revision(event), shown(event))).collect();
         for (revision, write) in &written {
-            assert_eq!(told.get(revision), Some(write), "{which}");
+            assert_eq!(received.get(revision), Some(write), "{which}");
         }
         println!("{which}: {} changes, {} acknowledged", events.len(), written.len());
     }
@@ -230,7 +230,7 @@ async fn a_watch_tells_every_strong_change_once_whoever_is_killed() {
 
 /// Covers key and prefix watches, followers, deletes, compare-and-swaps, revisions, tokens and progress notifications.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
+async fn any_store_honors_the_watch_filter_and_start_position() {
     let cluster = Cluster::start(3, &["--watch-history", "40"]).await;
     let leader = cluster.leader_of(DATA).await;
     let follower = (leader + 1) % 3;
@@ -315,7 +315,7 @@ async fn any_store_tells_what_was_asked_for_from_where_it_was_asked_for() {
 
 /// Events from different regions interleave, and the token resumes each region.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_spans_regions_and_goes_on_in_each() {
+async fn a_watch_spans_regions_and_resumes_in_each() {
     let cluster = Cluster::start(3, &["--bootstrap-split", "1/m"]).await;
     let store = Plain::on(&cluster, 0).await;
     store.put("a", "0").await.unwrap();
@@ -352,7 +352,7 @@ async fn a_watch_spans_regions_and_goes_on_in_each() {
 
 /// Covers local and remote writes during and after a partition, expiry, and resuming on another store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_eventual_watch_tells_what_becomes_visible_here() {
+async fn an_eventual_watch_delivers_locally_visible_changes() {
     let cluster = declared_meshed("eventual", &[]).await;
     let mut stores = Vec::new();
     for store in 0..3 {
@@ -394,7 +394,7 @@ async fn an_eventual_watch_tells_what_becomes_visible_here() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_strong_watch_tells_what_expires() {
+async fn a_strong_watch_delivers_expirations() {
     let cluster = Cluster::start(1, &[]).await;
     let store = Plain::on(&cluster, 0).await;
     store.put("a", "1").await.unwrap();
@@ -417,7 +417,7 @@ async fn a_strong_watch_tells_what_expires() {
 
 /// An unread watch does not accumulate events in the store, and ends with `OVERLOADED`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
+async fn an_unread_watch_is_disconnected_and_memory_stays_bounded() {
     let cluster = Cluster::start(3, &["--watch-history", "100"]).await;
     let leader = cluster.leader_of(DATA).await;
     let store = Plain::on(&cluster, leader).await;
@@ -448,7 +448,7 @@ async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
     }
     assert_eq!(metric(&cluster, leader, "flaredb_watch_cuts_total").await, 20);
     drop(unread);
-    eventually(PATIENT, "no watch is left", async || {
+    eventually(LONG_TIMEOUT, "no watch is left", async || {
         match metric(&cluster, leader, "flaredb_watch_streams").await {
             0 => Ok(()),
             open => Err(format!("{open} are")),
@@ -459,7 +459,7 @@ async fn a_watch_that_is_not_read_is_cut_and_harms_nobody() {
 
 /// A switch ends a stream after all earlier events. The client resumes and misses nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switch_ends_a_watch_and_the_client_goes_on() {
+async fn a_switch_ends_a_watch_and_the_client_resumes() {
     let cluster = declared_meshed("strong", &[]).await;
     let client = cluster.client();
     let first = client.put(NAME, "first", "", PutOptions::default()).await.unwrap();
@@ -497,15 +497,15 @@ async fn a_switch_ends_a_watch_and_the_client_goes_on() {
     let end = client.on_endpoint(0);
     end.put(NAME, "end", "", PutOptions::default()).await.unwrap();
     let events: Vec<String> = watch.await.unwrap().iter().map(shown).collect();
-    let told: BTreeSet<&String> = events.iter().collect();
-    let missing: Vec<_> = written.iter().filter(|write| !told.contains(write)).collect();
+    let received: BTreeSet<&String> = events.iter().collect();
+    let missing: Vec<_> = written.iter().filter(|write| !received.contains(write)).collect();
     assert!(missing.is_empty(), "{} of {}: {missing:?}", missing.len(), written.len());
     println!("{} writes, {} changes told", written.len(), events.len());
 }
 
 /// A watch ends at the caller's deadline, or with `NOT_READY` when its store shuts down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_ends_with_its_time_and_with_its_store() {
+async fn a_watch_ends_at_its_deadline_or_on_shutdown() {
     let mut cluster = Cluster::start(1, &[]).await;
     let mut kv = KvClient::new(channel(cluster.addr(0)).await);
     let request = timed(WatchRequest::default(), Duration::from_millis(700));
@@ -526,7 +526,7 @@ async fn a_strong_watch_leaves_a_partitioned_store_and_misses_nothing() {
     // Without discovery, the client starts at its first endpoint.
     let client = Client::new(ClientOptions {
         discover: false,
-        request_timeout: PATIENT,
+        request_timeout: LONG_TIMEOUT,
         ..ClientOptions::new(cluster.endpoints_from(0))
     });
     let mut resumed = client.unwrap().watch(NAME, WatchOptions::default());
@@ -543,7 +543,7 @@ async fn a_strong_watch_leaves_a_partitioned_store_and_misses_nothing() {
         written.push(format!("k={number}"));
     }
 
-    let ended = timeout(PATIENT, direct.refusal()).await;
+    let ended = timeout(LONG_TIMEOUT, direct.refusal()).await;
     ended.expect("the watch stays silent").is(Code::Unavailable, "NO_QUORUM");
     let request = WatchRequest { namespace: NAME.to_owned(), ..Default::default() };
     refused(&cluster, 0, request).await.is(Code::Unavailable, "NO_QUORUM");
@@ -553,6 +553,6 @@ async fn a_strong_watch_leaves_a_partitioned_store_and_misses_nothing() {
             delivered.extend(resumed.next().await.unwrap().unwrap().events.iter().map(shown));
         }
     };
-    timeout(PATIENT, read).await.unwrap();
+    timeout(LONG_TIMEOUT, read).await.unwrap();
     assert_eq!(delivered, written);
 }

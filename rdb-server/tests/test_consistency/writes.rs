@@ -1,6 +1,6 @@
 //! Retried writes, TTLs and the first write to a namespace.
 
-use crate::support::calls::{PATIENT, Plain, linearizable, refused, stale, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, linearizable, refused, stale, text};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
 use rdb_proto::kv::{self, Mode};
@@ -163,7 +163,7 @@ async fn expired_keys_never_come_back() {
 
     // Keys expire without further writes. An expired key stays absent on every store.
     for (number, store) in stores.iter().enumerate() {
-        eventually(PATIENT, &format!("the key expires at store {}", number + 1), async || {
+        eventually(LONG_TIMEOUT, &format!("the key expires at store {}", number + 1), async || {
             let got = store.get("soon").await.map_err(|status| status.to_string())?;
             if got.found { Err("it is there".to_owned()) } else { Ok(()) }
         })
@@ -195,7 +195,7 @@ async fn expired_keys_never_come_back() {
     }
     // Expired records are removed, not only hidden.
     for store in 0..3 {
-        eventually(PATIENT, "expired records leave the store", async || {
+        eventually(LONG_TIMEOUT, "expired records leave the store", async || {
             let report = cluster.report(store, DATA).await?;
             let keys: u64 = report.namespaces.iter().map(|namespace| namespace.keys).sum();
             ensure(keys == 1, format!("{keys} keys are left"))
@@ -209,7 +209,7 @@ async fn assert_expired(stores: &[Plain], first: bool) {
     for (number, store) in stores.iter().enumerate() {
         assert!(!store.get("soon").await.unwrap().found, "it came back at reader {number}");
         for read in [linearizable(), stale()] {
-            let found = eventually(PATIENT, "all have expired", async || {
+            let found = eventually(LONG_TIMEOUT, "all have expired", async || {
                 let found =
                     store.all("many/", read.clone()).await.map_err(|status| status.to_string())?;
                 assert!(first || found.is_empty(), "{found:?} came back");
@@ -311,6 +311,6 @@ async fn without_auto_create_an_unknown_namespace_is_refused() {
     store.put("k", "v").await.unwrap();
     let other = CreateNamespaceRequest { mode: Mode::Eventual as i32, ..request };
     let refusal =
-        crate::support::calls::Refusal::of(&client.create_namespace(other).await.unwrap_err());
+        crate::support::calls::CallError::of(&client.create_namespace(other).await.unwrap_err());
     refusal.is(Code::AlreadyExists, "ALREADY_EXISTS");
 }

@@ -1,6 +1,6 @@
 //! Disk use and idle work follow the live data, however the rest was removed.
 
-use super::{PATIENCE, VALUE_BYTES, value};
+use super::{RECOVERY_TIMEOUT, VALUE_BYTES, value};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use crate::support::wait::eventually;
 use futures::{StreamExt, stream};
@@ -15,13 +15,13 @@ const VALUES: u64 = 32;
 const SMALL_BYTES: f64 = (3 << 20) as f64;
 
 async fn put(client: &Client, namespace: &str, key: String, value: Vec<u8>, ttl: Option<Duration>) {
-    let options = PutOptions { ttl, timeout: Some(PATIENCE), ..PutOptions::default() };
+    let options = PutOptions { ttl, timeout: Some(RECOVERY_TIMEOUT), ..PutOptions::default() };
     client.put(namespace, key, value, options).await.unwrap();
 }
 
 async fn wait_for_disk(cluster: &Cluster, stores: &[usize], limit_bytes: f64) {
     for store in stores {
-        eventually(PATIENCE, "the disk space is freed", async || {
+        eventually(RECOVERY_TIMEOUT, "the disk space is freed", async || {
             let bytes = cluster.metric(*store, "flaredb_storage_disk_bytes").await?;
             ensure(bytes < limit_bytes, format!("store {store}: {bytes} bytes"))
         })
@@ -80,7 +80,7 @@ async fn an_idle_store_stops_visiting_expired_keys_in_both_modes() {
         stream::iter(0..KEYS).for_each_concurrent(128, expiring).await;
     }
     let skipped = async || cluster.metric(0, "flaredb_storage_skipped_tombstones_total").await;
-    eventually(PATIENCE, "scans skip no more tombstones", async || {
+    eventually(RECOVERY_TIMEOUT, "scans skip no more tombstones", async || {
         let before = skipped().await?;
         // The store looks for expired keys at least four times in this period.
         tokio::time::sleep(Duration::from_secs(1)).await;

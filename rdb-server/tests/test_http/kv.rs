@@ -48,7 +48,7 @@ async fn an_empty_value_is_a_value() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_are_percent_encoded_bytes_and_a_slash_may_stand_as_it_is() {
+async fn keys_are_percent_encoded_bytes_and_slashes_need_no_encoding() {
     let cluster = one().await;
     for (number, key) in
         ["a%2Fb", "%FF%00", "gr%C3%BC%C3%9Fe", "a%20b", "a+b", "%25", "a%2F", "%2E%2E"]
@@ -69,7 +69,7 @@ async fn keys_are_percent_encoded_bytes_and_a_slash_may_stand_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_there_is_404_and_says_what_is_missing() {
+async fn a_missing_key_or_namespace_is_404_with_its_reason() {
     let cluster = one().await;
     let missing = get(&cluster, "/v1/kv/default/none").await;
     let problem = missing.refused(404, "KEY_NOT_FOUND");
@@ -118,7 +118,7 @@ async fn if_match_writes_and_deletes_only_the_version_that_it_names() {
 
 /// RFC 9110: `If-Match: *` holds if the key exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn if_match_star_changes_only_what_is_there() {
+async fn if_match_star_changes_only_existing_keys() {
     let cluster = one().await;
     let path = "/v1/kv/default/k";
     let any = |method: &str| ask(&cluster, 0, method, path).header("If-Match", "*");
@@ -205,7 +205,7 @@ async fn ttl_ms_lets_a_key_expire() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_is_repeated_under_its_request_id_is_done_once() {
+async fn a_write_retried_with_its_request_id_is_applied_once() {
     let cluster = one().await;
     let path = "/v1/kv/default/k";
     let create = || {
@@ -230,7 +230,7 @@ async fn a_write_that_is_repeated_under_its_request_id_is_done_once() {
 
 /// Holds even if the second store's clock is behind, within the allowed skew.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_later_write_of_a_session_wins_whichever_store_takes_it() {
+async fn the_later_write_of_a_session_wins_on_any_store() {
     let mut cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
     // Without libfaketime the skew is smaller, and the test is weaker.
     cluster.restart_with_clock(2, "-0.3").await;
@@ -341,7 +341,7 @@ async fn a_body_that_does_not_arrive_is_408_within_the_request_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_makes_no_sense_is_400_and_names_the_field() {
+async fn invalid_input_is_400_and_names_the_field() {
     let cluster = one().await;
     for (path, field) in [
         ("/v1/kv/default/%zz", "key"),

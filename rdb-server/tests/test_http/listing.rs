@@ -18,7 +18,7 @@ fn keys(listing: &Value) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_goes_on_at_next_until_there_is_no_more() {
+async fn a_listing_is_paginated_through_next() {
     let cluster = one().await;
     fill(&cluster, &["a", "p%2F1", "p%2F2", "p%2F3", "p%2F4", "p%2F5", "q"]).await;
     for (turn, expected) in [
@@ -44,7 +44,7 @@ async fn a_listing_goes_on_at_next_until_there_is_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_listing_has_a_receipt_and_one_of_no_namespace_is_404() {
+async fn an_empty_listing_has_a_receipt_and_an_unknown_namespace_is_404() {
     let cluster = one().await;
     let empty = get(&cluster, "/v1/kv/default?prefix=none").await;
     let listing = empty.is(200).json();
@@ -98,7 +98,7 @@ async fn a_listing_of_many_megabytes_is_streamed_and_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_goes_on_behind_the_longest_key() {
+async fn a_listing_continues_after_a_key_of_maximum_length() {
     let cluster = one().await;
     let longest = "k".repeat(4096);
     fill(&cluster, &[&longest, "z"]).await;

@@ -69,7 +69,7 @@ async fn a_namespace_that_is_deleted_is_404_until_it_is_created_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_body_that_is_no_json_of_the_call_is_refused_and_says_why() {
+async fn an_invalid_json_body_is_rejected_with_a_reason() {
     let cluster = one().await;
     let post = |body: &str| ask(&cluster, 0, "POST", "/v1/namespaces").json(body);
     for body in [
@@ -113,7 +113,7 @@ async fn a_body_that_is_no_json_of_the_call_is_refused_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mode_is_planned_switched_and_seen_to_be_switched() {
+async fn a_mode_switch_is_previewed_run_and_reported() {
     let cluster = Cluster::start(3, &[]).await;
     let path = "/v1/namespaces/cart/mode";
     put(&cluster, "/v1/kv/cart/k", b"v").await.is(200);
@@ -176,7 +176,7 @@ async fn a_switch_that_waits_for_a_store_is_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_lost_a_conflict_is_listed_and_restored() {
+async fn conflict_losers_are_listed_and_restored() {
     let cluster = Cluster::start_meshed(2, &["--namespace-mode", "cart=eventual"]).await;
     put(&cluster, "/v1/kv/cart/k", b"before").await.is(200);
     let conflicts = "/v1/namespaces/cart/conflicts";

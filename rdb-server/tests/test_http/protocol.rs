@@ -29,7 +29,7 @@ async fn an_unknown_route_is_a_404_problem_and_a_wrong_method_a_405_with_allow()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_document_says_every_route_and_method_that_there_is() {
+async fn the_openapi_document_lists_every_route_and_method() {
     let cluster = one().await;
     let answer = get(&cluster, "/openapi.json").await;
     assert_eq!(answer.is(200).header("content-type"), "application/json");
@@ -55,7 +55,7 @@ async fn the_document_says_every_route_and_method_that_there_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_page_of_the_document_needs_nothing_from_elsewhere() {
+async fn the_docs_page_loads_no_external_resources() {
     let cluster = one().await;
     let page = get(&cluster, "/docs").await;
     assert!(page.is(200).header("content-type").starts_with("text/html"));

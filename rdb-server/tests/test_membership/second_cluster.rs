@@ -35,7 +35,7 @@ async fn a_wiped_first_store_stops_keeps_its_data_and_can_stay_separate_or_rejoi
     cluster.restart(0).await;
     let before = cluster.log(1).len();
     cluster.restart_all(&[1, 2]).await;
-    cluster.says_after(1, before, "belongs to cluster").await;
+    cluster.wait_for_log_after(1, before, "belongs to cluster").await;
     holds(&Plain::on(&cluster, 0).await, "k", Some("second")).await;
 
     cluster.kill(0);

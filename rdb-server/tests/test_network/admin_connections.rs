@@ -1,7 +1,7 @@
 //! Administration of a store whose clients hold every connection.
 
 use crate::raw::Connection;
-use crate::support::calls::{PATIENT, Plain, refused};
+use crate::support::calls::{LONG_TIMEOUT, Plain, refused};
 use crate::support::cluster::Cluster;
 use crate::support::resp::{self, Resp};
 use crate::support::wait::eventually;
@@ -14,7 +14,7 @@ async fn administration_works_while_redis_clients_hold_every_connection() {
     let ports = resp::add_ports(&mut cluster);
     cluster.start_all().await.unwrap();
     let mut idle = Vec::new();
-    eventually(PATIENT, "Redis clients hold every connection", async || {
+    eventually(LONG_TIMEOUT, "Redis clients hold every connection", async || {
         let mut connection = Resp::connect(ports[0].addr()).await;
         if connection.run("PING").await == "+PONG" {
             idle.push(connection);
@@ -37,13 +37,13 @@ async fn administration_works_while_redis_clients_hold_every_connection() {
     };
     status().await;
     let silent = Connection::open(cluster.addr(0), 1 << 20).await;
-    eventually(PATIENT, "the silent connection is closed", async || {
+    eventually(LONG_TIMEOUT, "the silent connection is closed", async || {
         status().await;
         ensure(silent.is_closed(), "open")
     })
     .await;
     status().await;
-    eventually(2 * PATIENT, "the unused connection is closed", async || {
+    eventually(2 * LONG_TIMEOUT, "the unused connection is closed", async || {
         ensure(admin.is_closed(), "open")
     })
     .await;

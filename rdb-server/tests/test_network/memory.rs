@@ -1,7 +1,7 @@
 //! Small requests that take a lot of memory to parse or to answer.
 
 use crate::raw::{Connection, get};
-use crate::support::calls::{Plain, Refusal};
+use crate::support::calls::{Plain, CallError};
 use crate::support::cluster::{Cluster, START};
 use crate::support::http;
 use crate::support::resp::{self, Resp, encode};
@@ -117,7 +117,7 @@ async fn protobuf_lists_are_counted_before_they_are_decoded() {
         ("/grpc.health.v1.Health/Check", empty_items(1), "message"),
     ] {
         let status = connection.status_of(method, &message).await.unwrap();
-        Refusal::of(&status)
+        CallError::of(&status)
             .is(Code::InvalidArgument, "INVALID_ARGUMENT")
             .field(field)
             .outcome("not_applied");
@@ -160,13 +160,13 @@ async fn unread_transaction_results_and_scans_are_rejected_over_the_budget() {
     let write = TxnRequest::of([TxnOp::increment("count", 1), TxnOp::get("large")]);
     let message = prost::Message::encode_to_vec(&write);
     let status = timeout(START, greedy.status_of("Txn", &message)).await;
-    Refusal::of(&status.unwrap().unwrap())
+    CallError::of(&status.unwrap().unwrap())
         .is(Code::ResourceExhausted, "OVERLOADED")
         .outcome("not_applied");
     let mut scan = greedy.call("Scan", &kv::ScanRequest::default()).await.unwrap();
     let trailers = timeout(START, scan.trailers()).await.unwrap().unwrap();
     let status = Status::from_header_map(&trailers.unwrap()).unwrap();
-    Refusal::of(&status).is(Code::ResourceExhausted, "OVERLOADED");
+    CallError::of(&status).is(Code::ResourceExhausted, "OVERLOADED");
     let response = healthy.kv.txn(write).await.unwrap().into_inner();
     assert_eq!(response.results[0].value, 1);
 }

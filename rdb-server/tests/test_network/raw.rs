@@ -1,6 +1,6 @@
 //! A gRPC connection that does not reconnect, and that reads a response only when told to.
 
-use crate::support::calls::PATIENT;
+use crate::support::calls::LONG_TIMEOUT;
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
@@ -54,7 +54,7 @@ impl Connection {
     ) -> Result<RecvStream, h2::Error> {
         let (response, mut request) = self.start(method).await?;
         request.send_data(frame(message), true)?;
-        let response = tokio::time::timeout(PATIENT, response).await.unwrap()?;
+        let response = tokio::time::timeout(LONG_TIMEOUT, response).await.unwrap()?;
         Ok(response.into_body())
     }
 

@@ -1,7 +1,7 @@
 //! Clients that do not read their responses.
 
 use crate::raw::{Connection, frame, get};
-use crate::support::calls::{PATIENT, Plain, Refusal};
+use crate::support::calls::{LONG_TIMEOUT, Plain, CallError};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use crate::support::wait::eventually;
 use crate::terms;
@@ -82,7 +82,7 @@ async fn ten_thousand_slow_clients_take_bounded_memory_and_cause_no_election() {
     eventually(BULK_TIMEOUT, "large reads work again", async || {
         let found = healthy.get("large").await;
         found.map(drop).map_err(|status| {
-            Refusal::of(&status).is(Code::ResourceExhausted, "OVERLOADED");
+            CallError::of(&status).is(Code::ResourceExhausted, "OVERLOADED");
             status.to_string()
         })
     })
@@ -102,9 +102,9 @@ async fn a_client_with_too_many_unread_values_is_rejected_and_others_are_not() {
     }
     // Trailers need no flow-control window.
     let mut last = unread.pop().unwrap();
-    let trailers = tokio::time::timeout(PATIENT, last.trailers()).await;
+    let trailers = tokio::time::timeout(LONG_TIMEOUT, last.trailers()).await;
     let status = tonic::Status::from_header_map(&trailers.unwrap().unwrap().unwrap()).unwrap();
-    let refusal = Refusal::of(&status);
+    let refusal = CallError::of(&status);
     refusal.is(Code::ResourceExhausted, "OVERLOADED");
     assert!(refusal.retry_after.is_some());
     assert!(healthy.get("large").await.unwrap().found);

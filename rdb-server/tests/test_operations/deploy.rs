@@ -48,7 +48,7 @@ fn queries(dashboard: &Value) -> Vec<(String, String)> {
 }
 
 /// Returns the value of every `key: value` line in a YAML file.
-fn all_of<'a>(rules: &'a str, key: &str) -> Vec<&'a str> {
+fn values_of<'a>(rules: &'a str, key: &str) -> Vec<&'a str> {
     let lines = rules.lines().map(|line| line.trim_start().trim_start_matches("- "));
     lines.filter_map(|line| line.strip_prefix(key)?.strip_prefix(": ")).collect()
 }
@@ -119,16 +119,16 @@ fn every_query_of_the_dashboard_is_promql() {
 #[test]
 fn every_alert_has_a_test_and_a_runbook_and_every_runbook_an_alert() {
     let rules = read("deploy/prometheus/flaredb.rules.yml");
-    let alerts = all_of(&rules, "alert");
+    let alerts = values_of(&rules, "alert");
     assert!(alerts.len() > 20, "{alerts:?}");
-    let runbooks: Vec<&str> = all_of(&rules, "runbook_url")
+    let runbooks: Vec<&str> = values_of(&rules, "runbook_url")
         .into_iter()
         .map(|url| url.strip_prefix(RUNBOOK).unwrap_or_else(|| panic!("{url}")))
         .collect();
     let anchors: Vec<String> = alerts.iter().map(|name| name.to_lowercase()).collect();
     assert_eq!(runbooks, anchors, "each alert's runbook has its name");
     for key in ["severity", "summary", "description"] {
-        assert_eq!(all_of(&rules, key).len(), alerts.len(), "{key}");
+        assert_eq!(values_of(&rules, key).len(), alerts.len(), "{key}");
     }
     let page = read("docs/alerts.md");
     let sections: BTreeSet<&str> = page
@@ -147,7 +147,7 @@ fn every_alert_has_a_test_and_a_runbook_and_every_runbook_an_alert() {
         }
     }
     let tests = read("deploy/prometheus/flaredb.rules.test.yml");
-    let tested: BTreeSet<&str> = all_of(&tests, "alertname").into_iter().collect();
+    let tested: BTreeSet<&str> = values_of(&tests, "alertname").into_iter().collect();
     let untested: Vec<_> = named.difference(&tested).collect();
     assert!(untested.is_empty(), "not tested: {untested:?}");
 }
@@ -164,8 +164,8 @@ fn every_rule_that_uses_the_namespace_label_also_uses_its_exported_name() {
     }
     for example in ["prometheus", "kubernetes"] {
         let config = read(&format!("deploy/prometheus/{example}.example.yml"));
-        let jobs = all_of(&config, "job_name").len();
-        assert_eq!(all_of(&config, "honor_labels"), ["true"].repeat(jobs));
+        let jobs = values_of(&config, "job_name").len();
+        assert_eq!(values_of(&config, "honor_labels"), ["true"].repeat(jobs));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Changing the log level at run time, through the Admin service or a reload.
 
-use crate::support::calls::{PATIENT, Plain, channel, refused};
+use crate::support::calls::{LONG_TIMEOUT, Plain, channel, refused};
 use crate::support::cluster::Cluster;
 use crate::support::wait::eventually;
 use rdb_proto::admin::admin_client::AdminClient;
@@ -16,7 +16,7 @@ async fn set(cluster: &Cluster, level: &str) -> Result<SetLogLevelResponse, Stat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into_force() {
+async fn the_level_changes_at_run_time_and_a_reload_restores_the_configured_one() {
     let mut cluster = Cluster::prepare(1, &[]);
     let file = cluster.dir().join("flaredb.toml");
     let configured = |level: &str| {
@@ -34,7 +34,7 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
     let changed = set(&cluster, "trace").await.unwrap();
     assert_eq!((&*changed.before, &*changed.level), ("info", "trace"));
     let plain = Plain::on(&cluster, 0).await;
-    eventually(PATIENT, "it says more", async || {
+    eventually(LONG_TIMEOUT, "it says more", async || {
         plain.put("kQ7zpassport", "vX9wsalary").await.map_err(|status| status.to_string())?;
         let log = cluster.log(0);
         ensure(log.contains("TRACE") || log.contains("DEBUG"), log)
@@ -51,14 +51,14 @@ async fn the_level_changes_at_run_time_and_a_reload_puts_the_configured_one_into
 
     // The file still says `info`, so a reload restores that level.
     cluster.node(0).signal("HUP").unwrap();
-    eventually(PATIENT, "a reload puts info into force", async || {
+    eventually(LONG_TIMEOUT, "a reload puts info into force", async || {
         let now = set(&cluster, "").await.map_err(|status| status.to_string())?;
         ensure(now.level == "info", now.level)
     })
     .await;
     configured("warn,rdb_server::store=debug");
     cluster.node(0).signal("HUP").unwrap();
-    eventually(PATIENT, "a reload takes up a changed level", async || {
+    eventually(LONG_TIMEOUT, "a reload takes up a changed level", async || {
         let now = set(&cluster, "").await.map_err(|status| status.to_string())?;
         ensure(now.level.starts_with("warn"), now.level)
     })

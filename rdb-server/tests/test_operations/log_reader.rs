@@ -1,6 +1,6 @@
 //! A store does not block when the pipe on its standard error is not read.
 
-use crate::support::calls::PATIENT;
+use crate::support::calls::LONG_TIMEOUT;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::process::server;
@@ -14,14 +14,14 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 
 /// A store that logs at trace level into a pipe.
-struct Talker {
+struct VerboseStore {
     process: Child,
     /// Owns the ports and the data directory.
     cluster: Cluster,
     pipe: Option<PipeReader>,
 }
 
-impl Drop for Talker {
+impl Drop for VerboseStore {
     fn drop(&mut self) {
         // Both calls fail only if the process has already exited.
         let _ = self.process.kill();
@@ -29,9 +29,9 @@ impl Drop for Talker {
     }
 }
 
-impl Talker {
+impl VerboseStore {
     /// Starts a store with stdout and stderr on the same pipe, as under most supervisors.
-    fn start() -> Talker {
+    fn start() -> VerboseStore {
         let cluster = Cluster::prepare(1, &["--log-level", "trace,openraft=trace"]);
         let (pipe, end) = std::io::pipe().unwrap();
         let process = clean(server())
@@ -40,7 +40,7 @@ impl Talker {
             .stderr(end)
             .spawn()
             .unwrap();
-        Talker { process, cluster, pipe: Some(pipe) }
+        VerboseStore { process, cluster, pipe: Some(pipe) }
     }
 
     fn http(&self) -> SocketAddr {
@@ -58,8 +58,8 @@ impl Talker {
     }
 
     /// Sends requests until the log overflows both the pipe and the queue.
-    async fn talk_into_the_void(&self) {
-        eventually(PATIENT, "it is ready", async || {
+    async fn overflow_log(&self) {
+        eventually(LONG_TIMEOUT, "it is ready", async || {
             match http::get(self.http(), "/readyz").await?.status {
                 200 => Ok(()),
                 status => Err(status.to_string()),
@@ -95,7 +95,7 @@ impl Talker {
     }
 
     async fn end(&mut self) -> ExitStatus {
-        eventually(PATIENT, "the process ends", async || {
+        eventually(LONG_TIMEOUT, "the process ends", async || {
             let ended = self.process.try_wait().map_err(|error| error.to_string())?;
             ended.ok_or_else(|| "it runs".to_owned())
         })
@@ -105,40 +105,40 @@ impl Talker {
 
 /// Waits for a line that contains `text`, at index `from` or later, and returns its index.
 async fn wait_for(lines: &Mutex<Vec<String>>, from: usize, text: &str) -> usize {
-    eventually(PATIENT, text, async || {
+    eventually(LONG_TIMEOUT, text, async || {
         let lines = lines.lock().unwrap();
-        let mut places = (from..lines.len()).filter(|at| lines[*at].contains(text));
-        places.next().ok_or_else(|| format!("not in {} lines", lines.len()))
+        let mut indexes = (from..lines.len()).filter(|at| lines[*at].contains(text));
+        indexes.next().ok_or_else(|| format!("not in {} lines", lines.len()))
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_whose_log_is_not_read_goes_on_and_tells_how_much_was_dropped() {
-    let mut store = Talker::start();
-    store.talk_into_the_void().await;
+async fn a_store_whose_log_is_not_read_serves_and_reports_dropped_lines() {
+    let mut store = VerboseStore::start();
+    store.overflow_log().await;
 
     let lines = store.read();
-    let told = wait_for(&lines, 0, "log lines were dropped").await;
+    let gap_at = wait_for(&lines, 0, "log lines were dropped").await;
     // Logging continues after the gap, up to the final line.
     store.signal("-HUP");
-    let again = wait_for(&lines, told, "rdb_server::store::reload").await;
+    let again = wait_for(&lines, gap_at, "rdb_server::store::reload").await;
     store.put().await.unwrap();
     store.signal("-TERM");
     let ended = store.end().await;
     assert_eq!(ended.code(), Some(0));
     wait_for(&lines, again, "stopped").await;
     let lines = lines.lock().unwrap();
-    assert!(lines[told].contains("since_start="), "{}", lines[told]);
+    assert!(lines[gap_at].contains("since_start="), "{}", lines[gap_at]);
     let broken = lines.iter().filter(|line| line.contains("panicked"));
     assert_eq!(broken.count(), 0);
-    println!("{} lines, the gap at {told}: {}", lines.len(), lines[told]);
+    println!("{} lines, the gap at {gap_at}: {}", lines.len(), lines[gap_at]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_whose_log_is_not_read_leaves_in_order() {
-    let mut store = Talker::start();
-    store.talk_into_the_void().await;
+async fn a_store_whose_log_is_not_read_shuts_down_cleanly() {
+    let mut store = VerboseStore::start();
+    store.overflow_log().await;
     store.signal("-TERM");
     assert_eq!(store.end().await.code(), Some(0));
 }
@@ -164,7 +164,7 @@ fn a_process_that_panics() {
 }
 
 #[test]
-fn the_words_of_a_panic_and_the_last_word_of_a_process_get_out() {
+fn panic_messages_and_the_exit_message_reach_stderr() {
     for format in ["text", "json"] {
         let child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "log_reader::a_process_that_panics"])

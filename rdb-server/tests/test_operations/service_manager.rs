@@ -1,6 +1,6 @@
 //! systemd notifications (`Type=notify`), received on `NOTIFY_SOCKET`.
 
-use crate::support::calls::PATIENT;
+use crate::support::calls::LONG_TIMEOUT;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ impl Manager {
                 }
             }
         };
-        if tokio::time::timeout(PATIENT, wait).await.is_err() {
+        if tokio::time::timeout(LONG_TIMEOUT, wait).await.is_err() {
             panic!("not heard; only {heard:?}");
         }
         heard
@@ -44,7 +44,7 @@ impl Manager {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_told_of_the_start_a_reload_and_the_end() {
+async fn systemd_is_notified_of_start_reload_and_stop() {
     let mut cluster = Cluster::prepare(1, &[]);
     let manager = Manager::in_dir_of(&cluster);
     let watchdog = ("WATCHDOG_USEC".to_owned(), "400000".to_owned());
@@ -70,13 +70,13 @@ async fn it_is_told_of_the_start_a_reload_and_the_end() {
 
     cluster.node(0).signal("TERM").unwrap();
     manager.until(|line| line == "STOPPING=1").await;
-    let ended = cluster.node_mut(0).wait_exit(PATIENT).await.unwrap();
+    let ended = cluster.node_mut(0).wait_exit(LONG_TIMEOUT).await.unwrap();
     assert_eq!(ended.code(), Some(0));
 }
 
 /// The store sends `READY=1` before the cluster has formed, so the service manager does not wait for other stores.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_waits_for_the_others_is_up_and_says_for_whom_it_waits() {
+async fn a_bootstrapping_store_notifies_ready_and_names_the_missing_stores() {
     let mut cluster = Cluster::prepare(3, &[]);
     let manager = Manager::in_dir_of(&cluster);
     cluster.node_mut(0).set_env(vec![manager.env()]);
@@ -103,7 +103,7 @@ async fn a_store_that_does_not_start_is_never_ready_and_says_why() {
     let taken = std::net::TcpListener::bind(cluster.http_addr(0)).unwrap();
     cluster.node_mut(0).set_env(vec![manager.env()]);
     cluster.launch(0);
-    let ended = cluster.node_mut(0).wait_exit(PATIENT).await.unwrap();
+    let ended = cluster.node_mut(0).wait_exit(LONG_TIMEOUT).await.unwrap();
     // `deploy/systemd/flaredb.service` does not restart after exit code 1.
     assert_eq!(ended.code(), Some(1));
     drop(taken);
@@ -115,7 +115,7 @@ async fn a_store_that_does_not_start_is_never_ready_and_says_why() {
 /// Launches store 1, which must fail, and returns its exit code.
 async fn failed_start(cluster: &mut Cluster) -> Option<i32> {
     cluster.launch(0);
-    let ended = cluster.node_mut(0).wait_exit(PATIENT).await.unwrap();
+    let ended = cluster.node_mut(0).wait_exit(LONG_TIMEOUT).await.unwrap();
     ended.code()
 }
 

@@ -2,7 +2,7 @@
 //! be logged, without exposing keys or values.
 
 use crate::scrape::{Sample, Seen, samples};
-use crate::support::calls::{PATIENT, Plain, channel, refused, stale};
+use crate::support::calls::{LONG_TIMEOUT, Plain, channel, refused, stale};
 use crate::support::cluster::{Cluster, DATA, META};
 use crate::support::http;
 use crate::support::wait::eventually;
@@ -54,7 +54,7 @@ pub(crate) const CONTRACT: &[(&str, &[&str])] = &[
 ];
 
 /// Metrics that need not change in this test, and their allowed values. An empty list allows any.
-const STILL: &[(&str, &[&str])] = &[
+const MAY_STAY_CONSTANT: &[(&str, &[&str])] = &[
     ("flaredb_build_info", &["1"]),
     ("flaredb_clock_max_skew_ms", &["500"]),
     // test_consistency/damage.rs covers corruption.
@@ -100,8 +100,8 @@ const STILL: &[(&str, &[&str])] = &[
 ];
 
 /// A metric that is checked by presence, and the label sets that must appear.
-type Came = (&'static str, &'static [&'static [(&'static str, &'static str)]]);
-const COMES: &[Came] = &[
+type RequiredSeries = (&'static str, &'static [&'static [(&'static str, &'static str)]]);
+const REQUIRED_SERIES: &[RequiredSeries] = &[
     (
         "flaredb_namespace_mode",
         &[
@@ -140,7 +140,7 @@ const COMES: &[Came] = &[
 
 /// An optional event, with the fields it must have if logged. It occurs only if a replica is observed between two
 /// leaders, which may be too brief.
-const BY_CHANCE: (&str, &[&str]) = ("leader lost", &["region", "term", "lost"]);
+const OPTIONAL_EVENT: (&str, &[&str]) = ("leader lost", &["region", "term", "lost"]);
 
 /// Events that must be logged: the message and its required fields.
 const EVENTS: &[(&str, &[&str])] = &[
@@ -254,7 +254,7 @@ impl Story {
     /// Scrapes a store until a sample matches the predicate.
     async fn until(&mut self, store: usize, what: &str, is: impl Fn(&Sample) -> bool) {
         let (cluster, seen) = (&self.cluster, &mut self.seen);
-        eventually(PATIENT, what, async || {
+        eventually(LONG_TIMEOUT, what, async || {
             let page = page(cluster, store).await?;
             seen.add(store, &page);
             if samples(&page).iter().any(&is) {
@@ -329,7 +329,7 @@ impl Story {
     }
 
     /// Isolates a store, writes on both sides, and heals the partition.
-    async fn a_cut(&mut self) {
+    async fn partition_and_heal(&mut self) {
         self.cluster.move_leader(DATA, 0).await;
         let (here, there) = (self.on(0, "cart").await, self.on(2, "cart").await);
         // The lag of a store is unknown until it has reported its version vector.
@@ -396,7 +396,7 @@ impl Story {
         })
         .await;
         let third = self.on(2, "bank").await;
-        eventually(PATIENT, "the third store serves what it missed", async || {
+        eventually(LONG_TIMEOUT, "the third store serves what it missed", async || {
             let read = third.get(&key("many-149")).await;
             read.map(drop).map_err(|status| status.to_string())
         })
@@ -435,7 +435,7 @@ impl Story {
         .await;
         self.cluster.mesh().heal();
         let (cluster, seen) = (&self.cluster, &mut self.seen);
-        eventually(PATIENT, "no switch is under way", async || {
+        eventually(LONG_TIMEOUT, "no switch is under way", async || {
             let page = page(cluster, 1).await?;
             seen.add(1, &page);
             let found = samples(&page);
@@ -449,7 +449,7 @@ impl Story {
     }
 
     /// Makes one store's declared mode differ from the cluster's for a while.
-    async fn a_mismatch(&mut self) {
+    async fn mode_mismatch(&mut self) {
         for (mode, wanted) in [("eventual", 1.0), ("strong", 0.0)] {
             declare(&self.config, mode);
             self.cluster.node(1).signal("HUP").unwrap();
@@ -488,7 +488,7 @@ impl Story {
     }
 
     /// Sets one store's clock an hour ahead. Returns false if libfaketime is missing.
-    async fn a_wrong_clock(&mut self) -> bool {
+    async fn skewed_clock(&mut self) -> bool {
         if !self.cluster.restart_with_clock(2, "+3600s").await {
             return false;
         }
@@ -533,11 +533,11 @@ fn declare(config: &Path, mode: &str) {
 async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_shown() {
     let mut story = Story::begin().await;
     story.requests().await;
-    story.a_cut().await;
+    story.partition_and_heal().await;
     story.switches().await;
-    story.a_mismatch().await;
+    story.mode_mismatch().await;
     story.crashes().await;
-    let clocks = story.a_wrong_clock().await;
+    let clocks = story.skewed_clock().await;
     if !clocks {
         // `.config/nextest.toml` shows this output even though the test passes.
         println!(
@@ -561,15 +561,15 @@ async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_show
         if labels.len() != 1 || !labels.contains(&expected) {
             wrong.push(format!("{}: labels {labels:?}, not {expected:?}", it.name));
         }
-        let still = STILL.iter().find(|(name, _)| *name == it.name);
-        let comes = COMES.iter().find(|(name, _)| *name == it.name);
-        for labels in comes.iter().flat_map(|(_, labels)| *labels) {
+        let still = MAY_STAY_CONSTANT.iter().find(|(name, _)| *name == it.name);
+        let required = REQUIRED_SERIES.iter().find(|(name, _)| *name == it.name);
+        for labels in required.iter().flat_map(|(_, labels)| *labels) {
             if !story.seen.came(it.name, labels) {
                 wrong.push(format!("{} did not come with {labels:?}", it.name));
             }
         }
         match still {
-            _ if comes.is_some() => {}
+            _ if required.is_some() => {}
             _ if needs_clocks(it.name) => {}
             None if !story.seen.moved(it.name) => wrong.push(format!("{} did not move", it.name)),
             Some((_, may)) if !may.is_empty() => {
@@ -590,11 +590,11 @@ async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_show
     for store in 0..3 {
         story.cluster.stop(store).await;
     }
-    judge_logs(&story.cluster);
+    check_logs(&story.cluster);
 }
 
 /// Checks that every line is JSON, that none contains a key or value, and that each event is logged with its fields.
-fn judge_logs(cluster: &Cluster) {
+fn check_logs(cluster: &Cluster) {
     let mut events: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for store in 0..cluster.len() {
         let log = cluster.log(store);
@@ -611,16 +611,16 @@ fn judge_logs(cluster: &Cluster) {
         }
     }
     let mut missing = Vec::new();
-    for (message, fields) in EVENTS.iter().chain([&BY_CHANCE]) {
+    for (message, fields) in EVENTS.iter().chain([&OPTIONAL_EVENT]) {
         let found = events
             .iter()
-            .filter(|(told, _)| told.starts_with(message))
+            .filter(|(logged, _)| logged.starts_with(message))
             .flat_map(|(_, events)| events);
         let found: Vec<&Value> = found.collect();
         let whole = |event: &&Value| fields.iter().all(|field| event.get(field).is_some());
         match found.iter().find(|event| whole(event)) {
             Some(_) => {}
-            None if found.is_empty() && *message == BY_CHANCE.0 => {}
+            None if found.is_empty() && *message == OPTIONAL_EVENT.0 => {}
             None if found.is_empty() => missing.push(format!("{message:?} was not said")),
             None => missing.push(format!("{fields:?} not in {}", found[0])),
         }

@@ -1,7 +1,7 @@
 //! Tampers with stored data to trigger alert metrics that never change on a healthy cluster.
 
 use crate::scrape::samples;
-use crate::support::calls::{PATIENT, Plain, text};
+use crate::support::calls::{LONG_TIMEOUT, Plain, text};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::http;
 use crate::support::wait::eventually;
@@ -14,11 +14,11 @@ use rdb_testkit::wait::ensure;
 use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp};
 
 /// Index of the store whose data is tampered with. Its id is one higher.
-const WRONG: usize = 2;
+const TAMPERED: usize = 2;
 
 /// Waits until one of these stores reports a value above 0 for the metric with these labels.
-async fn moves(cluster: &Cluster, stores: &[usize], name: &str, labels: &[(&str, &str)]) {
-    eventually(PATIENT, name, async || {
+async fn wait_for_nonzero(cluster: &Cluster, stores: &[usize], name: &str, labels: &[(&str, &str)]) {
+    eventually(LONG_TIMEOUT, name, async || {
         let mut seen = Vec::new();
         for store in stores {
             let page = http::get(cluster.http_addr(*store), "/metrics").await?;
@@ -50,7 +50,7 @@ fn lose(engine: &RocksEngine, namespace: NamespaceId, key: &str) {
 
 /// Moves the timestamp of the store's last own write an hour ahead.
 fn postdate(engine: &RocksEngine, namespace: NamespaceId) {
-    let (region, origin) = (RegionId(DATA), StoreId::new(WRONG as u64 + 1).unwrap());
+    let (region, origin) = (RegionId(DATA), StoreId::new(TAMPERED as u64 + 1).unwrap());
     let state = EventualState::load(region, namespace, engine).unwrap();
     let sequence = state.vector.get(origin);
     let at = layout::entry(region, namespace, Dot { origin, sequence });
@@ -64,50 +64,50 @@ fn postdate(engine: &RocksEngine, namespace: NamespaceId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_is_wrong_is_counted_and_mended_or_held() {
+async fn tampered_data_is_counted_and_repaired_or_held() {
     let modes = ["cart=eventual", "logs=eventual"];
     let args = modes.map(|mode| ["--namespace-mode", mode]).concat();
     let mut cluster = Cluster::start_meshed(3, &args).await;
     let (cart, there) =
-        (Plain::on(&cluster, 0).await.namespace("cart"), Plain::on(&cluster, WRONG).await);
+        (Plain::on(&cluster, 0).await.namespace("cart"), Plain::on(&cluster, TAMPERED).await);
     cart.put("kept", "v").await.unwrap();
     has_kept(&there.namespace("cart")).await;
-    cluster.mesh().isolate(WRONG);
+    cluster.mesh().isolate(TAMPERED);
     there.namespace("logs").put("late", "v").await.unwrap();
-    cluster.kill(WRONG);
+    cluster.kill(TAMPERED);
 
     let client = cluster.client();
     let id = async |name| NamespaceId(client.describe_namespace(name).await.unwrap().id);
     let (cart_id, logs_id) = (id("cart").await, id("logs").await);
-    let db = cluster.node(WRONG).data_dir().join("db");
+    let db = cluster.node(TAMPERED).data_dir().join("db");
     let engine = RocksEngine::open(&db, RocksOptions::default()).unwrap();
     lose(&engine, cart_id, "kept");
     postdate(&engine, logs_id);
     drop(engine);
     // Do not heal earlier: the store's last messages stay in flight until the links notice that it is down.
     cluster.mesh().heal();
-    cluster.restart(WRONG).await;
+    cluster.restart(TAMPERED).await;
 
     let held = [("namespace", "logs"), ("store", "3")];
-    moves(&cluster, &[0, 1], "flaredb_held_streams", &held).await;
+    wait_for_nonzero(&cluster, &[0, 1], "flaredb_held_streams", &held).await;
     let name = "flaredb_replica_repairs_total";
-    moves(&cluster, &[0, 1, 2], name, &[("namespace", "cart")]).await;
+    wait_for_nonzero(&cluster, &[0, 1, 2], name, &[("namespace", "cart")]).await;
     has_kept(&there.namespace("cart")).await;
 }
 
 /// Regression: replicas were compared only when their vectors happened to be equal, which under load is never.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_is_wrong_is_mended_while_all_stores_take_writes() {
+async fn a_diverged_replica_is_repaired_under_write_load() {
     let mut cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
     let mut carts = Vec::new();
     for store in 0..3 {
         carts.push(Plain::on(&cluster, store).await.namespace("cart"));
     }
     carts[0].put("kept", "v").await.unwrap();
-    has_kept(&carts[WRONG]).await;
+    has_kept(&carts[TAMPERED]).await;
     let id = cluster.client().describe_namespace("cart").await.unwrap().id;
-    cluster.kill(WRONG);
-    let db = cluster.node(WRONG).data_dir().join("db");
+    cluster.kill(TAMPERED);
+    let db = cluster.node(TAMPERED).data_dir().join("db");
     lose(&RocksEngine::open(&db, RocksOptions::default()).unwrap(), NamespaceId(id), "kept");
     let mut writers = tokio::task::JoinSet::new();
     for cart in carts.clone() {
@@ -119,12 +119,12 @@ async fn a_disk_that_is_wrong_is_mended_while_all_stores_take_writes() {
             }
         });
     }
-    cluster.restart(WRONG).await;
-    has_kept(&carts[WRONG]).await;
+    cluster.restart(TAMPERED).await;
+    has_kept(&carts[TAMPERED]).await;
 }
 
 async fn has_kept(cart: &Plain) {
-    eventually(PATIENT, "the record is there", async || {
+    eventually(LONG_TIMEOUT, "the record is there", async || {
         let found = cart.get("kept").await.map_err(|status| status.to_string())?;
         text(&found).map(drop).ok_or_else(|| "not yet".to_owned())
     })
@@ -133,13 +133,13 @@ async fn has_kept(cart: &Plain) {
 
 /// Regression: the store kept acknowledging writes into files that no process could reopen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_whose_data_directory_is_removed_ends_and_says_why() {
+async fn a_store_whose_data_directory_is_removed_exits_and_logs_why() {
     let mut cluster = Cluster::start(1, &[]).await;
     let node = cluster.node_mut(0);
     // The store recognizes its directory by this file. If the rest were removed too, the database might stop the store
     // first.
     std::fs::remove_file(node.data_dir().join("STORE")).unwrap();
-    let ended = node.wait_exit(PATIENT).await.unwrap();
+    let ended = node.wait_exit(LONG_TIMEOUT).await.unwrap();
     assert!(!ended.success(), "{ended}");
     let log = node.log();
     assert!(log.contains("was removed under the running store"), "{log}");

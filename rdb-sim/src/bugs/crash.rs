@@ -55,7 +55,7 @@ pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<
                 }
             }
         }
-        Bug::VectorLostOnRestart => super::eventual::forget_vectors(disk, &mut batch),
+        Bug::VectorLostOnRestart => super::eventual::roll_back_vectors(disk, &mut batch),
         Bug::StaleMembership => {
             let rows = disk.scan(Family::Region, &KeyRange::all(), false);
             let of_regions = |(key, _): &(Bytes, Bytes)| layout::namespace_of(key).is_none();

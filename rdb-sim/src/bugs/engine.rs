@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// `RecordNotWritten` drops one in this many record writes.
-const FORGOTTEN: u64 = 300;
+const DROP_ONE_IN: u64 = 300;
 
 /// Wraps a store's engine for the lifetime of one process.
 pub(super) struct FaultyEngine {
@@ -53,10 +53,10 @@ impl FaultyEngine {
                 false
             }
             (Bug::TruncationIgnored, Op::DeleteRange { family: Family::RaftLog, start, .. }) => {
-                !self.cuts_an_end(start)
+                !self.truncates_suffix(start)
             }
             (Bug::RecordNotWritten, Op::Put { family: Family::Data, .. }) => {
-                !(self.records.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(FORGOTTEN)
+                !(self.records.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(DROP_ONE_IN)
             }
             (bug, op) => super::switching::passes(bug, op),
         }
@@ -64,7 +64,7 @@ impl FaultyEngine {
 
     /// Whether a range delete from `start` removes a log suffix rather than a prefix: an earlier entry of the log
     /// remains.
-    fn cuts_an_end(&self, start: &[u8]) -> bool {
+    fn truncates_suffix(&self, start: &[u8]) -> bool {
         let start = Bytes::copy_from_slice(start);
         let region = start.slice(..8.min(start.len()));
         let before = KeyRange::new(region, start);
@@ -138,7 +138,7 @@ impl Engine for FaultyEngine {
         let whole = self.real.snapshot();
         match self.bug {
             Bug::RequestIdsNotInSnapshot | Bug::SnapshotIncomplete => {
-                Arc::new(Gaps { bug: self.bug, whole })
+                Arc::new(IncompleteSnapshot { bug: self.bug, whole })
             }
             _ => whole,
         }
@@ -150,12 +150,12 @@ impl Engine for FaultyEngine {
 }
 
 /// A snapshot that omits some rows.
-struct Gaps {
+struct IncompleteSnapshot {
     bug: Bug,
     whole: Arc<dyn View>,
 }
 
-impl View for Gaps {
+impl View for IncompleteSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.whole.get(family, key)
     }

@@ -64,9 +64,9 @@ pub(super) fn rewrite(
 }
 
 /// Whether `value` is an eventual record that satisfies the predicate.
-fn is_eventual(value: &[u8], is_such: impl Fn(&Record) -> bool) -> bool {
+fn is_eventual(value: &[u8], predicate: impl Fn(&Record) -> bool) -> bool {
     Record::decode(Bytes::copy_from_slice(value))
-        .is_ok_and(|record| record.origin_sequence > 0 && is_such(&record))
+        .is_ok_and(|record| record.origin_sequence > 0 && predicate(&record))
 }
 
 fn without_tombstone(op: Op<'_>) -> Op<'_> {
@@ -113,7 +113,7 @@ pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
 }
 
 /// Rolls every stored version vector back by three entries.
-pub(super) fn forget_vectors(disk: &MemoryEngine, batch: &mut WriteBatch) {
+pub(super) fn roll_back_vectors(disk: &MemoryEngine, batch: &mut WriteBatch) {
     for (key, value) in disk.scan(Family::Region, &KeyRange::all(), false).flatten() {
         if !key.get(8..).is_some_and(|rest| rest.starts_with(b"eventual/")) {
             continue;
@@ -168,17 +168,17 @@ impl LastReported {
         &self,
         region: RegionId,
         namespace: NamespaceId,
-        (told_by, told_to): (StoreId, StoreId),
+        (reporter, requester): (StoreId, StoreId),
         report: &mut EventualReport,
     ) {
-        let Some(told) = vector(&report.vector) else {
+        let Some(reported) = vector(&report.vector) else {
             return;
         };
         let mut last = self.0.lock();
-        last.insert((told_by, region, namespace), told.clone());
-        let own = last.get(&(told_to, region, namespace));
-        let less = told.meet(own.unwrap_or(&VersionVector::new()));
-        if less != told {
+        last.insert((reporter, region, namespace), reported.clone());
+        let own = last.get(&(requester, region, namespace));
+        let less = reported.meet(own.unwrap_or(&VersionVector::new()));
+        if less != reported {
             // The digest no longer matches the capped vector, so prevent it from being compared.
             report.expired_through_ms = u64::MAX;
         }

@@ -61,10 +61,10 @@ impl Forger {
     }
 
     /// Whether the receiver is leaving, according to the sender's disk.
-    fn is_retired(&self, letter: &Envelope) -> Option<bool> {
-        let disk = self.disks.lock().get(&letter.from)?.clone();
-        let row = disk.get(Family::Region, &layout::region(letter.region)).ok()??;
-        Some(RegionRow::decode(row).ok()?.retired.contains(&u32::from(letter.to.get())))
+    fn is_retired(&self, envelope: &Envelope) -> Option<bool> {
+        let disk = self.disks.lock().get(&envelope.from)?.clone();
+        let row = disk.get(Family::Region, &layout::region(envelope.region)).ok()??;
+        Some(RegionRow::decode(row).ok()?.retired.contains(&u32::from(envelope.to.get())))
     }
 }
 
@@ -73,8 +73,8 @@ impl Tap for Forger {
         None
     }
 
-    fn answer(&self, letter: &Envelope, answer: &mut Answer) {
-        match (self.bug, &letter.body, answer) {
+    fn answer(&self, envelope: &Envelope, answer: &mut Answer) {
+        match (self.bug, &envelope.body, answer) {
             (Bug::PromotedEarly, _, Ok(peer_response::Body::Status(status))) => {
                 // Only the first report of a region is used, so genuine reports take precedence.
                 status.regions.extend((1..=LAST_REGION).map(|region_id| RegionReport {
@@ -87,9 +87,9 @@ impl Tap for Forger {
                 reading.roster = None
             }
             (Bug::DrainSkipped, peer_request::Body::AskSealing(ask), answer) => {
-                let question = (letter.region, ask.namespace_id, ask.epoch, ask.promise);
+                let question = (envelope.region, ask.namespace_id, ask.epoch, ask.promise);
                 let mut responses = self.responses.lock();
-                if self.is_retired(letter) == Some(true) {
+                if self.is_retired(envelope) == Some(true) {
                     if let Some(other) = responses.get(&question) {
                         *answer = Ok(peer_response::Body::Sealing(other.clone()));
                     }

@@ -33,7 +33,7 @@ struct Intercepted {
     /// The digest of a genuine promise.
     digests: BTreeMap<Seal, Bytes>,
     /// The replicas whose requests were altered.
-    bent: BTreeSet<(Seal, StoreId)>,
+    altered: BTreeSet<(Seal, StoreId)>,
     /// The version vector that each replica last reported.
     reported: BTreeMap<(Seal, StoreId), Vec<VectorPart>>,
     /// The fence that each replica was asked to promise.
@@ -70,11 +70,11 @@ impl Promises {
                     }
                     // Emulate a merge after the promise by merging now: the replica promises the fence but holds more.
                     Bug::PromiseNotBinding if heard.digests.contains_key(&seal) => {
-                        self.go_on(region, ask, from);
+                        self.extend_fence(region, ask, from);
                     }
                     _ => return None,
                 }
-                heard.bent.insert((seal, to));
+                heard.altered.insert((seal, to));
                 None
             }
             peer_request::Body::FetchOrigins(fetch) if bug == Bug::PromiseNotBinding => {
@@ -108,15 +108,15 @@ impl Promises {
             heard.reported.insert((seal, to), reply.vector.clone());
             return;
         }
-        let is_bent = heard.bent.contains(&(seal, to));
-        if !is_bent {
+        let is_altered = heard.altered.contains(&(seal, to));
+        if !is_altered {
             heard.digests.insert(seal, reply.digest.clone());
             if bug == Bug::FenceSkipped {
                 return;
             }
         }
         let digest = heard.digests.get(&seal).cloned();
-        if let (true, Some(digest), Some(fence)) = (is_bent, digest, heard.asked.get(&(seal, to))) {
+        if let (true, Some(digest), Some(fence)) = (is_altered, digest, heard.asked.get(&(seal, to))) {
             reply.vector.clone_from(fence);
             reply.digest = digest;
             return;
@@ -132,7 +132,7 @@ impl Promises {
     }
 
     /// Extends the fence of a request to the writes on the disks of stores that do not take part in the seal.
-    fn go_on(&self, region: RegionId, ask: &mut AskSealing, holder: StoreId) {
+    fn extend_fence(&self, region: RegionId, ask: &mut AskSealing, holder: StoreId) {
         let Some(mut fence) = vector(&ask.fence) else {
             return;
         };

@@ -94,10 +94,10 @@ pub(super) fn read(bug: Bug, family: Family, key: &[u8], value: Bytes) -> Bytes 
 }
 
 /// Identifies a seal request: region, namespace, epoch, and whether it asks for a promise rather than a vector.
-type Question = (RegionId, u32, u64, bool);
+type SealRequestKey = (RegionId, u32, u64, bool);
 
 /// Identifies the seal request in this message, if `bug` affects it.
-fn short(bug: Bug, letter: &Envelope) -> Option<Question> {
+fn affected_request(bug: Bug, letter: &Envelope) -> Option<SealRequestKey> {
     let peer_request::Body::AskSealing(ask) = &letter.body else {
         return None;
     };
@@ -113,14 +113,14 @@ fn short(bug: Bug, letter: &Envelope) -> Option<Question> {
 /// The seal replies and epochs that stores have reported.
 #[derive(Default)]
 pub(super) struct Reported {
-    answers: Mutex<BTreeMap<Question, (StoreId, SealingReply)>>,
+    answers: Mutex<BTreeMap<SealRequestKey, (StoreId, SealingReply)>>,
     epochs: Mutex<BTreeMap<(StoreId, RegionId, u32), u64>>,
 }
 
 impl Reported {
     /// Returns another store's earlier reply, to be counted for this receiver as well.
-    pub(super) fn counts_already(&self, bug: Bug, letter: &Envelope) -> Option<SealingReply> {
-        let place = short(bug, letter)?;
+    pub(super) fn earlier_reply(&self, bug: Bug, letter: &Envelope) -> Option<SealingReply> {
+        let place = affected_request(bug, letter)?;
         let answers = self.answers.lock();
         let (first, reply) = answers.get(&place)?;
         (*first != letter.to).then(|| reply.clone())
@@ -128,7 +128,7 @@ impl Reported {
 
     /// Replaces every store's reply with that of the first store.
     pub(super) fn count_twice(&self, bug: Bug, letter: &Envelope, answer: &mut Answer) {
-        let Some(place) = short(bug, letter) else {
+        let Some(place) = affected_request(bug, letter) else {
             return;
         };
         let mut answers = self.answers.lock();

@@ -13,7 +13,7 @@ pub(super) struct Reported(Mutex<Intercepted>);
 
 #[derive(Default)]
 struct Intercepted {
-    told: BTreeMap<u32, RegisterStore>,
+    registrations: BTreeMap<u32, RegisterStore>,
     /// Stores whose request was counted for another store. They get a transport error, so they send it again.
     forged: BTreeSet<u32>,
 }
@@ -35,11 +35,11 @@ impl Reported {
         let id = register.member.as_ref()?.store_id;
         let mut heard = self.0.lock();
         let heard = &mut *heard;
-        let before = heard.told.insert(id, register.clone())?;
+        let before = heard.registrations.insert(id, register.clone())?;
         if before.declared == register.declared {
             return None;
         }
-        let mut others = heard.told.values();
+        let mut others = heard.registrations.values();
         let other = others.find(|other| other.declared != register.declared)?;
         let forged = RegisterStore { declared: register.declared, ..other.clone() };
         let command = Command { kind: Some(command::Kind::RegisterStore(forged)) };

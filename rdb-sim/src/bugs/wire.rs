@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// One in this many messages is forged, for bugs that would stall the cluster if all were.
-const FORGED: u64 = 40;
+const FORGE_ONE_IN: u64 = 40;
 
 /// Forges messages.
 pub(super) struct Forger {
@@ -18,7 +18,7 @@ pub(super) struct Forger {
     seen: AtomicU64,
     /// The newest leader's vote of each region.
     newest: Mutex<BTreeMap<RegionId, raft::Vote>>,
-    told: super::eventual::LastReported,
+    reported: super::eventual::LastReported,
     seals: super::switching::Reported,
     promises: super::promises::Promises,
     votes: super::votes::Reported,
@@ -30,7 +30,7 @@ impl Forger {
             bug,
             seen: AtomicU64::new(0),
             newest: Mutex::default(),
-            told: super::eventual::LastReported::default(),
+            reported: super::eventual::LastReported::default(),
             seals: super::switching::Reported::default(),
             promises: super::promises::Promises::new(disks),
             votes: super::votes::Reported::default(),
@@ -51,7 +51,7 @@ impl Forger {
     }
 
     fn now_and_then(&self) -> bool {
-        (self.seen.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(FORGED)
+        (self.seen.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(FORGE_ONE_IN)
     }
 }
 
@@ -116,7 +116,7 @@ impl Tap for Forger {
                 None
             }
             (Bug::DrainOneShort | Bug::PromiseCountedTwice, _) => {
-                let counts = self.seals.counts_already(self.bug, letter)?;
+                let counts = self.seals.earlier_reply(self.bug, letter)?;
                 Some(Ok(peer_response::Body::Sealing(counts)))
             }
             _ => None,
@@ -129,7 +129,7 @@ impl Tap for Forger {
                 for report in &mut reply.reports {
                     let namespace = NamespaceId(report.namespace_id);
                     let between = (letter.to, letter.from);
-                    self.told.trim(letter.region, namespace, between, report);
+                    self.reported.trim(letter.region, namespace, between, report);
                 }
             }
             (Bug::VotesCountedTwice, answer) => self.votes.answer(letter, answer),

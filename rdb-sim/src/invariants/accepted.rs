@@ -36,14 +36,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blaming_a_right_clock_is_seen() {
+    fn detects_a_false_clock_skew_error() {
         let one = StoreId::new(1).unwrap();
         assert!(despite_clock(one, "CLOCK_SKEW", true).is_err());
         assert!(despite_clock(one, "CLOCK_SKEW", false).is_ok());
     }
 
     #[test]
-    fn needing_a_quorum_is_seen() {
+    fn detects_a_write_that_needs_a_quorum() {
         let one = StoreId::new(1).unwrap();
         assert!(check(one, "NO_QUORUM", true, true).is_err());
         assert!(check(one, "NO_QUORUM", false, false).is_ok());

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_answers_are_seen() {
+    fn detects_different_responses() {
         let mut answers = Answers::default();
         answers.seen(b"a", "version 4".into()).unwrap();
         answers.seen(b"a", "version 4".into()).unwrap();

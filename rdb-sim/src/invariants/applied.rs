@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_much_and_too_little_are_seen() {
+    fn detects_an_uncommitted_or_decreasing_applied_index() {
         let (store, region) = (StoreId::new(1).unwrap(), RegionId(2));
         let mut applied = Applied::default();
         applied.seen(store, region, 5, 5).unwrap();

@@ -10,7 +10,7 @@ pub const NAME: &str = "clocks bounded";
 
 /// The offset that drift, skew and restarts can explain, in milliseconds. A clock jump is either half a second or at
 /// least an hour.
-const SANE_MS: u64 = 60_000;
+const MAX_AHEAD_MS: u64 = 60_000;
 
 /// Checks a timestamp from `origin` on the disk of `store`, at simulated time `now_ms`.
 ///
@@ -19,7 +19,7 @@ const SANE_MS: u64 = 60_000;
 pub fn check(store: StoreId, origin: StoreId, stamp: Timestamp, now_ms: u64) -> Result<(), String> {
     let ahead_ms = stamp.unix_ms().saturating_sub(now_ms);
     // An isolated store with a skewed clock keeps its own writes. All other stores hold them back.
-    if store == origin || ahead_ms <= SANE_MS {
+    if store == origin || ahead_ms <= MAX_AHEAD_MS {
         return Ok(());
     }
     Err(format!(
@@ -32,12 +32,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_far_future_stamp_is_seen() {
+    fn detects_a_far_future_timestamp() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let now_ms = 2_000_000_000_000;
-        let wild = Timestamp::pack(now_ms + 3_600_000, 0, two);
-        assert!(check(one, two, wild, now_ms).is_err());
-        assert!(check(two, two, wild, now_ms).is_ok());
+        let skewed = Timestamp::pack(now_ms + 3_600_000, 0, two);
+        assert!(check(one, two, skewed, now_ms).is_err());
+        assert!(check(two, two, skewed, now_ms).is_ok());
         assert!(check(one, two, Timestamp::pack(now_ms + 900, 0, two), now_ms).is_ok());
     }
 }

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_entry_is_seen() {
+    fn detects_a_changed_entry() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let mut committed = Committed::default();
         committed.seen(RegionId(1), 7, 2, 99, one).unwrap();

@@ -65,14 +65,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn different_data_at_one_vector_is_seen() {
+    fn detects_different_data_at_one_vector() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let place = (RegionId(2), NamespaceId(1), 1);
         let vector: VersionVector = [(one, 4)].into_iter().collect();
-        let mut told = Reported::default();
-        told.seen(place, &vector, 5, Digest(1), one).unwrap();
-        told.seen(place, &vector, 6, Digest(2), two).unwrap();
-        assert!(told.seen(place, &vector, 5, Digest(2), two).is_err());
+        let mut reported = Reported::default();
+        reported.seen(place, &vector, 5, Digest(1), one).unwrap();
+        reported.seen(place, &vector, 6, Digest(2), two).unwrap();
+        assert!(reported.seen(place, &vector, 5, Digest(2), two).is_err());
         assert!(in_time(None, "").is_err() && in_time(Some(3), "").is_ok());
     }
 }

@@ -63,7 +63,7 @@ mod tests {
     use rdb_types::{Record, Timestamp};
 
     #[test]
-    fn different_data_at_one_index_is_seen() {
+    fn detects_different_data_at_one_index() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let (region, namespace) = (RegionId(2), NamespaceId(1));
         let record = Record { stamp: Timestamp(9), ..Record::default() };

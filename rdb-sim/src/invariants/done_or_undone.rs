@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn standing_still_is_seen() {
+    fn detects_a_stuck_switch() {
         check(None).unwrap();
         assert!(check(Some("a region is being sealed")).is_err());
     }

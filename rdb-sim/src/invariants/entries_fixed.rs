@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_entry_and_a_gap_are_seen() {
+    fn detects_a_changed_entry_and_a_gap() {
         let one = StoreId::new(1).unwrap();
         let log = (RegionId(2), NamespaceId(1), one, 0);
         let mut entries = Entries::default();

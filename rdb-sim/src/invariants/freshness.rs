@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_answer_is_seen() {
+    fn detects_a_read_that_is_too_stale() {
         let region = RegionId(2);
         let mut freshness = Freshness::default();
         freshness.acknowledged(region, 5, 100);

@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_key_that_is_there_is_seen() {
+    fn detects_a_rejected_put_that_took_effect() {
         let refused = [4, 5].into();
         check(&refused, &[1, 2].into()).unwrap();
         assert!(check(&refused, &[1, 4].into()).is_err());

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn losses_and_resurrections_are_seen() {
+    fn detects_losses_and_resurrections() {
         let at: At = ("open", Bytes::from_static(b"k"));
         let (first, second) = (acknowledged(Some(1), 10), acknowledged(Some(2), 20));
         let gone = acknowledged(None, 30);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_expires_too_early_or_never_is_seen_while_clocks_are_right() {
+    fn detects_early_or_missed_expiry_without_clock_faults() {
         let at: At = ("open", Bytes::from_static(b"k"));
         let write = Write { ttl_ms: 5_000, ..acknowledged(Some(1), 0) };
         let expires_at_ms = write.stamp().unwrap().unix_ms() + write.ttl_ms;

@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_is_seen() {
+    fn detects_a_stale_read() {
         let mut calls = vec![
             call(Op::Write(1), Outcome::Done, 0),
             call(Op::Read, Outcome::Read(Some(1)), 10),

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_that_one_store_lists_alone_is_seen() {
+    fn detects_a_write_that_not_all_stores_list() {
         let store = |id| StoreId::new(id).unwrap();
         let row = |key: &'static str| (Bytes::from_static(key.as_bytes()), Timestamp(7));
         let mut lists = BTreeMap::from([

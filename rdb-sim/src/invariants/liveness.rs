@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn standing_still_is_seen() {
+    fn detects_a_store_that_does_not_recover() {
         check("a put", Some(400)).unwrap();
         assert!(check("a put", None).is_err());
         assert!(check("a put", Some(WITHIN_MS + 1)).is_err());

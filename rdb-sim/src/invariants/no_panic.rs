@@ -11,7 +11,7 @@ pub const NAME: &str = "no panic";
 
 thread_local! {
     /// The panic messages since [`listen`], or `None` if this thread runs no simulation.
-    static HEARD: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
+    static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 
 static HOOK: Once = Once::new();
@@ -21,7 +21,7 @@ pub fn listen() {
     HOOK.call_once(|| {
         let announce = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            let heard = HEARD.with_borrow_mut(|heard| match heard {
+            let heard = PANICS.with_borrow_mut(|heard| match heard {
                 Some(heard) => {
                     heard.push(panic.to_string());
                     true
@@ -33,12 +33,12 @@ pub fn listen() {
             }
         }));
     });
-    HEARD.set(Some(Vec::new()));
+    PANICS.set(Some(Vec::new()));
 }
 
 /// Stops recording, and returns the panic messages.
 pub fn heard() -> Vec<String> {
-    HEARD.take().unwrap_or_default()
+    PANICS.take().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_is_heard_where_somebody_listens() {
+    fn records_panics_on_the_listening_thread() {
         listen();
         let caught = std::panic::catch_unwind(|| panic!("a task ends"));
         assert!(caught.is_err());

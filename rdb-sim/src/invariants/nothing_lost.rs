@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_and_unexpected_keys_are_seen() {
+    fn detects_lost_and_unexpected_keys() {
         let puts = Puts { acknowledged: [1, 2].into(), unknown: [3].into() };
         puts.check(&[1, 2].into()).unwrap();
         puts.check(&[1, 2, 3].into()).unwrap();

@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repair_is_seen() {
+    fn detects_a_repair() {
         let one = StoreId::new(1).unwrap();
         check(one, 0).unwrap();
         assert!(check(one, 1).is_err());

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_of_an_earlier_time_is_seen() {
+    fn detects_an_entry_from_before_the_seal() {
         let one = StoreId::new(1).unwrap();
         let dot = Dot { origin: one, sequence: 7 };
         let judge = |epoch| check(one, (RegionId(2), NamespaceId(5)), dot, Epoch(epoch), Epoch(4));

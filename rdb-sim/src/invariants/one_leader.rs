@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_leader_is_seen() {
+    fn detects_a_second_leader() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let mut leaders = Leaders::default();
         leaders.seen(RegionId(1), 5, one).unwrap();

@@ -30,20 +30,20 @@ impl Modes {
     pub fn seen(
         &mut self,
         place: EpochKey,
-        way: EpochMode,
+        epoch_mode: EpochMode,
         store: StoreId,
     ) -> Result<bool, String> {
         let mut first = false;
         let (known, by) = *self.0.entry(place).or_insert_with(|| {
             first = true;
-            (way, store)
+            (epoch_mode, store)
         });
-        if known == way {
+        if known == epoch_mode {
             return Ok(first);
         }
         let (region, namespace, epoch) = place;
         Err(format!(
-            "epoch {epoch} of namespace {namespace} in region {region} is {known:?} at store {by} and {way:?} at store {store}"
+            "epoch {epoch} of namespace {namespace} in region {region} is {known:?} at store {by} and {epoch_mode:?} at store {store}"
         ))
     }
 
@@ -62,11 +62,11 @@ impl Modes {
         match self.0.get(&place) {
             // A namespace that was never switched has no row before its first write.
             None => Ok(()),
-            Some((way, _)) if way.mode != mode => Err(format!(
+            Some((epoch_mode, _)) if epoch_mode.mode != mode => Err(format!(
                 "store {store} served epoch {epoch} of namespace {namespace} in region {region} as {mode}, but the epoch is {}",
-                way.mode
+                epoch_mode.mode
             )),
-            Some((way, _)) if way.sealing && wrote => Err(format!(
+            Some((epoch_mode, _)) if epoch_mode.sealing && wrote => Err(format!(
                 "store {store} acknowledged a write in epoch {epoch} of namespace {namespace} in region {region}, in which it was being sealed"
             )),
             Some(_) => Ok(()),
@@ -79,14 +79,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_modes_of_one_epoch_are_seen() {
+    fn detects_two_modes_in_one_epoch() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let place = (RegionId(2), NamespaceId(5), 3);
-        let way = |mode, sealing| EpochMode { mode, sealing };
+        let epoch_mode = |mode, sealing| EpochMode { mode, sealing };
         let mut modes = Modes::default();
-        assert_eq!(modes.seen(place, way(Mode::Eventual, true), one), Ok(true));
-        assert_eq!(modes.seen(place, way(Mode::Eventual, true), two), Ok(false));
-        assert!(modes.seen(place, way(Mode::Strong, false), two).is_err());
+        assert_eq!(modes.seen(place, epoch_mode(Mode::Eventual, true), one), Ok(true));
+        assert_eq!(modes.seen(place, epoch_mode(Mode::Eventual, true), two), Ok(false));
+        assert!(modes.seen(place, epoch_mode(Mode::Strong, false), two).is_err());
         modes.served(place, Mode::Eventual, false, one).unwrap();
         assert!(modes.served(place, Mode::Eventual, true, one).is_err());
         assert!(modes.served(place, Mode::Strong, false, one).is_err());

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broken_promise_is_seen() {
+    fn detects_a_broken_promise() {
         let one = StoreId::new(1).unwrap();
         let at = |sequence| [(one, sequence)].into_iter().collect::<VersionVector>();
         let place = (RegionId(2), NamespaceId(5));

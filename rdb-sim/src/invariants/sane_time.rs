@@ -32,9 +32,9 @@ impl ClockReadings {
         let mut clocks: Vec<u64> =
             shown.map(|(unix_ms, at_ms)| unix_ms + now_ms.saturating_sub(*at_ms)).collect();
         clocks.sort_unstable();
-        if let Some(middle_ms) = clocks.get(clocks.len() / 2) {
+        if let Some(median_ms) = clocks.get(clocks.len() / 2) {
             self.now_ms = now_ms;
-            self.began_unix_ms = self.began_unix_ms.max(middle_ms.saturating_sub(now_ms));
+            self.began_unix_ms = self.began_unix_ms.max(median_ms.saturating_sub(now_ms));
         }
     }
 
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_wild_clock_is_seen_and_two_are_the_majority() {
+    fn detects_one_skewed_clock_but_accepts_a_majority() {
         let store = |id| StoreId::new(id).unwrap();
         let (now, hour) = (2_000_000_000_000, 3_600_000);
         let mut present = ClockReadings::default();

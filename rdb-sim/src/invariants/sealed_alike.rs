@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strangers_and_differences_are_seen() {
+    fn detects_non_participants_and_differences() {
         let (one, two, three) = (1, 2, 3).into_ids();
         let at = |sequence| [(one, sequence)].into_iter().collect::<VersionVector>();
         let records = BTreeMap::from([(Bytes::from_static(b"k"), Record::default())]);

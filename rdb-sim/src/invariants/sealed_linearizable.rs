@@ -37,7 +37,7 @@ pub fn check(
         let (number, of_key) = keys.entry(&served.key).or_insert((number, Vec::new()));
         of_key.push(Call { key: *number, ..served.call.clone() });
     }
-    let judged = keys.values().map(|(_, calls)| calls.len()).sum();
+    let checked = keys.values().map(|(_, calls)| calls.len()).sum();
     for (key, (number, of_key)) in &mut keys {
         let until = of_key.iter().filter_map(|call| call.returned_ns).max();
         let may_be = calls.iter().filter(|served| {
@@ -68,7 +68,7 @@ pub fn check(
             }
         }
     }
-    Ok(judged)
+    Ok(checked)
 }
 
 #[cfg(test)]
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_sealed_is_where_it_begins() {
+    fn the_history_starts_from_the_sealed_value() {
         let key = Bytes::from_static(b"k");
         let place = (RegionId(2), 3);
         let read = |value, at| Served {

@@ -141,7 +141,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn going_back_is_seen() {
+    fn detects_a_non_monotonic_read() {
         let at: At = ("open", Bytes::from_static(b"k"));
         let (mut session, writes) = (Session::default(), Writes::default());
         session.knows(at.clone(), Timestamp(20), false, 0);

@@ -10,8 +10,8 @@ pub const NAME: &str = "stays up";
 ///
 /// # Errors
 /// Its disk was not corrupted.
-pub fn check(store: impl std::fmt::Display, why: &str, is_damaged: bool) -> Result<(), String> {
-    match is_damaged {
+pub fn check(store: impl std::fmt::Display, why: &str, is_corrupted: bool) -> Result<(), String> {
+    match is_corrupted {
         true => Ok(()),
         false => Err(format!("store {store} stopped itself: {why}")),
     }
@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_damage_explains_it() {
+    fn only_corruption_justifies_a_stop() {
         check(1, "its disk is damaged", true).unwrap();
         assert!(check(1, "its disk is older than the cluster", false).is_err());
     }

@@ -81,7 +81,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn a_write_that_a_seal_lost_is_seen() {
+    fn detects_a_write_lost_by_a_seal() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let region = RegionId(2);
         let key = Bytes::from_static(b"k");

@@ -12,14 +12,14 @@ pub const NAME: &str = "nothing unsynced leaves";
 pub fn vector(
     store: StoreId,
     place: (RegionId, NamespaceId),
-    told: &VersionVector,
+    reported: &VersionVector,
     durable: &VersionVector,
 ) -> Result<(), String> {
-    if durable.covers(told) {
+    if durable.covers(reported) {
         return Ok(());
     }
     Err(format!(
-        "store {store} reported {told} for namespace {} in region {}, but has synced only {durable}",
+        "store {store} reported {reported} for namespace {} in region {}, but has synced only {durable}",
         place.1, place.0
     ))
 }
@@ -47,12 +47,12 @@ pub fn entry(
 ///
 /// # Errors
 /// A crash would return the store to an earlier epoch.
-pub fn epoch(store: StoreId, region: RegionId, told: u64, durable: u64) -> Result<(), String> {
-    if durable >= told {
+pub fn epoch(store: StoreId, region: RegionId, reported: u64, durable: u64) -> Result<(), String> {
+    if durable >= reported {
         return Ok(());
     }
     Err(format!(
-        "store {store} replied to a seal request in epoch {told} of region {region}, but has synced only epoch {durable}"
+        "store {store} replied to a seal request in epoch {reported} of region {region}, but has synced only epoch {durable}"
     ))
 }
 
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_synced_is_seen() {
+    fn detects_unsynced_state() {
         let one = StoreId::new(1).unwrap();
         let at = |sequence| [(one, sequence)].into_iter().collect::<VersionVector>();
         let place = (RegionId(2), NamespaceId(1));

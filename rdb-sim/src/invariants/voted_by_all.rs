@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vote_that_is_missing_is_seen() {
+    fn detects_a_missing_vote() {
         let files = |last: &[(u64, Mode)]| {
             let one = StoreId::new(1).unwrap();
             let two = StoreId::new(2).unwrap();
@@ -46,8 +46,8 @@ mod tests {
         check(&[(0, Mode::Strong), (800, Mode::Eventual)]).unwrap();
         assert!(check(&[(0, Mode::Strong)]).is_err());
         // A vote withdrawn after `from_ms` may have been counted. One withdrawn earlier may not.
-        let taken_back = |at_ms| [(0, Mode::Eventual), (at_ms, Mode::Strong)];
-        check(&taken_back(600)).unwrap();
-        assert!(check(&taken_back(400)).is_err());
+        let withdrawn = |at_ms| [(0, Mode::Eventual), (at_ms, Mode::Strong)];
+        check(&withdrawn(600)).unwrap();
+        assert!(check(&withdrawn(400)).is_err());
     }
 }

@@ -37,7 +37,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The list of stores is empty or invalid.
-pub fn connect(stores: &[String], batch: bool, cable: &Dialer) -> Result<Client, ClientError> {
+pub fn connect(stores: &[String], batch: bool, dialer: &Dialer) -> Result<Client, ClientError> {
     let options = ClientOptions {
         request_timeout: TIMEOUT,
         // Jitter uses the system RNG, which would make runs nondeterministic.
@@ -45,7 +45,7 @@ pub fn connect(stores: &[String], batch: bool, cable: &Dialer) -> Result<Client,
         batch,
         ..ClientOptions::new(stores.iter().map(|name| format!("{name}:{PORT}")))
     };
-    Client::with_dial(options, Arc::new(cable.clone()))
+    Client::with_dial(options, Arc::new(dialer.clone()))
 }
 
 /// One caller of a client that it shares with others.

@@ -175,18 +175,18 @@ impl Host {
             address: format!("{}:{PORT}", name_of(self.id)),
             http_address: format!("{}:80", name_of(self.id)),
         };
-        let cable = Arc::new(Dialer { trace: trace.clone() });
+        let dialer = Arc::new(Dialer { trace: trace.clone() });
         let (seen, bug) = (observer.clone(), self.common.bug);
         let wrap: rdb_server::server::WrapTransport =
             Box::new(move |me, inner| Watched::new(me, inner, seen, bug));
-        let edges = tasks.within(|| FrontEnds::open(setup, cable, Some(wrap)))?;
+        let front_ends = tasks.within(|| FrontEnds::open(setup, dialer, Some(wrap)))?;
         let port = Port::bind(PORT, trace.clone())
             .await
             .map_err(|error| store::StartError::Disk(format!("port {PORT}: {error}")))?;
         let (mut served, stop) = (JoinSet::new(), CancellationToken::new());
-        edges.serve(&mut served, port, &stop);
+        front_ends.serve(&mut served, port, &stop);
         trace.note(format_args!("store {}: start", self.id));
-        let core = edges.core();
+        let core = front_ends.core();
         let failure = core.failure();
         core.start();
         while failure.borrow().is_none() && !self.has_failed() {

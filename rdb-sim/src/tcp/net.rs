@@ -128,10 +128,10 @@ impl Dialer {
 
 impl server::Dial for Dialer {
     fn channel(&self, endpoint: &Endpoint) -> Channel {
-        let cable = self.clone();
+        let dialer = self.clone();
         endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
             let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-            let connecting = cable.clone().connect(address, true);
+            let connecting = dialer.clone().connect(address, true);
             async move { connecting.await.map(TokioIo::new) }
         }))
     }

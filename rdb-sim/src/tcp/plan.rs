@@ -52,7 +52,7 @@ impl fmt::Display for Planned {
 }
 
 /// The maximum latency of a healthy network, in milliseconds.
-pub const FAIR_MS: u64 = 2;
+pub const HEALTHY_LATENCY_MS: u64 = 2;
 
 /// Generates a seed's faults for `stores` and `clients`, from `from_ms` to `until_ms`.
 pub fn plan(
@@ -62,24 +62,24 @@ pub fn plan(
     from_ms: u64,
     until_ms: u64,
 ) -> Vec<Planned> {
-    let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x7c9);
-    let pause_ms = *[800, 2_000, 4_000].choose(&mut chance).unwrap_or(&2_000);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x7c9);
+    let pause_ms = *[800, 2_000, 4_000].choose(&mut rng).unwrap_or(&2_000);
     let mut planned = Vec::new();
     let mut at_ms = from_ms;
     loop {
-        at_ms += chance.random_range(pause_ms / 4..=pause_ms * 2);
+        at_ms += rng.random_range(pause_ms / 4..=pause_ms * 2);
         if at_ms >= until_ms {
             break;
         }
-        let fault = fault(&mut chance, stores, clients);
+        let fault = fault(&mut rng, stores, clients);
         let end = match &fault {
             Fault::Partition(_) | Fault::OneWay(..) | Fault::Hold(_) => Some(Fault::Mend),
-            Fault::Latency(_) => Some(Fault::Latency(FAIR_MS)),
+            Fault::Latency(_) => Some(Fault::Latency(HEALTHY_LATENCY_MS)),
             _ => None,
         };
         planned.push(Planned { at_ms, fault });
         if let Some(fault) = end {
-            let at_ms = (at_ms + chance.random_range(200..=5_000)).min(until_ms);
+            let at_ms = (at_ms + rng.random_range(200..=5_000)).min(until_ms);
             planned.push(Planned { at_ms, fault });
         }
     }
@@ -87,17 +87,17 @@ pub fn plan(
     planned
 }
 
-fn fault(chance: &mut Xoshiro256PlusPlus, stores: &[String], clients: &[String]) -> Fault {
-    let store = chance.random_range(0..stores.len());
-    let down_ms = *[50, 300, 1_500, 4_000].choose(chance).unwrap_or(&300);
-    match chance.random_range(0..100) {
-        0..22 => Fault::Partition(links(chance, store, stores, clients)),
+fn fault(rng: &mut Xoshiro256PlusPlus, stores: &[String], clients: &[String]) -> Fault {
+    let store = rng.random_range(0..stores.len());
+    let down_ms = *[50, 300, 1_500, 4_000].choose(rng).unwrap_or(&300);
+    match rng.random_range(0..100) {
+        0..22 => Fault::Partition(links(rng, store, stores, clients)),
         22..30 => {
-            let other = (store + chance.random_range(1..stores.len())) % stores.len();
+            let other = (store + rng.random_range(1..stores.len())) % stores.len();
             Fault::OneWay(stores[store].clone(), stores[other].clone())
         }
-        30..46 => Fault::Hold(links(chance, store, stores, clients)),
-        46..56 => Fault::Latency(*[20, 60, 250].choose(chance).unwrap_or(&60)),
+        30..46 => Fault::Hold(links(rng, store, stores, clients)),
+        46..56 => Fault::Latency(*[20, 60, 250].choose(rng).unwrap_or(&60)),
         56..80 => Fault::Kill { store, down_ms },
         _ => Fault::PowerCut { store, down_ms },
     }
@@ -105,7 +105,7 @@ fn fault(chance: &mut Xoshiro256PlusPlus, stores: &[String], clients: &[String])
 
 /// Picks some of a store's links: to the other stores, to the clients, to all hosts, or to one store.
 fn links(
-    chance: &mut Xoshiro256PlusPlus,
+    rng: &mut Xoshiro256PlusPlus,
     store: usize,
     stores: &[String],
     clients: &[String],
@@ -114,11 +114,11 @@ fn links(
         let others = stores.iter().enumerate().filter(|(at, _)| *at != store);
         others.map(|(_, name)| name).collect::<Vec<_>>()
     };
-    let ends: Vec<&String> = match chance.random_range(0..4) {
+    let ends: Vec<&String> = match rng.random_range(0..4) {
         0 => others(),
         1 => clients.iter().collect(),
         2 => others().into_iter().chain(clients).collect(),
-        _ => others().choose(chance).copied().into_iter().collect(),
+        _ => others().choose(rng).copied().into_iter().collect(),
     };
     let link = |end: &String| (stores[store].clone(), end.clone());
     ends.into_iter().map(link).collect()

@@ -31,7 +31,7 @@ impl World {
             }
             Fault::CrashAtSync { store, point, after, down_ms } => {
                 self.down.insert(*store, Duration::from_millis(*down_ms));
-                self.on_disk(*store, |orders| orders.stop_at = Some((*point, *after)));
+                self.on_disk(*store, |settings| settings.stop_at = Some((*point, *after)));
             }
             Fault::CrashAfterVote { store, after, down_ms } => {
                 self.down.insert(*store, Duration::from_millis(*down_ms));
@@ -54,7 +54,7 @@ impl World {
                     self.eventual_ledger.set_full(*id, *full);
                 }
             }
-            Fault::SlowDisk(id, us) => self.on_disk(*id, |orders| orders.sync_us = *us),
+            Fault::SlowDisk(id, us) => self.on_disk(*id, |settings| settings.sync_us = *us),
             Fault::FlipBit { store, place, nth } => {
                 let family = match place {
                     CorruptionSite::Record => Family::Data,
@@ -73,7 +73,7 @@ impl World {
             Fault::ClockJump(id, by_ms) => {
                 // A smaller jump holds no stream. The threshold is twice the allowed skew.
                 if by_ms.unsigned_abs() > 1_000 {
-                    self.wild.insert(*id);
+                    self.skewed.insert(*id);
                 }
                 if *by_ms > 1_000 {
                     self.far_ahead.insert(*id);
@@ -174,7 +174,7 @@ impl World {
             self.crash(id, Keep::Everything, Duration::ZERO).await;
             if let Some(store) = self.stores.get(&id) {
                 store.disk.engine.mend();
-                self.switches.mended(id);
+                self.switches.repaired(id);
             }
         }
     }
@@ -196,7 +196,7 @@ impl World {
         for (id, store) in &self.stores {
             store.disk.engine.set_full(false);
             self.eventual_ledger.set_full(*id, false);
-            store.disk.order(|orders| *orders = DiskSettings::HEALTHY);
+            store.disk.order(|settings| *settings = DiskSettings::HEALTHY);
             if store.disk.engine.is_failing() {
                 with_failed_sync.push(*id);
             }

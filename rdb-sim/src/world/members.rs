@@ -133,7 +133,7 @@ impl World {
     }
 
     /// Keeps replaced stores partitioned, and checks the voters.
-    pub(super) fn look_at_members(&mut self) {
+    pub(super) fn check_members(&mut self) {
         self.operator.isolated.retain(|(_, until)| *until > Instant::now());
         self.network.isolate(self.operator.isolated.iter().map(|(store, _)| *store).collect());
         let running = self.stores.values().filter_map(SimStore::process);
@@ -165,7 +165,7 @@ impl World {
                 Some(_) => settled_since = Instant::now(),
                 None => {}
             }
-            self.live_until(Instant::now() + OBSERVE_INTERVAL).await;
+            self.advance_until(Instant::now() + OBSERVE_INTERVAL).await;
         }
     }
 

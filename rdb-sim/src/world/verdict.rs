@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 impl World {
     /// Heals all faults, and checks the client histories and the stores' data.
-    pub(super) async fn heal_and_judge(&mut self, clients: &mut JoinSet<()>) -> EventualCoverage {
+    pub(super) async fn heal_and_check(&mut self, clients: &mut JoinSet<()>) -> EventualCoverage {
         self.heal().await;
         if self.options.members {
             self.settle_members().await;
@@ -69,8 +69,8 @@ impl World {
     /// Waits until every store has reported its quarantined writes to the others.
     async fn tell(&mut self) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
-        while self.stores.values().any(has_untold) && Instant::now() < give_up {
-            self.live_until(Instant::now() + OBSERVE_INTERVAL).await;
+        while self.stores.values().any(has_unreported_quarantine) && Instant::now() < give_up {
+            self.advance_until(Instant::now() + OBSERVE_INTERVAL).await;
         }
     }
 
@@ -102,11 +102,11 @@ impl World {
             if why.is_none() || took_ms >= done_or_undone::WITHIN_MS {
                 // An isolated store wrote with a skewed clock. The others hold its writes back, yet it still responds,
                 // so no seal can complete without them (docs/limits.md).
-                let by_design = !self.wild.is_empty() && SwitchObserver::is_held(&running);
+                let by_design = !self.skewed.is_empty() && SwitchObserver::is_held(&running);
                 let why = why.filter(|_| !by_design);
                 return self.switches.settled(took_ms, why.as_deref());
             }
-            self.live_until(Instant::now() + Duration::from_millis(50)).await;
+            self.advance_until(Instant::now() + Duration::from_millis(50)).await;
         }
     }
 
@@ -116,7 +116,7 @@ impl World {
         loop {
             let running = self.door.running();
             let (differs, held) =
-                self.eventual.differing(&running, self.ids.len(), !self.wild.is_empty());
+                self.eventual.differing(&running, self.ids.len(), !self.skewed.is_empty());
             let took_ms = began.elapsed().as_millis() as u64;
             let late = took_ms >= convergence::WITHIN_MS;
             let Some(why) = differs.filter(|_| !late || held == 0) else {
@@ -131,7 +131,7 @@ impl World {
                 self.findings.check(convergence::NAME, verdict);
                 return EventualCoverage::default();
             }
-            self.live_until(Instant::now() + Duration::from_millis(50)).await;
+            self.advance_until(Instant::now() + Duration::from_millis(50)).await;
         }
     }
 
@@ -146,19 +146,19 @@ impl World {
                     tokio::spawn(async move { workload::probe(&door, &ledger, id).await });
                 // Meanwhile, keep restarting stores that stop or are due.
                 while !probe.is_finished() {
-                    self.live_until(Instant::now() + Duration::from_millis(10)).await;
+                    self.advance_until(Instant::now() + Duration::from_millis(10)).await;
                 }
                 match (&mut probe).await {
                     Ok(Ok(())) => {
                         took_ms = Some(healed.elapsed().as_millis() as u64);
                         break;
                     }
-                    Ok(Err(refusal)) => {
-                        refused = format!(" ({}: {})", refusal.reason, refusal.message);
+                    Ok(Err(error)) => {
+                        refused = format!(" ({}: {})", error.reason, error.message);
                     }
                     Err(_) => {}
                 }
-                self.live_until(Instant::now() + Duration::from_millis(50)).await;
+                self.advance_until(Instant::now() + Duration::from_millis(50)).await;
             }
             if took_ms.is_none() {
                 refused.push_str(&self.standing());
@@ -170,14 +170,14 @@ impl World {
 
     /// Describes each region's Raft state on each store, to help diagnose a stuck run.
     fn standing(&self) -> String {
-        let mut told = String::new();
+        let mut text = String::new();
         for (id, store) in &self.stores {
             let Some(process) = store.process() else {
                 continue;
             };
             for peer in process.core.manager().peers() {
                 let report = peer.report();
-                told.push_str(&format!(
+                text.push_str(&format!(
                     "; store {id}, region {}: term {}, leader {}, committed {}, applied {}, {} waiting",
                     peer.id(),
                     report.term,
@@ -188,17 +188,17 @@ impl World {
                 ));
             }
         }
-        told
+        text
     }
 
     /// Waits until the cluster is idle, then reads and compares all data on every store.
     async fn settle(&mut self, converged: bool) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
-        self.live_until(Instant::now() + Duration::from_secs(1)).await;
+        self.advance_until(Instant::now() + Duration::from_secs(1)).await;
         for id in self.ids.clone() {
             let read = workload::read_all(&self.door, &self.ledger, id, give_up).await;
-            if let Err(refusal) = read {
-                let CallError { reason, message, .. } = refusal;
+            if let Err(error) = read {
+                let CallError { reason, message, .. } = error;
                 let what = format!("read failed at store {id}: {reason}: {message}");
                 self.findings.report(liveness::NAME, what);
             }
@@ -218,14 +218,14 @@ impl World {
     }
 }
 
-fn has_untold(store: &SimStore) -> bool {
+fn has_unreported_quarantine(store: &SimStore) -> bool {
     let Some(process) = store.process() else {
         return false;
     };
     let tables = process.core.namespaces().tables();
     process.core.manager().data_peers().iter().any(|peer| {
         tables.namespaces.keys().any(|namespace| {
-            let untold = layout::all_untold(peer.id(), *namespace);
+            let untold = layout::all_unreported(peer.id(), *namespace);
             let mut rows = store.disk.engine.scan(Family::Conflicts, &untold, false);
             rows.next().is_some()
         })

@@ -31,7 +31,7 @@ pub(super) fn replacement(answer: &ClusterStatusResponse, id: u32) -> String {
 }
 
 impl Verdict {
-    pub(super) fn of_changing(&mut self, store: &StoreSummary) {
+    pub(super) fn report_membership_change(&mut self, store: &StoreSummary) {
         let ((id, address), state) = (name(store), member_state_name(store.state()));
         let advice = match (store.reachable, store.state()) {
             (true, _) => ": `flaredb member list` shows its progress".to_owned(),
@@ -48,7 +48,7 @@ impl Verdict {
         self.degraded.push(format!("store {id} at {address} is {state}{advice}"));
     }
 
-    pub(super) fn of_corruption(
+    pub(super) fn check_corruption(
         &mut self,
         answer: &ClusterStatusResponse,
         store: &StoreSummary,

@@ -76,7 +76,7 @@ fn verb<'a>(stores: &[u32], one: &'a str, several: &'a str) -> &'a str {
     if stores.len() == 1 { one } else { several }
 }
 
-pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Findings {
+pub(super) fn mode_findings(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Findings {
     // During a switch, compare with the target mode.
     let wanted = if row.target == 0 { row.mode } else { row.target };
     let is_switching = row.attempt > row.settled_attempt;
@@ -91,13 +91,13 @@ pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fi
         }
         // Each store reports its own mismatches, and the meta leader reports those of all stores. During a switch, the
         // switch's finding names the stores that it waits for.
-        let told = answer.stores.iter().flat_map(|store| &store.status);
-        let mut told = told.flat_map(|status| &status.mismatches);
-        match told.find(|it| it.namespace_id == row.id && it.store_id == id) {
+        let reported = answer.stores.iter().flat_map(|store| &store.status);
+        let mut reported = reported.flat_map(|status| &status.mismatches);
+        match reported.find(|it| it.namespace_id == row.id && it.store_id == id) {
             _ if is_switching => {}
             None => {}
             // The declared mode of an unreachable store is known too.
-            Some(told) if told.applies.is_empty() => declares.push(id),
+            Some(reported) if reported.applies.is_empty() => declares.push(id),
             Some(_) => follows.push(id),
         }
     }
@@ -146,7 +146,7 @@ pub(super) fn of_modes(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Fi
     found
 }
 
-pub(super) fn of_switch(switch: &Switch<'_>) -> Findings {
+pub(super) fn switch_findings(switch: &Switch<'_>) -> Findings {
     let Switch { row, for_ms, .. } = switch;
     let name = &row.name;
     let waits = match (&*switch.waiting_for, &*switch.why) {
@@ -158,19 +158,19 @@ pub(super) fn of_switch(switch: &Switch<'_>) -> Findings {
         true => format!("rolling back to {}", mode(row.mode)),
         false => format!("switching from {} to {}", mode(row.mode), mode(row.target)),
     };
-    let told = format!("namespace {name} has been {what} for {}{waits}", age(*for_ms));
+    let reported = format!("namespace {name} has been {what} for {}{waits}", age(*for_ms));
     let found = if *for_ms < STUCK_MS {
-        (Kind::Switches, told)
+        (Kind::Switches, reported)
     } else if switch.undone {
         let text = "it cannot finish until its regions have a quorum; start the missing stores";
-        (Kind::Stuck, format!("{told}: {text}"))
+        (Kind::Stuck, format!("{reported}: {text}"))
     } else {
         let missing = match &*switch.waiting_for {
             [one] => one.to_string(),
             _ => "ID".to_owned(),
         };
         let text = format!(
-            "{told}: start the stores that it waits for, or let them catch up; otherwise proceed \
+            "{reported}: start the stores that it waits for, or let them catch up; otherwise proceed \
              without a store (`flaredb ns set-mode {name} {} --accept-missing {missing}`) or \
              cancel the switch (`flaredb ns set-mode {name} --cancel`)",
             mode(row.target)
@@ -180,7 +180,7 @@ pub(super) fn of_switch(switch: &Switch<'_>) -> Findings {
     vec![found]
 }
 
-pub(super) fn of_replica(row: &NamespaceRow, replica: &lag::Replica) -> Findings {
+pub(super) fn replica_findings(row: &NamespaceRow, replica: &lag::Replica) -> Findings {
     let (name, store) = (&row.name, replica.store);
     let mut found = Findings::new();
     if replica.differs {
@@ -225,7 +225,7 @@ pub(super) fn of_replica(row: &NamespaceRow, replica: &lag::Replica) -> Findings
 }
 
 /// Reports the entries now in the conflict logs. All replicas eventually list the same entries.
-pub(super) fn of_conflicts(answer: &ClusterStatusResponse) -> Findings {
+pub(super) fn conflict_findings(answer: &ClusterStatusResponse) -> Findings {
     let mut found = Findings::new();
     for row in answer.namespaces.iter().filter(|row| !row.deleted) {
         let listed = total(answer, row.id, |it| it.conflicts);

@@ -13,7 +13,7 @@ const EXPIRING_MS: u64 = 14 * 24 * HOUR_MS;
 /// Reports the tokens that are close to their expiry, on either side of it, closest first.
 ///
 /// The warning period scales with the time to live, so that a token that is rotated daily is no permanent problem.
-pub(super) fn of_tokens(answer: &ClusterStatusResponse) -> Findings {
+pub(super) fn token_findings(answer: &ClusterStatusResponse) -> Findings {
     let now_ms = now_ms(answer);
     let tokens = answer.token_expiries.iter();
     let tokens = tokens.map(|token| (token.expires_at_ms.abs_diff(now_ms), token));
@@ -39,7 +39,7 @@ pub(super) fn of_tokens(answer: &ClusterStatusResponse) -> Findings {
 }
 
 impl Verdict {
-    pub(super) fn of_security(&mut self, answer: &ClusterStatusResponse) {
+    pub(super) fn check_security(&mut self, answer: &ClusterStatusResponse) {
         let (mut plaintext, mut open) = (Vec::new(), Vec::new());
         for store in &answer.stores {
             let (id, status) = (name(store).0, store.status.as_ref());

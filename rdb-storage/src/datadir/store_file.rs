@@ -94,7 +94,7 @@ impl StoreIdentity {
         let text = std::str::from_utf8(text).map_err(|error| {
             let good = &text[..error.valid_up_to()];
             let line = 1 + good.iter().filter(|byte| **byte == b'\n').count();
-            damaged(line, "not text")
+            corrupt(line, "not text")
         })?;
         let mut lines = Lines::new(text);
         let format_version: u64 = lines.number("format_version")?;
@@ -102,7 +102,7 @@ impl StoreIdentity {
             return Err(ParseError::Newer { found: format_version });
         }
         if format_version < 1 {
-            return Err(damaged(lines.line, "unknown format version"));
+            return Err(corrupt(lines.line, "unknown format version"));
         }
         if format_version < OLDEST_VERSION {
             return Err(ParseError::Older { found: format_version });
@@ -112,21 +112,21 @@ impl StoreIdentity {
             store_id: lines.number("store_id")?,
             store_uuid: lines
                 .uuid("store_uuid")?
-                .ok_or_else(|| damaged(lines.line, "store_uuid is empty"))?,
+                .ok_or_else(|| corrupt(lines.line, "store_uuid is empty"))?,
             cluster_id: lines.uuid("cluster_id")?,
             created_unix_s: lines.number("created_unix_s")?,
             initialised: match lines.field("initialised")? {
                 "true" => true,
                 "false" => false,
-                _ => return Err(damaged(lines.line, "initialised is neither true nor false")),
+                _ => return Err(corrupt(lines.line, "initialised is neither true nor false")),
             },
         };
         let covered = &text[..lines.offset];
         if lines.quoted("checksum")? != checksum(covered) {
-            return Err(damaged(lines.line, "the checksum does not match the lines above"));
+            return Err(corrupt(lines.line, "the checksum does not match the lines above"));
         }
         if lines.offset != text.len() {
-            return Err(damaged(lines.line + 1, "nothing may follow the checksum"));
+            return Err(corrupt(lines.line + 1, "nothing may follow the checksum"));
         }
         Ok(identity)
     }
@@ -136,7 +136,7 @@ fn checksum(lines: &str) -> String {
     format!("{:016x}", xxh3_64(lines.as_bytes()))
 }
 
-fn damaged(line: usize, what: impl Into<String>) -> ParseError {
+fn corrupt(line: usize, what: impl Into<String>) -> ParseError {
     ParseError::Damaged { line, what: what.into() }
 }
 
@@ -159,7 +159,7 @@ impl<'a> Lines<'a> {
             let rest = &self.text[self.offset..];
             self.line += 1;
             let Some(end) = rest.find('\n') else {
-                return Err(damaged(self.line, format!("{name} is missing")));
+                return Err(corrupt(self.line, format!("{name} is missing")));
             };
             self.offset += end + 1;
             let line = &rest[..end];
@@ -167,7 +167,7 @@ impl<'a> Lines<'a> {
                 continue;
             }
             return line.strip_prefix(name).and_then(|rest| rest.strip_prefix(" = ")).ok_or_else(
-                || damaged(self.line, format!("expected {name} = ..., found: {line}")),
+                || corrupt(self.line, format!("expected {name} = ..., found: {line}")),
             );
         }
     }
@@ -177,13 +177,13 @@ impl<'a> Lines<'a> {
         value
             .strip_prefix('"')
             .and_then(|value| value.strip_suffix('"'))
-            .ok_or_else(|| damaged(self.line, format!("{name} is not in quotes")))
+            .ok_or_else(|| corrupt(self.line, format!("{name} is not in quotes")))
     }
 
     fn number<N: std::str::FromStr>(&mut self, name: &str) -> Result<N, ParseError> {
         self.field(name)?
             .parse()
-            .map_err(|_| damaged(self.line, format!("{name} is not a number in its range")))
+            .map_err(|_| corrupt(self.line, format!("{name} is not a number in its range")))
     }
 
     fn uuid(&mut self, name: &str) -> Result<Option<Uuid>, ParseError> {
@@ -191,7 +191,7 @@ impl<'a> Lines<'a> {
             "" => Ok(None),
             value => Uuid::parse_str(value)
                 .map(Some)
-                .map_err(|error| damaged(self.line, format!("{name} is not a UUID: {error}"))),
+                .map_err(|error| corrupt(self.line, format!("{name} is not a UUID: {error}"))),
         }
     }
 }
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn identity_round_trips() {
         for identity in [identity(), StoreIdentity::new(u32::MAX, u64::MAX)] {
             let text = identity.to_text();
             assert_eq!(StoreIdentity::parse(text.as_bytes()), Ok(identity));

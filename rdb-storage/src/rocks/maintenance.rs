@@ -63,7 +63,7 @@ impl Database {
             let free_bytes = FREE_BUFFERS * self.write_buffer_bytes;
             stop()
                 || state.found_corruption.load(Ordering::Relaxed)
-                || self.has_room_for("compacting", free_bytes).is_err()
+                || self.check_disk_space("compacting", free_bytes).is_err()
         };
         let written = self.written_bytes.load(Ordering::Relaxed);
         let recent = written.saturating_sub(state.written_at_pass.swap(written, Ordering::Relaxed));
@@ -119,7 +119,7 @@ impl Database {
                 return Ok(());
             }
             let memory = self.property(family, properties::SIZE_ALL_MEM_TABLES);
-            self.has_room_for("flushing", memory as usize)?;
+            self.check_disk_space("flushing", memory as usize)?;
             self.flush(family)?;
         }
         let mut files = Vec::new();

@@ -63,7 +63,7 @@ const MIN_TOTAL_WAL_BYTES: u64 = 64 << 20;
 /// The number of level-0 files that triggers a compaction, which rewrites the base level. Fewer suffice if they are as
 /// large as that level. Compressible data yields files of 1-2 MiB, so RocksDB's default of 4 rewrites the level to add
 /// an eighth of its size.
-const FLUSHES_MERGED_TOGETHER: i32 = 8;
+const LEVEL0_COMPACTION_TRIGGER: i32 = 8;
 
 /// The smallest useful write buffer.
 const MIN_WRITE_BUFFER_BYTES: usize = 1 << 20;
@@ -174,7 +174,7 @@ impl Settings {
         cf.set_target_file_size_base(file_bytes);
         cf.set_max_bytes_for_level_base(4 * file_bytes);
         if matches!(family, Family::Data | Family::RequestIds | Family::OriginLog) {
-            cf.set_level_zero_file_num_compaction_trigger(FLUSHES_MERGED_TOGETHER);
+            cf.set_level_zero_file_num_compaction_trigger(LEVEL0_COMPACTION_TRIGGER);
         }
         match family {
             // These families serve point reads, often of absent keys (create-if-absent, new request ids). A Bloom
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn each_part_of_the_cache_has_room_for_filters_of_several_files() {
+    fn cache_shards_fit_the_filters_of_several_files() {
         for (mib, bits) in [(0, 0), (4, 0), (16, 1), (32, 2), (100, 3), (4096, 6)] {
             assert_eq!(cache_shard_bits(mib << 20), bits, "{mib} MiB");
         }

@@ -22,7 +22,7 @@ use std::{ffi::c_int, mem::ManuallyDrop, ops::Deref};
 use parking_lot::RwLock;
 
 /// Whether the process is exiting. Read-locked while a database is opened or closed.
-static ENDING: RwLock<bool> = RwLock::new(false);
+static EXITING: RwLock<bool> = RwLock::new(false);
 
 unsafe extern "C" {
     safe fn atexit(callback: extern "C" fn()) -> c_int;
@@ -31,19 +31,19 @@ unsafe extern "C" {
 
 /// Exits immediately, without closing, writing or waiting for anything. No destructors run, so other threads cannot
 /// touch destroyed state. Use it when the disk must not be written again.
-pub fn end_at_once(code: u8) -> ! {
+pub fn exit_immediately(code: u8) -> ! {
     _exit(code.into())
 }
 
 /// The exit handler. Waits for opens and closes in progress, and prevents new ones.
 extern "C" fn end() {
-    *ENDING.write() = true;
+    *EXITING.write() = true;
 }
 
 /// Runs `action` and blocks process exit until it returns. Returns `None` without running it if the process is already
 /// exiting.
 pub(super) fn before_exit<T>(action: impl FnOnce() -> T) -> Option<T> {
-    let ending = ENDING.read();
+    let ending = EXITING.read();
     let done = (!*ending).then(action);
     // Handlers and destructors run in reverse order of registration, and RocksDB creates some statics lazily, so
     // register again each time. A failed registration only loses this protection.

@@ -122,7 +122,7 @@ impl Database {
         Box::new(RocksScan {
             database: self,
             iterator: None,
-            moment: snapshot.map_or_else(|| Moment::Own(self.db.snapshot()), Moment::Of),
+            moment: snapshot.map_or_else(|| ScanSnapshot::Own(self.db.snapshot()), ScanSnapshot::Of),
             family,
             range: range.clone(),
             reverse,
@@ -138,7 +138,7 @@ impl Database {
 type Row = Result<(Bytes, Bytes), StorageError>;
 
 /// The snapshot that a scan reads. It stays the same when the scan replaces its iterator.
-enum Moment<'a> {
+enum ScanSnapshot<'a> {
     Own(Snapshot<'a>),
     Of(&'a Snapshot<'a>),
 }
@@ -159,7 +159,7 @@ struct RocksScan<'a> {
     database: &'a Database,
     /// Declared before `moment`, so that it is dropped first.
     iterator: Option<DBRawIterator<'a>>,
-    moment: Moment<'a>,
+    moment: ScanSnapshot<'a>,
     family: Family,
     range: KeyRange,
     reverse: bool,
@@ -181,8 +181,8 @@ impl<'a> RocksScan<'a> {
         }
         let mut options = ReadOptions::default();
         options.set_snapshot(match &self.moment {
-            Moment::Own(snapshot) => snapshot,
-            Moment::Of(snapshot) => snapshot,
+            ScanSnapshot::Own(snapshot) => snapshot,
+            ScanSnapshot::Of(snapshot) => snapshot,
         });
         options.fill_cache(self.fills_cache);
         if self.phase == Phase::Cached {

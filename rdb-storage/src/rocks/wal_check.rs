@@ -35,7 +35,7 @@ use crate::StorageError;
 /// [`StorageError::Corruption`] with the file and offset, or the directory cannot be read.
 pub fn check_directory(path: &Path) -> Result<(), StorageError> {
     for file in log_files(path)? {
-        if let Some(damage) = find_damage(&file, false)? {
+        if let Some(damage) = find_corruption(&file, false)? {
             return Err(damage.into_error(&file));
         }
     }
@@ -47,9 +47,9 @@ pub fn check_directory(path: &Path) -> Result<(), StorageError> {
 ///
 /// # Errors
 /// The directory cannot be read.
-pub fn locate_damage(path: &Path) -> Result<Option<StorageError>, StorageError> {
+pub fn locate_corruption(path: &Path) -> Result<Option<StorageError>, StorageError> {
     for file in log_files(path)? {
-        if let Some(damage) = find_damage(&file, true)? {
+        if let Some(damage) = find_corruption(&file, true)? {
             return Ok(Some(damage.into_error(&file)));
         }
     }
@@ -73,7 +73,7 @@ impl CorruptRecord {
 }
 
 /// Finds the first corrupt record in the log file at `path`. See [`scan`].
-pub(super) fn find_damage(
+pub(super) fn find_corruption(
     path: &Path,
     checksums: bool,
 ) -> Result<Option<CorruptRecord>, StorageError> {
@@ -99,7 +99,7 @@ fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<CorruptRecor
                     let offset = block_offset + position as u64;
                     return Ok(Some(CorruptRecord { offset, what }));
                 }
-                Walk::Strange { position: at, what } => {
+                Walk::Suspect { position: at, what } => {
                     strange = Some(CorruptRecord { offset: block_offset + at as u64, what });
                     position = at + 1;
                 }
@@ -127,7 +127,7 @@ enum Walk {
     /// A header that a crash cannot cause.
     Damaged { position: usize, what: String },
     /// A header that a crash can cause, provided that no valid record follows.
-    Strange { position: usize, what: String },
+    Suspect { position: usize, what: String },
 }
 
 fn walk(block: &[u8], checksums: bool) -> Walk {
@@ -144,7 +144,7 @@ fn walk(block: &[u8], checksums: bool) -> Walk {
         }
         if header.kind == 0 && header.length == 0 {
             let what = "the header is empty".to_owned();
-            return Walk::Strange { position, what };
+            return Walk::Suspect { position, what };
         }
         let Some(record) = rest.get(..HEADER_BYTES + header.length) else {
             if header.matches(&rest[HEADER_BYTES - 1..]) {
@@ -156,7 +156,7 @@ fn walk(block: &[u8], checksums: bool) -> Walk {
                 header.length,
                 rest.len() - HEADER_BYTES
             );
-            return Walk::Strange { position, what };
+            return Walk::Suspect { position, what };
         };
         if checksums && !header.matches(&record[HEADER_BYTES - 1..]) {
             let what = "the checksum of the record does not match".to_owned();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_length_is_damage_also_in_the_last_record() {
+    fn wrong_length_is_corruption_even_in_the_last_record() {
         let mut bytes = log();
         bytes[5] ^= 0x40;
         assert_eq!(damage(&bytes), Some(0));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn an_emptied_header_before_a_good_record_is_damage() {
+    fn zeroed_header_before_a_valid_record_is_corruption() {
         let mut bytes = log();
         bytes[..HEADER_BYTES].fill(0);
         assert_eq!(damage(&bytes), Some(0));
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recycled_type_is_damage() {
+    fn recycled_record_type_is_corruption() {
         for kind in [5, 8, 11, 131] {
             let mut bytes = log();
             bytes[107 + 6] = kind;

@@ -52,7 +52,7 @@ pub(super) fn discard_wrong_length(path: &Path) -> Result<bool, StorageError> {
     };
     // A corrupt file cannot show that nothing is missing.
     for file in [before, newest] {
-        if wal_check::find_damage(file, true)?.is_some() {
+        if wal_check::find_corruption(file, true)?.is_some() {
             return Ok(false);
         }
     }
@@ -86,7 +86,7 @@ pub(super) fn discard_after_lost_tail(path: &Path, report: &str) -> Result<bool,
     let Some(next) = later.first() else {
         return Ok(false);
     };
-    if !tracked_synced_lengths(path)? || wal_check::find_damage(torn, true)?.is_some() {
+    if !tracked_synced_lengths(path)? || wal_check::find_corruption(torn, true)?.is_some() {
         return Ok(false);
     }
     let Some(note) = contents(next)?.note else {
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_was_never_reached_is_forgotten() {
+    fn unreached_predecessor_length_is_discarded() {
         let whole = two();
         assert_eq!(whole.len(), 98);
         assert!(is_emptied(&whole, &note(4, 150, 18), &[]));
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_predecessor_that_lost_a_batch_is_not() {
+    fn predecessor_that_lost_a_batch_is_not_repaired() {
         let whole = two();
         for cut in 0..whole.len() {
             assert!(!is_emptied(&whole[..cut], &note(4, 98, 18), &[]), "cut at {cut}");
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_anywhere_proves_nothing() {
+    fn corrupt_predecessor_is_not_repaired() {
         let whole = two();
         for position in 0..whole.len() {
             let mut bytes = whole.clone();

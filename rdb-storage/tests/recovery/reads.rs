@@ -74,7 +74,7 @@ async fn only_a_miss_leaves_the_runtime() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_scan_keeps_its_place_and_its_moment_across_a_miss() {
+async fn scan_keeps_its_position_and_snapshot_across_a_miss() {
     for reverse in [false, true] {
         let (engine, _guard) = cold();
         let range = KeyRange::new(key(10), key(ROWS - 10));
@@ -95,7 +95,7 @@ async fn a_scan_keeps_its_place_and_its_moment_across_a_miss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn after_a_miss_the_engine_names_what_to_load() {
+async fn uncached_keys_are_reported_after_a_miss() {
     let (engine, _guard) = cold();
     let keys = [0, 1000, 2000, ROWS].map(key);
     let uncached = || engine.uncached(&mut keys.iter().cloned());

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_store_that_is_right_passes() {
+    async fn a_correct_store_passes() {
         let calls = checked(Defect::None).await.unwrap();
         assert!(calls.len() > 800, "{}", summarize(&calls));
         assert!(calls.iter().all(|call| call.outcome != Outcome::Unknown));

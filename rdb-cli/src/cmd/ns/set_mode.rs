@@ -66,30 +66,30 @@ impl SetMode {
             wait: !self.no_wait,
             cancel: self.cancel,
         };
-        let mut changes = ask(client, &request).await.map_err(may_be_asked_for)?;
+        let mut changes = request_switch(client, &request).await.map_err(note_may_have_started)?;
         if self.dry_run {
             return show_plan(shared, &mut changes).await;
         }
         let mut screen = Screen::new(shared);
-        let (mut heard, mut is_asked_for) = (Instant::now(), false);
+        let (mut heard, mut is_accepted) = (Instant::now(), false);
         let ended = loop {
             // The store sends each change only once. A change that was debounced is reported once it has lasted.
             let next = tokio::select! {
                 next = changes.next() => next,
                 () = tokio::time::sleep(DEBOUNCE) => {
-                    screen.look_again()?;
+                    screen.refresh()?;
                     continue;
                 }
             };
             let lost = match next {
                 Ok(Some(mut change)) => {
-                    if change.nothing_to_cancel && is_asked_for {
+                    if change.nothing_to_cancel && is_accepted {
                         // This command's first request cancelled it, before its store failed.
                         (change.nothing_to_cancel, change.why) = (false, String::new());
                     } else if change.nothing_to_cancel {
                         change.step = "nothing to cancel".to_owned();
                     }
-                    (heard, is_asked_for) = (Instant::now(), true);
+                    (heard, is_accepted) = (Instant::now(), true);
                     screen.add(change)?;
                     continue;
                 }
@@ -103,7 +103,7 @@ impl SetMode {
             };
             let again = match lost {
                 Some(error) if !is_store_lost(&error) => Err(error),
-                _ => ask_until(client, &request, heard + shared.timeout).await,
+                _ => request_until(client, &request, heard + shared.timeout).await,
             };
             match again {
                 Ok(again) => changes = again,
@@ -111,9 +111,9 @@ impl SetMode {
                     // The last progress report is not a result, so do not print it as one.
                     screen.last = None;
                     let is_lost = is_store_lost(&error);
-                    let error = match is_asked_for && is_lost {
+                    let error = match is_accepted && is_lost {
                         true => goes_on(error),
-                        false => may_be_asked_for(error),
+                        false => note_may_have_started(error),
                     };
                     break Err(error.into());
                 }
@@ -126,20 +126,20 @@ impl SetMode {
 
 /// Sends the request to any store. Retrying is safe: a repeated request joins a switch that a failed store may have
 /// started.
-async fn ask(
+async fn request_switch(
     client: &Client,
     request: &UpdateNamespaceModeRequest,
 ) -> Result<ModeChanges, ClientError> {
-    let mut asked_again = 0;
+    let mut retries = 0;
     loop {
         match client.update_mode(request.clone()).await {
             // Those that are away are not there at once again.
             Err(error)
                 if is_store_lost(&error)
                     && error.outcome == Outcome::Unknown
-                    && asked_again < MAX_RETRIES =>
+                    && retries < MAX_RETRIES =>
             {
-                asked_again += 1;
+                retries += 1;
             }
             answered => return answered,
         }
@@ -147,7 +147,7 @@ async fn ask(
 }
 
 /// Retries after store failures until a store responds or `until` passes.
-async fn ask_until(
+async fn request_until(
     client: &Client,
     request: &UpdateNamespaceModeRequest,
     until: Instant,
@@ -168,7 +168,7 @@ fn is_store_lost(error: &ClientError) -> bool {
 }
 
 /// Rewords an unknown outcome in terms of a switch instead of a write.
-fn may_be_asked_for(error: ClientError) -> ClientError {
+fn note_may_have_started(error: ClientError) -> ClientError {
     match error.outcome {
         Outcome::Unknown => with(
             error,
@@ -215,7 +215,7 @@ impl Screen {
     fn add(&mut self, change: ModeChange) -> Result<(), Error> {
         match &self.bar {
             Some(bar) => bar.set_message(progress_line(&change)),
-            None if is_news(self.reported.as_ref(), &change, Instant::now()) => {
+            None if should_report(self.reported.as_ref(), &change, Instant::now()) => {
                 self.reported = Some((change.clone(), Instant::now()));
                 if self.out.is_text() {
                     exit::note(&format!("flaredb: {}", progress_line(&change)));
@@ -235,7 +235,7 @@ impl Screen {
         self.last.as_ref().is_some_and(|last| last.step == "done" || last.nothing_to_cancel)
     }
 
-    fn look_again(&mut self) -> Result<(), Error> {
+    fn refresh(&mut self) -> Result<(), Error> {
         self.last.take().map_or(Ok(()), |last| self.add(last))
     }
 
@@ -257,7 +257,7 @@ impl Screen {
 }
 
 /// Whether to report a change: it is a new step, it waits for different stores, or the last report is old.
-fn is_news(reported: Option<&(ModeChange, Instant)>, change: &ModeChange, now: Instant) -> bool {
+fn should_report(reported: Option<&(ModeChange, Instant)>, change: &ModeChange, now: Instant) -> bool {
     reported.is_none_or(|(reported, at)| {
         let since = now.duration_since(*at);
         reported.step != change.step
@@ -391,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_how_far_it_is_and_what_keeps_it() {
+    fn progress_line_shows_progress_and_blockers() {
         let mut change = ModeChange {
             step: "sealing".into(),
             regions_done: 1,
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn off_a_terminal_a_step_is_told_when_it_begins_and_then_seldom() {
+    fn reports_new_steps_at_once_and_throttles_repeats() {
         let change = |step: &str, waiting_for: Vec<u32>, remaining_writes| ModeChange {
             step: step.into(),
             waiting_for,
@@ -421,21 +421,21 @@ mod tests {
             ..Default::default()
         };
         let mut reported = None;
-        let mut is_news = |change: ModeChange, now: Instant| {
-            let news = is_news(reported.as_ref(), &change, now);
+        let mut should_report = |change: ModeChange, now: Instant| {
+            let news = should_report(reported.as_ref(), &change, now);
             if news {
                 reported = Some((change, now));
             }
             news
         };
         let now = Instant::now();
-        assert!(is_news(change("draining", vec![], 9), now));
-        assert!(!is_news(change("draining", vec![], 8), now));
-        assert!(!is_news(change("draining", vec![3], 8), now + DEBOUNCE / 2));
+        assert!(should_report(change("draining", vec![], 9), now));
+        assert!(!should_report(change("draining", vec![], 8), now));
+        assert!(!should_report(change("draining", vec![3], 8), now + DEBOUNCE / 2));
         let now = now + DEBOUNCE;
-        assert!(is_news(change("draining", vec![3], 8), now));
-        assert!(!is_news(change("draining", vec![3], 7), now + REPORT_INTERVAL / 2));
-        assert!(is_news(change("draining", vec![3], 7), now + REPORT_INTERVAL));
-        assert!(is_news(change("sealing", vec![3], 0), now + REPORT_INTERVAL));
+        assert!(should_report(change("draining", vec![3], 8), now));
+        assert!(!should_report(change("draining", vec![3], 7), now + REPORT_INTERVAL / 2));
+        assert!(should_report(change("draining", vec![3], 7), now + REPORT_INTERVAL));
+        assert!(should_report(change("sealing", vec![3], 0), now + REPORT_INTERVAL));
     }
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The timeout for the other endpoints, some of which may be down.
-const OTHERS: Duration = Duration::from_secs(2);
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One store's view, and its verdict.
 pub(crate) type Diagnosis = (ClusterStatusResponse, Verdict);
@@ -54,7 +54,7 @@ async fn views(shared: &Shared) -> Views {
     let asked = shared.endpoints.iter().map(|endpoint| async move {
         // Not `Shared::client_of`: this client must accept any cluster, and tries only once.
         let mut options = ClientOptions::new([endpoint.clone()]);
-        options.request_timeout = OTHERS.min(shared.timeout);
+        options.request_timeout = OTHERS_TIMEOUT.min(shared.timeout);
         options.retry.max_attempts = Some(1);
         options.discover = false;
         let status = Client::with_credentials(options, &shared.credentials().ok()?)

@@ -63,7 +63,7 @@ fn cluster(stores: Vec<StoreSummary>) -> ClusterStatusResponse {
 }
 
 #[test]
-fn a_store_that_hears_no_leader_is_named_though_all_answer() {
+fn reachable_store_without_a_leader_is_reported() {
     let answer = cluster(vec![
         store(1, &[(2, 7, 40, true)]),
         store(2, &[(2, 7, 42, true)]),
@@ -97,7 +97,7 @@ fn healthy() {
 }
 
 #[test]
-fn a_store_away_is_told_but_serves() {
+fn unreachable_store_degrades_but_exits_with_0() {
     let answer =
         cluster(vec![store(1, &[(1, 7, 40, true)]), store(2, &[(1, 7, 40, true)]), gone(3)]);
     let verdict = Verdict::of(&answer);
@@ -114,7 +114,7 @@ fn a_store_away_is_told_but_serves() {
 }
 
 #[test]
-fn what_stands_still_without_the_meta_region_is_told_and_who_led_it_is_not() {
+fn lost_meta_quorum_reports_the_impact_and_no_leader() {
     let mut answer = cluster(vec![store(1, &[(2, 9, 40, false)]), gone(2), gone(3)]);
     answer.regions[0].id = 1;
     for report in answer.stores[0].status.iter_mut().flat_map(|it| &mut it.regions) {
@@ -140,7 +140,7 @@ fn no_quorum_is_exit_code_4_and_says_what_to_do() {
 }
 
 #[test]
-fn a_cluster_that_has_not_formed_waits_for_all_first_members() {
+fn unformed_cluster_waits_for_all_initial_members() {
     let answer = ClusterStatusResponse { answered_by: 1, ..Default::default() };
     let screen = screen(&answer, &Verdict::of(&answer), false);
     for part in ["no cluster yet, as store 1 sees it", "all initial members"] {
@@ -168,7 +168,7 @@ fn a_store_that_is_behind_its_leader_is_named() {
 }
 
 #[test]
-fn a_store_that_is_configured_otherwise_is_named() {
+fn store_that_declares_another_mode_is_reported() {
     let mut odd = store(2, &[(1, 7, 40, true)]);
     if let Some(status) = &mut odd.status {
         status.declared =
@@ -182,7 +182,7 @@ fn a_store_that_is_configured_otherwise_is_named() {
 }
 
 #[test]
-fn a_clock_that_is_off_is_told() {
+fn skewed_clock_is_reported() {
     let mut odd = store(2, &[(1, 7, 40, true)]);
     if let Some(status) = &mut odd.status {
         status.clock =
@@ -198,7 +198,7 @@ fn a_clock_that_is_off_is_told() {
 }
 
 #[test]
-fn a_leader_that_only_some_know_is_known() {
+fn leader_known_to_only_some_stores_is_shown() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
         let reports = [
             store(1, &[(0, 7, 40, true)]),
@@ -295,7 +295,7 @@ fn with(id: u32, change: impl FnOnce(&mut StoreStatus)) -> StoreSummary {
 }
 
 #[test]
-fn a_disk_that_fills_is_told_by_how_much_is_left() {
+fn disk_warning_depends_on_free_space() {
     let found = |free_bytes| {
         let answer = cluster(vec![with(1, |status| {
             status.disk = Some(DiskStatus {
@@ -318,7 +318,7 @@ fn a_disk_that_fills_is_told_by_how_much_is_left() {
 }
 
 #[test]
-fn a_full_disk_is_told_with_what_goes_on_and_what_to_do() {
+fn full_disk_reports_impact_and_remedy() {
     for (room, stalled, goes_on) in [
         (1, false, "rejects new data (NO_SPACE), but reads and deletes"),
         (2, false, "falls behind the other stores"),
@@ -348,7 +348,7 @@ fn a_full_disk_is_told_with_what_goes_on_and_what_to_do() {
 }
 
 #[test]
-fn where_no_quorum_has_room_nothing_can_be_written() {
+fn quorum_without_disk_space_is_no_space() {
     let full = |id| {
         with(id, |status| {
             status.disk =
@@ -367,14 +367,14 @@ fn where_no_quorum_has_room_nothing_can_be_written() {
 
 /// A surviving store keeps reporting its old quorum until its requests have failed for long enough.
 #[test]
-fn a_quorum_that_is_not_there_is_none_whatever_is_reported() {
+fn unreachable_majority_overrides_a_reported_quorum() {
     let answer = cluster(vec![store(1, &[(2, 9, 40, true)]), gone(2), gone(3)]);
     assert_eq!(Verdict::of(&answer).word(), "no quorum");
     assert_eq!(Region::of(&answer, 2).leader, 0);
 }
 
 #[test]
-fn damage_and_a_fresh_copy_are_told() {
+fn corruption_and_snapshot_resync_are_reported() {
     let damaged = with(1, |status| {
         status.regions[0].damage = "bad checksum in 12.sst".into();
     });
@@ -390,7 +390,7 @@ fn damage_and_a_fresh_copy_are_told() {
 }
 
 #[test]
-fn who_does_not_follow_is_named_once() {
+fn mode_mismatch_is_reported_once() {
     let told = |id| {
         with(id, |status| {
             status.mismatches = vec![ModeMismatch {
@@ -484,7 +484,7 @@ fn a_thousand_namespaces_fit_on_a_screen() {
 }
 
 #[test]
-fn findings_of_one_kind_are_folded() {
+fn findings_of_one_kind_are_grouped() {
     let declared =
         |number: u32| DeclaredNamespace { name: format!("n{number}"), mode: 2, policies: None };
     let odd = |id| with(id, |status| status.declared = (1..=100).map(declared).collect());
@@ -543,7 +543,7 @@ fn many_eventual_namespaces_fit_on_a_screen_and_those_that_lag_come_first() {
 }
 
 #[test]
-fn what_stores_declare_while_a_namespace_switches_is_a_note() {
+fn declared_mode_mismatch_during_a_switch_is_a_note() {
     let declares = |id| {
         with(id, |status| {
             status.declared =
@@ -573,7 +573,7 @@ fn what_stores_declare_while_a_namespace_switches_is_a_note() {
 }
 
 #[test]
-fn without_a_quorum_it_is_told_who_is_missing_and_what_else_waits() {
+fn no_quorum_reports_missing_stores_and_blocked_namespaces() {
     let alone = |id, sealing| {
         let mut store = store(id, &[(0, 9, 40, false)]);
         for report in store.status.iter_mut().flat_map(|it| &mut it.regions) {

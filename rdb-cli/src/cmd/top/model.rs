@@ -261,10 +261,10 @@ mod tests {
     }
 
     /// A store's uptime and request counters. `None` if it is unreachable.
-    type Said = Option<(u64, Vec<ServedRequests>)>;
+    type StoreSample = Option<(u64, Vec<ServedRequests>)>;
 
-    fn answer(stores: Vec<(u32, Said)>) -> ClusterStatusResponse {
-        let summary = |(store_id, status): (u32, Said)| {
+    fn answer(stores: Vec<(u32, StoreSample)>) -> ClusterStatusResponse {
+        let summary = |(store_id, status): (u32, StoreSample)| {
             let status = status.map(|(uptime_ms, served)| StoreStatus {
                 uptime_ms,
                 served,
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_differences_by_the_stores_own_time() {
+    fn rates_use_each_stores_uptime() {
         let before = answer(vec![
             (1, Some((10_000, vec![served("cart", 100, 50, 0)]))),
             (2, Some((70_000, vec![served("cart", 10, 0, 0)]))),

@@ -23,7 +23,7 @@ pub(super) struct ViewState {
 }
 
 /// The maximum number of findings shown. The rest are counted, and `flaredb status` lists them all.
-const FINDINGS: usize = 4;
+const MAX_FINDINGS: usize = 4;
 
 /// Draws the whole screen.
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, view: &ViewState) {
@@ -43,10 +43,10 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, view: &ViewState) {
     frame.render_widget(store_table(&model.stores, width, paint), stores);
     frame.render_widget(region_table(&model.regions, paint), regions);
     // The title and the header take one line each.
-    let room = usize::from(namespaces.height.saturating_sub(2));
+    let visible_rows = usize::from(namespaces.height.saturating_sub(2));
     let all = model.namespaces.len();
-    let skipped = view.skipped.min(all.saturating_sub(room));
-    let shown = skipped..(skipped + room).min(all);
+    let skipped = view.skipped.min(all.saturating_sub(visible_rows));
+    let shown = skipped..(skipped + visible_rows).min(all);
     let table = namespace_table(&model.namespaces, shown, width, paint);
     frame.render_widget(table, namespaces);
     let keys_line = " q quit   up/down namespaces   details: flaredb status";
@@ -80,31 +80,31 @@ fn opening<'a>(model: &'a Model, view: &ViewState, width: usize, paint: Paint) -
     let cluster = format!("  cluster {}, as store {} sees it", model.cluster, model.answered_by);
     let mut lines = vec![Line::from(vec![verdict, Span::styled(cluster, paint.dim())])];
     if !view.stale.is_empty() {
-        let text = folded(&format!("! out of date: {}", view.stale), width);
+        let text = wrap_text(&format!("! out of date: {}", view.stale), width);
         let lines_of = text.into_iter();
         lines.extend(lines_of.map(|line| Line::styled(line, paint.bad(true))));
     }
-    for finding in model.findings.iter().take(FINDINGS) {
-        let text = folded(&format!("- {finding}"), width);
+    for finding in model.findings.iter().take(MAX_FINDINGS) {
+        let text = wrap_text(&format!("- {finding}"), width);
         lines.extend(text.into_iter().map(Line::from));
     }
-    if let further @ 1.. = model.findings.len().saturating_sub(FINDINGS) {
+    if let further @ 1.. = model.findings.len().saturating_sub(MAX_FINDINGS) {
         lines.push(Line::from(format!("and {further} more: flaredb status")));
     }
     lines
 }
 
 /// Wraps text to `width`, between words if possible. Lines that start at a word break are indented.
-fn folded(text: &str, width: usize) -> Vec<String> {
+fn wrap_text(text: &str, width: usize) -> Vec<String> {
     let (mut lines, mut line) = (Vec::new(), String::new());
     for word in text.split_inclusive(' ') {
-        let word_width = wide(word.trim_end());
+        let word_width = display_width(word.trim_end());
         // A word longer than a line is split in place.
-        if wide(&line) + word_width > width && word_width + 2 <= width {
+        if display_width(&line) + word_width > width && word_width + 2 <= width {
             lines.push(std::mem::replace(&mut line, "  ".to_owned()));
         }
         for letter in word.chars() {
-            if letter != ' ' && wide(&line) >= width {
+            if letter != ' ' && display_width(&line) >= width {
                 lines.push(std::mem::take(&mut line));
             }
             line.push(letter);
@@ -115,7 +115,7 @@ fn folded(text: &str, width: usize) -> Vec<String> {
 }
 
 /// The display width of a text, in terminal columns.
-fn wide(text: &str) -> usize {
+fn display_width(text: &str) -> usize {
     Span::raw(text).width()
 }
 
@@ -124,7 +124,7 @@ struct Column {
     head: &'static str,
     width: usize,
     /// The drop priority: if not all columns fit, the highest is dropped first. 0 is never dropped.
-    spare: u8,
+    drop_priority: u8,
 }
 
 /// The indexes and widths of the columns that fit. If the mandatory columns are still too wide, the one at `cut` is
@@ -136,8 +136,8 @@ fn fitting(columns: &[Column], cut: usize, width: usize) -> Vec<(usize, usize)> 
         widths.sum::<usize>().saturating_sub(1)
     };
     while total(&kept) > width {
-        let most = kept.iter().copied().max_by_key(|at| columns[*at].spare);
-        match most.filter(|at| columns[*at].spare > 0) {
+        let most = kept.iter().copied().max_by_key(|at| columns[*at].drop_priority);
+        match most.filter(|at| columns[*at].drop_priority > 0) {
             Some(most) => kept.retain(|at| *at != most),
             None => break,
         }
@@ -152,7 +152,7 @@ fn fitting(columns: &[Column], cut: usize, width: usize) -> Vec<(usize, usize)> 
 
 /// Builds a table from the columns that fit.
 ///
-/// `heads` pairs each header with its [`Column::spare`] priority. `all` holds every row, so that widths stay constant
+/// `heads` pairs each header with its [`Column::drop_priority`] priority. `all` holds every row, so that widths stay constant
 /// while scrolling. `shown` yields the rows to draw, with their styles.
 fn table<const N: usize>(
     heads: [(&'static str, u8); N],
@@ -163,10 +163,10 @@ fn table<const N: usize>(
 ) -> Table<'static> {
     let columns: Vec<Column> = (0..N)
         .map(|at| {
-            let (head, spare) = heads[at];
-            let cells = all.iter().map(|row| wide(&row[at]));
-            let width = cells.chain([wide(head)]).max().unwrap_or(0);
-            Column { head, width, spare }
+            let (head, drop_priority) = heads[at];
+            let cells = all.iter().map(|row| display_width(&row[at]));
+            let width = cells.chain([display_width(head)]).max().unwrap_or(0);
+            Column { head, width, drop_priority }
         })
         .collect();
     let kept = fitting(&columns, cut, width);
@@ -182,7 +182,7 @@ fn table<const N: usize>(
 
 /// Truncates text to `width`, with an ellipsis.
 fn shortened(text: &str, width: usize) -> String {
-    if wide(text) <= width {
+    if display_width(text) <= width {
         return text.to_owned();
     }
     let mut short: String = text.chars().take(width.saturating_sub(1)).collect();
@@ -408,7 +408,7 @@ mod tests {
 
     /// A narrow terminal drops columns instead of truncating names, modes or findings.
     #[test]
-    fn a_narrow_terminal_cuts_no_name_no_mode_and_no_finding() {
+    fn narrow_terminal_keeps_names_modes_and_findings_whole() {
         let mut model = model(2);
         model.stores[0].address = "storage-01.example.net:50051".into();
         model.namespaces[1].name = "customers.sessions.europe".into();
@@ -438,14 +438,14 @@ mod tests {
 
     #[test]
     fn lines_are_broken_between_words_and_long_words_anywhere() {
-        assert_eq!(folded("- a bc def", 10), ["- a bc def"]);
-        assert_eq!(folded("- a bc def", 7), ["- a bc ", "  def"]);
-        assert_eq!(folded("- abcdefgh", 5), ["- abc", "defgh"]);
-        assert_eq!(folded("ab", 1), ["a", "b"]);
+        assert_eq!(wrap_text("- a bc def", 10), ["- a bc def"]);
+        assert_eq!(wrap_text("- a bc def", 7), ["- a bc ", "  def"]);
+        assert_eq!(wrap_text("- abcdefgh", 5), ["- abc", "defgh"]);
+        assert_eq!(wrap_text("ab", 1), ["a", "b"]);
     }
 
     #[test]
-    fn what_does_not_fit_is_scrolled_and_the_verdict_stays() {
+    fn scrolling_keeps_the_verdict_visible() {
         let mut model = model(100);
         model.findings = (0..9).map(|number| format!("finding {number}")).collect();
         let view =

@@ -100,7 +100,7 @@ struct Applied<'r> {
     index: u64,
     vector: BTreeMap<u32, u64>,
     expired_through_ms: u64,
-    digest_is_there: bool,
+    has_digest: bool,
     /// Set during a snapshot resync. It holds the store id, so it never equals another replica's.
     partial: Option<&'r u32>,
 }
@@ -155,7 +155,7 @@ impl Region {
             },
             vector: replica.vector.iter().map(|(k, v)| (*k, *v)).collect(),
             expired_through_ms: replica.expired_through_ms,
-            digest_is_there: !replica.digest.is_empty(),
+            has_digest: !replica.digest.is_empty(),
             partial: replica.partial.then_some(&replica.store_id),
         }
     }
@@ -171,7 +171,7 @@ impl Region {
     }
 
     fn compare(&self) -> Outcome {
-        if !self.is_of_one_moment() {
+        if !self.is_point_in_time() {
             return Outcome::Inconclusive;
         }
         let groups = self.groups();
@@ -180,18 +180,18 @@ impl Region {
         }
         let reached = self.replicas.iter().all(|replica| replica.reachable);
         let known =
-            groups.keys().all(|applied| applied.digest_is_there && applied.partial.is_none());
+            groups.keys().all(|applied| applied.has_digest && applied.partial.is_none());
         if reached && known && groups.len() == 1 { Outcome::Equal } else { Outcome::Inconclusive }
     }
 
-    fn is_of_one_moment(&self) -> bool {
+    fn is_point_in_time(&self) -> bool {
         self.is_eventual() || self.still
     }
 
     /// Whether a replica's digest is from a single point in time and covers all of its data.
     fn comparable(&self, replica: &ReplicaStatus) -> bool {
         let known = !replica.digest.is_empty() && !replica.partial;
-        known && self.is_of_one_moment()
+        known && self.is_point_in_time()
     }
 
     pub(crate) fn state_of(&self, replica: &ReplicaStatus) -> State {
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_vectors_with_equal_digests_are_equal_and_nothing_less_is() {
+    fn equality_needs_equal_vectors_and_digests() {
         let equal = [replica(1, 5, 7), replica(2, 5, 7)];
         let comparison = outcome(Mode::Eventual, &equal, false);
         assert_eq!(comparison.outcome, Outcome::Equal);
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_were_reached_are_compared_when_one_is_not() {
+    fn reachable_replicas_are_compared_when_one_is_unreachable() {
         let away = ReplicaStatus { reachable: false, ..replica(3, 0, 0) };
         for mode in [Mode::Strong, Mode::Eventual] {
             let states = |replicas: &[ReplicaStatus]| {
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn while_writes_go_on_checkpoints_are_compared_that_hold_all_of_the_first_look() {
+    fn checkpoints_covering_the_first_poll_are_compared_under_writes() {
         for mode in [Mode::Strong, Mode::Eventual] {
             let first = outcome(mode, &[replica(1, 9, 1), replica(2, 5, 2)], false);
             let later = |checkpoints: [(u64, u8); 2]| {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The time limit for all replicas to be equal after healing.
-const CONVERGES: Duration = Duration::from_secs(10);
+const CONVERGENCE_LIMIT: Duration = Duration::from_secs(10);
 
 pub(super) fn check(cart: &Cart) -> [Finding; 4] {
     [needs_no_leader(&cart.leaderless), both_sides_write(cart), converges(cart), newest_wins(cart)]
@@ -61,8 +61,8 @@ fn converges(cart: &Cart) -> Finding {
         grouped(keys as u64),
         spent(after)
     );
-    let late = (after > CONVERGES)
-        .then(|| format!("it took {}, and {} are promised", spent(after), spent(CONVERGES)));
+    let late = (after > CONVERGENCE_LIMIT)
+        .then(|| format!("it took {}, and {} are promised", spent(after), spent(CONVERGENCE_LIMIT)));
     finding(PROMISE, seen, equal.or(late))
 }
 

@@ -59,7 +59,7 @@ fn good_cart() -> Cart {
 }
 
 #[test]
-fn each_way_to_break_an_eventual_promise_is_found() {
+fn every_eventual_violation_is_found() {
     type Break = fn(&mut Cart);
     let ways: [(&str, Break); 10] = [
         ("a dead leader stopped it", |cart| cart.leaderless.writes = 0),
@@ -119,7 +119,7 @@ fn good_switches() -> Switched {
 }
 
 #[test]
-fn every_promise_of_a_switch_can_break() {
+fn every_switch_violation_is_found() {
     type Break = fn(&mut Switched);
     let ways: [(&str, Break); 7] = [
         ("given up", |it| it.switches[0] = Err("store 2 is gone".into())),
@@ -169,7 +169,7 @@ fn good() -> Evidence {
             rejection: Some(rejection),
             wrote_alone: 0,
             others_wrote_after: Ok(MS * 500),
-            reads_refused: 3,
+            reads_rejected: 3,
             reads_outdated: 0,
             stale_reads: vec![StaleRead { age: MS * 900, bound: MS * 1400 }],
             stale_failed: None,
@@ -198,13 +198,13 @@ fn broken(evidence: &Evidence) -> Vec<String> {
 }
 
 #[test]
-fn a_cluster_that_keeps_its_promises_passes() {
+fn valid_evidence_passes() {
     assert_eq!(broken(&good()), Vec::<String>::new());
 }
 
 /// Each case violates one guarantee, and must produce one finding that names the violation.
 #[test]
-fn every_promise_can_break() {
+fn every_violation_is_found_and_named() {
     type Break = fn(&mut Evidence);
     let table: &[(Break, &str)] = &[
         (|e| e.calls[1].outcome = Outcome::Read(None), "not linearizable"),
@@ -225,7 +225,7 @@ fn every_promise_can_break() {
         (|e| e.isolated.rejection.as_mut().unwrap().after = MS * 4001, "NO_QUORUM came 4.0 s"),
         (|e| e.isolated.wrote_alone = 2, "acknowledged 2 writes"),
         (|e| e.isolated.reads_outdated = 1, "returned what had been overwritten"),
-        (|e| e.isolated.reads_refused = 0, "proves nothing"),
+        (|e| e.isolated.reads_rejected = 0, "proves nothing"),
         (|e| e.isolated.stale_reads[0].bound = MS * 899, "said at most 899 ms"),
         (|e| e.isolated.stale_reads[0].age = Duration::ZERO, "proves nothing"),
         (|e| e.isolated.stale_failed = Some("gone".into()), "gone"),

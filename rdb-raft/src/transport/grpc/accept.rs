@@ -82,7 +82,7 @@ pub struct Incoming<L = TcpListener> {
     places: Arc<Permits>,
     rest: Option<Pin<Box<Sleep>>>,
     said: Option<Instant>,
-    said_strange: Arc<Mutex<Option<Instant>>>,
+    last_protocol_warning: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Rate-limits a log message: returns whether it is due, and if so records the time.
@@ -103,7 +103,7 @@ impl<L: Listen> Incoming<L> {
             places,
             rest: None,
             said: None,
-            said_strange: Arc::default(),
+            last_protocol_warning: Arc::default(),
         }
     }
 
@@ -114,7 +114,7 @@ impl<L: Listen> Incoming<L> {
     }
 
     /// Logs a rate-limited warning that the client limit is reached.
-    fn say_full(&mut self, from: SocketAddr) {
+    fn warn_limit_reached(&mut self, from: SocketAddr) {
         if !is_due(&mut self.said) {
             return;
         }
@@ -147,7 +147,7 @@ impl<L: Listen> Stream for Incoming<L> {
             };
             let place = self.places.take();
             if place.as_ref().is_none_or(|place| place.kind() == Kind::Probation) {
-                self.say_full(from);
+                self.warn_limit_reached(from);
             }
             let Some(place) = place else {
                 continue;
@@ -159,10 +159,10 @@ impl<L: Listen> Stream for Incoming<L> {
                 stream,
                 from,
                 preface_bytes: 0,
-                kept_back: BytesMut::new(),
+                held_output: BytesMut::new(),
                 patience: Some(Box::pin(sleep(HANDSHAKE_TIMEOUT))),
                 place,
-                said_strange: self.said_strange.clone(),
+                last_protocol_warning: self.last_protocol_warning.clone(),
             })));
         }
     }
@@ -176,19 +176,19 @@ pub struct Accepted<I = TcpStream> {
     /// The number of preface bytes received.
     preface_bytes: usize,
     /// HTTP/2 output held back until the preface arrives. Otherwise it would precede the reply to another protocol.
-    kept_back: BytesMut,
+    held_output: BytesMut,
     /// Closes the connection when it fires. `None` once the connection may stay.
     patience: Option<Pin<Box<Sleep>>>,
     place: Arc<Permit>,
-    said_strange: Arc<Mutex<Option<Instant>>>,
+    last_protocol_warning: Arc<Mutex<Option<Instant>>>,
 }
 
 impl<I> Accepted<I> {
     fn may_stay(&self) -> bool {
-        !self.place.is_over_limit() && self.greeted()
+        !self.place.is_over_limit() && self.has_preface()
     }
 
-    fn greeted(&self) -> bool {
+    fn has_preface(&self) -> bool {
         self.preface_bytes == PREFACE.len()
     }
 }
@@ -196,10 +196,10 @@ impl<I> Accepted<I> {
 impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
     /// Flushes the output that was held back.
     fn poll_release(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.kept_back.is_empty() {
+        while !self.held_output.is_empty() {
             let stream = Pin::new(&mut self.stream);
-            let written = ready!(stream.poll_write(context, &self.kept_back))?;
-            self.kept_back.advance(written);
+            let written = ready!(stream.poll_write(context, &self.held_output))?;
+            self.held_output.advance(written);
         }
         Poll::Ready(Ok(()))
     }
@@ -225,7 +225,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
                 break;
             }
         }
-        if is_due(&mut self.said_strange.lock()) {
+        if is_due(&mut self.last_protocol_warning.lock()) {
             let looks_like = match bytes {
                 [0x16, 3, ..] => "TLS, but this store was started without --tls-cert",
                 bytes if bytes.windows(8).any(|part| part == b" HTTP/1.") => {
@@ -278,9 +278,9 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<I> {
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if !self.greeted() {
+        if !self.has_preface() {
             self.check_preface(context, &buffer.filled()[before..])?;
-            if self.greeted()
+            if self.has_preface()
                 && let Poll::Ready(Err(error)) = self.poll_release(context)
             {
                 return Poll::Ready(Err(error));
@@ -296,8 +296,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Accepted<I> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if !self.greeted() {
-            self.kept_back.extend_from_slice(bytes);
+        if !self.has_preface() {
+            self.held_output.extend_from_slice(bytes);
             return Poll::Ready(Ok(bytes.len()));
         }
         ready!(self.poll_release(context))?;
@@ -309,12 +309,12 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Accepted<I> {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if !self.greeted() {
-            let before = self.kept_back.len();
+        if !self.has_preface() {
+            let before = self.held_output.len();
             for part in parts {
-                self.kept_back.extend_from_slice(part);
+                self.held_output.extend_from_slice(part);
             }
-            return Poll::Ready(Ok(self.kept_back.len() - before));
+            return Poll::Ready(Ok(self.held_output.len() - before));
         }
         ready!(self.poll_release(context))?;
         Pin::new(&mut self.stream).poll_write_vectored(context, parts)
@@ -325,7 +325,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Accepted<I> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.greeted() {
+        if self.has_preface() {
             ready!(self.poll_release(context))?;
         }
         Pin::new(&mut self.stream).poll_flush(context)

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_says_how_long_its_caller_still_waits() {
+    fn a_request_carries_the_remaining_timeout() {
         let (mut calls, now) = (Calls::new(), Instant::now());
         for _ in 0..2 {
             let _ = enter(&mut calls, now);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_for_a_call_that_was_taken_and_still_waits() {
+    fn only_a_sent_and_pending_call_accepts_a_response() {
         let (mut calls, now) = (Calls::new(), Instant::now());
         let (id, _receiver) = enter(&mut calls, now);
         assert!(calls.answered(id).is_none(), "it has not left");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_given_up_is_not_sent_if_it_can_be_helped() {
+    fn a_call_cancelled_while_queued_is_not_sent() {
         let (mut calls, now) = (Calls::new(), Instant::now());
         let [(first, _a), (second, _b), (third, _c)] =
             std::array::from_fn(|_| enter(&mut calls, now));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_call_is_sent_and_keeps_no_place() {
+    fn an_abandoned_call_is_sent_and_then_untracked() {
         let (mut calls, now) = (Calls::new(), Instant::now());
         let [(first, _a), (second, _b)] = std::array::from_fn(|_| enter(&mut calls, now));
         calls.abandon(first);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_tells_what_may_have_left() {
+    fn drain_reports_which_requests_may_have_been_sent() {
         let (mut calls, now) = (Calls::new(), Instant::now());
         let _receivers: Vec<_> = (0..3).map(|_| enter(&mut calls, now)).collect();
         calls.take(now);

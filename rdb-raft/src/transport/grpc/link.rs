@@ -189,7 +189,7 @@ mod tests {
     use rdb_types::Reason;
 
     #[test]
-    fn a_refusal_is_told_from_what_passes_by_its_kind_and_not_by_its_words() {
+    fn handshake_errors_are_classified_by_reason_not_by_message() {
         let judged = |reason| NoStream::judged("it", &Error::new(reason, "REFUSED, it says"));
         assert!(matches!(judged(Reason::Refused), NoStream::Refused(_)));
         assert!(matches!(judged(Reason::InvalidArgument), NoStream::Refused(_)));

@@ -188,7 +188,7 @@ impl Permit {
     }
 
     /// Counts the connection as a store's, which frees its previous permit.
-    pub(crate) fn is_a_store(&self) {
+    pub(crate) fn mark_as_store(&self) {
         let mut kind = self.kind.lock();
         if let Some(before) = *kind {
             let mut counts = self.places.counts.lock();
@@ -219,21 +219,21 @@ mod tests {
     }
 
     #[test]
-    fn a_store_comes_in_when_clients_hold_every_place() {
+    fn a_store_connects_when_clients_hold_every_permit() {
         let places = Permits::new(2);
         let clients: Vec<_> = (0..2).map(|_| places.take().unwrap()).collect();
         let late = places.take().unwrap();
         assert_eq!((late.kind(), counts(&places)), (Kind::Probation, [2, 1, 0]));
-        late.is_a_store();
-        late.is_a_store();
+        late.mark_as_store();
+        late.mark_as_store();
         assert_eq!((late.kind(), counts(&places)), (Kind::Store, [2, 0, 1]));
         // A store that held a client permit frees it.
-        clients[0].is_a_store();
+        clients[0].mark_as_store();
         assert_eq!(places.take().unwrap().kind(), Kind::Client);
         assert_eq!(counts(&places), [2, 0, 2]);
         late.give_back();
         late.give_back();
-        late.is_a_store();
+        late.mark_as_store();
         assert_eq!((counts(&places), places.refused()), ([2, 0, 1], 0));
     }
 
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn probation_is_bounded_and_whoever_does_not_pass_it_is_counted() {
+    fn probation_is_bounded_and_rejections_are_counted() {
         let places = Permits::new(0);
         let waiting: Vec<_> = (0..PROBATION).map(|_| places.take().unwrap()).collect();
         assert!(places.take().is_none());

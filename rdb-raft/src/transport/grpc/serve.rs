@@ -97,8 +97,8 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<PeerRequest>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let place = request.extensions().get::<Arc<Permit>>().cloned();
-        let certified = match place.as_ref().and_then(|place| place.origin()?.identity()) {
+        let permit = request.extensions().get::<Arc<Permit>>().cloned();
+        let certified = match permit.as_ref().and_then(|permit| permit.origin()?.identity()) {
             Some(Identity::Store(id)) => Some(*id),
             _ if self.require_certificate => {
                 return Err(Error::permission_denied(
@@ -137,8 +137,8 @@ impl Peer for PeerService {
             return Ok(Response::new(futures::stream::iter([Ok(first)]).boxed()));
         };
         // The connection no longer counts as a client. It has no permit if it bypassed `Incoming`.
-        if let Some(place) = place {
-            place.is_a_store();
+        if let Some(permit) = permit {
+            permit.mark_as_store();
         }
         let serving = InboundStream {
             from,

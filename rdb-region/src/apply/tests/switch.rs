@@ -148,7 +148,7 @@ impl Replica {
 use rdb_types::Digest;
 
 #[test]
-fn what_a_namespace_holds_goes_along_both_ways() {
+fn data_survives_a_switch_in_both_directions() {
     let mut replica = Replica::strong();
     replica.write(1, put(b"a", b"1"));
     let strong = replica.write(2, put(b"b", b"1"));
@@ -184,7 +184,7 @@ fn what_a_namespace_holds_goes_along_both_ways() {
 }
 
 #[test]
-fn what_is_dead_is_swept_and_never_seen() {
+fn dead_records_are_invisible_and_swept() {
     let mut replica = Replica::strong();
     replica.open();
     for key in 0..300u32 {
@@ -209,7 +209,7 @@ fn what_is_dead_is_swept_and_never_seen() {
 }
 
 #[test]
-fn what_expires_keeps_its_time_in_either_mode() {
+fn expiry_times_survive_a_switch() {
     let mut replica = Replica::strong();
     let ttl = |key: &[u8], ttl_ms| WriteOp { ttl_ms, ..put(key, b"v") };
     replica.write(0, ttl(b"strong", 1000));
@@ -235,7 +235,7 @@ fn what_expires_keeps_its_time_in_either_mode() {
 }
 
 #[test]
-fn a_repeat_is_known_across_a_switch() {
+fn a_retry_is_deduplicated_across_a_switch() {
     let mut replica = Replica::strong();
     let write = with_id(put(b"k", b"v"), b"id-1");
     let first = replica.write(1, write.clone());
@@ -255,7 +255,7 @@ fn lost(key: &'static [u8], stamp: u64) -> raft::ConflictRow {
 
 /// The stored rows of the quarantine list, by timestamp.
 fn set_aside(replica: &Replica) -> BTreeMap<u64, Bytes> {
-    let list = own::all_set_aside(rdb_types::RegionId(2), ONE);
+    let list = own::all_quarantined(rdb_types::RegionId(2), ONE);
     let rows = replica.region.engine.scan(Family::Conflicts, &list, false);
     rows.map(|row| {
         let stored = row.unwrap().1;
@@ -268,7 +268,7 @@ fn set_aside(replica: &Replica) -> BTreeMap<u64, Bytes> {
 
 /// The log owns the list in both modes, so replicas with different data have the same list.
 #[test]
-fn writes_that_were_set_aside_are_listed_in_any_mode_and_by_all_alike() {
+fn the_quarantine_list_is_identical_on_all_replicas_in_any_mode() {
     let mut replicas = [Replica::strong(), Replica::strong()];
     let tell = |replicas: &mut [Replica; 2], rows: Vec<raft::ConflictRow>| {
         let told = raft::SetAside { namespace_id: 1, rows, bound_bytes: 0 };
@@ -316,7 +316,7 @@ fn writes_that_were_set_aside_are_listed_in_any_mode_and_by_all_alike() {
 
 /// The log may remove a replica's conflicts only while the namespace is strong.
 #[test]
-fn what_a_replica_found_is_removed_by_its_owner() {
+fn the_log_removes_conflicts_only_in_strong_mode() {
     let mut replica = Replica::strong();
     replica.open();
     replica.fold(|fold| fold.add_conflict(ONE, lost(b"k", 77)).unwrap());
@@ -334,7 +334,7 @@ fn what_a_replica_found_is_removed_by_its_owner() {
 
 /// The reporting entry itself must enforce the bound, because no other may follow for a long time.
 #[test]
-fn what_others_tell_of_is_within_the_bound_at_once_and_the_oldest_is_pushed_out() {
+fn a_quarantine_report_evicts_the_oldest_rows_immediately() {
     let mut replica = Replica::strong();
     let row = |stamp: u64| raft::ConflictRow {
         key: Bytes::from(format!("key {stamp:03}")),
@@ -351,12 +351,12 @@ fn what_others_tell_of_is_within_the_bound_at_once_and_the_oldest_is_pushed_out(
             bound_bytes: 10_000,
         })
     };
-    for (stamps, told_by_then) in [(200..250, 50), (100..200, 150), (250..260, 160)] {
+    for (stamps, reported_so_far) in [(200..250, 50), (100..200, 150), (250..260, 160)] {
         let last = stamps.end.max(250);
         assert_eq!(replica.region.run(told(stamps)), done());
         let list = replica.namespace().set_aside;
         assert!(list.bytes <= 10_000, "{list:?}");
-        assert_eq!(list.rows + list.dropped, told_by_then);
+        assert_eq!(list.rows + list.dropped, reported_so_far);
         let listed: Vec<u64> = set_aside(&replica).into_keys().collect();
         let newest: Vec<u64> = (last - list.rows..last).collect();
         assert_eq!(listed, newest, "the newest are left, whoever came first");
@@ -366,7 +366,7 @@ fn what_others_tell_of_is_within_the_bound_at_once_and_the_oldest_is_pushed_out(
 /// The first response is lost with a leader. The store retries with the next leader, which has made the namespace
 /// eventual meanwhile. Found by seed 30395.
 #[test]
-fn a_write_that_was_applied_is_not_refused_when_its_repeat_comes_after_a_switch() {
+fn a_retry_of_an_applied_write_succeeds_after_a_switch() {
     let mut replica = Replica::strong();
     let asked = replica.in_epoch(with_id(put(b"k", b"1"), b"an id"));
     let first = replica.region.write(1, asked.clone()).unwrap();
@@ -378,7 +378,7 @@ fn a_write_that_was_applied_is_not_refused_when_its_repeat_comes_after_a_switch(
 }
 
 #[test]
-fn what_was_written_or_removed_since_a_seal_is_known_of_every_key() {
+fn writes_and_removals_since_a_seal_are_detected() {
     let mut replica = Replica::strong();
     replica.open();
     let eventual = replica.namespace().epoch;
@@ -427,7 +427,7 @@ fn what_was_written_or_removed_since_a_seal_is_known_of_every_key() {
 /// Regression: a store left out of a seal returned with writes to new keys in an active namespace. `if_untouched`
 /// restored none of them after any deletion or another seal.
 #[test]
-fn what_is_removed_while_a_store_is_missing_is_known_key_by_key() {
+fn removals_are_tracked_per_key_while_a_store_is_missing() {
     let mut replica = Replica::strong();
     replica.missing = vec![3];
     replica.open();
@@ -487,7 +487,7 @@ fn what_is_removed_while_a_store_is_missing_is_known_key_by_key() {
 /// Regression: a strong deletion was not recorded if an unswept dead record still had its key, so `if_untouched`
 /// resurrected the key.
 #[test]
-fn what_is_removed_before_it_is_swept_stays_known() {
+fn a_removal_before_the_sweep_stays_recorded() {
     let mut replica = Replica::strong();
     replica.missing = vec![3];
     replica.open();
@@ -510,7 +510,7 @@ fn what_is_removed_before_it_is_swept_stays_known() {
 }
 
 #[test]
-fn a_seal_that_is_given_up_leaves_everything_with_the_replica() {
+fn an_aborted_seal_keeps_the_eventual_state() {
     let mut replica = Replica::strong();
     replica.open();
     replica.write_here(1, put(b"k", b"v"));
@@ -541,7 +541,7 @@ fn rows(replica: &Replica) -> Vec<(Family, Bytes, Bytes)> {
 }
 
 #[test]
-fn a_namespace_that_is_dropped_leaves_nothing_and_takes_nothing_of_another() {
+fn dropping_a_namespace_removes_exactly_its_rows() {
     const OTHER: NamespaceId = NamespaceId(2);
     let mut replica = Replica::strong();
     let install = |namespace: NamespaceId| {
@@ -612,7 +612,7 @@ fn a_namespace_that_is_dropped_leaves_nothing_and_takes_nothing_of_another() {
 }
 
 #[test]
-fn a_name_that_was_used_before_begins_with_the_epoch_that_it_is_told() {
+fn a_reused_name_starts_at_the_given_epoch() {
     let mut region = Region::new();
     region.run(command::Kind::InstallNamespace(raft::InstallNamespace {
         namespace_id: 5,

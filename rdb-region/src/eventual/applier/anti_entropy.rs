@@ -36,7 +36,7 @@ impl EventualApplier<'_> {
                 state.last_stamp = state.last_stamp.max(record.stamp);
                 state.partial.join(of);
                 state.partial.join(beyond);
-                state.settle_partial();
+                state.clear_partial_if_covered();
             }
             let global = GlobalKey::new(namespace, &key);
             let current = self.record(&global)?;
@@ -69,7 +69,7 @@ impl EventualApplier<'_> {
             if self.ids.knows(self.view, &self.fresh_ids, (region, namespace), &row.id)? {
                 continue;
             }
-            self.turn_ids(now, retention_ms);
+            self.rotate_ids(now, retention_ms);
             let write = IdentifiedWrite {
                 region,
                 namespace,
@@ -116,7 +116,7 @@ impl EventualApplier<'_> {
         }
         if let Some(state) = self.change(namespace) {
             state.estimate_log(entries);
-            state.settle_partial();
+            state.clear_partial_if_covered();
         }
     }
 }

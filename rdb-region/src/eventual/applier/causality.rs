@@ -214,7 +214,7 @@ impl EventualApplier<'_> {
         rows.push(row);
         rows.sort_by_key(|row| row.stamp);
         rows.dedup_by_key(|row| row.stamp);
-        let excess = rows.len().saturating_sub(conflicts::ROWS_OF_KEY);
+        let excess = rows.len().saturating_sub(conflicts::MAX_ROWS_PER_KEY);
         if let Some(state) = self.states.get_mut(&namespace) {
             for oldest in rows.iter().take(excess) {
                 self.conflicts.remove(self.region, namespace, oldest, state, &mut self.batch);

@@ -37,14 +37,14 @@ impl EventualApplier<'_> {
         namespace: NamespaceId,
         through_ms: u64,
     ) -> Result<bool, StorageError> {
-        let all = self.bury_due(namespace, through_ms)?;
+        let all = self.expire_due(namespace, through_ms)?;
         if all && self.checkpoints.buried(namespace, through_ms) {
             self.touched.insert(namespace);
         }
         Ok(all)
     }
 
-    fn bury_due(&mut self, namespace: NamespaceId, through_ms: u64) -> Result<bool, StorageError> {
+    fn expire_due(&mut self, namespace: NamespaceId, through_ms: u64) -> Result<bool, StorageError> {
         let Some(state) = self.states.get(&namespace) else {
             return Ok(true);
         };

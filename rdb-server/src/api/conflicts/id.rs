@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_comes_back_and_anything_else_is_refused() {
+    fn ids_round_trip_and_malformed_ones_are_rejected() {
         for key in [&b""[..], b"k", b"a-b\0\xff"] {
             let id = ConflictId {
                 region: RegionId(2),

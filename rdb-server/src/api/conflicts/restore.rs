@@ -54,8 +54,8 @@ impl ConflictLogs {
                 continue;
             }
             // A second write to a key needs the version of the first, so it starts a new batch.
-            let is_again = if_untouched && chosen.iter().any(|of| of.row.key == row.row.key);
-            if is_again || chosen.len() == BATCH_WRITES || bytes >= BATCH_BYTES {
+            let is_repeated_key = if_untouched && chosen.iter().any(|of| of.row.key == row.row.key);
+            if is_repeated_key || chosen.len() == BATCH_WRITES || bytes >= BATCH_BYTES {
                 restore.rows(std::mem::take(&mut chosen)).await?;
                 bytes = 0;
             }

@@ -239,7 +239,7 @@ mod tests {
 
     /// Grouping must not change an operation's timeout, including the default of a stale read that gives none.
     #[test]
-    fn what_is_worked_on_together_has_the_time_that_was_asked_for() {
+    fn groups_keep_the_requested_timeouts() {
         let mut groups = BTreeMap::new();
         let read = |consistency: kv::Consistency, session: &'static [u8]| Validated::Read {
             namespace: "n".to_owned(),

@@ -9,7 +9,7 @@ use rdb_proto::convert::{self, known, vector};
 use rdb_proto::raft::{NamespaceReport, NamespaceRow, Plan, RegionReport, SetTarget, StoreStatus};
 use rdb_region::eventual::conflicts;
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::under_way;
+use rdb_region::meta::modes::in_flight;
 use rdb_region::modes::{data_regions, text_of};
 use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,7 +82,7 @@ impl DryRun<'_> {
     }
 
     fn changes_nothing(&self) -> bool {
-        !under_way(self.row) && self.row.mode == convert::mode_to_wire(self.target)
+        !in_flight(self.row) && self.row.mode == convert::mode_to_wire(self.target)
     }
 
     fn pause(&self, answers: &TimedStatuses) -> Duration {
@@ -237,10 +237,10 @@ impl<'a> Region<'a> {
             stores.any(|id| u32::from(id.get()) == store)
         };
         let lags = self.namespaces.values().flat_map(|report| &report.lags);
-        let unheard = lags
+        let unreachable_lag = lags
             .filter(|lag| takes_part(lag.store_id) && !answered(lag.store_id))
             .map(|lag| lag.writes);
-        skipped.writes(&meet, &join).max(unheard.max().unwrap_or(0))
+        skipped.writes(&meet, &join).max(unreachable_lag.max().unwrap_or(0))
     }
 
     fn obstacles(&self, takes_part: impl Fn(&u32) -> bool) -> Vec<String> {
@@ -307,7 +307,7 @@ mod tests {
         }
     }
 
-    fn says(namespace: NamespaceReport, skew_ms: i64) -> Result<StoreStatus, String> {
+    fn status_with(namespace: NamespaceReport, skew_ms: i64) -> Result<StoreStatus, String> {
         Ok(StoreStatus {
             regions: vec![RegionReport {
                 region_id: 2,
@@ -348,7 +348,7 @@ mod tests {
     #[test]
     fn the_writes_that_any_replica_lacks_are_counted_once() {
         let all =
-            answers([says(has([5, 2, 0]), 3), says(has([4, 2, 1]), -20), says(has([5, 0, 1]), 0)]);
+            answers([status_with(has([5, 2, 0]), 3), status_with(has([4, 2, 1]), -20), status_with(has([5, 0, 1]), 0)]);
         let plan = plan(&tables(2), Mode::Strong, &[], &all);
         // One write from store 1, two from store 2, and one from store 3.
         assert_eq!(plan.writes_to_exchange, 4);
@@ -360,10 +360,10 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_is_away_is_an_obstacle_on_the_way_to_strong_unless_it_may_be_missing() {
+    fn unreachable_store_blocks_switch_to_strong_unless_accepted() {
         let mut first = has([5, 0, 0]);
         first.lags = vec![ReplicaLag { store_id: 3, writes: 70, ..Default::default() }];
-        let two = answers([says(first, 0), says(has([5, 0, 0]), 0), away()]);
+        let two = answers([status_with(first, 0), status_with(has([5, 0, 0]), 0), away()]);
         let with_it = plan(&tables(2), Mode::Strong, &[], &two);
         assert_eq!(with_it.unreachable_stores, [3]);
         assert_eq!(with_it.writes_to_exchange, 70);
@@ -388,18 +388,18 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_refused_or_would_wait_is_an_obstacle() {
+    fn rejections_and_waits_are_obstacles() {
         let mut copying = has([1, 1, 1]);
         copying.fresh_copy_needed = true;
         let mut holds = has([1, 1, 1]);
         holds.held = vec![HeldStream { origin: 1, held_ms: 1, ahead_ms: 90_000 }];
-        let all = answers([says(has([1, 1, 1]), 0), says(copying, 0), says(holds, 0)]);
+        let all = answers([status_with(has([1, 1, 1]), 0), status_with(copying, 0), status_with(holds, 0)]);
         let waits = plan(&tables(2), Mode::Strong, &[], &all);
         assert_eq!(waits.obstacles.len(), 2, "{:?}", waits.obstacles);
         let mut half = has([1, 1, 1]);
         half.partial = true;
         let behind =
-            answers([says(has([500_000, 1, 1]), 0), says(half, 0), says(has([1, 1, 1]), 0)]);
+            answers([status_with(has([500_000, 1, 1]), 0), status_with(half, 0), status_with(has([1, 1, 1]), 0)]);
         let waits = plan(&tables(2), Mode::Strong, &[], &behind);
         assert!(waits.obstacles[0].contains("store 2 is receiving"), "{waits:?}");
         assert!(waits.obstacles[1].contains("499999 writes"), "{waits:?}");
@@ -414,7 +414,7 @@ mod tests {
 
     #[test]
     fn every_feature_that_needs_a_strong_namespace_is_listed() {
-        let all = answers([0; 3].map(|_| says(has([1, 1, 1]), 0)));
+        let all = answers([0; 3].map(|_| status_with(has([1, 1, 1]), 0)));
         let lost = plan(&tables(1), Mode::Eventual, &[], &all).stops_working;
         let gained = plan(&tables(2), Mode::Strong, &[], &all).starts_working;
         assert_eq!(lost, gained);
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_already_needs_nothing() {
+    fn switch_to_the_current_mode_is_a_no_op() {
         let plan = plan(&tables(1), Mode::Strong, &[], &answers([away(), away(), away()]));
         assert!(plan.would_succeed);
         assert_eq!(plan.unreachable_stores, [1, 2, 3]);

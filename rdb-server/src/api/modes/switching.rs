@@ -21,7 +21,7 @@ use rdb_proto::raft::{
     ModeChange, NamespaceRow, RegionReport, SetTarget, SwitchEnd, UpdateNamespaceModeRequest,
 };
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::{being_undone, under_way};
+use rdb_region::meta::modes::{being_undone, in_flight};
 use rdb_region::modes::reconciler::{progress_of, why_of};
 use rdb_region::modes::{RegionView, data_regions, regions, state, text_of, write_pause_us};
 use rdb_runtime::error::{Error, Outcome};
@@ -75,11 +75,11 @@ impl Switching {
             return Ok(futures::stream::iter([Ok(change)]).boxed());
         }
         let row = self.namespaces.set_target(set, deadline).await?;
-        if !request.wait || !under_way(&row) {
+        if !request.wait || !in_flight(&row) {
             let views = self.views(&row, &self.namespaces.tables(), &[]);
             let mut change = progress(&row, &views);
             // The step stays "done", because 0.1.0 clients retry until they see that.
-            if request.cancel && !under_way(&row) {
+            if request.cancel && !in_flight(&row) {
                 change.nothing_to_cancel = true;
                 change.why = "no switch is in progress, so nothing was cancelled".to_owned();
             }
@@ -181,7 +181,7 @@ fn validate(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
 
 /// Builds the progress message for a namespace's switch.
 fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeChange {
-    let going = under_way(row);
+    let going = in_flight(row);
     let left = || {
         let left = views.values();
         left.filter(|view| !view.followed(row.target, row.attempt))
@@ -343,7 +343,7 @@ impl Watcher {
                 AttemptState::Done => return self.done(&row).await,
                 AttemptState::Aborted(end) => {
                     let since = *aborted_at.get_or_insert_with(Instant::now);
-                    if !under_way(&row) || since.elapsed() >= UNDO_TIMEOUT {
+                    if !in_flight(&row) || since.elapsed() >= UNDO_TIMEOUT {
                         return self.aborted(&row, &end, &views).await;
                     }
                     self.report(progress(&row, &views)).await;
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn what_became_of_an_attempt() {
+    fn attempt_state_follows_the_row() {
         for (row, attempt, expected) in [
             // The local metadata does not have the attempt yet.
             (row(EVENTUAL, EVENTUAL, 3, 3), 4, AttemptState::Running(4)),
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waited_in_vain_is_told_why_for_whom_and_what_to_do() {
+    fn abort_error_gives_reason_stores_and_remedy() {
         let row = with(row(EVENTUAL, EVENTUAL, 5, 5), end(4, false));
         let error = aborted(&row, &end(4, false), &[], 3);
         assert_eq!(error.reason, Reason::SwitchAborted);
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_of_the_regions_that_are_left() {
+    fn progress_reports_the_remaining_regions() {
         let view = |mode, attempt, progress| RegionView {
             mode,
             attempt,

@@ -388,7 +388,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_services_of_clients_are_spoken_for() {
+    fn client_method_matches_only_client_services() {
         assert_eq!(client_method("/flaredb.kv.v1.Kv/Put"), Some("Put"));
         assert_eq!(client_method("/flaredb.raft.v1.Peer/Exchange"), None);
         assert_eq!(client_method("/grpc.health.v1.Health/Check"), None);
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_is_read_in_every_unit_and_garbage_is_none() {
+    fn grpc_timeout_header_is_parsed() {
         let parse = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("grpc-timeout", text.parse().unwrap());
@@ -422,7 +422,7 @@ mod tests {
 
     /// Regression: a call with no deadline and an incomplete message held up to 4 MiB forever.
     #[tokio::test(start_paused = true)]
-    async fn a_message_that_does_not_arrive_ends_its_call_and_slow_work_does_not() {
+    async fn receive_timeout_ends_stalled_messages_but_not_slow_handlers() {
         let layer = ClientLayer::new(4 << 20, false, ClientBuffers::new(64 << 20));
         let put = || {
             let request = Request::builder().uri("/flaredb.kv.v1.Kv/Put");
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_decoder_says_is_translated() {
+    fn only_decoder_errors_are_converted() {
         let large = convert_decode_error(&Status::out_of_range("found 9 bytes"), 4).unwrap();
         assert_eq!(large.reason, Reason::InvalidArgument);
         assert_eq!(large.metadata.get("limit").map(String::as_str), Some("4"));

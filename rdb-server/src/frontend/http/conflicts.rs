@@ -23,7 +23,7 @@ const DEFAULT_LIMIT: i64 = 1000;
 /// The longest listing.
 const MAX_LIMIT: i64 = 1_000_000_000;
 /// Conflicts that go out as one piece.
-const PIECE: usize = 64;
+const CONFLICTS_PER_CHUNK: usize = 64;
 
 /// List conflicts
 ///
@@ -69,7 +69,7 @@ pub(super) async fn list(
     let first = rows.next().await.transpose()?;
     let rows = futures::stream::iter(first.map(Ok)).chain(rows);
     let mut written = 0;
-    let pieces = rows.ready_chunks(PIECE).map(move |rows| {
+    let pieces = rows.ready_chunks(CONFLICTS_PER_CHUNK).map(move |rows| {
         let mut out = Vec::new();
         for row in rows {
             let row = row.map_err(|failed| io::Error::other(failed.error.message))?;

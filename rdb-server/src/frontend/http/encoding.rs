@@ -65,7 +65,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_is_no_percent_encoding_is_refused_with_the_field() {
+    fn malformed_escape_error_names_the_field() {
         for text in ["%", "%4", "%zz", "a%", "%%41", "%+1"] {
             let error = percent_decode("key", text, false).unwrap_err();
             assert_eq!(error.metadata["field"], "key", "{text}");
@@ -77,7 +77,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_key_survives_its_way_through_an_address(key in any::<Vec<u8>>(), form in any::<bool>()) {
+        fn percent_encoding_round_trips(key in any::<Vec<u8>>(), form in any::<bool>()) {
             let decoded = percent_decode("key", &percent_encode(&key), form).unwrap();
             prop_assert_eq!(&decoded[..], &key[..]);
         }

@@ -322,7 +322,7 @@ mod tests {
 
     /// Regression: a download that took over 30 seconds was disconnected, however fast its reader was.
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_takes_as_long_as_it_takes() {
+    async fn an_active_transfer_never_times_out() {
         let (mut connection, mut client) = connected().await;
         assert!(waits(&mut connection).await);
         for _ in 0..4 {
@@ -337,7 +337,7 @@ mod tests {
 
     /// Regression: a request that took over 30 seconds got no response.
     #[tokio::test(start_paused = true)]
-    async fn a_request_is_waited_for_as_long_as_it_may_take() {
+    async fn idle_timeout_covers_the_request_timeout() {
         let mut config = Config::default();
         config.consistency.request_timeout = 4 * IDLE_TIMEOUT;
         let (mut connection, _client) = connected_to(config).await;
@@ -351,7 +351,7 @@ mod tests {
     /// Regression: a client that read less than a third of the kernel's buffer (1.2 MB) looked idle. The test measures
     /// the bytes it must read, not the time, because the kernel's clock cannot be paused.
     #[tokio::test]
-    async fn a_slow_reader_makes_room_soon() {
+    async fn a_small_read_unblocks_the_writer() {
         let (mut connection, mut client) = connected().await;
         let mut piece = vec![0; 64 << 10];
         let whole = vec![7; 64 << 20];
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_that_nobody_reads_is_cut() {
+    async fn an_unread_transfer_times_out() {
         let (mut connection, _client) = connected().await;
         let piece = vec![0; 1 << 20];
         while poll!(pin!(connection.write_all(&piece))).is_ready() {}

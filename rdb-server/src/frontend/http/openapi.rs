@@ -276,7 +276,7 @@ mod tests {
     const STORED: &str = "../specs/003-kvs-consistency/contracts/openapi.json";
 
     #[test]
-    fn the_stored_document_is_the_one_that_the_code_makes() {
+    fn stored_openapi_document_is_current() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(STORED);
         if std::env::var_os("WRITE_OPENAPI").is_some() {
             std::fs::write(&path, text()).unwrap();
@@ -290,7 +290,7 @@ mod tests {
 
     /// A namespace can be deleted under any request, also one that would create it.
     #[test]
-    fn every_route_of_a_namespace_says_that_it_may_not_be_there() {
+    fn every_namespace_route_documents_404() {
         let document: serde_json::Value = serde_json::from_str(&text()).unwrap();
         let paths = document["paths"].as_object().unwrap();
         for (path, methods) in paths.iter().filter(|(path, _)| path.contains("{ns}")) {
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_in_the_document_leads_somewhere() {
+    fn every_reference_resolves() {
         let document: serde_json::Value = serde_json::from_str(&text()).unwrap();
         fn references(value: &serde_json::Value, found: &mut Vec<String>) {
             match value {

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_that_is_unknown_twice_or_senseless_is_named() {
+    fn unknown_duplicate_and_malformed_parameters_are_named() {
         let twice = Query::parse(Some("a=1&a=2")).unwrap_err();
         assert_eq!(field(twice), "a");
         let mut query = Query::parse(Some("tll_ms=5&limit=x&reverse=yes&consistency=s")).unwrap();
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_is_on_where_it_is_named_and_not_said_to_be_off() {
+    fn a_switch_is_on_when_present_unless_false() {
         for (text, on) in [
             ("", false),
             ("verbose", true),

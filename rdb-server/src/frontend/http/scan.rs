@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_goes_on_behind_its_last_key_in_either_direction() {
+    fn listing_resumes_after_its_last_key_in_both_directions() {
         let scan = params("p", Some("p1"), false).scan(kv::ReadOptions::default());
         assert_eq!(
             (&scan.prefix[..], &scan.start[..], &scan.end[..]),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_with_bounds_is_the_services_to_refuse_with_after_too() {
+    fn prefix_with_bounds_is_passed_on_for_the_api_to_reject() {
         for after in [None, Some("p1")] {
             let params = ScanParams { end: "p4".into(), ..params("p", after, false) };
             let scan = params.scan(kv::ReadOptions::default());
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_address_says_all_that_this_one_said() {
+    fn next_page_url_keeps_all_parameters() {
         let mut params = params("p/", None, true);
         params.consistency = Some("stale".into());
         assert_eq!(

@@ -56,7 +56,7 @@ pub(super) async fn serve(
     let (mut has_input, mut must_log_in) = (true, true);
     loop {
         let mut is_busy = false;
-        if sender.has_room(must_log_in) && !stop.is_cancelled() {
+        if sender.has_capacity(must_log_in) && !stop.is_cancelled() {
             let mut step = std::pin::pin!(connection.step());
             is_busy = loop {
                 if sender.is_flushed {
@@ -77,7 +77,7 @@ pub(super) async fn serve(
         if was_logged_in && must_log_in {
             login_by = Instant::now() + LOGIN_TIMEOUT;
         }
-        let may_read = has_input && !session.is_closing && sender.has_room(must_log_in);
+        let may_read = has_input && !session.is_closing && sender.has_capacity(must_log_in);
         if is_busy {
             sender.send().now_or_never().transpose()?;
             if evicted.as_mut().now_or_never().is_some() {
@@ -126,7 +126,7 @@ struct Sender<W> {
 }
 
 impl<W: AsyncWrite + Unpin> Sender<W> {
-    fn has_room(&self, is_anonymous: bool) -> bool {
+    fn has_capacity(&self, is_anonymous: bool) -> bool {
         let limit = match is_anonymous {
             true => MAX_ANONYMOUS_OUTPUT_BYTES,
             false => MAX_OUTPUT_BYTES,

@@ -222,9 +222,9 @@ pub(super) async fn take(
         return Ok(SyncedRange::default());
     };
     let range = held(shared, namespace);
-    let taking = SyncSession { shared, from, namespace, epoch: served.epoch };
+    let sync_session = SyncSession { shared, from, namespace, epoch: served.epoch };
     let before = shared.state(namespace);
-    let mut came = SyncedRange::default();
+    let mut synced_range = SyncedRange::default();
     let mut start: Option<Bytes> = None;
     let mut whole: Option<VersionVector> = None;
     loop {
@@ -242,8 +242,8 @@ pub(super) async fn take(
             epoch: served.epoch.0,
             ranges,
         });
-        let peer_response::Body::CompareRange(reply) = taking.ask(request).await? else {
-            return Err(something_else());
+        let peer_response::Body::CompareRange(reply) = sync_session.ask(request).await? else {
+            return Err(unexpected_response());
         };
         let read = |parts| {
             vector(parts).ok_or_else(|| Error::invalid("vector", "it contains an invalid store id"))
@@ -263,18 +263,18 @@ pub(super) async fn take(
             (of, beyond) = (of.meet(&shared.state(namespace).vector), VersionVector::new());
             records.retain(|stored| !is_beyond(stored, &of));
         }
-        came.records += records.len() as u64;
+        synced_range.records += records.len() as u64;
         start = if reply.more { Some(reply.resume) } else { next };
         let mut brought = of.clone();
         brought.join(&beyond);
-        taking.merge(Piece::Records { records, of, beyond }).await?;
+        sync_session.merge(Piece::Records { records, of, beyond }).await?;
         if start.is_none() {
             if need != Need::Repair {
-                taking.conflicts(&before.vector, &brought).await?;
-                taking.merge(Piece::Whole(whole.clone())).await?;
-                taking.request_ids(whole, before.unanswered_through_ms).await?;
+                sync_session.conflicts(&before.vector, &brought).await?;
+                sync_session.merge(Piece::Whole(whole.clone())).await?;
+                sync_session.request_ids(whole, before.unanswered_through_ms).await?;
             }
-            return Ok(came);
+            return Ok(synced_range);
         }
     }
 }
@@ -297,7 +297,7 @@ impl SyncSession<'_> {
     async fn ask(&self, request: peer_request::Body) -> Result<peer_response::Body, Error> {
         let (transport, region) = (&self.shared.core.transport, self.shared.region);
         let call =
-            |request, patience| transport.call(self.from, Lane::Bulk, region, request, patience);
+            |request, timeout| transport.call(self.from, Lane::Bulk, region, request, timeout);
         let answer = request::ask(request, call).await;
         answer.map_err(|error| match error {
             TransportError::Refused(refusal) => refusal,
@@ -325,7 +325,7 @@ impl SyncSession<'_> {
             });
             let page = match self.ask(request).await {
                 Ok(peer_response::Body::ReadConflicts(page)) => page,
-                Ok(_) => return Err(something_else()),
+                Ok(_) => return Err(unexpected_response()),
                 // A retry would fail the same way, and all the data has already arrived.
                 Err(error) if error.reason == Reason::Corruption => {
                     let (namespace, from) = (self.shared.name_of(self.namespace), self.from.get());
@@ -344,7 +344,7 @@ impl SyncSession<'_> {
     }
 }
 
-fn something_else() -> Error {
+fn unexpected_response() -> Error {
     Error::new(Reason::NotReady, "unexpected response")
 }
 
@@ -390,7 +390,7 @@ mod tests {
     /// Regression: a range of 512 large records made one response over the message size limit, so the requester never
     /// caught up.
     #[test]
-    fn large_records_come_in_answers_that_a_store_takes() {
+    fn large_records_stay_within_the_response_size_limit() {
         let theirs = replica(0..600, 60_000);
         for (ours, brought) in
             [(replica(0..0, 0), 600), (replica(0..600, 1), 600), (replica(0..600, 60_000), 0)]

@@ -28,13 +28,13 @@ use tokio::time::Instant;
 const PUSH_ENTRIES: usize = 1024;
 /// The pause after a push that drained the log, so that the next one is batched. A push, and the batch and disk sync
 /// that it causes on the receiver, cost the same for one write as for a hundred.
-const GATHER: Duration = Duration::from_millis(10);
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// The interval between polls of the other replica's progress.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeouts of a push and, below, of a poll. A push lost in a partition occupies the window for this long after the
 /// partition heals.
 const TIMEOUT: Duration = Duration::from_secs(2);
-const ASKED: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The initial and maximum backoff after a failure.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
@@ -52,7 +52,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         to,
         next: NamespaceId(0),
         rest: BACKOFF.0,
-        resting: None,
+        paused_until: None,
         window: Window::default(),
     };
     let mut synced = shared.synced.subscribe();
@@ -64,7 +64,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
             answers.push(link.ask());
             asking = true;
         }
-        link.resting.take_if(|until| now >= *until);
+        link.paused_until.take_if(|until| now >= *until);
         while link.may_push()
             && let Some(push) = link.push()
         {
@@ -76,7 +76,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         if !asking {
             wake = wake.min(ask_at);
         }
-        if let Some(until) = link.resting {
+        if let Some(until) = link.paused_until {
             wake = wake.min(until);
         }
         tokio::select! {
@@ -86,7 +86,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
                 Answer::Pushed { runs, bytes, reply } => link.pushed(&runs, bytes, reply),
                 Answer::Reports { asked, reply } => {
                     asking = false;
-                    ask_at = asked.max(Instant::now() - ASK_EVERY) + ASK_EVERY;
+                    ask_at = asked.max(Instant::now() - REPORT_INTERVAL) + REPORT_INTERVAL;
                     link.reported(asked, reply);
                 }
             },
@@ -116,7 +116,7 @@ struct Link {
     next: NamespaceId,
     rest: Duration,
     /// No pushes are sent until this time.
-    resting: Option<Instant>,
+    paused_until: Option<Instant>,
     window: Window,
 }
 
@@ -125,17 +125,17 @@ impl Link {
         &self,
         lane: Lane,
         request: peer_request::Body,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, TransportError>> {
         let shared = &self.shared;
-        shared.core.transport.call(self.to, lane, shared.region, request, patience)
+        shared.core.transport.call(self.to, lane, shared.region, request, timeout)
     }
 
     fn ask(&self) -> BoxFuture<'static, Answer> {
         let asked = Instant::now();
         // The control lane keeps the poll from queueing behind pushes.
         let question = peer_request::Body::Reports(raft::ReportsRequest {});
-        let reply = self.call(Lane::Control, question, ASKED);
+        let reply = self.call(Lane::Control, question, REPORT_TIMEOUT);
         Box::pin(async move { Answer::Reports { asked, reply: reply.await } })
     }
 
@@ -209,7 +209,7 @@ impl Link {
         if self.outbox.answered(runs) {
             self.rest = BACKOFF.0;
         } else {
-            self.resting = Some(Instant::now() + self.rest);
+            self.paused_until = Some(Instant::now() + self.rest);
             // Doubles the backoff once for all pushes that were in flight together.
             if self.outbox.is_open() {
                 self.rest = (self.rest * 2).min(BACKOFF.1);
@@ -218,7 +218,7 @@ impl Link {
     }
 
     fn may_push(&self) -> bool {
-        self.resting.is_none() && self.outbox.is_open() && self.window.is_open()
+        self.paused_until.is_none() && self.outbox.is_open() && self.window.is_open()
     }
 
     /// Sends the next push, if there is anything to send.
@@ -273,7 +273,7 @@ impl Link {
         self.outbox.sent(&runs);
         self.window.sent(bytes);
         if bytes < push_bytes && count < PUSH_ENTRIES {
-            self.resting = Some(Instant::now() + GATHER);
+            self.paused_until = Some(Instant::now() + BATCH_DELAY);
         }
         let push = peer_request::Body::PushOrigins(raft::PushOrigins {
             runs: wire,
@@ -283,8 +283,8 @@ impl Link {
         Some(Box::pin(async move { Answer::Pushed { runs, bytes, reply: reply.await } }))
     }
 
-    /// Reads about `room` bytes from the start of a run. Returns the entries, their size and the last sequence number.
-    fn read(&self, run: Run, room: usize) -> Option<(Vec<bytes::Bytes>, usize, u64)> {
+    /// Reads about `max_bytes` bytes from the start of a run. Returns the entries, their size and the last sequence number.
+    fn read(&self, run: Run, max_bytes: usize) -> Option<(Vec<bytes::Bytes>, usize, u64)> {
         let shared = &self.shared;
         let range = layout::entries(shared.region, run.namespace, run.origin, run.first, run.last);
         let (mut entries, mut size, mut last) = (Vec::new(), 0, None);
@@ -297,7 +297,7 @@ impl Link {
                     break;
                 }
             };
-            if size >= room.max(1) || entries.len() >= PUSH_ENTRIES {
+            if size >= max_bytes.max(1) || entries.len() >= PUSH_ENTRIES {
                 break;
             }
             size += value.len();

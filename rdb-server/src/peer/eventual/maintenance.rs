@@ -35,10 +35,10 @@ const CAUGHT_UP_WRITES: u64 = 100;
 
 /// Runs the worker until the region stops.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let mut keeper = MaintenanceWorker {
+    let mut worker = MaintenanceWorker {
         shared: shared.clone(),
         links: BTreeMap::new(),
-        copying: None,
+        sync_task: None,
         first: NamespaceId(0),
         damaged: BTreeSet::new(),
         said: BTreeMap::new(),
@@ -49,18 +49,18 @@ pub(super) async fn run(shared: Arc<Shared>) {
             () = shared.stop.cancelled() => return,
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
-        shared.forget_dropped();
-        keeper.copying.take_if(|(_, task)| task.is_finished());
+        shared.evict_dropped();
+        worker.sync_task.take_if(|(_, task)| task.is_finished());
         let served = shared.served();
         if served.is_empty() {
             continue;
         }
         let others = shared.others();
         shared.reports.lock().retain(&others);
-        keeper.link(&others);
-        let (first, served) = (keeper.first, &served);
+        worker.link(&others);
+        let (first, served) = (worker.first, &served);
         for (&namespace, &served) in served.range(first..).chain(served.range(..first)) {
-            if let Err(error) = keeper.keep(namespace, served).await {
+            if let Err(error) = worker.keep(namespace, served).await {
                 tracing::debug!(region = shared.region.0, namespace = shared.name_of(namespace), namespace_id = namespace.0, %error, "namespace maintenance failed");
             }
         }
@@ -70,7 +70,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 struct MaintenanceWorker {
     shared: Arc<Shared>,
     links: BTreeMap<StoreId, JoinHandle<()>>,
-    copying: Option<(NamespaceId, JoinHandle<()>)>,
+    sync_task: Option<(NamespaceId, JoinHandle<()>)>,
     /// The namespace that a pass starts with: the one after the last synced, so that failing syncs cannot starve the
     /// others.
     first: NamespaceId,
@@ -109,11 +109,11 @@ impl MaintenanceWorker {
         };
         // Collecting a tombstone would make the records in flight from the sync source too old.
         let settled =
-            settled.filter(|_| self.copying.as_ref().is_none_or(|(of, _)| *of != namespace));
+            settled.filter(|_| self.sync_task.as_ref().is_none_or(|(of, _)| *of != namespace));
         // A store with a skewed clock expires nothing on its own, and follows the other replicas.
         let clock = &shared.core.clock;
-        let (own_ms, is_off) = (clock.stamping_ms(), clock.off().is_some());
-        let believed_ms = if is_off { clock.hybrid_ms() } else { own_ms };
+        let (own_ms, is_skewed) = (clock.stamping_ms(), clock.off().is_some());
+        let believed_ms = if is_skewed { clock.hybrid_ms() } else { own_ms };
         let expired_elsewhere_ms = {
             let reports = shared.reports.lock();
             reports.expired_through_ms(namespace, served.epoch, believed_ms)
@@ -122,13 +122,13 @@ impl MaintenanceWorker {
         loop {
             // Unreadable records cannot be expired or collected. Skipping that work still lets the logs be truncated,
             // and keeps the other jobs of a batch from failing repeatedly.
-            let is_damaged = self.damaged.contains(&namespace);
-            let settled = settled.clone().filter(|_| !is_damaged);
+            let is_corrupt = self.damaged.contains(&namespace);
+            let settled = settled.clone().filter(|_| !is_corrupt);
             let kept = shared
                 .do_job(|reply| Job::Keep {
                     namespace,
-                    expired_through_ms: if is_damaged { 0 } else { now_ms },
-                    expired_elsewhere_ms: if is_damaged { 0 } else { expired_elsewhere_ms },
+                    expired_through_ms: if is_corrupt { 0 } else { now_ms },
+                    expired_elsewhere_ms: if is_corrupt { 0 } else { expired_elsewhere_ms },
                     settled,
                     log_bytes: self.log_limit(namespace, &durable),
                     reply,
@@ -137,7 +137,7 @@ impl MaintenanceWorker {
             match kept {
                 Ok(true) => break,
                 Ok(false) => {}
-                Err(error) if error.reason == Reason::Corruption && !is_damaged => {
+                Err(error) if error.reason == Reason::Corruption && !is_corrupt => {
                     self.damaged.insert(namespace);
                 }
                 Err(error) => return Err(error),
@@ -176,7 +176,7 @@ impl MaintenanceWorker {
         served: Served,
         state: &EventualState,
     ) -> Result<(), Error> {
-        if state.partial.is_empty() || self.copying.is_some() {
+        if state.partial.is_empty() || self.sync_task.is_some() {
             return Ok(());
         }
         let shared = &self.shared;
@@ -260,7 +260,7 @@ impl MaintenanceWorker {
 
     /// Starts an anti-entropy sync if the origin logs do not go back far enough, or if replicas have diverged.
     fn mend(&mut self, namespace: NamespaceId, served: Served) {
-        if self.copying.is_some() {
+        if self.sync_task.is_some() {
             return;
         }
         let shared = self.shared.clone();
@@ -323,6 +323,6 @@ impl MaintenanceWorker {
             let now_ms = shared.core.clock.hybrid_ms();
             shared.reports.lock().acted_on(namespace, from, now_ms);
         });
-        self.copying = Some((namespace, task));
+        self.sync_task = Some((namespace, task));
     }
 }

@@ -33,7 +33,7 @@ impl Eventual {
     ///
     /// # Errors
     /// Reading failed.
-    pub(crate) fn past_answers(
+    pub(crate) fn past_responses(
         &self,
         namespace: NamespaceId,
     ) -> Result<Option<PastResponses>, Error> {

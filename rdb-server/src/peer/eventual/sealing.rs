@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long to wait for the Raft log to reach the requested epoch.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size limit of the entries in one response, which one entry may exceed.
 const FETCH_BYTES: usize = 1 << 20;
 /// The timeout for fetching entries from another replica.
@@ -39,7 +39,7 @@ pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     let (namespace, epoch) = (NamespaceId(ask.namespace_id), Epoch(ask.epoch));
     let fence = vector(&ask.fence)
         .ok_or_else(|| Error::invalid("fence", "it contains an invalid store id"))?;
-    reach(shared, namespace, epoch).await?;
+    wait_for_epoch(shared, namespace, epoch).await?;
     let Some(served) = shared.serves(namespace) else {
         return Err(Error::new(
             Reason::NotReady,
@@ -58,7 +58,7 @@ pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     if ask.promise {
         gather(shared, namespace, epoch, &fence, &ask).await?;
         let cut_ms = ask.expiry_cut_ms;
-        while !work(shared, namespace, epoch, SealWork::Bury { cut_ms }).await? {}
+        while !work(shared, namespace, epoch, SealWork::Expire { cut_ms }).await? {}
     } else {
         work(shared, namespace, epoch, SealWork::Look).await?;
     }
@@ -102,8 +102,8 @@ fn stale(namespace: NamespaceId, epoch: Epoch) -> Error {
 }
 
 /// Waits until this replica has applied the Raft log up to `epoch`.
-async fn reach(shared: &Shared, namespace: NamespaceId, epoch: Epoch) -> Result<(), Error> {
-    let deadline = Instant::now() + CATCH_UP;
+async fn wait_for_epoch(shared: &Shared, namespace: NamespaceId, epoch: Epoch) -> Result<(), Error> {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut applied = shared.core.cell.subscribe();
     loop {
         let here = shared.core.cell.with(|summary| {
@@ -203,7 +203,7 @@ async fn fetch_from(
 }
 
 /// Serves origin log entries to another participant of the same seal.
-pub(super) fn fetched(shared: &Shared, fetch: &FetchOrigins) -> Result<FetchOriginsReply, Error> {
+pub(super) fn serve_fetch(shared: &Shared, fetch: &FetchOrigins) -> Result<FetchOriginsReply, Error> {
     let namespace = NamespaceId(fetch.namespace_id);
     let origin = StoreId::new(u64::from(fetch.origin))
         .ok_or_else(|| Error::invalid("origin", "invalid store id"))?;

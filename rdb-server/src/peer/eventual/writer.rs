@@ -79,8 +79,8 @@ impl AtSync {
         match result {
             Ok(()) => answers.into_iter().for_each(|answer| answer.send(shared)),
             Err(error) => {
-                let refusal = Error::from(error.clone()).outcome(Outcome::Unknown);
-                answers.into_iter().for_each(|answer| answer.job.refuse(&refusal));
+                let rejection = Error::from(error.clone()).outcome(Outcome::Unknown);
+                answers.into_iter().for_each(|answer| answer.job.refuse(&rejection));
             }
         }
     }
@@ -107,7 +107,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
     loop {
         let room = tokio::select! {
             biased;
-            () = shared.stop.cancelled() => return refuse_all(&mut inbox),
+            () = shared.stop.cancelled() => return reject_all(&mut inbox),
             room = inbox.recv_many(&mut taken, JOBS_PER_BATCH) => room,
         };
         if room == 0 {
@@ -142,7 +142,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
 }
 
 /// Rejects the jobs still queued when the region stops. None of them was applied.
-fn refuse_all(inbox: &mut mpsc::Receiver<Job>) {
+fn reject_all(inbox: &mut mpsc::Receiver<Job>) {
     inbox.close();
     while let Ok(job) = inbox.try_recv() {
         job.refuse(&leaving().outcome(Outcome::NotApplied));
@@ -158,7 +158,7 @@ async fn reserve(
     written_to: BTreeMap<NamespaceId, u64>,
 ) -> Result<(), String> {
     let lacking =
-        written_to.into_iter().filter(|(namespace, count)| !has_room(shared, *namespace, *count));
+        written_to.into_iter().filter(|(namespace, count)| !has_reserved_numbers(shared, *namespace, *count));
     let jobs: Vec<Job> = lacking
         .map(|(namespace, count)| Job::Reserve { namespace, count, reply: oneshot::channel().0 })
         .collect();
@@ -173,7 +173,7 @@ async fn reserve(
 }
 
 /// Whether the synced bound covers `count` more writes. Also true if the namespace accepts no writes.
-fn has_room(shared: &Shared, namespace: NamespaceId, count: u64) -> bool {
+fn has_reserved_numbers(shared: &Shared, namespace: NamespaceId, count: u64) -> bool {
     let Some(served) = shared.serves(namespace).filter(|served| served.open) else {
         return true;
     };
@@ -247,12 +247,12 @@ async fn do_batch(
         }
         match round.fold(&job) {
             Ok(Ok(came)) => answers.push(Answer { job, came }),
-            Ok(Err(refusal)) => job.refuse(&refusal),
+            Ok(Err(rejection)) => job.refuse(&rejection),
             Err(error) => {
-                let refusal = Error::from(error.clone()).outcome(Outcome::NotApplied);
+                let rejection = Error::from(error.clone()).outcome(Outcome::NotApplied);
                 let folded = answers.into_iter().map(|answer| answer.job);
                 for job in folded.chain([job]).chain(jobs) {
-                    job.refuse(&refusal);
+                    job.refuse(&rejection);
                 }
                 // Corruption is reported and recorded, and the intact data is still served.
                 return if error.is_bad_read() {
@@ -317,9 +317,9 @@ async fn do_batch(
             history.release(&hold);
             let full = error.is_no_space();
             let outcome = if full { Outcome::NotApplied } else { Outcome::Unknown };
-            let refusal = Error::from(error.clone()).outcome(outcome);
+            let rejection = Error::from(error.clone()).outcome(outcome);
             for answer in answers {
-                answer.job.refuse(&refusal);
+                answer.job.refuse(&rejection);
             }
             return if full { Ok(()) } else { Err(error.to_string()) };
         }

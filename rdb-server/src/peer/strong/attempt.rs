@@ -21,7 +21,7 @@ impl StrongCore {
         let command = match self.command_of(&mut batch).await {
             Ok(command) => command,
             Err(error) => {
-                refuse_all(batch, &error);
+                reject_all(batch, &error);
                 return Attempt { again: Vec::new(), pause: false };
             }
         };
@@ -44,7 +44,7 @@ impl StrongCore {
                 self.after_unknown(batch, "the leader was deposed while the write was in flight")
             }
             Err(ProposeError::Stopped(error)) => {
-                refuse_all(batch, &error.outcome(Outcome::Unknown));
+                reject_all(batch, &error.outcome(Outcome::Unknown));
                 Attempt { again: Vec::new(), pause: false }
             }
         }
@@ -137,13 +137,13 @@ impl StrongCore {
             Ok(peer_response::Body::Propose(reply)) => {
                 match raft::CommandOutcome::decode(reply.outcome) {
                     Ok(outcome) => answer(batch, outcome.outcome),
-                    Err(error) => refuse_all(
+                    Err(error) => reject_all(
                         batch,
                         &Error::new(Reason::NotReady, error.to_string()).outcome(Outcome::Unknown),
                     ),
                 }
             }
-            Ok(_) => refuse_all(
+            Ok(_) => reject_all(
                 batch,
                 &Error::new(Reason::NotReady, "unexpected response from the leader")
                     .outcome(Outcome::Unknown),
@@ -175,11 +175,11 @@ impl StrongCore {
                 return self.after_unknown(batch, &error.message);
             }
             Err(TransportError::Refused(error)) if error.metadata.contains_key("outcome") => {
-                refuse_all(batch, &error)
+                reject_all(batch, &error)
             }
             // The request was too large or not understood, so it never reached the region.
             Err(TransportError::Refused(error)) => {
-                refuse_all(batch, &error.outcome(Outcome::NotApplied))
+                reject_all(batch, &error.outcome(Outcome::NotApplied))
             }
         }
         Attempt { again: Vec::new(), pause: false }
@@ -218,7 +218,7 @@ impl StrongCore {
     }
 }
 
-fn refuse_all(batch: Vec<Waiting>, error: &Error) {
+fn reject_all(batch: Vec<Waiting>, error: &Error) {
     for waiting in batch {
         let error = if waiting.maybe_applied {
             error.clone().outcome(Outcome::Unknown)
@@ -231,7 +231,7 @@ fn refuse_all(batch: Vec<Waiting>, error: &Error) {
 
 /// Makes a rejection's outcome unknown if the leader rejected the write without checking the log. An earlier attempt
 /// may have been applied.
-fn not_known(result: &mut WriteResult) {
+fn mark_outcome_unknown(result: &mut WriteResult) {
     let Some(write_result::Outcome::Error(wire)) = &result.outcome else {
         return;
     };
@@ -270,7 +270,7 @@ fn answer(batch: Vec<Waiting>, outcome: Option<command_outcome::Outcome>) {
                     Work::Writes { ops, reply } => {
                         let mut mine: Vec<WriteResult> = results.by_ref().take(ops.len()).collect();
                         if waiting.maybe_applied {
-                            mine.iter_mut().for_each(not_known);
+                            mine.iter_mut().for_each(mark_outcome_unknown);
                         }
                         let whole = mine.len() == ops.len();
                         drop(reply.send(if whole { Ok(mine) } else { Err(unknown()) }));
@@ -292,7 +292,7 @@ fn answer(batch: Vec<Waiting>, outcome: Option<command_outcome::Outcome>) {
                 }
             }
         }
-        None => refuse_all(batch, &unknown()),
+        None => reject_all(batch, &unknown()),
     }
 }
 
@@ -311,15 +311,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_that_does_not_know_an_earlier_attempt_does_not_say_that_there_was_none() {
-        for (refused, told) in
+    fn rejection_after_an_earlier_attempt_has_unknown_outcome() {
+        for (refused, reported) in
             [(Reason::NoSpace, Reason::NoSpace), (Reason::RequestIdExpired, Reason::OutcomeUnknown)]
         {
             let error = Error::new(refused, "refused").outcome(Outcome::NotApplied);
             let mut result = error.to_write_result();
-            not_known(&mut result);
+            mark_outcome_unknown(&mut result);
             let error = result_of(result).unwrap_err();
-            assert_eq!(error.reason, told);
+            assert_eq!(error.reason, reported);
             assert!(error.is_unknown());
         }
     }

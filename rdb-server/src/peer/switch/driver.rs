@@ -30,16 +30,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The poll interval while no switch is in progress.
-const IDLE: Duration = Duration::from_millis(200);
+const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// The poll interval during a switch.
-const BUSY: Duration = Duration::from_millis(10);
+const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 /// The timeout for a replica's report. During a seal, the seal timeout limits the overall wait.
-const ASKED: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for committing a step.
-const PROPOSED: Duration = Duration::from_secs(2);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial and maximum backoff after an aborted seal, which doubles each time. The cause takes a while to fix, and
 /// each seal pauses writes.
-const AFTER_ABORT: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+const ABORT_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
 /// Namespaces that are fenced at a time when a store leaves. With more, seals would wait for each other and time out.
 const CONCURRENT_FENCES: usize = 8;
@@ -79,7 +79,7 @@ struct Driven {
     /// The machine is not stepped before this time.
     rest_until: Instant,
     /// The end of the backoff after an aborted seal.
-    given_up_until: Instant,
+    backoff_until: Instant,
     /// The backoff after the next aborted seal.
     after_abort: Duration,
     /// The latency of the slowest response in a round.
@@ -105,15 +105,15 @@ enum Completion {
 /// Runs the driver until the region stops.
 pub async fn run(core: DriverCore) {
     let mut orders = core.orders.subscribe();
-    let mut driver = Driver { core, driven: BTreeMap::new(), under_way: FuturesUnordered::new() };
+    let mut driver = Driver { core, driven: BTreeMap::new(), in_flight: FuturesUnordered::new() };
     loop {
-        let rest = if driver.driven.is_empty() { IDLE } else { BUSY };
+        let rest = if driver.driven.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
         tokio::select! {
             biased;
             () = driver.core.stop.cancelled() => return,
-            Some(came) = driver.under_way.next(), if !driver.under_way.is_empty() => {
+            Some(completion) = driver.in_flight.next(), if !driver.in_flight.is_empty() => {
                 let Some(peer) = driver.core.peer.upgrade() else { return };
-                driver.take(&peer, came);
+                driver.take(&peer, completion);
             }
             changed = orders.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(rest) => {}
@@ -128,7 +128,7 @@ pub async fn run(core: DriverCore) {
 struct Driver {
     core: DriverCore,
     driven: BTreeMap<NamespaceId, Driven>,
-    under_way: FuturesUnordered<BoxFuture<'static, Completion>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
 }
 
 /// A namespace's committed state and the region's members.
@@ -200,24 +200,24 @@ impl Driver {
             drive: SwitchMachine::default(),
             order: order.clone(),
             rest_until: now,
-            given_up_until: now,
-            after_abort: AFTER_ABORT.0,
+            backoff_until: now,
+            after_abort: ABORT_BACKOFF.0,
             slowest: Duration::ZERO,
         });
         if driven.order.attempt != order.attempt {
-            driven.after_abort = AFTER_ABORT.0;
+            driven.after_abort = ABORT_BACKOFF.0;
         }
         driven.order = order;
         let facts = seen.facts(namespace, &driven.order);
-        let patience = self.core.config.load().consistency.seal_timeout;
+        let time_limit = self.core.config.load().consistency.seal_timeout;
         let mut effects = Vec::new();
         if now >= driven.rest_until {
             let since = seen.sealing_since;
-            if since.is_some_and(|since| now.saturating_duration_since(since) >= patience) {
-                effects = driven.drive.patience_is_over(facts);
+            if since.is_some_and(|since| now.saturating_duration_since(since) >= time_limit) {
+                effects = driven.drive.on_seal_timeout(facts);
             }
             effects.extend(driven.drive.look(facts));
-            driven.rest_until = now + BUSY;
+            driven.rest_until = now + BUSY_INTERVAL;
         }
         self.publish(namespace, seen);
         self.perform(peer, namespace, effects);
@@ -232,8 +232,8 @@ impl Driver {
         }
     }
 
-    fn take(&mut self, peer: &Arc<Peer>, came: Completion) {
-        match came {
+    fn take(&mut self, peer: &Arc<Peer>, completion: Completion) {
+        match completion {
             Completion::Answer { namespace, from, round, took, answer } => {
                 let (Some(seen), Some(driven)) =
                     (see(peer, namespace), self.driven.get_mut(&namespace))
@@ -242,7 +242,7 @@ impl Driver {
                 };
                 driven.slowest = took.max(driven.slowest / 2);
                 // A late response for an aborted seal must not shorten the backoff.
-                if Instant::now() < driven.given_up_until && !driven.drive.awaits(round) {
+                if Instant::now() < driven.backoff_until && !driven.drive.awaits(round) {
                     return;
                 }
                 let facts = seen.facts(namespace, &driven.order);
@@ -265,12 +265,12 @@ impl Driver {
                     let rest = match result {
                         Ok(()) if was_abort => {
                             let rest = driven.after_abort;
-                            driven.given_up_until = Instant::now() + rest;
-                            driven.after_abort = (rest * 2).min(AFTER_ABORT.1);
+                            driven.backoff_until = Instant::now() + rest;
+                            driven.after_abort = (rest * 2).min(ABORT_BACKOFF.1);
                             rest
                         }
                         Ok(()) => Duration::ZERO,
-                        Err(_) => BUSY,
+                        Err(_) => BUSY_INTERVAL,
                     };
                     driven.rest_until = Instant::now() + rest;
                 }
@@ -280,11 +280,11 @@ impl Driver {
 
     fn perform(&mut self, peer: &Arc<Peer>, namespace: NamespaceId, effects: Vec<Effect>) {
         for effect in effects {
-            let came = match effect {
+            let completion = match effect {
                 Effect::Ask { to, ask, round } => self.ask(peer, namespace, to, ask, round),
                 Effect::Propose(step) => propose(peer.clone(), namespace, step),
             };
-            self.under_way.push(came);
+            self.in_flight.push(completion);
         }
     }
 
@@ -300,18 +300,18 @@ impl Driver {
         let request = peer_request::Body::AskSealing(ask);
         let answer: BoxFuture<'static, Result<peer_response::Body, String>> = if to == self.core.me
         {
-            let answer = peer.handle(to, request, ASKED);
+            let answer = peer.handle(to, request, POLL_TIMEOUT);
             Box::pin(async move { answer.await.map_err(|error| error.to_string()) })
         } else {
-            let answer = self.core.transport.call(to, Lane::Control, peer.id(), request, ASKED);
+            let answer = self.core.transport.call(to, Lane::Control, peer.id(), request, POLL_TIMEOUT);
             Box::pin(async move { answer.await.map_err(|error| error.to_string()) })
         };
         Box::pin(async move {
-            let answer = match tokio::time::timeout(ASKED, answer).await {
+            let answer = match tokio::time::timeout(POLL_TIMEOUT, answer).await {
                 Ok(Ok(peer_response::Body::Sealing(reply))) => held(&reply),
                 Ok(Ok(_)) => Err("unexpected response".to_owned()),
                 Ok(Err(why)) => Err(why),
-                Err(_) => Err(format!("no answer within {} ms", ASKED.as_millis())),
+                Err(_) => Err(format!("no answer within {} ms", POLL_TIMEOUT.as_millis())),
             };
             Completion::Answer { namespace, from: to, round, took: asked.elapsed(), answer }
         })
@@ -352,7 +352,7 @@ fn propose(
     Box::pin(async move {
         let (attempt, epoch) = (step.attempt, step.expected_epoch);
         let command = raft::Command { kind: Some(command::Kind::SwitchStep(step)) };
-        let result = match peer.command(command, Instant::now() + PROPOSED).await {
+        let result = match peer.command(command, Instant::now() + PROPOSE_TIMEOUT).await {
             Ok(command_outcome::Outcome::Error(error)) => Err(Error::from_wire(error)),
             Ok(_) => Ok(()),
             Err(error) => Err(error),

@@ -24,7 +24,7 @@ struct Region {
     members: Members,
     drive: SwitchMachine,
     asked: Vec<(StoreId, u64)>,
-    told: String,
+    transcript: String,
 }
 
 impl Region {
@@ -36,7 +36,7 @@ impl Region {
             members: Members { voters: three.clone(), all: three },
             drive: SwitchMachine::default(),
             asked: Vec::new(),
-            told: String::new(),
+            transcript: String::new(),
         }
     }
 
@@ -45,7 +45,7 @@ impl Region {
         event: &str,
         what: impl FnOnce(&mut SwitchMachine, Facts<'_>) -> Vec<Effect>,
     ) {
-        writeln!(self.told, "< {event}").unwrap();
+        writeln!(self.transcript, "< {event}").unwrap();
         let facts = Facts {
             namespace: NamespaceId(7),
             state: &self.state,
@@ -69,7 +69,7 @@ impl Region {
             }
         }
         for ask in asks {
-            writeln!(self.told, "> ask all: {ask}").unwrap();
+            writeln!(self.transcript, "> ask all: {ask}").unwrap();
         }
     }
 
@@ -85,7 +85,7 @@ impl Region {
         self.drive.proposed();
         let state = &self.state;
         writeln!(
-            self.told,
+            self.transcript,
             "> {name}: {}{} in epoch {}",
             if state.sealing.is_some() { "sealing " } else { "" },
             state.mode,
@@ -98,8 +98,8 @@ impl Region {
         self.run("look", |drive, facts| drive.look(facts));
     }
 
-    fn patience_is_over(&mut self) {
-        self.run("patience is over", |drive, facts| drive.patience_is_over(facts));
+    fn on_seal_timeout(&mut self) {
+        self.run("patience is over", |drive, facts| drive.on_seal_timeout(facts));
     }
 
     fn answer(&mut self, from: u64, answer: Result<Held, String>) {
@@ -121,8 +121,8 @@ impl Region {
         self.run(&event, |drive, facts| drive.heard(facts, store(from), round, answer));
     }
 
-    fn told(&self) -> Vec<&str> {
-        self.told.lines().collect()
+    fn transcript(&self) -> Vec<&str> {
+        self.transcript.lines().collect()
     }
 }
 
@@ -131,7 +131,7 @@ fn strong_to_eventual_is_one_step() {
     let mut region = Region::new(Mode::Strong, Mode::Eventual);
     region.look();
     region.look();
-    assert_eq!(region.told(), ["< look", "> SetEventual: eventual in epoch 2", "< look"]);
+    assert_eq!(region.transcript(), ["< look", "> SetEventual: eventual in epoch 2", "< look"]);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn eventual_to_strong_drains_reports_promises_and_seals() {
     }
     region.look();
     assert_eq!(
-        region.told(),
+        region.transcript(),
         [
             "< look",
             "> ask all: what do you hold in epoch 1",
@@ -219,7 +219,7 @@ fn a_store_that_may_be_missing_takes_part_if_it_can() {
         region.answer(1, held(&[(1, 9)], 0));
         region.answer(2, held(&[(1, 9)], 0));
         region.answer(3, answer);
-        let last = region.told().pop().unwrap().to_owned();
+        let last = region.transcript().pop().unwrap().to_owned();
         assert_eq!(last, format!("> BeginSeal without {without}: sealing eventual in epoch 2"));
     }
 }
@@ -227,7 +227,7 @@ fn a_store_that_may_be_missing_takes_part_if_it_can() {
 /// Regression: writes paused for a second repeatedly, because a participant lacked writes that were no longer in any
 /// origin log.
 #[test]
-fn a_store_that_only_a_copy_can_help_is_not_sealed_with() {
+fn store_that_needs_anti_entropy_does_not_join_a_seal() {
     for (accepted, last) in [
         (false, "< 3 holds {1: 5}"),
         (true, "> BeginSeal without [3]: sealing eventual in epoch 2"),
@@ -244,7 +244,7 @@ fn a_store_that_only_a_copy_can_help_is_not_sealed_with() {
         region.answer(1, gone(7));
         region.answer(2, gone(6));
         region.answer(3, held(&[(1, 5)], 0));
-        assert_eq!(region.told().pop().unwrap(), last);
+        assert_eq!(region.transcript().pop().unwrap(), last);
     }
 }
 
@@ -286,18 +286,18 @@ fn a_store_whose_missing_writes_one_log_still_has_takes_part() {
 }
 
 #[test]
-fn a_store_that_may_be_missing_fails_no_second_seal() {
+fn optional_store_that_failed_is_left_out_of_the_next_seal() {
     let mut region = sealing();
     region.order.accept_missing = [store(3)].into();
     region.answer(1, held(&[(1, 9)], 0));
     region.answer(2, held(&[(1, 9)], 0));
-    region.patience_is_over();
+    region.on_seal_timeout();
     region.look();
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 9)], 0));
     }
     assert_eq!(
-        region.told().pop().unwrap(),
+        region.transcript().pop().unwrap(),
         "> BeginSeal without [3]: sealing eventual in epoch 4"
     );
 }
@@ -310,7 +310,7 @@ fn sealing() -> Region {
         region.answer(id, held(&[(1, 9)], 0));
     }
     region.look();
-    region.told.clear();
+    region.transcript.clear();
     region
 }
 
@@ -318,9 +318,9 @@ fn sealing() -> Region {
 fn a_participant_that_dies_ends_the_seal_and_is_named() {
     let mut region = sealing();
     region.answer(1, held(&[(1, 9)], 0));
-    region.patience_is_over();
+    region.on_seal_timeout();
     assert_eq!(
-        region.told(),
+        region.transcript(),
         [
             "< 1 holds {1: 9}",
             "< patience is over",
@@ -336,12 +336,12 @@ fn answers_that_come_late_do_not_count() {
     for id in [1, 2, 3] {
         region.answer_of(id, old, held(&[(1, 9)], 0));
     }
-    assert!(region.told().iter().all(|line| line.starts_with('<')), "of an earlier round");
+    assert!(region.transcript().iter().all(|line| line.starts_with('<')), "of an earlier round");
     region.state.epoch = Epoch(9);
     region.state.sealing = None;
     region.answer(1, held(&[(1, 9)], 0));
     assert_eq!(
-        region.told().pop().unwrap(),
+        region.transcript().pop().unwrap(),
         "> ask all: what do you hold in epoch 9",
         "the log went on: it begins anew"
     );
@@ -354,7 +354,7 @@ fn answers_of_an_earlier_epoch_do_not_count_whatever_round_they_name() {
     let mut region = sealing();
     region.drive = SwitchMachine::default();
     region.look();
-    region.told.clear();
+    region.transcript.clear();
     let before_the_seal = || {
         let held = held(&[(1, 9)], 0).unwrap();
         Ok(Held { epoch: Epoch(1), ..held })
@@ -364,7 +364,7 @@ fn answers_of_an_earlier_epoch_do_not_count_whatever_round_they_name() {
     region.answer(3, held(&[(1, 9)], 0));
     region.answer(2, held(&[(1, 9), (2, 1)], 0));
     assert_eq!(
-        region.told(),
+        region.transcript(),
         [
             "< 1 holds {1: 9}",
             "< 2 holds {1: 9}",
@@ -385,7 +385,7 @@ fn replicas_that_differ_are_not_sealed() {
         region.answer(id, held(&[(1, 9)], u128::from(id / 3)));
     }
     assert!(
-        region.told().pop().unwrap().starts_with("> AbortSeal \"stores 1, 2, 3 have seen the same")
+        region.transcript().pop().unwrap().starts_with("> AbortSeal \"stores 1, 2, 3 have seen the same")
     );
 }
 
@@ -398,30 +398,30 @@ fn a_replica_that_holds_more_than_the_fence_is_not_sealed() {
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 8 + id)], 0));
     }
-    assert!(region.told().pop().unwrap().starts_with("> AbortSeal"));
+    assert!(region.transcript().pop().unwrap().starts_with("> AbortSeal"));
 }
 
 #[test]
-fn a_new_leader_goes_on_from_what_the_log_says() {
+fn new_leader_resumes_from_the_committed_state() {
     let mut region = sealing();
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 9)], 0));
     }
     region.drive = SwitchMachine::default();
-    region.told.clear();
+    region.transcript.clear();
     region.look();
-    assert_eq!(region.told(), ["< look", "> ask all: what do you hold in epoch 2"]);
+    assert_eq!(region.transcript(), ["< look", "> ask all: what do you hold in epoch 2"]);
 }
 
 #[test]
-fn a_cancelled_switch_ends_the_seal_and_tells_every_region() {
+fn cancel_aborts_the_seal_and_is_recorded_in_every_region() {
     let mut region = sealing();
     region.order =
         DesiredMode { target: Mode::Eventual, attempt: 2, accept_missing: BTreeSet::new() };
     region.look();
     region.look();
     assert_eq!(
-        region.told(),
+        region.transcript(),
         [
             "< look",
             "> AbortSeal \"the switch was cancelled or superseded\": eventual in epoch 3",
@@ -432,14 +432,14 @@ fn a_cancelled_switch_ends_the_seal_and_tells_every_region() {
     // A region that was not sealing also records the attempt, so that an older one cannot return.
     let mut region = Region::new(Mode::Eventual, Mode::Eventual);
     region.look();
-    assert_eq!(region.told().pop().unwrap(), "> AbortSeal \"\": eventual in epoch 1");
+    assert_eq!(region.transcript().pop().unwrap(), "> AbortSeal \"\": eventual in epoch 1");
     assert_eq!(region.state.attempt, 1);
 }
 
 #[test]
-fn an_order_that_is_older_than_what_the_region_was_told_is_followed_by_nobody() {
+fn outdated_attempt_is_ignored() {
     let mut region = Region::new(Mode::Eventual, Mode::Strong);
     region.state.attempt = 5;
     region.look();
-    assert_eq!(region.told(), ["< look"]);
+    assert_eq!(region.transcript(), ["< look"]);
 }

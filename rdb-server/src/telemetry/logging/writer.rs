@@ -5,7 +5,7 @@
 //! # Invariants
 //!
 //! - Logging never waits for the log's reader.
-//! - At most [`WAITING_LINES`] lines are queued. Further lines are dropped, and their count is logged once output
+//! - At most [`MAX_QUEUED_LINES`] lines are queued. Further lines are dropped, and their count is logged once output
 //!   resumes.
 //! - Flushing the log delays process exit by at most [`END`].
 
@@ -22,7 +22,7 @@ use tracing_subscriber::fmt::format;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 /// The queue's capacity: a few seconds of the most verbose logging, and a few MiB.
-const WAITING_LINES: usize = 16_384;
+const MAX_QUEUED_LINES: usize = 16_384;
 
 /// How long an exiting process waits for its log to be read. The queue's guard itself waits 1.1 s.
 const END: Duration = Duration::from_secs(2);
@@ -53,7 +53,7 @@ struct Drain {
     unwritten: Arc<AtomicUsize>,
     /// The last write failed and may have left a partial line.
     is_torn: bool,
-    told: usize,
+    reported_drops: usize,
 }
 
 impl Write for Drain {
@@ -78,9 +78,9 @@ impl Write for Drain {
     fn flush(&mut self) -> io::Result<()> {
         let dropped = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
         let dropped = dropped + self.unwritten.load(Ordering::Relaxed);
-        let new = dropped - self.told;
+        let new = dropped - self.reported_drops;
         if new > 0 && !self.is_torn {
-            self.told = dropped;
+            self.reported_drops = dropped;
             // This line goes through the queue, which has capacity now.
             tracing::warn!(
                 lines = new,
@@ -101,10 +101,10 @@ impl LogWriter {
             dropped: counter.clone(),
             unwritten: unwritten.clone(),
             is_torn: false,
-            told: 0,
+            reported_drops: 0,
         };
         let (lines, guard) = NonBlockingBuilder::default()
-            .buffered_lines_limit(WAITING_LINES)
+            .buffered_lines_limit(MAX_QUEUED_LINES)
             .lossy(true)
             .thread_name("log")
             .finish(drain);
@@ -138,7 +138,7 @@ impl LogWriter {
         if guard.is_none() && word.is_none() {
             return;
         }
-        aside(END, move || {
+        run_with_time_limit(END, move || {
             drop(guard);
             if let Some(word) = word {
                 // There is nowhere to report an error.
@@ -154,7 +154,7 @@ impl LogWriter {
             return;
         }
         let (word, waiting) = (self.line(word), self.waiting.clone());
-        aside(PANIC_FLUSH_TIMEOUT, move || {
+        run_with_time_limit(PANIC_FLUSH_TIMEOUT, move || {
             let _ = io::stderr().write_all(word.as_bytes());
             waiting.fetch_sub(1, Ordering::AcqRel);
         });
@@ -181,7 +181,7 @@ impl LogWriter {
 }
 
 /// Runs work that may block on the reader on its own thread, and waits at most `limit`.
-fn aside(limit: Duration, work: impl FnOnce() + Send + 'static) {
+fn run_with_time_limit(limit: Duration, work: impl FnOnce() + Send + 'static) {
     let (done, finished) = mpsc::sync_channel(1);
     let thread = thread::Builder::new().name("log-end".to_owned());
     let spawned = thread.spawn(move || {

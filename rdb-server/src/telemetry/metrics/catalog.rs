@@ -141,7 +141,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn no_name_twice_and_endings_as_their_kinds_demand() {
+    fn names_are_unique_and_suffixes_match_kinds() {
         let names: BTreeSet<_> = CATALOG.iter().map(|it| it.name).collect();
         assert_eq!(names.len(), CATALOG.len());
         for it in CATALOG {

@@ -63,9 +63,9 @@ impl Collector for Machine {
         let process = Process::now();
         // Sampled once, because it reads the database directory.
         let engine = manager.context().engine.stats();
-        of_clock(&mut encoder, &manager)?;
-        of_sizes(&mut encoder, &manager, &engine, &process)?;
-        of_counters(&mut encoder, &manager, &engine, &self.places, &process)
+        encode_clock(&mut encoder, &manager)?;
+        encode_sizes(&mut encoder, &manager, &engine, &process)?;
+        encode_counters(&mut encoder, &manager, &engine, &self.places, &process)
     }
 }
 
@@ -89,7 +89,7 @@ fn of_store(encoder: &mut DescriptorEncoder<'_>, manager: &Arc<PeerManager>) -> 
     )
 }
 
-fn of_clock(encoder: &mut DescriptorEncoder<'_>, manager: &PeerManager) -> fmt::Result {
+fn encode_clock(encoder: &mut DescriptorEncoder<'_>, manager: &PeerManager) -> fmt::Result {
     let clock = &manager.context().clock;
     let most = manager.context().config.load().consistency.max_clock_skew;
     gauges(
@@ -112,7 +112,7 @@ fn of_clock(encoder: &mut DescriptorEncoder<'_>, manager: &PeerManager) -> fmt::
     )
 }
 
-fn of_sizes(
+fn encode_sizes(
     encoder: &mut DescriptorEncoder<'_>,
     manager: &PeerManager,
     engine: &EngineStats,
@@ -195,7 +195,7 @@ fn of_sizes(
     Ok(())
 }
 
-fn of_counters(
+fn encode_counters(
     encoder: &mut DescriptorEncoder<'_>,
     manager: &PeerManager,
     engine: &EngineStats,

@@ -322,9 +322,9 @@ impl Collector for Regions {
             "The namespace's max_lag; absent if unset",
             policies,
         )?;
-        let under_way = manager.switches().under_way(Instant::now());
+        let in_flight = manager.switches().in_flight(Instant::now());
         let switches = rows_of(&tables).filter_map(|row| {
-            let since = under_way.get(&NamespaceId(row.id))?;
+            let since = in_flight.get(&NamespaceId(row.id))?;
             let mut labels = named(&row.name);
             // During a rollback the target is the original mode, so report the target of the aborted switch.
             let end = row.last_switch.as_ref().filter(|_| being_undone(row));

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_and_writes_are_told_apart_and_refusals_are_of_both() {
+    fn reads_and_writes_are_counted_separately_and_errors_together() {
         let served = Served::default();
         served.count("cart", "Get", 3, 1);
         served.count("cart", "CompareAndSwap", 2, 2);

@@ -46,7 +46,7 @@ pub enum Action {
     /// Merges data that has arrived, if arrival and merge are separate steps.
     Merge(u8),
     /// A waiting replica installs a snapshot of the region.
-    FreshCopy {
+    SnapshotResync {
         from: u8,
         to: u8,
     },
@@ -151,7 +151,7 @@ impl GcModel {
                 actions.push(Action::Copy { from, to });
             }
             if world.may_take(rules, to, copy) {
-                actions.push(Action::FreshCopy { from, to });
+                actions.push(Action::SnapshotResync { from, to });
             }
         }
     }
@@ -170,7 +170,7 @@ impl GcModel {
         let one = (0..REPLICAS).map(Set::one);
         let one = one.filter(|who| self.may_be_missing.with(*who) == self.may_be_missing);
         for without in one.chain([Set::default()]) {
-            if !world.can_turn(without) {
+            if !world.can_seal(without) {
                 continue;
             }
             let turn = |swept| Action::Turn { without, swept };
@@ -196,7 +196,7 @@ impl Model for GcModel {
         for (me, node) in (0..REPLICAS).zip(&mut nodes) {
             // Replicas that start from the log hold the value written in the strong period.
             let founds = self.founders.all.contains(&store(me));
-            node.written.blank = !founds && self.rules.keep(Rule::NewTakesCopy);
+            node.written.blank = !founds && self.rules.keep(Rule::JoinerStartsFromSnapshot);
             if !node.written.blank {
                 node.written.standing = Some(first);
             }
@@ -229,7 +229,7 @@ impl Model for GcModel {
     fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
         self.act(&mut world, action);
-        self.tidy(&mut world);
+        self.normalize(&mut world);
         (world != *last).then_some(world)
     }
 
@@ -241,7 +241,7 @@ impl Model for GcModel {
 
 impl GcModel {
     /// Clears state that no longer matters, so that equivalent states compare equal.
-    fn tidy(&self, world: &mut World) {
+    fn normalize(&self, world: &mut World) {
         if world.left.crashes == 0 {
             // With no crashes left, a delayed sync is equivalent to a delayed message.
             for node in &mut world.nodes {
@@ -299,8 +299,8 @@ impl GcModel {
             Action::Arrive { late, at } => {
                 let copy = world.late[late];
                 if world.may_take(rules, at, &copy) {
-                    world.take_copy(rules, at, &copy);
-                } else if rules.keep(Rule::FloorAtMerge) {
+                    world.install_snapshot_from(rules, at, &copy);
+                } else if rules.keep(Rule::WatermarkCheckedAtMerge) {
                     world.merge_copy(at, &copy);
                 } else {
                     world.node_mut(at).arrived = Some(copy);
@@ -311,9 +311,9 @@ impl GcModel {
                     world.merge_copy(me, &copy);
                 }
             }
-            Action::FreshCopy { from, to } => {
+            Action::SnapshotResync { from, to } => {
                 let copy = *world.leaves(rules, from);
-                world.take_copy(rules, to, &copy);
+                world.install_snapshot_from(rules, to, &copy);
             }
             Action::Apply(me) => world.apply(me),
             Action::Sync(me) => world.sync(rules, me),

@@ -17,7 +17,7 @@ pub fn all() -> Vec<Property<GcModel>> {
             let visible = |mine: &Replica| mine.standing.filter(|write| !write.deletion);
             serving(world).all(|one| {
                 serving(world).all(|other| {
-                    let same = world.same_time(one, other) && one.vector == other.vector;
+                    let same = world.same_period(one, other) && one.vector == other.vector;
                     !same || visible(one) == visible(other)
                 })
             })
@@ -38,11 +38,11 @@ pub fn all() -> Vec<Property<GcModel>> {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Reach {
     /// Every replica has dropped a tombstone.
-    Forgotten,
+    CollectedEverywhere,
     /// One replica has dropped the tombstone, and another still has it.
-    ForgottenHere,
+    CollectedSomewhere,
     /// The store that joins has written.
-    NewOneWrites,
+    JoinerWrites,
     /// A store that a seal excluded has resynced.
     CameBack,
 }
@@ -50,19 +50,19 @@ pub enum Reach {
 impl Reach {
     pub fn property(self) -> Property<GcModel> {
         match self {
-            Reach::Forgotten => {
+            Reach::CollectedEverywhere => {
                 Property::<GcModel>::sometimes("a tombstone is gone everywhere", |_, world| {
                     serving(world).count() == usize::from(REPLICAS)
                         && serving(world).all(|mine| has_dropped(world, mine))
                 })
             }
-            Reach::ForgottenHere => {
+            Reach::CollectedSomewhere => {
                 Property::<GcModel>::sometimes("a tombstone is gone somewhere", |_, world| {
                     serving(world).any(|mine| has_dropped(world, mine))
                         && serving(world).any(|mine| mine.standing.is_some_and(|w| w.deletion))
                 })
             }
-            Reach::NewOneWrites => {
+            Reach::JoinerWrites => {
                 Property::<GcModel>::sometimes("the store that joined writes", |model, world| {
                     let new = |who: u8| !model.founders.all.contains(&store(who));
                     world.writes.iter().any(|write| new(write.origin))

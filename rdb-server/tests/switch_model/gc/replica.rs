@@ -30,7 +30,7 @@ impl World {
         let floor = node.durable.floor;
         node.durable = node.written;
         node.durable.stuck = false;
-        if !rules.keep(Rule::FloorWithDrop) {
+        if !rules.keep(Rule::WatermarkPersistedWithGc) {
             node.durable.floor = floor;
         }
     }
@@ -162,7 +162,7 @@ impl World {
         let may = || mine.real(me).may_merge(&copy.vector.to_real());
         self.open(me)
             && self.epoch(copy) == self.epoch(mine)
-            && (!rules.keep(Rule::FloorRefuses) || may())
+            && (!rules.keep(Rule::WatermarkRejectsOldSync) || may())
     }
 
     pub fn merge_copy(&mut self, me: u8, copy: &Replica) {
@@ -176,13 +176,13 @@ impl World {
     /// Whether a waiting replica may install this snapshot.
     pub fn may_take(&self, rules: Rules, me: u8, copy: &Replica) -> bool {
         let mine = self.written(me);
-        let named = self.named(me, copy.applied) || !rules.keep(Rule::CopyAfterNamed);
+        let named = self.named(me, copy.applied) || !rules.keep(Rule::SnapshotAfterJoin);
         let later = mine.blank || copy.applied > mine.applied;
         mine.waits() && named && later && self.log.at(copy.applied).seen.open()
     }
 
     /// Replaces the replica's state with a snapshot.
-    pub fn take_copy(&mut self, rules: Rules, me: u8, copy: &Replica) {
+    pub fn install_snapshot_from(&mut self, rules: Rules, me: u8, copy: &Replica) {
         let mine = *self.written(me);
         let mut next = Replica {
             applied: copy.applied,
@@ -192,10 +192,10 @@ impl World {
             ..mine
         };
         next.set(&mine.real(me).replaced_by(store(me), copy.real(me), false));
-        if !rules.keep(Rule::FloorComesAlong) {
+        if !rules.keep(Rule::SnapshotCarriesWatermark) {
             next.floor = mine.floor;
         }
-        if !rules.keep(Rule::StampsGoOn) {
+        if !rules.keep(Rule::SnapshotCarriesTimestamp) {
             next.last_stamp = copy.standing.map_or(0, |write| write.stamp);
         }
         self.node_mut(me).written = next;
@@ -225,7 +225,7 @@ impl World {
     }
 
     /// Whether a seal without `missing` could end the period now: all other members hold the same synced data.
-    pub fn can_turn(&self, missing: Set) -> bool {
+    pub fn can_seal(&self, missing: Set) -> bool {
         let end = self.log.end();
         let members = &self.log.last().members;
         let takes_part = |who: &u8| members.all.contains(&store(*who)) && !missing.has(*who);
@@ -247,8 +247,8 @@ impl World {
     }
 
     /// Whether two replicas are in the same eventual period, according to production code.
-    pub fn same_time(&self, one: &Replica, other: &Replica) -> bool {
+    pub fn same_period(&self, one: &Replica, other: &Replica) -> bool {
         let state = |replica: &Replica| &self.log.at(replica.applied).state;
-        switching::same_time(state(one), state(other))
+        switching::same_period(state(one), state(other))
     }
 }

@@ -38,7 +38,7 @@ pub(super) async fn ask<F: Future<Output = Answer>>(
         // Earlier attempts stay in flight, because the other store may just be reading slowly.
         let left = until.saturating_duration_since(Instant::now());
         asked.push(call(question.clone(), left));
-        let is_passed = async {
+        let probe_answered = async {
             loop {
                 sleep(PROBE_AFTER).await;
                 let small = peer_request::Body::Reports(ReportsRequest {});
@@ -58,7 +58,7 @@ pub(super) async fn ask<F: Future<Output = Answer>>(
         let answer = tokio::select! {
             biased;
             answer = answered => answer,
-            () = is_passed => continue,
+            () = probe_answered => continue,
         };
         match answer {
             // The connection broke. Retry once rather than restart the whole sync.
@@ -88,16 +88,16 @@ mod tests {
 
     /// Sends a request over a link that loses everything sent before `lost_s` and delivers no response before `busy_s`.
     /// Returns whether a response came, the elapsed seconds, and the number of attempts.
-    async fn on_way(lost_s: u64, busy_s: u64) -> (bool, u64, u32) {
+    async fn over_link(lost_s: u64, busy_s: u64) -> (bool, u64, u32) {
         let (began, large) = (Instant::now(), Cell::new(0));
-        let call = |request, patience| {
+        let call = |request, time_limit| {
             let is_large = matches!(request, peer_request::Body::CompareRange(_));
             large.set(large.get() + u32::from(is_large));
             let is_lost = began.elapsed().as_secs() < lost_s;
             let comes = began + Duration::from_secs(if is_lost { 3600 } else { busy_s });
             async move {
                 let (to, why) = (StoreId::new(2).unwrap(), String::new());
-                let answer = timeout(patience, sleep_until(comes)).await;
+                let answer = timeout(time_limit, sleep_until(comes)).await;
                 answer.map_err(|_| TransportError::NoAnswer { to, why })?;
                 Ok(peer_response::Body::CompareRange(Default::default()))
             }
@@ -110,21 +110,21 @@ mod tests {
     /// if the link were slow. A region runs one sync at a time, so none of its namespaces caught up after the partition
     /// healed.
     #[tokio::test(start_paused = true)]
-    async fn what_was_lost_is_asked_again_soon_after_the_heal() {
+    async fn lost_request_is_retried_soon_after_the_partition_heals() {
         for healed_s in 1..50 {
-            let (answered, after_s, _) = on_way(healed_s, 0).await;
+            let (answered, after_s, _) = over_link(healed_s, 0).await;
             assert!(answered && after_s <= healed_s + 6, "{healed_s}: {after_s}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_way_carries_the_answer_once() {
-        assert_eq!(on_way(0, 40).await, (true, 40, 1));
+    async fn slow_link_needs_no_retry() {
+        assert_eq!(over_link(0, 40).await, (true, 40, 1));
     }
 
     /// Sends a request to a store that answers probes at once. `answer` maps the time since the first attempt to the
     /// delay in seconds and the error of a large response.
-    async fn of_store(answer: fn(Duration) -> (u64, Option<TransportError>)) -> Answer {
+    async fn against_store(answer: fn(Duration) -> (u64, Option<TransportError>)) -> Answer {
         let began = Instant::now();
         let call = |request, _| async move {
             let (after_s, error) = match request {
@@ -138,18 +138,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_store_that_is_slow_to_read_is_waited_for_but_not_for_ever() {
+    async fn busy_store_is_awaited_until_the_timeout() {
         fn busy() -> Option<TransportError> {
             Some(TransportError::Refused(Error::new(Reason::Overloaded, "")))
         }
-        let slow = of_store(|since| if since.is_zero() { (30, None) } else { (0, busy()) });
+        let slow = against_store(|since| if since.is_zero() { (30, None) } else { (0, busy()) });
         slow.await.unwrap();
-        of_store(|_| (0, busy())).await.unwrap_err();
+        against_store(|_| (0, busy())).await.unwrap_err();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_broke_is_given_time_to_come_back() {
-        let broken = of_store(|since| {
+    async fn broken_connection_is_retried_after_a_backoff() {
+        let broken = against_store(|since| {
             let (to, why) = (StoreId::new(2).unwrap(), String::new());
             match since.as_millis() {
                 0 => (1, Some(TransportError::NoAnswer { to, why })),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_has_an_end() {
-        assert_eq!(on_way(1000, 0).await, (false, 60, 1));
+    async fn unanswered_request_times_out() {
+        assert_eq!(over_link(1000, 0).await, (false, 60, 1));
     }
 }

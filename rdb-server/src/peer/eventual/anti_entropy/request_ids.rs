@@ -5,7 +5,7 @@
 
 use super::super::Shared;
 use super::super::writer::Piece;
-use super::{REPLY_BYTES, SyncSession, something_else};
+use super::{REPLY_BYTES, SyncSession, unexpected_response};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::convert::{vector, vector_to_wire};
@@ -99,7 +99,7 @@ impl SyncSession<'_> {
             });
             let page = match self.ask(request).await {
                 Ok(peer_response::Body::RequestIds(page)) => page,
-                Ok(_) => return Err(something_else()),
+                Ok(_) => return Err(unexpected_response()),
                 // The source runs release 0.1.0.
                 Err(error) if error.reason == Reason::InvalidArgument => return Ok(()),
                 Err(error) => return Err(error),

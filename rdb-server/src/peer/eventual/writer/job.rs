@@ -88,7 +88,7 @@ pub(in crate::peer::eventual) enum SealWork {
     /// Merges an origin's entries up to the fence.
     Gather { origin: StoreId, entries: Vec<Bytes>, fence: VersionVector },
     /// Expires records up to this time.
-    Bury { cut_ms: u64 },
+    Expire { cut_ms: u64 },
 }
 
 impl Job {

@@ -77,7 +77,7 @@ impl Round<'_, '_> {
                     Piece::Conflicts { rows, had, brought } => {
                         Ok(self.fold.adopt_conflicts(*namespace, rows, had, brought)?)
                     }
-                    Piece::Whole(whole) => self.end_copy(*namespace, whole),
+                    Piece::Whole(whole) => self.finish_sync(*namespace, whole),
                     Piece::RequestIds { rows, unknown_through_ms } => {
                         let retention_ms = self.retention_ms();
                         Ok(self.fold.adopt_request_ids(
@@ -164,14 +164,14 @@ impl Round<'_, '_> {
         );
         let relaxed = self.shared.core.policies.of(namespace).durability == Durability::Relaxed;
         let retention_ms = self.retention_ms();
-        let lives_from_ms = self.shared.core.clock.lives_from_ms();
+        let ttl_start_ms = self.shared.core.clock.ttl_start_ms();
         let mut results = Vec::with_capacity(ops.len());
         for op in ops {
             let outcome = match self.admit(op, namespace, served) {
                 Err(error) => Err(error),
-                Ok(_) if op.after_version >= stamp.0 => Err(self.out_of_reach(op)),
+                Ok(_) if op.after_version >= stamp.0 => Err(self.session_ahead_error(op)),
                 Ok(served) => {
-                    let now = (stamp, lives_from_ms);
+                    let now = (stamp, ttl_start_ms);
                     self.fold.accept(op, served.epoch, now, retention_ms)?
                 }
             };
@@ -190,7 +190,7 @@ impl Round<'_, '_> {
     }
 
     /// The error for a write that would lose to a version that its session has seen.
-    fn out_of_reach(&self, op: &WriteOp) -> Error {
+    fn session_ahead_error(&self, op: &WriteOp) -> Error {
         let clock = &self.shared.core.clock;
         let ahead_ms = Timestamp(op.after_version).unix_ms().saturating_sub(clock.unix_ms());
         Error::new(
@@ -312,7 +312,7 @@ impl Round<'_, '_> {
         let retention_ms = self.retention_ms();
         for (entry, encoded) in &entries {
             if origin == self.shared.core.me {
-                self.forgotten(from, namespace, entry.sequence, have);
+                self.fail_on_lost_writes(from, namespace, entry.sequence, have);
                 break;
             }
             let stamp = Timestamp(entry.stamp);
@@ -361,7 +361,7 @@ impl Round<'_, '_> {
         }
         match work {
             SealWork::Look => Ok(Ok(JobOutcome::Kept(true))),
-            SealWork::Bury { cut_ms } => {
+            SealWork::Expire { cut_ms } => {
                 let all = self.fold.expire(namespace, *cut_ms)?;
                 Ok(Ok(JobOutcome::Kept(all)))
             }
@@ -408,7 +408,7 @@ impl Round<'_, '_> {
 
     /// Stops the store because another one holds writes from it that are missing here. Its disk is an old copy, and it
     /// must not reuse those sequence numbers.
-    fn forgotten(&self, from: StoreId, namespace: NamespaceId, theirs: u64, own: u64) {
+    fn fail_on_lost_writes(&self, from: StoreId, namespace: NamespaceId, theirs: u64, own: u64) {
         let why = format!(
             "store {from} holds write {theirs} of this store in namespace {namespace}, and this disk ends at {own}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or replace this store: start one with a new --store-id, --join and --replace"
         );
@@ -419,7 +419,7 @@ impl Round<'_, '_> {
     /// Pauses the origin's stream if `stamp` is skewed, and otherwise resumes it. Returns whether it is paused.
     fn is_held(&self, namespace: NamespaceId, origin: StoreId, stamp: Timestamp) -> bool {
         let mut held = self.shared.held.lock();
-        let Some(ahead_ms) = self.shared.core.clock.is_wild(stamp) else {
+        let Some(ahead_ms) = self.shared.core.clock.excessive_skew_ms(stamp) else {
             if held.remove(&(namespace, origin)).is_some() {
                 tracing::info!(
                     region = self.shared.region.0,
@@ -441,7 +441,7 @@ impl Round<'_, '_> {
                 ahead_ms,
                 "a write's timestamp exceeds the clock skew limit: replication from its origin is paused. Correct the skewed store's clock"
             );
-            self.shared.core.counters.wild_stamp(namespace);
+            self.shared.core.counters.record_skewed_timestamp(namespace);
             Hold {
                 since: now,
                 ahead_ms,
@@ -487,12 +487,12 @@ impl Round<'_, '_> {
         Ok(Ok(()))
     }
 
-    fn end_copy(&mut self, namespace: NamespaceId, whole: &VersionVector) -> Result<(), Error> {
+    fn finish_sync(&mut self, namespace: NamespaceId, whole: &VersionVector) -> Result<(), Error> {
         let me = self.shared.core.me;
         let state = self.fold.state(namespace);
         let own = state.map_or(0, |state| state.vector.get(me));
         if whole.get(me) > own {
-            self.forgotten(me, namespace, whole.get(me), own);
+            self.fail_on_lost_writes(me, namespace, whole.get(me), own);
             return Err(leaving());
         }
         self.fold.copied(namespace, whole);
