@@ -16,7 +16,7 @@ me=api-check
 # shellcheck source=scripts/apt.sh
 . scripts/apt.sh
 
-# A version that is known to work; a newer one may judge by new rules.
+# A version that is known to work; a newer one may apply new rules.
 VERSION=4.32.5
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 venv=$target/tools/schemathesis-$VERSION

@@ -358,9 +358,9 @@ runs_the_unit() {
   [[ $(on flaredb get greeting) == hello ]]
   ok "systemd: after kill -9 it is started again, with its data"
 
-  # A process that stands still, and a watchdog of less patience than the unit's.
+  # Freezes the process, under a shorter watchdog timeout than the unit's.
   mkdir "$root/etc/systemd/system/flaredb.service.d"
-  printf '[Service]\nWatchdogSec=5\n' >"$root/etc/systemd/system/flaredb.service.d/patience.conf"
+  printf '[Service]\nWatchdogSec=5\n' >"$root/etc/systemd/system/flaredb.service.d/watchdog.conf"
   on systemctl daemon-reload
   on systemctl restart flaredb
   store=$(unit MainPID)

@@ -13,7 +13,7 @@ me=verify-setup
 # shellcheck source=scripts/tools.sh
 . scripts/tools.sh
 
-# Versions that are known to work; a newer one may judge by new rules.
+# Versions that are known to work; a newer one may apply new rules.
 CARGO_DENY=0.20.2
 PYTHON_LINTERS=(ruff==0.17.8 mypy==2.5.0)
 NODE_LINTERS=(eslint@10.17.0 @eslint/js@10.0.1 globals@17.15.1 typescript@7.1.2 @types/node@20.19.0)

@@ -716,7 +716,10 @@ fn bash_completions(words: &[&str]) -> Vec<String> {
 fn completion_offers_enum_values_and_files_only_for_path_arguments() {
     assert_eq!(bash_completions(&["ns", "create", "logs", "--mode", ""]), ["strong", "eventual"]);
     assert_eq!(bash_completions(&["ns", "create", "logs", "--mode", "e"]), ["eventual"]);
-    assert_eq!(bash_completions(&["ns", "update", "logs", "--durability", ""]), ["sync", "relaxed"]);
+    assert_eq!(
+        bash_completions(&["ns", "update", "logs", "--durability", ""]),
+        ["sync", "relaxed"]
+    );
     assert_eq!(bash_completions(&["get", "k", "-o", ""]), ["table", "json", "jsonl", "raw"]);
     assert_eq!(bash_completions(&["scan", "--output", "r"]), ["raw"]);
     for no_file in [

@@ -11,7 +11,7 @@ use crate::endpoints::Endpoints;
 use crate::error::{ClientError, ErrorKind, MODE, Outcome};
 use crate::failure::Failure;
 use crate::node::Node;
-use crate::retry::{self, Bound, Idempotency, Next, RetryContext};
+use crate::retry::{self, Idempotency, Next, RetryContext, RetryTarget};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -136,11 +136,7 @@ impl Client {
         Box::pin(self.retry_loop(call, attempt).instrument(span))
     }
 
-    async fn retry_loop(
-        &self,
-        call: Call<'_>,
-        attempt: &Attempt<'_>,
-    ) -> Result<(), ClientError> {
+    async fn retry_loop(&self, call: Call<'_>, attempt: &Attempt<'_>) -> Result<(), ClientError> {
         let options = self.options();
         let timeout = call.timeout.unwrap_or(options.request_timeout).min(LONGEST_TIMEOUT);
         let deadline = Instant::now() + timeout;
@@ -188,13 +184,14 @@ impl Client {
                     self.probe_mode(call.namespace, deadline).await;
                 }
             }
-            let eventual = self.cache().is_eventual(call.namespace) || failure.reports_eventual_mode();
+            let eventual =
+                self.cache().is_eventual(call.namespace) || failure.reports_eventual_mode();
             state.eventual = self.cache().may_be_eventual(call.namespace);
             let bound = match call.idempotency {
                 Idempotency::Identified | Idempotency::Anonymous if state.eventual => {
                     state.bound(position)
                 }
-                _ => Bound::No,
+                _ => RetryTarget::Any,
             };
             // Mark a hanging store as failed, so that other callers do not each wait for it.
             let hangs =
@@ -235,7 +232,7 @@ impl Client {
             }
             if !elsewhere {
                 state.bound_to = match bound {
-                    Bound::No => None,
+                    RetryTarget::Any => None,
                     _ => state.maybe_applied.first().cloned(),
                 };
                 state.tried.pop();
@@ -356,12 +353,12 @@ impl CallState {
 
     /// Determines where an eventual write may be retried after an attempt at `position`.
     /// Attempts sent under another mode count too, because the store may have applied them in the new mode.
-    fn bound(&self, position: usize) -> Bound {
+    fn bound(&self, position: usize) -> RetryTarget {
         match &self.maybe_applied[..] {
-            [] => Bound::No,
-            [(at, _)] if *at == position => Bound::Here,
-            [_] => Bound::There,
-            _ => Bound::Nowhere,
+            [] => RetryTarget::Any,
+            [(at, _)] if *at == position => RetryTarget::Current,
+            [_] => RetryTarget::Earlier,
+            _ => RetryTarget::None,
         }
     }
 

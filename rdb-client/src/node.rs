@@ -35,7 +35,8 @@ const LIVENESS_WINDOW: Duration = Duration::from_secs(10);
 /// They are short if there is another store to fail over to. With a single store, waiting out a pause is better.
 const KEEP_ALIVE_WITH_FAILOVER: (Duration, Duration) =
     (Duration::from_millis(300), Duration::from_millis(700));
-const KEEP_ALIVE_WITHOUT_FAILOVER: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(2));
+const KEEP_ALIVE_WITHOUT_FAILOVER: (Duration, Duration) =
+    (Duration::from_secs(2), Duration::from_secs(2));
 /// HTTP/2 flow-control windows. A stream's window lets a scan page arrive without waiting for the reader. The shared
 /// connection window is the maximum, so a paused reader blocks only its own stream.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -98,8 +99,11 @@ impl Node {
         let uri = format!("http://{address}")
             .parse::<Uri>()
             .map_err(|error| Failure::connect(&address, &error))?;
-        let (interval, timeout) =
-            if options.endpoints.len() > 1 { KEEP_ALIVE_WITH_FAILOVER } else { KEEP_ALIVE_WITHOUT_FAILOVER };
+        let (interval, timeout) = if options.endpoints.len() > 1 {
+            KEEP_ALIVE_WITH_FAILOVER
+        } else {
+            KEEP_ALIVE_WITHOUT_FAILOVER
+        };
         let endpoint = Endpoint::from(uri)
             .connect_timeout(options.connect_timeout)
             .http2_keep_alive_interval(interval)

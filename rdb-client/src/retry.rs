@@ -32,15 +32,15 @@ impl Idempotency {
 
 /// The endpoints at which a write that may have been applied can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Bound {
+pub(crate) enum RetryTarget {
     /// Any endpoint.
-    No,
+    Any,
     /// Only the endpoint of the last attempt. The namespace is eventual, so no other store knows the request id.
-    Here,
+    Current,
     /// Only the endpoint of an earlier attempt.
-    There,
+    Earlier,
     /// No endpoint. Several stores may have applied the write, each unknown to the others.
-    Nowhere,
+    None,
 }
 
 /// The next step after a failed attempt.
@@ -67,7 +67,7 @@ pub(crate) struct RetryContext<'a> {
     /// The namespace is eventual, so any store serves the call locally.
     pub(crate) eventual: bool,
     /// The endpoints at which an eventual write that may have been applied can be retried.
-    pub(crate) bound: Bound,
+    pub(crate) bound: RetryTarget,
     /// The last error that a store returned for an earlier attempt of this call.
     pub(crate) heard: Option<&'a Failure>,
     /// The token was rejected, and may be in the middle of a rotation.
@@ -97,9 +97,9 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
             && context.other_endpoint;
     let gone = match context.bound {
         // The only eligible store is down, and waiting for it would leave the outcome unknown anyway.
-        Bound::Here => failure.kind == ErrorKind::Connect,
-        Bound::Nowhere => true,
-        Bound::No | Bound::There => false,
+        RetryTarget::Current => failure.kind == ErrorKind::Connect,
+        RetryTarget::None => true,
+        RetryTarget::Any | RetryTarget::Earlier => false,
     };
     if unsafe_repeat || exhausted || gone || !transient {
         return Next::GiveUp;
@@ -110,7 +110,7 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
         let spread = if policy.jitter { context.draw.clamp(0.0, 1.0) } else { 0.0 };
         return Next::Again { wait: reported + reported.mul_f64(spread), elsewhere: false };
     }
-    let elsewhere = is_endpoint_specific(failure) && context.bound == Bound::No;
+    let elsewhere = is_endpoint_specific(failure) && context.bound == RetryTarget::Any;
     let at_once = failure.is_network() || context.eventual;
     if at_once && elsewhere && context.other_endpoint {
         return Next::Again { wait: Duration::ZERO, elsewhere };
@@ -217,7 +217,7 @@ mod tests {
                 other_endpoint,
                 wait_for_ready: true,
                 eventual: false,
-                bound: Bound::No,
+                bound: RetryTarget::Any,
                 heard: None,
                 awaits_token: false,
                 policy: &policy,
@@ -317,7 +317,7 @@ mod tests {
             other_endpoint: false,
             wait_for_ready: false,
             eventual: false,
-            bound: Bound::No,
+            bound: RetryTarget::Any,
             heard: None,
             awaits_token: false,
             policy: &policy,
@@ -340,7 +340,7 @@ mod tests {
     #[test]
     fn uncertain_eventual_write_is_retried_only_at_the_same_store() {
         let policy = RetryPolicy::default();
-        let context = |eventual, bound: Bound| RetryContext {
+        let context = |eventual, bound: RetryTarget| RetryContext {
             idempotency: Idempotency::Identified,
             attempts: 1,
             other_endpoint: true,
@@ -355,23 +355,23 @@ mod tests {
         let broken = Failure::stream_ended("a:1");
         let wait = Duration::from_millis(10);
         let there = Next::Again { wait, elsewhere: false };
-        assert_eq!(next(&broken, &context(true, Bound::Here)), there);
+        assert_eq!(next(&broken, &context(true, RetryTarget::Current)), there);
         let gone = Failure::connect("a:1", &"refused");
-        assert_eq!(next(&gone, &context(true, Bound::Here)), Next::GiveUp);
+        assert_eq!(next(&gone, &context(true, RetryTarget::Current)), Next::GiveUp);
         // The failed attempt went to a different endpoint than the one that may have applied the write.
-        assert_eq!(next(&gone, &context(true, Bound::There)), there);
-        assert_eq!(next(&broken, &context(true, Bound::Nowhere)), Next::GiveUp);
+        assert_eq!(next(&gone, &context(true, RetryTarget::Earlier)), there);
+        assert_eq!(next(&broken, &context(true, RetryTarget::None)), Next::GiveUp);
         // A write that was certainly not applied fails over immediately.
         let at_once = Next::Again { wait: Duration::ZERO, elsewhere: true };
         let stale = refused(Code::Unavailable, "STALE_REPLICA", "not_applied", 50);
         let skewed = refused(Code::FailedPrecondition, "CLOCK_SKEW", "not_applied", 0);
         let full = refused(Code::ResourceExhausted, "NO_SPACE", "not_applied", 1000);
         for failure in [&gone, &stale, &skewed, &full] {
-            assert_eq!(next(failure, &context(true, Bound::No)), at_once);
+            assert_eq!(next(failure, &context(true, RetryTarget::Any)), at_once);
         }
         // In a strong namespace, a full disk blocks the region at every endpoint.
-        assert_eq!(next(&full, &context(false, Bound::No)), Next::GiveUp);
-        assert_ne!(next(&stale, &context(false, Bound::No)), at_once);
+        assert_eq!(next(&full, &context(false, RetryTarget::Any)), Next::GiveUp);
+        assert_ne!(next(&stale, &context(false, RetryTarget::Any)), at_once);
     }
 
     #[test]
@@ -390,7 +390,7 @@ mod tests {
                     other_endpoint: true,
                     wait_for_ready: false,
                     eventual: true,
-                    bound: Bound::No,
+                    bound: RetryTarget::Any,
                     heard: None,
                     awaits_token: false,
                     policy: &policy,
@@ -415,7 +415,7 @@ mod tests {
                 other_endpoint: true,
                 wait_for_ready: true,
                 eventual: false,
-                bound: Bound::No,
+                bound: RetryTarget::Any,
                 heard: None,
                 awaits_token: false,
                 policy: &policy,

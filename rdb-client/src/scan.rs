@@ -185,7 +185,8 @@ impl Scanner {
                 }
             })
             .await;
-        let (stream, first) = self.client.handle_session_lost(&self.cursor.namespace, &self.asked, begun)?;
+        let (stream, first) =
+            self.client.handle_session_lost(&self.cursor.namespace, &self.asked, begun)?;
         self.stream = Some(stream);
         Ok(self.take(first))
     }

@@ -148,7 +148,8 @@ fn read_state<M: Message + Default>(
     let Some(value) = view.get(Family::RaftState, &keys::state(region, name))? else {
         return Ok(None);
     };
-    let decoded = M::decode(value)
-        .map_err(|error| log_corruption(region, None, format!("its {name} is unreadable: {error}")))?;
+    let decoded = M::decode(value).map_err(|error| {
+        log_corruption(region, None, format!("its {name} is unreadable: {error}"))
+    })?;
     Ok(Some(decoded))
 }

@@ -171,7 +171,8 @@ impl RaftLogStore {
             }
             let mut entries = entries.map_err(io::Error::other)?;
             if entries.len() as u64 == expected {
-                let fits = |entry: &Entry| byte_budget.take(wire::entry_to_wire(entry).encoded_len());
+                let fits =
+                    |entry: &Entry| byte_budget.take(wire::entry_to_wire(entry).encoded_len());
                 entries.extend(in_memory.into_iter().take_while(fits));
             }
             return Ok(entries);

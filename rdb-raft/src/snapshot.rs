@@ -102,7 +102,8 @@ impl InFlightSnapshots {
     pub fn take_deferred_compaction(&self) -> bool {
         let mut transfers = self.0.lock();
         let now = Instant::now();
-        let take_deferred_compaction = transfers.deferred && transfers.until.values().all(|until| *until <= now);
+        let take_deferred_compaction =
+            transfers.deferred && transfers.until.values().all(|until| *until <= now);
         transfers.deferred &= !take_deferred_compaction;
         take_deferred_compaction
     }
@@ -396,7 +397,8 @@ impl ReceivedSnapshot {
             if ended {
                 return None;
             }
-            let item = read_record(&mut stream).map_err(|why| snapshot_corruption(&id, why)).transpose();
+            let item =
+                read_record(&mut stream).map_err(|why| snapshot_corruption(&id, why)).transpose();
             ended = !matches!(item, Some(Ok(_)));
             item
         })

@@ -46,7 +46,7 @@ pub enum At {
         /// The write that caused it, or `None` if that predates the eventual period.
         dot: Option<Dot>,
         /// The Unix time of an expiry, or 0 for other changes.
-        buried_ms: u64,
+        expired_ms: u64,
     },
 }
 

@@ -394,7 +394,7 @@ impl Inner {
             let most = most.max(batch);
             if let Some(ring) = self.rings.get_mut(&namespace) {
                 let before = ring.bytes();
-                while ring.count() > most && ring.forget_one() {}
+                while ring.count() > most && ring.evict_oldest() {}
                 self.bytes -= before - ring.bytes();
             }
         }
@@ -404,7 +404,7 @@ impl Inner {
             let before = ring.bytes();
             // Evict in bulk, because finding the largest ring scans them all.
             let enough = before - before.min(HISTORY_BYTES / 64);
-            while ring.bytes() > enough && ring.forget_one() {}
+            while ring.bytes() > enough && ring.evict_oldest() {}
             self.bytes -= before - ring.bytes();
             if before == ring.bytes() {
                 return;

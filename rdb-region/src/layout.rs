@@ -61,7 +61,12 @@ const EXPIRING: u8 = 0;
 const DEAD: u8 = 1;
 const REMOVED: u8 = 2;
 
-fn index_prefix(region: RegionId, namespace: NamespaceId, kind: u8, extra_capacity: usize) -> BytesMut {
+fn index_prefix(
+    region: RegionId,
+    namespace: NamespaceId,
+    kind: u8,
+    extra_capacity: usize,
+) -> BytesMut {
     let mut key = BytesMut::with_capacity(13 + extra_capacity);
     key.put_u64(region.0);
     key.put_u32(namespace.0);

@@ -401,7 +401,8 @@ impl StateMachine for RegionMachine {
                 last_membership: self.state.membership.clone(),
             },
             snapshot: SnapshotData::Frozen(
-                FrozenSnapshot::new(id, view, ranges).with_in_flight(self.snapshots_in_flight.clone()),
+                FrozenSnapshot::new(id, view, ranges)
+                    .with_in_flight(self.snapshots_in_flight.clone()),
             ),
         })
     }

@@ -191,8 +191,8 @@ impl Region {
             }
             None if !row.never_served => {
                 let missing = stores_from_wire(&row.accept_missing).unwrap_or_default();
-                let is_told = self.fences_due.iter().all(|due| due.is_superset(&missing));
-                if !self.retired.contains(&store) || !is_told {
+                let is_notified = self.fences_due.iter().all(|due| due.is_superset(&missing));
+                if !self.retired.contains(&store) || !is_notified {
                     return Ok(Some(Step::Retire(store)));
                 }
                 if !self.fences_due.is_empty() {

@@ -312,7 +312,7 @@ impl MetaState {
             )
             .outcome(Outcome::NotApplied));
         }
-        if modes::under_way(&known) {
+        if modes::is_switching(&known) {
             let mut error = modes::in_progress(&known);
             error.message.push_str("; then delete it");
             return Err(error);

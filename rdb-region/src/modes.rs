@@ -112,10 +112,10 @@ pub fn write_pause_us(mode: i32, regions: &BTreeMap<RegionId, RegionView>) -> u6
 }
 
 /// The namespace's state as shown to users.
-pub fn state(under_way: bool, regions: &BTreeMap<RegionId, RegionView>) -> State {
+pub fn state(is_switching: bool, regions: &BTreeMap<RegionId, RegionView>) -> State {
     if regions.values().any(|region| region.sealing) {
         State::Sealing
-    } else if under_way {
+    } else if is_switching {
         State::Switching
     } else {
         State::Stable
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_has_followed_when_it_is_told_is_there_and_is_not_sealing() {
+    fn a_region_has_followed_once_it_has_the_mode_and_is_not_sealing() {
         let there = RegionView { mode: 2, attempt: 4, ..Default::default() };
         assert!(there.followed(2, 4) && there.followed(2, 3));
         assert!(!there.followed(2, 5) && !there.followed(1, 4));

@@ -129,7 +129,7 @@ impl FenceScan {
 
     fn add(&self, row: ConflictRow, batch: &mut WriteBatch) {
         let row = ConflictRow { set_aside: true, reason: REASON.to_owned(), ..row };
-        let at = layout::untold(self.region, self.namespace, Timestamp(row.stamp), &row.key);
+        let at = layout::unreported(self.region, self.namespace, Timestamp(row.stamp), &row.key);
         batch.put(Family::Conflicts, at, row.encode_to_vec());
     }
 }

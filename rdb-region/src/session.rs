@@ -139,7 +139,7 @@ pub enum Missing {
 
 /// Checks a token against the replica's state. A token from another region imposes nothing. A token from another
 /// namespace imposes only its revision.
-pub fn judge(token: &SessionToken, here: LocalState<'_>) -> Verdict {
+pub fn evaluate(token: &SessionToken, here: LocalState<'_>) -> Verdict {
     if token.region() != here.region {
         return Verdict::Ready;
     }
@@ -283,14 +283,17 @@ mod tests {
             revision,
             vector: &vector(own),
         };
-        judge(token, here)
+        evaluate(token, here)
     }
 
     #[test]
     fn a_replica_that_is_behind_waits_for_its_log_first() {
         let seen = token(4).at_revision(9).with_writes(Epoch(3), &vector(&[(1, 5)]));
         let behind = state(Mode::Eventual, 2, &[]);
-        assert_eq!(verdict_for(&seen, &behind, 9, &[(1, 9)]), Verdict::Wait(Missing::Epoch(Epoch(4))));
+        assert_eq!(
+            verdict_for(&seen, &behind, 9, &[(1, 9)]),
+            Verdict::Wait(Missing::Epoch(Epoch(4)))
+        );
         let there = state(Mode::Eventual, 4, &[(3, &[(1, 2)])]);
         assert_eq!(
             verdict_for(&seen, &there, 9, &[(1, 4)]),
@@ -414,8 +417,8 @@ mod tests {
             revision: 0,
             vector: &VersionVector::new(),
         };
-        assert_eq!(judge(&token(1), here), Verdict::Ready);
-        assert_eq!(judge(&token(2), here), Verdict::Wait(Missing::Epoch(Epoch(2))));
+        assert_eq!(evaluate(&token(1), here), Verdict::Ready);
+        assert_eq!(evaluate(&token(2), here), Verdict::Wait(Missing::Epoch(Epoch(2))));
     }
 
     #[test]

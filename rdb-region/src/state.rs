@@ -472,7 +472,7 @@ impl RegionState {
             checkpoints: self.checkpoints.clone(),
             installs: 0,
             replacing: BTreeSet::new(),
-            fresh_copy: None,
+            resync_reason: None,
             pauses: BTreeMap::new(),
         }
     }
@@ -518,7 +518,7 @@ pub struct Summary {
     /// Eventual namespaces whose local data is also being replaced. They serve no reads or writes.
     pub replacing: BTreeSet<NamespaceId>,
     /// The reason why this replica needs a snapshot resync. It serves nothing until the resync completes.
-    pub fresh_copy: Option<String>,
+    pub resync_reason: Option<String>,
     /// Per namespace, how long the last mode switch blocked writes here.
     pub pauses: BTreeMap<NamespaceId, Pause>,
 }

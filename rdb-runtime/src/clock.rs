@@ -113,7 +113,7 @@ impl PhysicalClock for SystemClock {
 /// The last known skew state. It changes only on new evidence, so a skewed store that is then
 /// partitioned stays skewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum SkewState {
     /// No majority has evaluated the clock since the store joined. The store waits for one until this deadline.
     Unconfirmed(Instant),
     /// Local time may be used.
@@ -152,7 +152,7 @@ impl Agreed {
 /// The readings of other stores' clocks, and the state derived from them.
 struct Comparison {
     readings: Readings,
-    standing: Standing,
+    standing: SkewState,
     /// The time that a majority last agreed to. `None` if none has since the data directory was created.
     agreed: Option<Agreed>,
     /// Adjustment added to monotonic time since startup, in milliseconds.
@@ -230,7 +230,7 @@ impl StoreClock {
             physical,
             compared: Mutex::new(Comparison {
                 readings: Readings::new(1, max_skew_ms),
-                standing: Standing::Fine,
+                standing: SkewState::Fine,
                 agreed,
                 offset_ms: 0,
                 step_logged: false,
@@ -250,7 +250,7 @@ impl StoreClock {
     pub fn joined(&self, stores: usize) {
         let mut compared = self.compared.lock();
         compared.readings = Readings::new(stores, compared.readings.max_skew_ms());
-        compared.standing = Standing::Unconfirmed(Instant::now() + CONFIRM);
+        compared.standing = SkewState::Unconfirmed(Instant::now() + CONFIRM);
         drop(compared);
         self.compare();
     }
@@ -294,27 +294,27 @@ impl StoreClock {
         let mut compared = self.compared.lock();
         let now_ms = self.physical.unix_ms();
         self.check_wall_clock(&mut compared, now_ms);
-        let standing = match compared.readings.judge(now_ms, compared.offset_ms) {
+        let standing = match compared.readings.evaluate_skew(now_ms, compared.offset_ms) {
             Verdict::Unknown => return,
-            Verdict::Fine => Standing::Fine,
-            Verdict::Off(skew) => Standing::Off(skew),
+            Verdict::Fine => SkewState::Fine,
+            Verdict::Off(skew) => SkewState::Off(skew),
         };
         match (compared.standing, standing) {
-            (Standing::Off(_), Standing::Off(_)) => {}
-            (_, Standing::Off(skew)) => tracing::warn!(
+            (SkewState::Off(_), SkewState::Off(_)) => {}
+            (_, SkewState::Off(skew)) => tracing::warn!(
                 skew_ms = skew.0,
                 "the clock of this store is {skew} (a majority of the stores); it rejects \
                  eventual writes and transfers leadership until the system clock is corrected \
                  (NTP)"
             ),
-            (Standing::Off(_), _) => {
+            (SkewState::Off(_), _) => {
                 tracing::info!("the clock of this store agrees with the others again");
             }
             _ => {}
         }
         compared.standing = standing;
         let agreed = uptime
-            .filter(|_| standing == Standing::Fine)
+            .filter(|_| standing == SkewState::Fine)
             .map(|uptime| Agreed {
                 run: uptime.run,
                 began_unix_ms: before_ms
@@ -361,14 +361,14 @@ impl StoreClock {
     }
 
     /// The current skew state.
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> SkewState {
         self.compared.lock().standing
     }
 
     /// Returns the skew if a majority of the stores disagrees with this clock.
     pub fn off(&self) -> Option<Skew> {
         match self.standing() {
-            Standing::Off(skew) => Some(skew),
+            SkewState::Off(skew) => Some(skew),
             _ => None,
         }
     }
@@ -396,7 +396,7 @@ impl StoreClock {
     pub fn corrected_ms(&self) -> u64 {
         let compared = self.compared.lock();
         let wrong_by_ms = match compared.standing {
-            Standing::Off(Skew(ms)) => ms,
+            SkewState::Off(Skew(ms)) => ms,
             _ => 0,
         };
         self.unix_ms_at(compared.offset_ms.saturating_sub(wrong_by_ms))
@@ -419,7 +419,7 @@ impl StoreClock {
     pub fn is_near(&self, seen: Timestamp) -> bool {
         let compared = self.compared.lock();
         let offset_ms = match compared.standing {
-            Standing::Unconfirmed(_) => compared.offset_ms.max(self.known_since_ms),
+            SkewState::Unconfirmed(_) => compared.offset_ms.max(self.known_since_ms),
             _ => compared.offset_ms,
         };
         let skew_ms = 2 * compared.readings.max_skew_ms();
@@ -438,7 +438,7 @@ impl StoreClock {
     /// arrive. It then has only its wall clock to rely on.
     pub fn ttl_start_ms(&self) -> u64 {
         match self.standing() {
-            Standing::Unconfirmed(_) if !self.knows_time => self.unix_ms(),
+            SkewState::Unconfirmed(_) if !self.knows_time => self.unix_ms(),
             _ => 0,
         }
     }
@@ -448,12 +448,12 @@ impl StoreClock {
     fn own_time_ms(&self) -> Option<u64> {
         let compared = self.compared.lock();
         match compared.standing {
-            Standing::Fine => Some(self.unix_ms_at(compared.offset_ms)),
-            Standing::Unconfirmed(_) => {
+            SkewState::Fine => Some(self.unix_ms_at(compared.offset_ms)),
+            SkewState::Unconfirmed(_) => {
                 drop(compared);
                 Some(self.unix_ms_at(self.known_since_ms).max(self.last_ms()))
             }
-            Standing::Off(_) => None,
+            SkewState::Off(_) => None,
         }
     }
 
@@ -506,7 +506,7 @@ impl StoreClock {
     async fn wait_confirmed(&self, at_most: Duration) {
         loop {
             let woken = self.confirmed.notified();
-            let Standing::Unconfirmed(until) = self.standing() else {
+            let SkewState::Unconfirmed(until) = self.standing() else {
                 return;
             };
             if timeout_at(until - (CONFIRM - at_most), woken).await.is_err() {

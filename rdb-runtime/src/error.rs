@@ -159,7 +159,7 @@ impl Error {
     }
 
     /// Whether the error is transient, so that a retry can succeed.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(code(self.reason), Code::Unavailable) || self.reason == Reason::Overloaded
     }
 
@@ -197,7 +197,7 @@ impl Error {
             return self.metadata.get("retry_after_ms")?.parse().ok().map(Duration::from_millis);
         }
         // Freeing disk space may need an operator, but a later retry is harmless.
-        let passes = self.is_passing() || self.reason == Reason::NoSpace;
+        let passes = self.is_transient() || self.reason == Reason::NoSpace;
         if !passes || (self.is_unknown() && !has_request_id) {
             return None;
         }

@@ -6,7 +6,7 @@
 //! # Bootstrap
 //!
 //! Every store in a `--peer` list starts without a cluster and dials the others. The store with the smallest id is
-//! the coordinator (`planner`). Each other store promises itself to the disk that answers at the coordinator's
+//! the coordinator (`coordinator`). Each other store promises itself to the disk that answers at the coordinator's
 //! address, and syncs the promise before it announces it in handshakes. Once all stores list the same peers and
 //! have promised themselves to its disk, the coordinator creates the bootstrap config: cluster id, members with
 //! their disk UUIDs, and regions. It syncs the config and sends it to the others, which adopt it unchanged. A store
@@ -44,7 +44,7 @@ pub mod incarnations;
 pub mod roster;
 mod wire;
 
-pub use handshake::{End, HandshakeInfo, Verdict, judge, keeps_promise};
+pub use handshake::{End, HandshakeInfo, Verdict, keeps_promise, validate};
 
 use addresses::Addresses;
 use foreign::ForeignClusters;
@@ -141,7 +141,7 @@ pub enum Step {
         /// Stores that have not agreed yet.
         missing: Vec<u32>,
         /// The coordinator: the smallest id in the peer list.
-        planner: u32,
+        coordinator: u32,
     },
     /// Persist a promise to this disk of the coordinator.
     Promise(Member),
@@ -176,7 +176,7 @@ impl State {
             return Ok(Step::Promise(wanted.clone()));
         }
         let me = self.own_handshake.member.store_id;
-        let planner = self.own_handshake.planner().unwrap_or(me);
+        let coordinator = self.own_handshake.coordinator().unwrap_or(me);
         let missing: Vec<u32> = self
             .own_handshake
             .peers
@@ -184,17 +184,18 @@ impl State {
             .copied()
             .filter(|id| *id != me && !self.agreed.contains_key(id))
             .collect();
-        if planner == me && missing.is_empty() {
+        if coordinator == me && missing.is_empty() {
             let mut members = self.agreed.clone();
             members.insert(me, self.own_handshake.member.clone());
             return Ok(Step::Plan(members.into_values().collect()));
         }
-        Ok(Step::Ask { missing, planner })
+        Ok(Step::Ask { missing, coordinator })
     }
 
     fn set_roster(&mut self, roster: Roster) {
         // An unchanged entry may be older than the address from that store's last handshake.
-        let moved = roster.members.iter().filter(|member| !self.own_handshake.members().contains(member));
+        let moved =
+            roster.members.iter().filter(|member| !self.own_handshake.members().contains(member));
         for member in moved.collect::<Vec<_>>() {
             self.addresses.advertises(member);
         }
@@ -237,9 +238,9 @@ impl State {
                 self.agreed.insert(them.store_id, them.clone());
                 (Ok(false), news)
             }
-            Verdict::Promise(planner) => {
+            Verdict::Promise(coordinator) => {
                 let news = self.wanted.is_none();
-                self.wanted.get_or_insert(planner);
+                self.wanted.get_or_insert(coordinator);
                 (Ok(false), news)
             }
             Verdict::Adopt(plan, roster) => {
@@ -287,7 +288,7 @@ impl Cluster {
         join.retain(|address| *address != me.address);
         let id = StoreId::new(u64::from(me.store_id))?;
         let peer_ids: BTreeSet<u32> = first_members(id, &peers);
-        let is_planner = peer_ids.first() == Some(&me.store_id);
+        let is_coordinator = peer_ids.first() == Some(&me.store_id);
         let known = roster.as_ref().map(|roster| &roster.members);
         for member in known.or(plan.as_ref().map(|plan| &plan.members)).into_iter().flatten() {
             let given = StoreId::new(u64::from(member.store_id)).and_then(|id| peers.get(&id));
@@ -298,7 +299,7 @@ impl Cluster {
         let own_handshake = HandshakeInfo {
             wire_major: WIRE_MAJOR,
             peers: peer_ids,
-            promised: promised.or_else(|| is_planner.then(|| me.clone())),
+            promised: promised.or_else(|| is_coordinator.then(|| me.clone())),
             member: me,
             plan: None,
             roster: None,
@@ -492,7 +493,7 @@ impl Cluster {
     fn meet(&self, them: &HandshakeInfo, end: End) -> Result<bool, Error> {
         let mut state = self.state.lock();
         let me = state.handshake_for(them.member.store_id);
-        let verdict = state.foreign.review(judge(&me, them, end), &me, them, end);
+        let verdict = state.foreign.review(validate(&me, them, end), &me, them, end);
         if let (Verdict::Member, Some(start)) = (&verdict, incarnations::latest(&them.starts))
             && me.seen.is_none_or(|seen| seen.count < start.count)
         {

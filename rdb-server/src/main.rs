@@ -238,7 +238,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     };
     service_manager::ready();
     let failed = {
-        let mut news = pin!(service_manager::keep_told(|| store.missing()));
+        let mut news = pin!(service_manager::report_status(|| store.missing()));
         loop {
             tokio::select! {
                 ending = store.failed() => {

@@ -97,7 +97,7 @@ impl Namespaces {
     }
 
     /// The desired mode of every namespace, from the local metadata.
-    pub fn orders(&self) -> BTreeMap<NamespaceId, DesiredMode> {
+    pub fn desired_state(&self) -> BTreeMap<NamespaceId, DesiredMode> {
         let tables = self.tables();
         let rows = tables.namespaces.iter().filter(|(_, row)| !row.deleted);
         rows.filter_map(|(id, row)| {
@@ -157,7 +157,10 @@ impl Namespaces {
     ///
     /// # Errors
     /// The refresh failed, and this store has no metadata yet.
-    pub(crate) async fn refresh_or_local(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
+    pub(crate) async fn refresh_or_local(
+        &self,
+        deadline: Instant,
+    ) -> Result<Arc<MetaState>, Error> {
         match self.refresh(deadline).await {
             Ok(tables) => Ok(tables),
             Err(error) => {

@@ -32,7 +32,7 @@ use corruption::Corruption;
 use desired_state::DesiredState;
 use eventual::{Counters, Eventual, EventualCore, PolicyTable};
 use futures::future::BoxFuture;
-use monitor::{propose_ticks, monitor_replica};
+use monitor::{monitor_replica, propose_ticks};
 use parking_lot::Mutex;
 use prost::Message;
 use quarantine::QuarantineReporter;
@@ -106,7 +106,7 @@ pub struct PeerContext {
     /// The policies of each namespace.
     pub policies: Arc<PolicyTable>,
     /// The desired mode of each namespace, from the cluster metadata.
-    pub orders: Arc<DesiredState>,
+    pub desired_state: Arc<DesiredState>,
     /// Metrics for eventual writes.
     pub counters: Arc<dyn Counters>,
 }
@@ -240,7 +240,7 @@ impl Peer {
                 me: context.me,
                 peer: Arc::downgrade(&peer),
                 transport: context.transport.clone(),
-                orders: context.orders.clone(),
+                desired_state: context.desired_state.clone(),
                 config: context.config.clone(),
                 progress: peer.progress.clone(),
                 stop: stop.clone(),
@@ -525,7 +525,7 @@ impl Peer {
         let is_strong = self.is_strong(namespace);
         let mut rows = Vec::new();
         for row in &remove.rows {
-            let lists = [eventual_layout::set_aside, eventual_layout::untold];
+            let lists = [eventual_layout::set_aside, eventual_layout::unreported];
             let places = lists.map(|list| list(region, namespace, Timestamp(row.stamp), &row.key));
             let [listed, unreported] = places.map(|key| self.engine.get(Family::Conflicts, &key));
             if listed?.is_some() || unreported?.is_some() || is_strong {

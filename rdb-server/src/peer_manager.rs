@@ -16,7 +16,7 @@ use rdb_raft::transport::PeerHandler;
 use rdb_region::layout;
 use rdb_region::modes::mismatch::Mismatches;
 use rdb_region::modes::since::SwitchTimes;
-use rdb_runtime::clock::Standing;
+use rdb_runtime::clock::SkewState;
 use rdb_runtime::disk_space;
 use rdb_runtime::error::Error;
 use rdb_runtime::host::{DiskWatch, Process};
@@ -236,8 +236,8 @@ impl PeerManager {
         let clock = &self.context.clock;
         let standing = clock.standing();
         raft::ClockStatus {
-            off: matches!(standing, Standing::Off(_)),
-            unconfirmed: matches!(standing, Standing::Unconfirmed(_)),
+            off: matches!(standing, SkewState::Off(_)),
+            unconfirmed: matches!(standing, SkewState::Unconfirmed(_)),
             skew_ms: clock.skew().map(|skew| skew.0),
             hybrid_unix_ms: clock.hybrid_ms(),
         }

@@ -29,7 +29,7 @@ use rdb_region::state::Summary;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, RegionId, StoreId, VersionVector};
-use route::{EPOCH_WAIT, Route, look, not_strong, place_in, placed, reach, time_of};
+use route::{EPOCH_WAIT, Route, look, not_strong, placed, reach, resolve_route, time_of};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,7 +82,7 @@ pub struct ScanSpec {
     /// Consistency and session options.
     pub options: kv::ReadOptions,
     /// The longest time that the reader may go without taking a page.
-    pub patience: PageTimeout,
+    pub reader_timeout: PageTimeout,
 }
 
 /// Routes requests to regions.
@@ -328,8 +328,8 @@ impl Router {
         let mut place = placed.map_err(without_outcome)?;
         for _ in 0..MAX_SWITCHES_PER_READ {
             let settled = self.settle(&place, row, options, waits).await;
-            let now =
-                place_in(place.peer.clone(), row, options.seen_epoch).map_err(without_outcome)?;
+            let now = resolve_route(place.peer.clone(), row, options.seen_epoch)
+                .map_err(without_outcome)?;
             if (now.mode, now.epoch) == (place.mode, place.epoch) {
                 return Ok((now, settled?));
             }
@@ -406,7 +406,7 @@ impl Router {
         let Ok(row) = self.namespaces.find(namespace, deadline).await else {
             return Ok(());
         };
-        let place = place_in(self.peer_of(&row, key)?, &row, 0)?;
+        let place = resolve_route(self.peer_of(&row, key)?, &row, 0)?;
         let token = session::decode_for(place.peer.cluster(), place.peer.id(), session)?;
         let (Mode::Eventual, Some(token)) = (place.mode, token) else {
             return Ok(());
@@ -448,7 +448,7 @@ impl Router {
             };
             let verdict = peer
                 .cell()
-                .with(|summary| session::judge(token, here(peer, summary, namespace, &vector)));
+                .with(|summary| session::evaluate(token, here(peer, summary, namespace, &vector)));
             let missing = match verdict {
                 Verdict::Ready => return Ok(()),
                 Verdict::Lost { fresh, writes } => {

@@ -52,7 +52,7 @@ pub fn failed(why: &str) {
 ///
 /// A keep-alive only means that this runtime still runs tasks. A restart does not help a store that is waiting or has
 /// no quorum.
-pub async fn keep_told(missing: impl Fn() -> Option<String>) {
+pub async fn report_status(missing: impl Fn() -> Option<String>) {
     if !has_notify_socket() {
         return std::future::pending().await;
     }

@@ -137,7 +137,7 @@ pub struct StoreCore {
     namespaces: Namespaces,
     metrics: Arc<Metrics>,
     policies: Arc<PolicyTable>,
-    orders: Arc<DesiredState>,
+    desired_state: Arc<DesiredState>,
     reloader: Arc<Reloader>,
     tasks: Tasks,
     failed: watch::Sender<Option<Ending>>,
@@ -239,7 +239,7 @@ impl StoreCore {
         let reloader = Reloader::new(live.clone());
         let (failed, _) = watch::channel(None);
         let (policies, metrics) = (Arc::<PolicyTable>::default(), Metrics::new());
-        let orders = Arc::<DesiredState>::default();
+        let desired_state = Arc::<DesiredState>::default();
         let context = PeerContext {
             me,
             engine: engine.clone(),
@@ -268,7 +268,7 @@ impl StoreCore {
             max_inflight: config.limits.max_inflight as usize,
             request_id_retention: config.consistency.request_id_retention,
             policies: policies.clone(),
-            orders: orders.clone(),
+            desired_state: desired_state.clone(),
             counters: metrics.clone(),
         };
         let facts = StoreFacts { member, http_address };
@@ -287,7 +287,7 @@ impl StoreCore {
             namespaces,
             metrics,
             policies,
-            orders,
+            desired_state,
             reloader,
             tasks,
             failed,

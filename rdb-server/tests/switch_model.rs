@@ -116,7 +116,11 @@ where
     let Some((name, trace)) = broken.min_by_key(|(name, trace)| (trace.len(), *name)) else {
         panic!("no counterexample found with {rule:?} disabled");
     };
-    println!("{rule:?}: {} steps until \"{name}\" breaks\n{}", trace.len() - 1, format_trace(trace));
+    println!(
+        "{rule:?}: {} steps until \"{name}\" breaks\n{}",
+        trace.len() - 1,
+        format_trace(trace)
+    );
 }
 
 /// Formats a trace of actions and the states between them.

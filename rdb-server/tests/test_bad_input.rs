@@ -20,7 +20,7 @@ mod support;
 mod unknown_namespaces;
 
 use rdb_proto::kv;
-use support::calls::{Plain, CallError, refused, text};
+use support::calls::{CallError, Plain, refused, text};
 use support::cluster::Cluster;
 use support::http;
 use tonic::Code;

@@ -187,8 +187,8 @@ async fn alternating_coordinator_directories_form_one_cluster() {
             cluster.launch(0);
             tokio::time::sleep(Duration::from_millis(turn_ms * (turn as u64 + 1))).await;
             let (key, store) = (format!("k{turn}"), Plain::on(&cluster, turn % 3).await);
-            let patient = store.timeout(Duration::from_millis(600));
-            if patient.put(&key, "v").await.is_ok() {
+            let long_timeout = store.timeout(Duration::from_millis(600));
+            if long_timeout.put(&key, "v").await.is_ok() {
                 acknowledged.push(key);
             }
         }
@@ -415,7 +415,8 @@ async fn busy_or_foreign_directories_and_ports_are_rejected_untouched() {
     fs::create_dir(&foreign).unwrap();
     fs::write(foreign.join("thesis.txt"), "years of work").unwrap();
     let exit =
-        run_to_exit(&with_flag(&args, "--data-dir", &foreign.display().to_string()), EXIT_TIMEOUT).await;
+        run_to_exit(&with_flag(&args, "--data-dir", &foreign.display().to_string()), EXIT_TIMEOUT)
+            .await;
     assert!(exit.refused().contains("is not a data directory"), "{exit:?}");
     assert_eq!(fs::read_dir(&foreign).unwrap().count(), 1, "nothing is touched");
     assert_eq!(fingerprint(&data_dir), before, "nothing is touched");
@@ -555,7 +556,7 @@ async fn sigterm_transfers_leadership_and_exits_cleanly() {
     println!("{count} writes meanwhile, the slowest took {longest:?}");
     assert!(
         longest < Duration::from_millis(1500),
-        "the lead was not handed over: a write took {longest:?}"
+        "leadership was not handed over: a write took {longest:?}"
     );
     assert!(!cluster.log(leader).contains("panicked"));
 

@@ -18,7 +18,7 @@ use rdb_proto::kv;
 use rdb_testkit::wait::ensure;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use support::calls::{Plain, CallError};
+use support::calls::{CallError, Plain};
 use support::cluster::{Cluster, DATA};
 use support::http;
 use support::small_disk::{Filler, on_a_small_disk};
@@ -161,8 +161,8 @@ async fn metric(cluster: &Cluster, store: usize, name: &str) -> f64 {
 }
 
 #[test]
-fn a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room() {
-    let name = "a_store_that_filled_its_disk_reads_deletes_and_goes_on_once_there_is_room";
+fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
+    let name = "a_full_store_serves_reads_and_deletes_and_recovers_with_free_space";
     on_a_small_disk(name, 512, async |disk| {
         occupy(&disk, 256);
         let mut cluster = start_on(&disk, 1, &[0]).await;
@@ -263,8 +263,8 @@ fn a_store_starts_on_a_full_disk_and_serves_reads_and_deletes() {
 }
 
 #[test]
-fn an_eventual_namespace_takes_data_where_there_is_room() {
-    let name = "an_eventual_namespace_takes_data_where_there_is_room";
+fn an_eventual_namespace_accepts_writes_on_stores_with_disk_space() {
+    let name = "an_eventual_namespace_accepts_writes_on_stores_with_disk_space";
     on_a_small_disk(name, 512, async |disk| {
         let mut cluster = start_on(&disk, 3, &[2]).await;
         cluster

@@ -38,7 +38,7 @@ pub struct ClientNetwork(Arc<Shared>);
 struct Shared {
     stores: Mutex<Vec<StoreId>>,
     running: Mutex<BTreeMap<StoreId, Process>>,
-    chance: Mutex<Xoshiro256PlusPlus>,
+    rng: Mutex<Xoshiro256PlusPlus>,
 }
 
 impl ClientNetwork {
@@ -47,7 +47,7 @@ impl ClientNetwork {
         ClientNetwork(Arc::new(Shared {
             stores: Mutex::default(),
             running: Mutex::default(),
-            chance: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
+            rng: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
         }))
     }
 
@@ -89,11 +89,11 @@ impl ClientNetwork {
     ) -> Result<T, CallError> {
         let deadline = Instant::now() + call_timeout;
         let (request_us, response_us, lost) = {
-            let mut chance = self.0.chance.lock();
+            let mut rng = self.0.rng.lock();
             (
-                chance.random_range(100..2_000),
-                chance.random_range(100..2_000),
-                chance.random_range(0..1000) < 5,
+                rng.random_range(100..2_000),
+                rng.random_range(100..2_000),
+                rng.random_range(0..1000) < 5,
             )
         };
         sleep(Duration::from_micros(request_us)).await;

@@ -85,8 +85,8 @@ impl DiskSettings {
 pub struct Disk {
     /// The disk's contents.
     pub engine: Arc<MemoryEngine>,
-    orders: Mutex<DiskSettings>,
-    chance: Mutex<Xoshiro256PlusPlus>,
+    disk_settings: Mutex<DiskSettings>,
+    rng: Mutex<Xoshiro256PlusPlus>,
 }
 
 impl Disk {
@@ -94,34 +94,34 @@ impl Disk {
     pub fn new(seed: u64) -> Arc<Disk> {
         Arc::new(Disk {
             engine: Arc::new(MemoryEngine::new()),
-            orders: Mutex::new(DiskSettings::HEALTHY),
-            chance: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
+            disk_settings: Mutex::new(DiskSettings::HEALTHY),
+            rng: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
         })
     }
 
     /// Changes the disk's settings.
     pub fn order(&self, change: impl FnOnce(&mut DiskSettings)) {
-        change(&mut self.orders.lock());
+        change(&mut self.disk_settings.lock());
     }
 
     /// Picks a random count between zero and the number of unsynced batches.
     pub fn some_unsynced(&self) -> usize {
         let unsynced = self.engine.unsynced_batches();
-        self.chance.lock().random_range(0..=unsynced)
+        self.rng.lock().random_range(0..=unsynced)
     }
 
     async fn take(&self, max_us: fn(&DiskSettings) -> u64) {
-        let max_us = max_us(&self.orders.lock());
-        let us = self.chance.lock().random_range(0..=max_us);
+        let max_us = max_us(&self.disk_settings.lock());
+        let us = self.rng.lock().random_range(0..=max_us);
         sleep(Duration::from_micros(us)).await;
     }
 
     /// Whether the store must crash at this point.
     fn stops(&self, here: Point) -> bool {
-        let mut orders = self.orders.lock();
-        match &mut orders.stop_at {
+        let mut disk_settings = self.disk_settings.lock();
+        match &mut disk_settings.stop_at {
             Some((point, 0)) if *point == here => {
-                orders.stop_at = None;
+                disk_settings.stop_at = None;
                 true
             }
             Some((point, groups)) if *point == here => {
@@ -160,7 +160,7 @@ impl Disk {
         behind: &mut Option<WrittenGroup>,
         held: &mut Option<Group>,
     ) {
-        let gets_turn = self.chance.lock().random_bool(0.5);
+        let gets_turn = self.rng.lock().random_bool(0.5);
         while gets_turn
             && held.is_none()
             && let Some(group) = driver.next_group().await
@@ -172,7 +172,7 @@ impl Disk {
                 (Err(group), _) => *held = Some(group),
             }
             // Callers that wait only for the write are answered first.
-            self.take(|orders| orders.write_us).await;
+            self.take(|disk_settings| disk_settings.write_us).await;
             if self.stops(Point::BeforeSync) {
                 return;
             }
@@ -210,7 +210,7 @@ impl Disk {
                     }
                     let Some(group) = held.take() else { return };
                     meet(Point::BeforeWrite).await;
-                    self.take(|orders| orders.write_us).await;
+                    self.take(|disk_settings| disk_settings.write_us).await;
                     let Some(written) = self.write(store, &mut driver, group, &trace).await else {
                         trace.note(format_args!("store {store}: a write was refused"));
                         continue;
@@ -223,7 +223,7 @@ impl Disk {
                 self.engine.begin_sync();
                 tokio::select! {
                     biased;
-                    () = self.take(|orders| orders.sync_us) => {}
+                    () = self.take(|disk_settings| disk_settings.sync_us) => {}
                     () = self.write_meanwhile(&mut driver, &mut behind, &mut held) => halt(Point::BeforeSync).await,
                 }
                 trace.note(format_args!("store {store}: sync"));

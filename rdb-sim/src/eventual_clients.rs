@@ -140,7 +140,7 @@ pub struct EventualClient {
     number: u64,
     client_net: ClientNetwork,
     ledger: EventualLedger,
-    chance: Xoshiro256PlusPlus,
+    rng: Xoshiro256PlusPlus,
     session: sessions::Session,
     /// Session tokens by namespace and key prefix, which determine the region.
     tokens: BTreeMap<(&'static str, u8), SessionToken>,
@@ -161,7 +161,7 @@ impl EventualClient {
             number,
             client_net,
             ledger,
-            chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xe7e7)),
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xe7e7)),
             session: sessions::Session::default(),
             tokens: BTreeMap::new(),
             newest: 0,
@@ -172,14 +172,14 @@ impl EventualClient {
     /// Runs operations in sequence until `until`, with pauses of `pace` on average.
     pub async fn run(mut self, until: Instant, pace: Duration) {
         while Instant::now() < until {
-            let pause = self.chance.random_range(0..=2 * pace.as_micros() as u64);
+            let pause = self.rng.random_range(0..=2 * pace.as_micros() as u64);
             sleep(Duration::from_micros(pause)).await;
-            match self.chance.random_range(0..100) {
+            match self.rng.random_range(0..100) {
                 0..35 => self.read().await,
                 35..65 => self.write(0).await,
                 65..85 => self.delete().await,
                 85..95 => {
-                    let ttl_ms = self.chance.random_range(200..8_000);
+                    let ttl_ms = self.rng.random_range(200..8_000);
                     self.write(ttl_ms).await;
                 }
                 _ => self.scan().await,
@@ -189,7 +189,7 @@ impl EventualClient {
 
     fn store(&mut self) -> StoreId {
         let stores = self.client_net.stores();
-        stores[self.chance.random_range(0..stores.len())]
+        stores[self.rng.random_range(0..stores.len())]
     }
 
     /// Every second client has a session. In a partition, session reads block on writes seen elsewhere, so the other
@@ -199,9 +199,9 @@ impl EventualClient {
     }
 
     fn key(&mut self) -> At {
-        let namespace = if self.chance.random_bool(0.5) { SYNCED } else { RELAXED };
+        let namespace = if self.rng.random_bool(0.5) { SYNCED } else { RELAXED };
         let era = self.ledger.trace.now_ms() / ERA_MS;
-        let number = era * KEYS + self.chance.random_range(0..KEYS);
+        let number = era * KEYS + self.rng.random_range(0..KEYS);
         let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
         (namespace, format!("{letter}{number}").into())
     }
@@ -274,7 +274,7 @@ impl EventualClient {
             if Instant::now() >= give_up || (maybe_applied && id.is_empty()) {
                 break None;
             }
-            sleep(Duration::from_millis(self.chance.random_range(5..100))).await;
+            sleep(Duration::from_millis(self.rng.random_range(5..100))).await;
         };
         let at_ms = self.ledger.trace.now_ms();
         let Some(answer) = answer else {
@@ -298,7 +298,7 @@ impl EventualClient {
         }
         self.session.knows(at.clone(), stamp, is_deletion, at_ms);
         self.remember(at, receipt);
-        if !id.is_empty() && self.chance.random_range(0..10) == 0 {
+        if !id.is_empty() && self.rng.random_range(0..10) == 0 {
             self.repeat((at, again), (store, sent_ms), version, id, operation, seen).await;
         }
     }
@@ -313,7 +313,7 @@ impl EventualClient {
         operation: impl Fn() -> Operation<T>,
         seen: impl Fn(T) -> (u64, Option<kv::Receipt>),
     ) {
-        let pause = self.chance.random_range(1..800);
+        let pause = self.rng.random_range(1..800);
         sleep(Duration::from_millis(pause)).await;
         let again = self.attempt(store, "write again", operation()).await;
         let mut shared = self.ledger.shared.lock();
@@ -458,7 +458,7 @@ impl EventualClient {
     }
 
     fn sometimes_id(&mut self) -> Bytes {
-        if !self.chance.random_bool(0.7) {
+        if !self.rng.random_bool(0.7) {
             return Bytes::new();
         }
         self.requests += 1;

@@ -595,7 +595,7 @@ fn print(report: &Report, took: Duration) {
         "switched: {} writes acknowledged as strong, {} as eventual; {} calls checked after a seal, {} writes quarantined",
         report.switched_acknowledged.0,
         report.switched_acknowledged.1,
-        switches.judged,
+        switches.checked_calls,
         switches.set_aside
     );
     println!("trace: {:016x}, {} events", report.trace.0, report.trace.1);

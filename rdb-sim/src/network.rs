@@ -94,7 +94,7 @@ struct Shared {
 }
 
 struct State {
-    chance: Xoshiro256PlusPlus,
+    rng: Xoshiro256PlusPlus,
     weather: Weather,
     cut: BTreeSet<(StoreId, StoreId)>,
     /// Stores that are partitioned from all others, regardless of `cut`.
@@ -146,7 +146,7 @@ impl Network {
             taps,
             woken: Notify::new(),
             state: Mutex::new(State {
-                chance: Xoshiro256PlusPlus::seed_from_u64(seed),
+                rng: Xoshiro256PlusPlus::seed_from_u64(seed),
                 weather: Weather::HEALTHY,
                 cut: BTreeSet::new(),
                 isolated: BTreeSet::new(),
@@ -224,7 +224,7 @@ impl Network {
         let delay = Duration::from_micros(self.0.state.lock().weather.slowest_us);
         sleep_until(Instant::now() + delay).await;
         let state = &mut *self.0.state.lock();
-        let is_lost = state.chance.random_range(0..1000) < state.weather.lost_permille;
+        let is_lost = state.rng.random_range(0..1000) < state.weather.lost_permille;
         if is_lost || state.is_cut(from, to) {
             return Err("no response");
         }
@@ -264,13 +264,13 @@ impl Network {
         let weather = state.weather;
         // Draw the same random numbers for every message, so that the fate of one does not affect the next.
         let (loss, overtakes, repeats) = (
-            state.chance.random_range(0..1000),
-            state.chance.random_range(0..1000),
-            state.chance.random_range(0..1000),
+            state.rng.random_range(0..1000),
+            state.rng.random_range(0..1000),
+            state.rng.random_range(0..1000),
         );
         let span = weather.fastest_us..=weather.slowest_us.max(weather.fastest_us);
         let (delay, second_delay) =
-            (state.chance.random_range(span.clone()), state.chance.random_range(span));
+            (state.rng.random_range(span.clone()), state.rng.random_range(span));
         if loss < weather.lost_permille || state.is_cut(from, to) {
             return;
         }

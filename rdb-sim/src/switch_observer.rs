@@ -47,7 +47,7 @@ pub struct Switches {
     /// Aborted seals.
     pub aborted: u64,
     /// Calls checked between a seal and the next eventual period.
-    pub judged: u64,
+    pub checked_calls: u64,
     /// Writes listed as quarantined.
     pub set_aside: u64,
     /// Time from healing to the end of the last switch, in milliseconds.
@@ -288,7 +288,7 @@ impl SwitchObserver {
             for peer in process.core.manager().data_peers() {
                 let followed = peer.cell().with(|summary| {
                     let state = summary.namespaces.get(&namespace)?;
-                    let there = summary.fresh_copy.is_none()
+                    let there = summary.resync_reason.is_none()
                         && state.sealing.is_none()
                         && convert::mode_to_wire(state.mode) == row.target
                         && state.attempt >= row.attempt;
@@ -300,7 +300,7 @@ impl SwitchObserver {
                             if state.sealing.is_some() { ", sealing," } else { "" },
                             state.attempt,
                             row.attempt,
-                            summary.fresh_copy.as_deref().unwrap_or_default()
+                            summary.resync_reason.as_deref().unwrap_or_default()
                         )
                     })
                 });
@@ -322,7 +322,7 @@ impl SwitchObserver {
     ///
     /// `sane` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
     /// `converged` means that no stream is held because of a skewed clock.
-    pub fn judge(
+    pub fn check_history(
         &self,
         running: &[(StoreId, Process)],
         disks: &BTreeMap<StoreId, Arc<Disk>>,
@@ -371,7 +371,7 @@ impl SwitchObserver {
                 self.findings.check(survives_seals::NAME, verdict);
             });
         }
-        let mut judged = 0;
+        let mut checked_calls = 0;
         for (region, epoch) in ledger.strong_periods() {
             let sealed = seen.sealed.get(&(region, namespace, epoch));
             // A new namespace starts empty. Every other strong period starts with a seal.
@@ -384,12 +384,12 @@ impl SwitchObserver {
             };
             ledger.with(|_, _, calls| {
                 match sealed_linearizable::check((region, epoch), calls, initial) {
-                    Ok(calls) => judged += calls as u64,
+                    Ok(calls) => checked_calls += calls as u64,
                     Err(why) => self.findings.report(sealed_linearizable::NAME, why),
                 }
             });
         }
-        seen.count.judged = judged;
+        seen.count.checked_calls = checked_calls;
         drop(seen);
         // Replicas are expected to differ while a stream is held.
         if converged {

@@ -188,7 +188,7 @@ pub struct SwitchedClient {
     number: u64,
     client_net: ClientNetwork,
     ledger: SwitchedLedger,
-    chance: Xoshiro256PlusPlus,
+    rng: Xoshiro256PlusPlus,
     /// The last known version and value of each key.
     known: BTreeMap<Bytes, (u64, Option<u64>)>,
     /// The highest epoch seen for each key prefix.
@@ -216,7 +216,7 @@ impl SwitchedClient {
             number,
             client_net,
             ledger,
-            chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0x5e17)),
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0x5e17)),
             known: BTreeMap::new(),
             seen: BTreeMap::new(),
             requests: 0,
@@ -226,15 +226,15 @@ impl SwitchedClient {
     /// Runs operations in sequence until `until`, with pauses of `pace` on average.
     pub async fn run(mut self, until: Instant, pace: Duration) {
         while Instant::now() < until {
-            let pause = self.chance.random_range(0..=2 * pace.as_micros() as u64);
+            let pause = self.rng.random_range(0..=2 * pace.as_micros() as u64);
             sleep(Duration::from_micros(pause)).await;
-            match self.chance.random_range(0..100) {
+            match self.rng.random_range(0..100) {
                 0..38 => self.read().await,
                 38..68 => self.put(0).await,
                 68..80 => self.delete().await,
                 80..88 => self.swap().await,
                 _ => {
-                    let ttl_ms = self.chance.random_range(200..6_000);
+                    let ttl_ms = self.rng.random_range(200..6_000);
                     self.put(ttl_ms).await;
                 }
             }
@@ -243,20 +243,20 @@ impl SwitchedClient {
 
     fn store(&mut self) -> StoreId {
         let stores = self.client_net.stores();
-        stores[self.chance.random_range(0..stores.len())]
+        stores[self.rng.random_range(0..stores.len())]
     }
 
     /// Picks a key. Writes with a TTL use separate keys, because only keys without one are checked for linearizability.
     fn key(&mut self, expires: bool) -> Bytes {
         let era = self.ledger.trace.now_ms() / ERA_MS;
-        let number = era * KEYS + self.chance.random_range(0..KEYS);
+        let number = era * KEYS + self.rng.random_range(0..KEYS);
         let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
         let kind = if expires { "t" } else { "" };
         format!("{letter}{kind}{number}").into()
     }
 
     fn request_id(&mut self) -> Bytes {
-        if self.chance.random_bool(0.4) {
+        if self.rng.random_bool(0.4) {
             return Bytes::new();
         }
         self.requests += 1;
@@ -472,7 +472,7 @@ impl SwitchedClient {
             if Instant::now() >= give_up || (maybe_applied && id.is_empty()) {
                 break None;
             }
-            sleep(Duration::from_millis(self.chance.random_range(5..100))).await;
+            sleep(Duration::from_millis(self.rng.random_range(5..100))).await;
         };
         let call = |outcome| Call {
             process: self.number,
@@ -522,7 +522,7 @@ impl SwitchedClient {
                 });
             }
         }
-        if !id.is_empty() && self.chance.random_range(0..8) == 0 {
+        if !id.is_empty() && self.rng.random_range(0..8) == 0 {
             self.repeat((&at.1, op), store, answer.version, id, operation, seen).await;
         }
         (!answer.lost).then_some(answer.version)
@@ -541,7 +541,7 @@ impl SwitchedClient {
         operation: impl Fn() -> Operation<T>,
         seen: impl Fn(T) -> Answered,
     ) {
-        let pause = self.chance.random_range(1..1_500);
+        let pause = self.rng.random_range(1..1_500);
         sleep(Duration::from_millis(pause)).await;
         let invoked_ns = self.now_ns();
         let answer = self.attempt(store, "write again", operation()).await;

@@ -194,7 +194,7 @@ impl World {
             if now_ms >= until_ms && !healed {
                 healed = true;
                 self.common.trace.note(format_args!("healing"));
-                self.mend(&sim);
+                self.repair(&sim);
                 sim.set_max_message_latency(Duration::from_millis(HEALTHY_LATENCY_MS));
                 self.due_ms.values_mut().for_each(|at| *at = now_ms);
             }
@@ -308,7 +308,7 @@ impl World {
             }
             Fault::OneWay(from, to) => sim.partition_oneway(from.as_str(), to.as_str()),
             Fault::Hold(links) => links.iter().for_each(|(a, b)| sim.hold(a.as_str(), b.as_str())),
-            Fault::Mend => self.mend(sim),
+            Fault::Mend => self.repair(sim),
             Fault::Latency(most_ms) => {
                 sim.set_max_message_latency(Duration::from_millis(*most_ms));
             }
@@ -341,7 +341,7 @@ impl World {
         stores.chain(self.clients.iter().cloned()).chain(["auditor".to_owned()]).collect()
     }
 
-    fn mend(&self, sim: &Sim) {
+    fn repair(&self, sim: &Sim) {
         for store in 0..self.stores.len() {
             let name = name_of(self.stores[store].id);
             for other in self.others(store) {

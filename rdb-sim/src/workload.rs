@@ -10,7 +10,7 @@ mod bank;
 
 use crate::client_network::{CallError, ClientNetwork, Operation};
 use crate::invariants::{
-    Findings, answered_once, freshness, honest_refusals, in_time, nothing_lost,
+    Findings, answered_once, freshness, truthful_errors, in_time, nothing_lost,
 };
 use crate::trace::Trace;
 use bytes::Bytes;
@@ -101,8 +101,8 @@ impl Ledger {
     /// Checks a linearizable scan of the write-once keys.
     pub fn check_puts(&self, found: &BTreeSet<u64>) {
         let shared = self.shared.lock();
-        let honest = honest_refusals::check(&shared.refused_puts, found);
-        self.findings.check(honest_refusals::NAME, honest);
+        let honest = truthful_errors::check(&shared.refused_puts, found);
+        self.findings.check(truthful_errors::NAME, honest);
         self.findings.check(nothing_lost::NAME, shared.puts.check(found));
     }
 
@@ -177,7 +177,7 @@ pub struct Client {
     number: u64,
     client_net: ClientNetwork,
     ledger: Ledger,
-    chance: Xoshiro256PlusPlus,
+    rng: Xoshiro256PlusPlus,
     /// The last known version and value of each register.
     known: BTreeMap<u64, (u64, Option<u64>)>,
     session: Bytes,
@@ -208,7 +208,7 @@ impl Client {
             number,
             client_net,
             ledger,
-            chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xc11e)),
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xc11e)),
             known: BTreeMap::new(),
             session: Bytes::new(),
             requests: 0,
@@ -218,9 +218,9 @@ impl Client {
     /// Runs operations in sequence until `until`, with pauses of `pace` on average.
     pub async fn run(mut self, until: Instant, pace: Duration) {
         while Instant::now() < until {
-            let pause = self.chance.random_range(0..=2 * pace.as_micros() as u64);
+            let pause = self.rng.random_range(0..=2 * pace.as_micros() as u64);
             sleep(Duration::from_micros(pause)).await;
-            match self.chance.random_range(0..100) {
+            match self.rng.random_range(0..100) {
                 0..30 => self.read().await,
                 30..50 => self.write().await,
                 50..64 => self.swap().await,
@@ -234,7 +234,7 @@ impl Client {
 
     /// Puts a new key every `pace` until `until`, starting at a random offset.
     pub async fn only_write(mut self, until: Instant, pace: Duration) {
-        let mut due = Instant::now() + pace.mul_f64(self.chance.random());
+        let mut due = Instant::now() + pace.mul_f64(self.rng.random());
         while due < until {
             sleep_until(due).await;
             self.put_once().await;
@@ -249,12 +249,12 @@ impl Client {
 
     fn register(&mut self) -> u64 {
         let era = self.ledger.trace.now_ms() / ERA_MS;
-        era * REGISTERS + self.chance.random_range(0..REGISTERS)
+        era * REGISTERS + self.rng.random_range(0..REGISTERS)
     }
 
     fn store(&mut self) -> StoreId {
         let stores = self.client_net.stores();
-        stores[self.chance.random_range(0..stores.len())]
+        stores[self.rng.random_range(0..stores.len())]
     }
 
     fn request_id(&mut self) -> Bytes {
@@ -306,7 +306,7 @@ impl Client {
             if Instant::now() >= give_up || (maybe_applied && !repeatable) {
                 break;
             }
-            sleep(Duration::from_millis(self.chance.random_range(5..100))).await;
+            sleep(Duration::from_millis(self.rng.random_range(5..100))).await;
         }
         if maybe_applied {
             self.ledger.unknown();
@@ -327,7 +327,7 @@ impl Client {
         show: impl Fn(&T) -> String,
     ) {
         self.ledger.answered_once(id, first);
-        if self.chance.random_range(0..10) == 0
+        if self.rng.random_range(0..10) == 0
             && let Ok(again) = self.attempt(what, operation).await
         {
             self.ledger.answered_once(id, show(&again));
@@ -486,9 +486,9 @@ impl Client {
         let asked_ms = self.ledger.trace.now_ms();
         let mut message = scan_of(PUTS_NAMESPACE);
         // Scan only a part. The final check reads everything.
-        message.start = key(self.chance.random_range(0..10_000));
+        message.start = key(self.rng.random_range(0..10_000));
         message.limit = 50;
-        message.reverse = self.chance.random_bool(0.3);
+        message.reverse = self.rng.random_bool(0.3);
         let asked = message.clone();
         let there = self.ledger.shared.lock().puts.acknowledged.clone();
         if let Ok(pages) = self.attempt("scan", scan(message)).await {
@@ -501,7 +501,7 @@ impl Client {
     }
 
     fn sometimes_id(&mut self) -> Bytes {
-        if self.chance.random_bool(0.7) { self.request_id() } else { Bytes::new() }
+        if self.rng.random_bool(0.7) { self.request_id() } else { Bytes::new() }
     }
 
     fn remember(&mut self, receipt: Option<kv::Receipt>) {

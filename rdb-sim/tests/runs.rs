@@ -27,7 +27,7 @@ fn assert_invariants_held(report: &Report) {
     assert!(report.eventual.digests > 20, "{:?}", report.eventual);
     assert!(report.switches.opened > 1, "{:?}", report.switches);
     assert!(report.switches.sealed > 1, "{:?}", report.switches);
-    assert!(report.switches.judged > 20, "{:?}", report.switches);
+    assert!(report.switches.checked_calls > 20, "{:?}", report.switches);
 }
 
 #[test]

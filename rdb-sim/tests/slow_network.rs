@@ -53,7 +53,7 @@ impl Cluster {
             started.unwrap();
             cluster.stores.push(store);
         }
-        until("the namespaces exist", || cluster.set_period(Mode::Eventual)).await;
+        until("the namespaces exist", || cluster.all_in_mode(Mode::Eventual)).await;
         cluster.leader().await;
         cluster
     }
@@ -72,7 +72,7 @@ impl Cluster {
     }
 
     /// Whether every replica has [`CART`] in this mode.
-    fn set_period(&self, mode: Mode) -> bool {
+    fn all_in_mode(&self, mode: Mode) -> bool {
         let mode_at = |peer: Arc<Peer>| {
             let cell = peer.cell();
             cell.with(|summary| summary.namespaces.get(&CART.1).map(|state| state.mode))
@@ -241,7 +241,7 @@ async fn a_distant_cluster_switches_modes_under_load() {
         let set = process.core.namespaces().set_target(target, start + Duration::from_secs(5));
         process.tasks.enter(set).await.unwrap();
         let writer = async |store: usize| {
-            while !cluster.set_period(mode) {
+            while !cluster.all_in_mode(mode) {
                 assert!(start.elapsed().as_secs() < 3, "no switch to {mode:?}");
                 if let Err(failed) = cluster.put(store, CART.0, "key").await {
                     let reason = failed.error.reason;

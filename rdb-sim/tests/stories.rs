@@ -18,7 +18,12 @@ fn run_plan_with_seed(seed: u64, name: &str, seconds: u64, faults: Vec<(u64, Fau
     run_plan_with_options(RunOptions::new(seed), name, seconds, faults)
 }
 
-fn run_plan_with_options(usual: RunOptions, name: &str, seconds: u64, faults: Vec<(u64, Fault)>) -> Report {
+fn run_plan_with_options(
+    usual: RunOptions,
+    name: &str,
+    seconds: u64,
+    faults: Vec<(u64, Fault)>,
+) -> Report {
     let planned = faults.into_iter().map(|(at_ms, fault)| Planned { at_ms, fault });
     let options = RunOptions { plan: Some(planned.collect()), fault_s: seconds, ..usual };
     let report = run(&options).unwrap();

@@ -196,7 +196,7 @@ mod tests {
         };
         assert!(differ(&at(8, 1), &at(9, 2)));
         assert!(!differ(&at(8, 1), &at(9, 1)));
-        assert!(!differ(&at(9, 1), &at(9, 2)), "it was mended since");
+        assert!(!differ(&at(9, 1), &at(9, 2)), "it was repaired since");
     }
 
     #[test]

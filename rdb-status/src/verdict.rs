@@ -26,7 +26,9 @@ use crate::lag;
 use crate::text::{age, bytes};
 use crate::view::{Region, name, now_ms, reports, switches};
 use members::voting;
-use namespaces::{Findings, Kind, conflict_findings, mode_findings, replica_findings, switch_findings};
+use namespaces::{
+    Findings, Kind, conflict_findings, mode_findings, replica_findings, switch_findings,
+};
 use quotas::of_quota;
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert;
@@ -75,7 +77,9 @@ impl Verdict {
         for store in &answer.stores {
             match store.status.as_ref().filter(|_| store.reachable) {
                 None if trust::is_rejected(answer, name(store).0) => {}
-                None if running.contains(&name(store).0) => verdict.report_partitioned(answer, store),
+                None if running.contains(&name(store).0) => {
+                    verdict.report_partitioned(answer, store)
+                }
                 _ if store.state() != MemberState::Up => verdict.report_membership_change(store),
                 None => verdict.report_unreachable(answer, store),
                 Some(status) => {
@@ -184,7 +188,10 @@ impl Verdict {
             let sealing = match &sealing(answer, region.id)[..] {
                 [] => String::new(),
                 names => {
-                    format!(", nor to {}, whose writes wait for the end of a switch", abbreviate_list(names))
+                    format!(
+                        ", nor to {}, whose writes wait for the end of a switch",
+                        abbreviate_list(names)
+                    )
                 }
             };
             let stands_still = match RegionId(region.id) {

@@ -249,7 +249,7 @@ impl MemoryEngine {
     }
 
     /// Repairs all injected corruption.
-    pub fn mend(&self) {
+    pub fn repair(&self) {
         let mut state = self.state.write();
         let State { current, durable, .. } = &mut *state;
         for families in [current, durable] {
@@ -383,7 +383,7 @@ mod tests {
         put(&engine, "b");
         assert!(engine.get(Family::Data, b"b").is_ok());
         assert!(engine.damage(Family::Data, 1));
-        engine.mend();
+        engine.repair();
         assert!(engine.get(Family::Data, b"b").is_ok());
     }
 

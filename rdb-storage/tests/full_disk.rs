@@ -24,7 +24,7 @@ use rdb_storage::{Engine, Family, RocksEngine, RocksOptions, StorageError, View,
 const DISK: &str = "FLAREDB_TEST_SMALL_DISK";
 
 /// RocksDB checks for free space every five seconds.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `test` on a file system of `size_mib`, by re-executing the test called `name`.
 fn on_a_small_disk(name: &str, size_mib: u32, test: fn(&Path)) {
@@ -183,7 +183,7 @@ fn a_full_disk_refuses_writes_and_recovers() {
         let freed = Instant::now();
         while let Err(error) = put(&engine, end, 4096) {
             assert!(error.is_no_space(), "{error}");
-            assert!(freed.elapsed() < RECOVERY_TIMEOUT, "it does not go on");
+            assert!(freed.elapsed() < ENGINE_TIMEOUT, "it does not go on");
             std::thread::sleep(Duration::from_millis(200));
         }
         println!("writes again {:?} after there was room", freed.elapsed());
@@ -200,8 +200,8 @@ fn a_full_disk_refuses_writes_and_recovers() {
 /// free space. RocksDB's automatic recovery had started a new WAL file with a predecessor length that included the
 /// failed record. The flush that followed then ran out of space too.
 #[test]
-fn a_store_that_stopped_for_want_of_room_opens_again() {
-    let name = "a_store_that_stopped_for_want_of_room_opens_again";
+fn a_store_reopens_after_enospc() {
+    let name = "a_store_reopens_after_enospc";
     on_a_small_disk(name, 64, |disk| {
         // A family's buffer is half of this. RocksDB tries to resume once that much is free.
         let options = RocksOptions {
@@ -233,7 +233,7 @@ fn a_store_that_stopped_for_want_of_room_opens_again() {
         ballast.give_back((4 << 20) + (256 << 10));
         let began = Instant::now();
         while logs(&path).len() < 2 {
-            assert!(began.elapsed() < RECOVERY_TIMEOUT, "RocksDB does not try");
+            assert!(began.elapsed() < ENGINE_TIMEOUT, "RocksDB does not try");
             std::thread::sleep(Duration::from_millis(50));
         }
         let elsewhere = tempfile::tempdir().expect("a temporary directory");

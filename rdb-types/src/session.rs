@@ -28,7 +28,7 @@
 //! next) and never joins vectors of different periods.
 //!
 //! A period stays in the token until a store answers a read that carried it, having checked it
-//! against local state or the fence ([`SessionToken::judged`]). Other responses, such as those to
+//! against local state or the fence ([`SessionToken::record_checked`]). Other responses, such as those to
 //! writes or from a mode without vectors, prove nothing about the period and do not remove it.
 
 use crate::{Epoch, NamespaceId, Record, RegionId, StoreId, VersionVector};
@@ -172,14 +172,15 @@ impl SessionToken {
     /// Drops the periods that a store has checked. The store returned `answer` for a read that carried `asked`, or with
     /// a report of its lost writes. Writes covered by `asked` need no further check, except those of the store's
     /// current period.
-    pub fn judged(&mut self, asked: &SessionToken, answer: &SessionToken) {
+    pub fn record_checked(&mut self, asked: &SessionToken, answer: &SessionToken) {
         let of = |token: &SessionToken| (token.region, token.namespace);
         if of(self) != of(asked) || of(self) != of(answer) {
             return;
         }
         self.times.retain(|since, vector| {
-            let judged = asked.times.get(since);
-            answer.times.contains_key(since) || judged.is_none_or(|judged| !judged.covers(vector))
+            let record_checked = asked.times.get(since);
+            answer.times.contains_key(since)
+                || record_checked.is_none_or(|record_checked| !record_checked.covers(vector))
         });
     }
 
@@ -278,7 +279,7 @@ pub fn joined(known: &[u8], asked: &[u8], new: &Bytes) -> Bytes {
         return new.clone();
     };
     if let Some(asked) = SessionToken::decode(asked) {
-        known.judged(&asked, &new_token);
+        known.record_checked(&asked, &new_token);
     }
     if known.join(&new_token) { known.encode() } else { new.clone() }
 }
@@ -365,13 +366,13 @@ mod tests {
         let asked = session.clone();
         session.join(&token(6).with_writes(Epoch(4), &vector(&[(1, 1)])));
         let answer = token(4).at_revision(12);
-        session.judged(&asked, &answer);
+        session.record_checked(&asked, &answer);
         session.join(&answer);
         assert_eq!(session.writes(Epoch(0)), None);
         assert_eq!(session.writes(Epoch(4)), Some(&vector(&[(1, 1)])));
         // Writes that the read did not carry remain unchecked.
         let mut more = joined(&wrote, &token(2).with_writes(Epoch(0), &vector(&[(3, 8)])));
-        more.judged(&wrote, &token(4));
+        more.record_checked(&wrote, &token(4));
         assert_eq!(more.writes(Epoch(0)), Some(&vector(&[(3, 8)])));
     }
 
@@ -384,7 +385,7 @@ mod tests {
         ];
         for other in others {
             assert!(!one.join(&other));
-            one.judged(&other, &other);
+            one.record_checked(&other, &other);
         }
         assert_eq!(one, token(1));
     }
@@ -466,10 +467,10 @@ mod tests {
         ) {
             let mut session = joined(&asked, &meanwhile);
             let before = session.clone();
-            session.judged(&asked, &answer);
+            session.record_checked(&asked, &answer);
             for (since, seen) in before.times() {
-                let judged = asked.writes(since).is_some_and(|asked| asked.covers(seen));
-                let stays = !judged || answer.writes(since).is_some();
+                let record_checked = asked.writes(since).is_some_and(|asked| asked.covers(seen));
+                let stays = !record_checked || answer.writes(since).is_some();
                 prop_assert_eq!(session.writes(since), stays.then_some(seen));
             }
             prop_assert_eq!(session.epoch(), before.epoch());

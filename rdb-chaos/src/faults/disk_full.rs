@@ -83,7 +83,9 @@ impl Fault for DiskFull {
             endpoints.remove(self.store);
             let writer = security::client(ClientOptions::new(endpoints))?;
             let (began, mut written) = (Instant::now(), 0);
-            while began.elapsed() < self.lasts || (written < FILL_BYTES && began.elapsed() < FILL_TIMEOUT) {
+            while began.elapsed() < self.lasts
+                || (written < FILL_BYTES && began.elapsed() < FILL_TIMEOUT)
+            {
                 // Overwrite a few keys, so that the live data stays small.
                 let key = format!("large/{}", written / VALUE_BYTES % 8);
                 let options =

@@ -175,7 +175,8 @@ impl Fault for Partition {
 
     fn watch<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async move {
-            let asked = self.isolated.iter().map(|store| self.expect_no_quorum(ctx.cluster, *store));
+            let asked =
+                self.isolated.iter().map(|store| self.expect_no_quorum(ctx.cluster, *store));
             let summary = futures::future::try_join_all(asked).await?;
             for store in 0..STORES as u64 {
                 ctx.eventual.more_writes_of(store, EVENTUAL_WRITES).await?;

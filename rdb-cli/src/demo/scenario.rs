@@ -46,7 +46,7 @@ pub(super) async fn run(
     let (leader_lost, leaderless) = kill_the_leader(screen, cluster, &client, &load, phase).await?;
     let (isolated, cart) =
         isolate_the_leader(screen, cluster, &client, &load, phase, leaderless).await?;
-    let switched = switching::there_and_back(screen, cluster, phase).await?;
+    let switched = switching::switch_round_trip(screen, cluster, phase).await?;
     let replaced = replacement::replace_a_store(screen, cluster, &load).await?;
     screen.doing("stopping the clients");
     let history = load.stop().await?;

@@ -53,7 +53,7 @@ pub(super) struct Switch {
 }
 
 /// Runs both switches, each followed by `phase` of load.
-pub(super) async fn there_and_back(
+pub(super) async fn switch_round_trip(
     screen: &Screen,
     cluster: &Cluster,
     phase: Duration,

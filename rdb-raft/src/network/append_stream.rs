@@ -54,7 +54,7 @@ pub(crate) struct AppendStream<S, F> {
     send: F,
     window: usize,
     /// `None` if each request has its own deadline.
-    patience: Option<Timeouts>,
+    timeouts: Option<Timeouts>,
     in_flight: FuturesOrdered<BoxFuture<'static, Answer>>,
     failed: bool,
 }
@@ -68,7 +68,7 @@ where
     pub(crate) fn new(
         requests: S,
         window: usize,
-        patience: Option<Timeouts>,
+        timeouts: Option<Timeouts>,
         send: F,
     ) -> AppendStream<S, F> {
         let window = window.max(1);
@@ -76,7 +76,7 @@ where
             requests: Some(requests),
             send,
             window,
-            patience,
+            timeouts,
             in_flight: FuturesOrdered::new(),
             failed: false,
         }
@@ -90,9 +90,9 @@ where
             match requests.poll_next_unpin(context) {
                 Poll::Ready(Some(request)) => {
                     if self.in_flight.is_empty()
-                        && let Some(patience) = &mut self.patience
+                        && let Some(timeouts) = &mut self.timeouts
                     {
-                        patience.restart();
+                        timeouts.restart();
                     }
                     self.in_flight.push_back((self.send)(request));
                 }
@@ -117,11 +117,11 @@ where
         }
         this.fill(context);
         let mut next = this.in_flight.poll_next_unpin(context);
-        if let Some(patience) = &mut this.patience {
+        if let Some(timeouts) = &mut this.timeouts {
             match &next {
-                Poll::Ready(_) => patience.restart(),
+                Poll::Ready(_) => timeouts.restart(),
                 Poll::Pending => {
-                    let over = patience.poll_expired(context);
+                    let over = timeouts.poll_expired(context);
                     next = over.map(|error| Some(Err(error)));
                 }
             }

@@ -150,7 +150,7 @@ async fn pipelined_appends_hide_wan_latency() {
     // Two followers with a window each.
     let window = NetworkSettings::default().append_window;
     let most = cluster.net.peak_appends_in_flight();
-    assert!((window / 2..=2 * window).contains(&most), "{most} appends were under way");
+    assert!((window / 2..=2 * window).contains(&most), "{most} appends were in flight");
     all_present(&cluster.converged().await, &keys("a", 400));
 }
 
@@ -358,9 +358,7 @@ async fn the_queue_of_appends_is_bounded() {
     let answers = futures::future::join_all((0..2000).map(ask)).await;
     let (taken, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
     assert!((100..1000).contains(&taken.len()), "{} were taken", taken.len());
-    assert!(
-        refused.iter().all(|error| error.as_ref().unwrap_err().reason == Reason::Overloaded)
-    );
+    assert!(refused.iter().all(|error| error.as_ref().unwrap_err().reason == Reason::Overloaded));
     assert!(cluster.net.ask(leader, follower, Body::Append(append.clone())).await.is_ok());
 }
 

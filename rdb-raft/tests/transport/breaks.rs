@@ -56,7 +56,13 @@ async fn sent_requests_fail_as_no_answer_and_unsent_as_unreachable() {
     let server = Server::start_with(2, "127.0.0.1:0", &options).await;
     let transport = dialler(&server.address);
     let call = |command: Vec<u8>| {
-        tokio::spawn(transport.call(store(2), Lane::Append, RegionId(1), request(command), LONG_TIMEOUT))
+        tokio::spawn(transport.call(
+            store(2),
+            Lane::Append,
+            RegionId(1),
+            request(command),
+            LONG_TIMEOUT,
+        ))
     };
     let mut calls = vec![call(b"never".to_vec())];
     calls.extend((0..24).map(|_| call(vec![b'x'; 1 << 20])));

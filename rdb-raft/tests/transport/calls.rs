@@ -16,7 +16,13 @@ async fn requests_of_a_lane_arrive_in_the_order_of_their_calls() {
     let calls: Vec<_> = commands
         .iter()
         .map(|command| {
-            transport.call(store(2), Lane::Append, RegionId(1), request(command.clone()), LONG_TIMEOUT)
+            transport.call(
+                store(2),
+                Lane::Append,
+                RegionId(1),
+                request(command.clone()),
+                LONG_TIMEOUT,
+            )
         })
         .collect();
     // Await in reverse, to show that the order depends on the calls and not on polling.
@@ -36,7 +42,12 @@ async fn out_of_order_responses_reach_their_callers() {
         .map(|ms| {
             let transport = &transport;
             async move {
-                (ms, ask(&**transport, store(2), &format!("sleep {ms}"), LONG_TIMEOUT).await.unwrap())
+                (
+                    ms,
+                    ask(&**transport, store(2), &format!("sleep {ms}"), LONG_TIMEOUT)
+                        .await
+                        .unwrap(),
+                )
             }
         })
         .collect();
@@ -87,7 +98,13 @@ async fn a_dropped_call_still_sends_its_request() {
     let server = Server::start(2).await;
     let transport =
         dialler_with(&server.address, GrpcOptions { max_in_flight: 4, ..GrpcOptions::default() });
-    drop(transport.call(store(2), Lane::Control, RegionId(1), request("echo dropped"), LONG_TIMEOUT));
+    drop(transport.call(
+        store(2),
+        Lane::Control,
+        RegionId(1),
+        request("echo dropped"),
+        LONG_TIMEOUT,
+    ));
     ask(&*transport, store(2), "echo", LONG_TIMEOUT).await.unwrap();
     assert_eq!(server.seen(), ["echo dropped", "echo"]);
     // A dropped call frees its slot, so more than `max_in_flight` of them are accepted in turn.
@@ -168,7 +185,9 @@ async fn the_message_size_limit_is_exact_and_explained() {
         other => panic!("{other:?}"),
     }
     match text(
-        transport.call(store(2), Lane::Bulk, RegionId(1), request("large 2097153"), LONG_TIMEOUT).await,
+        transport
+            .call(store(2), Lane::Bulk, RegionId(1), request("large 2097153"), LONG_TIMEOUT)
+            .await,
     ) {
         Err(TransportError::Refused(error)) => assert!(error.message.contains("answer"), "{error}"),
         other => panic!("{other:?}"),

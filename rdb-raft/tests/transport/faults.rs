@@ -143,7 +143,8 @@ async fn delay_adds_latency_and_preserves_order() {
     let net = Net::new(7);
     net.faults.delay(Duration::from_millis(1)..=Duration::from_millis(80));
     let commands: Vec<String> = (0..200).map(|n| format!("echo {n}")).collect();
-    let calls: Vec<_> = commands.iter().map(|command| net.call(1, 2, command, LONG_TIMEOUT)).collect();
+    let calls: Vec<_> =
+        commands.iter().map(|command| net.call(1, 2, command, LONG_TIMEOUT)).collect();
     // A request sent after the delay is removed must not overtake the delayed ones.
     net.faults.delay(Duration::ZERO..=Duration::ZERO);
     let last = net.call(1, 2, "echo last", LONG_TIMEOUT);
@@ -176,7 +177,8 @@ async fn reordering_neither_loses_nor_repeats_requests() {
     net.faults.reorder(true);
     net.faults.delay(Duration::from_millis(1)..=Duration::from_millis(200));
     let commands: Vec<String> = (0..50).map(|n| format!("echo {n}")).collect();
-    let calls: Vec<_> = commands.iter().map(|command| net.call(1, 2, command, LONG_TIMEOUT)).collect();
+    let calls: Vec<_> =
+        commands.iter().map(|command| net.call(1, 2, command, LONG_TIMEOUT)).collect();
     for (answer, command) in join_all(calls).await.into_iter().zip(&commands) {
         assert_eq!(answer.unwrap(), *command);
     }

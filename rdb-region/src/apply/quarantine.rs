@@ -87,8 +87,8 @@ impl Applier<'_> {
                 self.batch.delete(Family::Conflicts, at);
             }
             // The store that holds the write may not have reported it yet.
-            let untold = own::untold(region, namespace, Timestamp(*stamp), key);
-            self.batch.delete(Family::Conflicts, untold);
+            let unreported = own::unreported(region, namespace, Timestamp(*stamp), key);
+            self.batch.delete(Family::Conflicts, unreported);
         }
         self.touched.insert(namespace);
         if self.state.is_strong(namespace) {

@@ -115,7 +115,8 @@ impl Applier<'_> {
         };
         (state.keys, state.bytes) = (own.keys, own.bytes);
         // A store left out of the seal may return with writes to quarantine, so removals must be recorded.
-        let needs_removal_notes = seal.participants.len() < members.all.len() || state.set_aside.rows > 0;
+        let needs_removal_notes =
+            seal.participants.len() < members.all.len() || state.set_aside.rows > 0;
         // Remaining tombstones are recorded when swept. Any already garbage-collected have raised the GC watermark.
         let before = state.fences.iter().rev().nth(1);
         let is_known = before.map_or(&VersionVector::new(), |fence| &fence.vector) == &own.floor;

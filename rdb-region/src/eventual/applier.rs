@@ -512,7 +512,7 @@ impl<'a> EventualApplier<'a> {
             _ => None,
         };
         if let Some((happened, record)) = happened {
-            let at = At::Own { dot: conflicts::dot(record), buried_ms: 0 };
+            let at = At::Own { dot: conflicts::dot(record), expired_ms: 0 };
             let change = Change::new(happened, key, record, state.last_seal, at);
             self.changes.push((namespace, change));
         }

@@ -369,7 +369,8 @@ fn an_overwritten_write_resent_by_a_sync_is_not_a_conflict() {
 
 #[test]
 fn a_sources_conflict_is_adopted_unless_resolved_locally() {
-    let vector = |source_sequence| VersionVector::from_iter([(store(3), 1), (store(1), source_sequence)]);
+    let vector =
+        |source_sequence| VersionVector::from_iter([(store(3), 1), (store(1), source_sequence)]);
     for (story, had, brought, own_writes, listed) in [
         ("it is news", 0, 1, 1, 1),
         ("both writes were here", 1, 1, 1, 0),

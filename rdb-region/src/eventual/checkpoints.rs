@@ -143,12 +143,17 @@ impl Checkpoints {
     }
 
     /// Called before a record is expired.
-    pub(crate) fn bury(&mut self, global: &GlobalKey, state: &EventualState, record: &Record) {
+    pub(crate) fn expire_records(
+        &mut self,
+        global: &GlobalKey,
+        state: &EventualState,
+        record: &Record,
+    ) {
         self.touch(global, state, Some(record));
     }
 
     /// Notes that expiry has reached Unix time `through_ms`. Returns whether that completes a checkpoint.
-    pub fn buried(&mut self, namespace: NamespaceId, through_ms: u64) -> bool {
+    pub fn expired_records(&mut self, namespace: NamespaceId, through_ms: u64) -> bool {
         let open = self.open.get_mut(&namespace).filter(|_| through_ms >= self.at_ms);
         open.is_some_and(|open| !std::mem::replace(&mut open.is_expiry_done, true))
     }

@@ -66,11 +66,11 @@ mod tests {
         };
         put(layout::conflict, 1, "found");
         put(layout::set_aside, 2, "told");
-        put(layout::untold, 2, "not known to be told yet");
-        put(layout::untold, 3, "untold");
+        put(layout::unreported, 2, "not known to be told yet");
+        put(layout::unreported, 3, "untold");
         put(layout::conflict, 4, "of an earlier build");
         put(layout::set_aside, 5, "told");
-        let mark = layout::untold(REGION, NAMESPACE, Timestamp(4), b"k");
+        let mark = layout::unreported(REGION, NAMESPACE, Timestamp(4), b"k");
         batch.put(Family::Conflicts, mark, Vec::new());
         engine.write(&batch).unwrap();
         let all = |after| {

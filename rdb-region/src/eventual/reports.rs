@@ -264,7 +264,9 @@ impl Reports {
             return;
         };
         for heard in of.heard.values_mut() {
-            if let Some((asked, _)) = heard.catch_up_target.take_if(|(_, vector)| own.covers(vector)) {
+            if let Some((asked, _)) =
+                heard.catch_up_target.take_if(|(_, vector)| own.covers(vector))
+            {
                 heard.fresh_as_of = heard.fresh_as_of.max(Some(asked));
             }
         }

@@ -65,11 +65,11 @@ impl Evicted {
                 self.next = (index, nth + 1);
                 self.revision = self.revision.max(change.revision);
             }
-            At::Own { dot, buried_ms } => {
+            At::Own { dot, expired_ms } => {
                 if let Some(dot) = dot {
                     self.own.vector.raise(dot.origin, dot.sequence);
                 }
-                self.own.expired_through_ms = self.own.expired_through_ms.max(buried_ms);
+                self.own.expired_through_ms = self.own.expired_through_ms.max(expired_ms);
             }
         }
     }
@@ -160,9 +160,10 @@ impl Position {
                 change.revision >= revision
             }
             (At::Log { .. }, LogPosition::After(revision)) => change.revision > revision,
-            (At::Own { dot, buried_ms: 0 }, _) => dot.is_none_or(|dot| !self.vector.has(dot)),
-            (At::Own { dot, buried_ms }, _) => {
-                let delivered = self.expired_through_ms.is_some_and(|delivered| buried_ms <= delivered);
+            (At::Own { dot, expired_ms: 0 }, _) => dot.is_none_or(|dot| !self.vector.has(dot)),
+            (At::Own { dot, expired_ms }, _) => {
+                let delivered =
+                    self.expired_through_ms.is_some_and(|delivered| expired_ms <= delivered);
                 !delivered || dot.is_some_and(|dot| !self.vector.has(dot))
             }
         }

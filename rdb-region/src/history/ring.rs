@@ -217,7 +217,7 @@ impl Ring {
     }
 
     /// Evicts the oldest change. Returns `false` if the ring is empty.
-    pub fn forget_one(&mut self) -> bool {
+    pub fn evict_oldest(&mut self) -> bool {
         let Some(change) = self.changes.pop_front() else {
             return false;
         };
@@ -274,7 +274,8 @@ impl Ring {
             let (place, own) = (&mut cursor.place, &self.own);
             place.vector = place.vector.meet(&own.vector);
             let delivered = place.expired_through_ms;
-            place.expired_through_ms = delivered.map(|delivered| delivered.min(own.expired_through_ms));
+            place.expired_through_ms =
+                delivered.map(|delivered| delivered.min(own.expired_through_ms));
         }
         // Find the keys for which the client has already received a newer write.
         let mut delivered: HashSet<&[u8]> = HashSet::new();
@@ -287,7 +288,7 @@ impl Ring {
                 if delivered.contains(change.pair.key()) {
                     cursor.overtaken.insert(number);
                 }
-            } else if matches!(change.at, At::Own { dot: Some(_), buried_ms: 0 }) {
+            } else if matches!(change.at, At::Own { dot: Some(_), expired_ms: 0 }) {
                 delivered.insert(change.pair.key());
             }
         }

@@ -51,7 +51,7 @@ fn own(key: &str, origin: u64, sequence: u64, stamp: u64) -> Change {
         ..Record::default()
     };
     let dot = Some(Dot { origin: store(origin), sequence });
-    let at = At::Own { dot, buried_ms: 0 };
+    let at = At::Own { dot, expired_ms: 0 };
     Change::new(Kind::Put, key.as_bytes(), &record, Epoch(0), at)
 }
 
@@ -96,7 +96,7 @@ fn a_watch_from_a_revision_gets_the_expiries_after_it() {
 fn eviction_rejects_old_positions_and_overruns_slow_readers() {
     let mut ring = strong((1..=4).map(|at| logged(Kind::Put, at, 0, at)));
     let mut slow = ring.watch_from(Position::after(STRONG, Epoch(1), 0)).unwrap();
-    assert!(ring.forget_one() && ring.forget_one());
+    assert!(ring.evict_oldest() && ring.evict_oldest());
     assert_eq!(told(&ring, &mut slow, head(5, 4)), Err(Ended::Overrun));
     let from = |after| ring.watch_from(Position::after(STRONG, Epoch(1), after));
     assert!(from(1).is_none());
@@ -150,8 +150,8 @@ fn a_watch_from_before_a_switch_gets_all_later_changes() {
     let place = ring.behind(1).unwrap();
     assert_eq!((place.time, place.epoch), (STRONG, Epoch(1)));
     // Evicted changes are not skipped silently.
-    ring.forget_one();
-    ring.forget_one();
+    ring.evict_oldest();
+    ring.evict_oldest();
     assert_eq!(from(&ring, 1), None);
     assert_eq!(from(&ring, 2).unwrap(), [3, 7]);
 }
@@ -189,8 +189,8 @@ fn eventual_expiries_are_delivered_unless_already_seen() {
     let mut ring = Ring::new(EVENTUAL, Epoch(2), Own::default(), None);
     let mut expiry = own("k", 1, 1, 7);
     expiry.kind = Kind::Expire;
-    if let At::Own { buried_ms, .. } = &mut expiry.at {
-        *buried_ms = 100;
+    if let At::Own { expired_ms, .. } = &mut expiry.at {
+        *expired_ms = 100;
     }
     ring.push(expiry);
     let seen = |sequence, told| Position {
@@ -207,7 +207,7 @@ fn eventual_expiries_are_delivered_unless_already_seen() {
         let mut cursor = ring.watch_from(place.clone()).unwrap();
         assert_eq!(told(&ring, &mut cursor, head(0, 0)).unwrap(), wanted, "{place:?}");
     }
-    assert!(ring.forget_one());
+    assert!(ring.evict_oldest());
     assert!(ring.watch_from(seen(1, Some(99))).is_none());
     assert!(ring.watch_from(seen(1, Some(100))).is_some());
     assert!(ring.watch_from(seen(0, Some(100))).is_none());
@@ -335,7 +335,7 @@ fn replica(changes: &[Change], began: u64, most: usize, upto: u64) -> (Ring, Hea
             ring.push(change.clone());
         }
     }
-    while ring.count() > most && ring.forget_one() {}
+    while ring.count() > most && ring.evict_oldest() {}
     (ring, head(upto, revision))
 }
 

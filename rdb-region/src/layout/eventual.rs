@@ -143,7 +143,7 @@ pub(crate) fn lists_after(
         conflicts(region, namespace),
     ];
     if let Some((stamp, user_key)) = after {
-        let rows = [set_aside, untold, conflict];
+        let rows = [set_aside, unreported, conflict];
         for (list, row) in lists.iter_mut().zip(rows) {
             list.start = behind(&row(region, namespace, stamp, user_key));
         }
@@ -213,7 +213,7 @@ pub(crate) fn quarantined_in(region: RegionId) -> KeyRange {
 }
 
 /// The key of a locally quarantined write that is not in the Raft log yet.
-pub fn untold(
+pub fn unreported(
     region: RegionId,
     namespace: NamespaceId,
     stamp: Timestamp,
@@ -233,7 +233,7 @@ pub fn all_unreported(region: RegionId, namespace: NamespaceId) -> KeyRange {
     KeyRange::prefix(&key)
 }
 
-/// Parses a key made by [`untold`].
+/// Parses a key made by [`unreported`].
 pub fn parse_unreported(key: &Bytes) -> Option<(Timestamp, Bytes)> {
     let stamp = key.get(13..21)?.try_into().ok().map(u64::from_be_bytes)?;
     Some((Timestamp(stamp), key.slice(21..)))
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(entry_of(&key[..21]), None);
         let row = conflict_of_key(REGION, NAMESPACE, b"k", Timestamp(5));
         assert_eq!(stamp_of(&row), Some(Timestamp(5)));
-        let mark = untold(REGION, NAMESPACE, Timestamp(5), b"k");
+        let mark = unreported(REGION, NAMESPACE, Timestamp(5), b"k");
         assert!(all_unreported(REGION, NAMESPACE).contains(&mark));
         assert!(!conflicts(REGION, NAMESPACE).contains(&mark));
         assert_eq!(parse_unreported(&mark), Some((Timestamp(5), Bytes::from_static(b"k"))));
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_page_of_a_list_starts_after_the_previous_one() {
-        let rows = [set_aside, untold, conflict];
+        let rows = [set_aside, unreported, conflict];
         let lists = lists_after(REGION, NAMESPACE, Some((Timestamp(5), b"k")));
         let whole = lists_after(REGION, NAMESPACE, None);
         for (at, row) in rows.iter().enumerate() {

@@ -133,7 +133,7 @@ impl SummaryCell {
 
     /// Stops serving until a snapshot resync completes.
     pub(super) fn begin_resync(&self, why: &str) {
-        self.summary.write().fresh_copy = Some(why.to_owned());
+        self.summary.write().resync_reason = Some(why.to_owned());
     }
 
     /// Ends an install and publishes the new state.

@@ -30,7 +30,7 @@ async fn open(engine: Arc<MemoryEngine>) -> RegionMachine {
 /// Regression (seed 300116): a store was killed during a seal and led the region after restarting. The writes that the
 /// seal needed were in no log, but its timeout had never started. It was never aborted, and writes stayed blocked.
 #[tokio::test]
-async fn a_seal_that_is_under_way_at_a_start_is_waited_for_from_then_on() {
+async fn a_seal_in_progress_at_startup_is_timed_from_startup() {
     let engine = Arc::new(MemoryEngine::new());
     use crate::state::{NamespaceState, Sealing};
     let state = |sealing: bool| NamespaceState {

@@ -30,13 +30,13 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) const CANCELLED: &str = "it was cancelled";
 
 /// Whether a switch, or its rollback, is in progress.
-pub fn under_way(row: &NamespaceRow) -> bool {
+pub fn is_switching(row: &NamespaceRow) -> bool {
     row.attempt > row.settled_attempt
 }
 
 /// Whether an aborted or cancelled switch is being rolled back.
 pub fn being_undone(row: &NamespaceRow) -> bool {
-    under_way(row) && row.target == row.mode
+    is_switching(row) && row.target == row.mode
 }
 
 impl MetaState {
@@ -55,7 +55,7 @@ impl MetaState {
         let mut missing: BTreeSet<u32> = command.accept_missing.iter().copied().collect();
         self.may_be_missing(wanted, &missing)?;
         let wanted = convert::mode_to_wire(wanted);
-        if !under_way(&row) {
+        if !is_switching(&row) {
             if wanted == row.mode {
                 return Ok((row, Rows::new()));
             }
@@ -108,7 +108,7 @@ impl MetaState {
     }
 
     fn cancel(&mut self, row: NamespaceRow) -> (NamespaceRow, Rows) {
-        if !under_way(&row) || being_undone(&row) {
+        if !is_switching(&row) || being_undone(&row) {
             return (row, Rows::new());
         }
         self.turn_back(row, CANCELLED, Vec::new())
@@ -162,7 +162,7 @@ impl MetaState {
         let id = NamespaceId(command.namespace_id);
         let row = self.namespaces.get(&id).filter(|row| !row.deleted).cloned();
         let row = row.ok_or_else(|| not_found(&format!("of id {}", command.namespace_id)))?;
-        if command.attempt != row.attempt || !under_way(&row) {
+        if command.attempt != row.attempt || !is_switching(&row) {
             return Ok((row, Rows::new()));
         }
         if !command.why.is_empty() {
@@ -204,7 +204,7 @@ impl MetaState {
             if was == is {
                 continue;
             }
-            let Some(row) = self.namespace(name).filter(|row| !under_way(row)).cloned() else {
+            let Some(row) = self.namespace(name).filter(|row| !is_switching(row)).cloned() else {
                 continue;
             };
             let row = with_vote(&row, store, is.copied());

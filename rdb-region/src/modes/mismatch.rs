@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_declaration_counts_at_once_and_a_lag_after_a_while_and_each_is_told_once() {
+    fn mismatches_are_reported_once_and_lag_only_after_a_delay() {
         let mut kept = Mismatches::default();
         let row = row(STRONG, STRONG);
         let began = Instant::now();

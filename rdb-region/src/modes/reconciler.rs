@@ -10,7 +10,7 @@
 //! - A rollback is never aborted, because there is no other state to return to.
 
 use super::{RegionView, text_of};
-use crate::meta::modes::{being_undone, in_flight};
+use crate::meta::modes::{being_undone, is_switching};
 use rdb_proto::raft::{NamespaceRow, SwitchProgress};
 use rdb_types::RegionId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +40,7 @@ pub fn next(
     seen_for: Duration,
     switch_timeout: Duration,
 ) -> Next {
-    if !in_flight(row) {
+    if !is_switching(row) {
         return Next::Wait;
     }
     let mut left =

@@ -4,7 +4,7 @@
 //!
 //! Invariant: an aborted switch counts as in progress until its rollback is complete.
 
-use crate::meta::modes::in_flight;
+use crate::meta::modes::is_switching;
 use rdb_proto::raft::NamespaceRow;
 use rdb_types::NamespaceId;
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ impl SwitchTimes {
     /// Updates the timers from the rows of all namespaces.
     pub fn look<'a>(&mut self, rows: impl Iterator<Item = &'a NamespaceRow>, now: Instant) {
         let mut before = std::mem::take(&mut self.0);
-        for row in rows.filter(|row| !row.deleted && in_flight(row)) {
+        for row in rows.filter(|row| !row.deleted && is_switching(row)) {
             let id = NamespaceId(row.id);
             let known =
                 before.remove(&id).filter(|begun| begun.settled_attempt == row.settled_attempt);

@@ -90,7 +90,7 @@ fn finish(
     batches
 }
 
-fn untold(engine: &MemoryEngine) -> Vec<ConflictRow> {
+fn unreported(engine: &MemoryEngine) -> Vec<ConflictRow> {
     let list = layout::all_unreported(REGION, NAMESPACE);
     let rows = engine.scan(Family::Conflicts, &list, false);
     rows.map(|row| conflicts::decode(REGION, row.unwrap().1).unwrap()).collect()
@@ -112,7 +112,7 @@ fn quarantine_batches_are_bounded_and_survive_crashes() {
         }
         let mut beyond = walk(&engine);
         finish(&engine, || beyond.next_batch(&engine));
-        let listed = untold(&engine);
+        let listed = unreported(&engine);
         assert!(listed.iter().all(|row| row.set_aside));
         assert!(listed.iter().all(|row| row.value.len() == VALUE));
         let listed: Vec<u64> = listed.iter().map(|row| row.sequence).collect();
@@ -146,7 +146,7 @@ fn writes_in_the_snapshot_are_released_from_quarantine() {
         let mut compared = SnapshotCheck::new(REGION, NAMESPACE);
         let batches = finish(&engine, || compared.next_batch(&engine));
         assert!(batches > 3, "{batches} batches");
-        let listed = untold(&engine);
+        let listed = unreported(&engine);
         let winners = listed.iter().map(|row| (row.sequence, row.winner_stamp));
         let expected =
             (FENCE + 1..=WRITES).filter(|sequence| *sequence != held).map(

@@ -98,7 +98,7 @@ impl Readings {
     }
 
     /// Evaluates a clock that is `offset_ms` ahead of local monotonic time.
-    pub fn judge(&self, now_ms: u64, offset_ms: i64) -> Verdict {
+    pub fn evaluate_skew(&self, now_ms: u64, offset_ms: i64) -> Verdict {
         let (mut earlier, mut later, mut heard) = (0, 0, 0);
         for reading in self.fresh(now_ms) {
             let its_lead_ms = reading.offset_ms.saturating_sub(offset_ms);
@@ -206,7 +206,7 @@ mod tests {
             (4, &[HOUR, HOUR, HOUR], off(-HOUR), "three of four"),
         ];
         for (stores, leads, verdict, why) in cases {
-            assert_eq!(heard(*stores, leads).judge(NOW, 0), *verdict, "{why}");
+            assert_eq!(heard(*stores, leads).evaluate_skew(NOW, 0), *verdict, "{why}");
         }
     }
 
@@ -217,20 +217,20 @@ mod tests {
             // Ahead by 640 ms at the midpoint of a 300 ms round trip, so possibly by as little as 490 ms.
             readings.note(store(id), NOW, NOW + 300, NOW + 150 + 640);
         }
-        assert_eq!(readings.judge(NOW, 0), Verdict::Fine);
+        assert_eq!(readings.evaluate_skew(NOW, 0), Verdict::Fine);
         assert_eq!(readings.skew(NOW, 0), Some(Skew(-640)));
-        assert_eq!(readings.judge(NOW, -12), Verdict::Off(Skew(-652)));
+        assert_eq!(readings.evaluate_skew(NOW, -12), Verdict::Off(Skew(-652)));
     }
 
     #[test]
     fn stale_and_slow_readings_are_ignored() {
         let readings = heard(3, &[HOUR, HOUR]);
-        assert!(matches!(readings.judge(NOW + FRESH_MS, 0), Verdict::Off(_)));
-        assert_eq!(readings.judge(NOW + FRESH_MS + 1, 0), Verdict::Unknown);
+        assert!(matches!(readings.evaluate_skew(NOW + FRESH_MS, 0), Verdict::Off(_)));
+        assert_eq!(readings.evaluate_skew(NOW + FRESH_MS + 1, 0), Verdict::Unknown);
         assert_eq!(readings.skew(NOW + FRESH_MS + 1, 0), None);
         let mut readings = Readings::new(3, MAX);
         readings.note(store(2), NOW, NOW + LONGEST_TRIP_MS + 1, NOW);
-        assert_eq!(readings.judge(NOW, 0), Verdict::Unknown);
+        assert_eq!(readings.evaluate_skew(NOW, 0), Verdict::Unknown);
     }
 
     #[test]
@@ -258,7 +258,7 @@ mod tests {
         let mut readings = Readings::new(3, MAX);
         readings.note(store(2), NOW, NOW, u64::MAX);
         readings.note(store(3), NOW, NOW, 0);
-        assert_eq!(readings.judge(NOW, 0), Verdict::Fine);
+        assert_eq!(readings.evaluate_skew(NOW, 0), Verdict::Fine);
         assert!(!readings.agree_to_move(NOW, 0, i64::MAX));
         assert!(!readings.agree_to_move(NOW, 0, i64::MIN));
         assert!(readings.skew(NOW, i64::MIN).is_some());
@@ -286,7 +286,7 @@ mod tests {
             sorted.sort_unstable();
             let middle = sorted[(clocks.len() - 1) / 2];
             for me in 0..clocks.len() {
-                let verdict = of(&clocks, me, &trips).judge(NOW + LONGEST_TRIP_MS, 0);
+                let verdict = of(&clocks, me, &trips).evaluate_skew(NOW + LONGEST_TRIP_MS, 0);
                 prop_assert_ne!(verdict, Verdict::Unknown, "all were heard of");
                 let agree = clocks.iter().filter(|it| it.abs_diff(clocks[me]) <= MAX).count();
                 if clocks[me] == middle || 2 * agree > clocks.len() {
@@ -303,12 +303,12 @@ mod tests {
             let all = of(&clocks, 0, &[(0, 0)]);
             let mut some = all.clone();
             some.latest.retain(|store, _| !silent[usize::from(store.get()) - 1]);
-            match some.judge(NOW, 0) {
+            match some.evaluate_skew(NOW, 0) {
                 Verdict::Unknown => {}
-                Verdict::Fine => prop_assert_eq!(all.judge(NOW, 0), Verdict::Fine),
+                Verdict::Fine => prop_assert_eq!(all.evaluate_skew(NOW, 0), Verdict::Fine),
                 Verdict::Off(Skew(ms)) => {
                     prop_assert!(ms.unsigned_abs() > MAX);
-                    prop_assert!(matches!(all.judge(NOW, 0), Verdict::Off(_)));
+                    prop_assert!(matches!(all.evaluate_skew(NOW, 0), Verdict::Off(_)));
                 }
             }
         }
@@ -320,7 +320,7 @@ mod tests {
         ) {
             let readings = of(&clocks, 0, &[(0, 0)]);
             if readings.agree_to_move(NOW, 0, step) {
-                prop_assert_eq!(readings.judge(NOW, step), Verdict::Fine);
+                prop_assert_eq!(readings.evaluate_skew(NOW, step), Verdict::Fine);
                 // The reverse step is not adopted.
                 prop_assert!(!readings.agree_to_move(NOW, step, 0));
             }

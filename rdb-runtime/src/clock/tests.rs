@@ -113,7 +113,7 @@ async fn a_stamp_waits_for_one_sync_however_long_that_takes() {
 async fn single_store_trusts_its_clock() {
     let place = clock_at(NOW);
     place.clock.joined(1);
-    assert_eq!(place.clock.standing(), Standing::Fine);
+    assert_eq!(place.clock.standing(), SkewState::Fine);
     assert_eq!(place.clock.reserve(1).await.unwrap().unix_ms(), NOW);
     // So does one of two stores, because neither can be outvoted.
     place.clock.joined(2);
@@ -156,7 +156,7 @@ async fn local_time_is_unused_until_confirmed() {
     advance(Duration::from_millis(500)).await;
     assert!(!waits.is_finished());
     place.hear(&[NOW]);
-    assert!(matches!(place.clock.standing(), Standing::Unconfirmed(_)));
+    assert!(matches!(place.clock.standing(), SkewState::Unconfirmed(_)));
     place.hear(&[NOW, NOW]);
     assert!(waits.await.unwrap().unix_ms() < NOW);
     assert!(place.clock.off().is_some());
@@ -205,7 +205,7 @@ async fn a_step_of_the_wall_clock_is_followed_only_to_where_a_majority_is() {
     place.step_wall(-HOUR);
     place.clock.compare();
     assert_eq!(place.clock.unix_ms(), NOW);
-    assert_eq!(place.clock.standing(), Standing::Fine);
+    assert_eq!(place.clock.standing(), SkewState::Fine);
 
     let place = clock_at(ahead(HOUR));
     place.clock.joined(3);
@@ -214,7 +214,7 @@ async fn a_step_of_the_wall_clock_is_followed_only_to_where_a_majority_is() {
     place.step_wall(-HOUR);
     place.clock.compare();
     assert_eq!(place.clock.unix_ms(), NOW);
-    assert_eq!(place.clock.standing(), Standing::Fine);
+    assert_eq!(place.clock.standing(), SkewState::Fine);
     assert_eq!(place.clock.stamp_writes(1).await.unwrap().unix_ms(), NOW);
 }
 
@@ -270,7 +270,8 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     before.clock.joined(3);
     before.hear(&[NOW, NOW]);
     let given = before.clock.stamp_writes(1).await.unwrap();
-    let later = |place: &ClockFixture| place.hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
+    let later =
+        |place: &ClockFixture| place.hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
 
     // A minute later, with the wall clock set wrong.
     let again = clock_of(before.engine.clone(), ahead(HOUR), 1, 65_000);

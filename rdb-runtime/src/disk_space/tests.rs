@@ -98,9 +98,9 @@ fn applied(version: u64) -> WriteResult {
 #[test]
 fn mixed_request_rejects_only_writes_that_add_data() {
     use write_op::Kind::{CasDelete, CasPut, Delete, Put};
-    let no_room = NoSpace::in_region(RegionId(2), &[StoreId::new(3).unwrap()]);
+    let disk_full = NoSpace::in_region(RegionId(2), &[StoreId::new(3).unwrap()]);
     let ops = [Put, Delete, CasPut, CasDelete].map(op).to_vec();
-    let (sieve, taken) = WriteFilter::new(ops.clone(), no_room);
+    let (sieve, taken) = WriteFilter::new(ops.clone(), disk_full);
     let kinds: Vec<_> = taken.iter().map(WriteOp::kind).collect();
     assert_eq!(kinds, [Delete, CasDelete]);
     let answers = sieve.answers(vec![applied(1), applied(2)]);
@@ -120,14 +120,14 @@ fn mixed_request_rejects_only_writes_that_add_data() {
 #[test]
 fn no_space_errors_carry_retry_delay_and_outcome() {
     let me = StoreId::new(1).unwrap();
-    for no_room in [
+    for disk_full in [
         NoSpace::here(me, RegionId(2)),
         NoSpace::stalled(me, RegionId(2)),
         NoSpace::in_region(RegionId(2), &[me]),
     ] {
-        assert!(no_room.error.retry_after(false).is_some());
-        assert!(!no_room.error.is_unknown());
-        assert!(no_room.error.message.contains("the write was not applied"));
+        assert!(disk_full.error.retry_after(false).is_some());
+        assert!(!disk_full.error.is_unknown());
+        assert!(disk_full.error.message.contains("the write was not applied"));
     }
 }
 

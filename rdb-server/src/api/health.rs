@@ -10,7 +10,7 @@ use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
 use crate::store::StoreCore;
 use rdb_proto::convert;
-use rdb_runtime::clock::{Standing, StoreClock};
+use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::disk_space::{Level, kept_bytes};
 use rdb_types::{Mode, NamespaceId};
 use std::sync::Arc;
@@ -98,11 +98,11 @@ impl Check {
 /// to send eventual writes to another store.
 fn clock_warning(clock: &StoreClock) -> Option<String> {
     match clock.standing() {
-        Standing::Fine => None,
-        Standing::Unconfirmed(_) => {
+        SkewState::Fine => None,
+        SkewState::Unconfirmed(_) => {
             Some("not yet compared with a majority of the stores".to_owned())
         }
-        Standing::Off(skew) => {
+        SkewState::Off(skew) => {
             Some(format!("{skew}: eventual writes are rejected; correct the machine's clock (NTP)"))
         }
     }
@@ -114,8 +114,8 @@ fn membership_problem(cluster: &Cluster) -> Option<String> {
         return None;
     }
     let waits = match cluster.next_step() {
-        Ok(Step::Ask { missing, planner }) if missing.is_empty() => {
-            format!("waiting for store {planner} to bootstrap one")
+        Ok(Step::Ask { missing, coordinator }) if missing.is_empty() => {
+            format!("waiting for store {coordinator} to bootstrap one")
         }
         Ok(Step::Ask { missing, .. }) => {
             let missing: Vec<String> = missing.iter().map(u32::to_string).collect();

@@ -235,7 +235,8 @@ impl Api {
             return Ok(());
         }
         let wait = |deadline| async move {
-            let waited = self.router.order_after_session(namespace, key, &context.session, deadline);
+            let waited =
+                self.router.order_after_session(namespace, key, &context.session, deadline);
             waited.await.map_err(|error| error.outcome(Outcome::NotApplied))
         };
         self.run(context, operation.on(namespace).prefix(key), wait).await

@@ -3,7 +3,7 @@
 use super::{Api, ApiResult, Operation, RequestContext, replication};
 use rdb_proto::convert;
 use rdb_proto::raft::{self, NamespaceRow};
-use rdb_region::meta::modes::in_flight;
+use rdb_region::meta::modes::is_switching;
 use rdb_region::meta::{self, MetaState};
 use rdb_region::modes;
 use rdb_runtime::error::{Error, Outcome};
@@ -192,7 +192,7 @@ impl Api {
             id: row.id,
             name: row.name.clone(),
             mode: row.mode,
-            state: modes::state(in_flight(row), &self.regions(row)) as i32,
+            state: modes::state(is_switching(row), &self.regions(row)) as i32,
             // The round trip fills in defaults that an older row omits.
             policies: Some(
                 convert::policies(row.policies.as_ref())

@@ -37,7 +37,7 @@ pub struct HandshakeInfo {
 
 impl HandshakeInfo {
     /// The bootstrap coordinator: the store with the smallest id in the peer list.
-    pub fn planner(&self) -> Option<u32> {
+    pub fn coordinator(&self) -> Option<u32> {
         self.peers.first().copied()
     }
 
@@ -66,8 +66,8 @@ impl HandshakeInfo {
         removed.any(|removed| removed.store_id == id)
     }
 
-    fn is_planner(&self) -> bool {
-        self.planner() == Some(self.member.store_id)
+    fn is_coordinator(&self) -> bool {
+        self.coordinator() == Some(self.member.store_id)
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) fn refused(message: String) -> Error {
 }
 
 /// Decides how `me` treats `them`.
-pub fn judge(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
+pub fn validate(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
     let (mine, theirs) = (me.member.store_id, them.member.store_id);
     if me.wire_major != them.wire_major {
         return Verdict::Refuse(refused(format!(
@@ -139,17 +139,17 @@ pub fn judge(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
             if let Some(error) = removal(mine) {
                 return Verdict::Outdated(error);
             }
-            match (removal(theirs), place_in(plan, newer, them)) {
+            match (removal(theirs), check_listed_member(plan, newer, them)) {
                 (Some(error), _) => Verdict::Stranger(error),
                 (None, Ok(())) => check_incarnations(me, them).unwrap_or(Verdict::Member),
                 (None, Err(error)) => Verdict::Refuse(error),
             }
         }
-        (Some(plan), None) => match place_in(plan, me, them) {
+        (Some(plan), None) => match check_listed_member(plan, me, them) {
             Ok(()) => check_incarnations(me, them).unwrap_or(Verdict::Wait),
             Err(error) => Verdict::Stranger(error),
         },
-        (None, Some(plan)) => match place_in(plan, them, me) {
+        (None, Some(plan)) => match check_listed_member(plan, them, me) {
             Ok(()) => check_incarnations(me, them)
                 .unwrap_or_else(|| Verdict::Adopt(plan.clone(), them.roster.clone())),
             Err(error) => Verdict::Fatal(Error {
@@ -196,8 +196,8 @@ fn check_initial_members(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> 
     }
     match end {
         End::Called => Verdict::Wait,
-        End::Caller if me.is_planner() && them.promised.is_none() => Verdict::Wait,
-        End::Caller if me.promised.is_none() && them.is_planner() => {
+        End::Caller if me.is_coordinator() && them.promised.is_none() => Verdict::Wait,
+        End::Caller if me.promised.is_none() && them.is_coordinator() => {
             Verdict::Promise(them.member.clone())
         }
         End::Caller => Verdict::Agree,
@@ -209,10 +209,15 @@ fn same_disk(a: &Member, b: &Member) -> bool {
 }
 
 /// The error for a bootstrap that involves two data directories of the coordinator.
-fn two_coordinators_error(me: &HandshakeInfo, mine: &Member, them: &HandshakeInfo, theirs: &Member) -> Error {
+fn two_coordinators_error(
+    me: &HandshakeInfo,
+    mine: &Member,
+    them: &HandshakeInfo,
+    theirs: &Member,
+) -> Error {
     // The coordinator is bound to its own directory. The other store is bound by its promise.
-    let (bound, to) = if me.is_planner() { (them, theirs) } else { (me, mine) };
-    let other = if me.is_planner() { mine } else { theirs };
+    let (bound, to) = if me.is_coordinator() { (them, theirs) } else { (me, mine) };
+    let other = if me.is_coordinator() { mine } else { theirs };
     refused(format!(
         "store {} has promised itself to the data directory {} of store {} (at {}), but found another directory {} of that store (at {}): only one of the two may bootstrap the cluster. Run store {} with the directory that the promise was given to; if that one is permanently lost and no cluster was bootstrapped with it, remove the data directory of store {} as well (it holds nothing yet) and start both again",
         bound.member.store_id,
@@ -227,7 +232,11 @@ fn two_coordinators_error(me: &HandshakeInfo, mine: &Member, them: &HandshakeInf
 }
 
 /// Whether `info` is a member, with the right disk, according to the roster of `by`.
-fn place_in(plan: &ClusterPlan, by: &HandshakeInfo, info: &HandshakeInfo) -> Result<(), Error> {
+fn check_listed_member(
+    plan: &ClusterPlan,
+    by: &HandshakeInfo,
+    info: &HandshakeInfo,
+) -> Result<(), Error> {
     let id = info.member.store_id;
     let members = by.members();
     match roster::find(members, id) {
@@ -252,12 +261,12 @@ fn place_in(plan: &ClusterPlan, by: &HandshakeInfo, info: &HandshakeInfo) -> Res
 /// # Errors
 /// The list has another coordinator. The message gives the remedy.
 pub fn keeps_promise(me: &Member, peers: &BTreeSet<u32>, promised: &Member) -> Result<(), String> {
-    let planner = peers.first().copied().unwrap_or(me.store_id);
-    if planner == promised.store_id {
+    let coordinator = peers.first().copied().unwrap_or(me.store_id);
+    if coordinator == promised.store_id {
         return Ok(());
     }
     Err(format!(
-        "this store has promised itself to the data directory {} of store {} (at {}), which bootstrapped or may still bootstrap its cluster, but the --peer list {peers:?} makes store {planner} the coordinator: restore the old list; if no cluster was bootstrapped with it, remove this store's data directory (it holds nothing yet)",
+        "this store has promised itself to the data directory {} of store {} (at {}), which bootstrapped or may still bootstrap its cluster, but the --peer list {peers:?} makes store {coordinator} the coordinator: restore the old list; if no cluster was bootstrapped with it, remove this store's data directory (it holds nothing yet)",
         promised.store_uuid, promised.store_id, promised.address
     ))
 }
@@ -309,32 +318,32 @@ mod tests {
 
     #[test]
     fn promise_is_given_only_to_the_dialled_coordinator() {
-        let planner = first(1, "u1", Some("u1"));
+        let coordinator = first(1, "u1", Some("u1"));
         let two = first(2, "u2", None);
-        let Verdict::Promise(to) = judge(&two, &planner, End::Caller) else {
+        let Verdict::Promise(to) = validate(&two, &coordinator, End::Caller) else {
             panic!("the planner answers at its address")
         };
         assert_eq!(to.store_uuid, "u1");
-        assert!(matches!(judge(&two, &planner, End::Called), Verdict::Wait));
+        assert!(matches!(validate(&two, &coordinator, End::Called), Verdict::Wait));
         let three = first(3, "u3", Some("u1"));
-        assert!(matches!(judge(&two, &three, End::Caller), Verdict::Agree));
+        assert!(matches!(validate(&two, &three, End::Caller), Verdict::Agree));
         // A promise is given only once.
         let two = first(2, "u2", Some("u1"));
-        assert!(matches!(judge(&two, &planner, End::Caller), Verdict::Agree));
+        assert!(matches!(validate(&two, &coordinator, End::Caller), Verdict::Agree));
     }
 
     #[test]
     fn coordinator_counts_only_promises_to_its_own_disk() {
-        let planner = first(1, "u1", Some("u1"));
-        let verdict = judge(&planner, &first(2, "u2", None), End::Caller);
+        let coordinator = first(1, "u1", Some("u1"));
+        let verdict = validate(&coordinator, &first(2, "u2", None), End::Caller);
         assert!(matches!(verdict, Verdict::Wait), "{verdict:?}");
-        let verdict = judge(&planner, &first(2, "u2", Some("u1")), End::Caller);
+        let verdict = validate(&coordinator, &first(2, "u2", Some("u1")), End::Caller);
         assert!(matches!(verdict, Verdict::Agree), "{verdict:?}");
         // An inbound connection may come from any address, so it does not count.
-        let verdict = judge(&planner, &first(2, "u2", Some("u1")), End::Called);
+        let verdict = validate(&coordinator, &first(2, "u2", Some("u1")), End::Called);
         assert!(matches!(verdict, Verdict::Wait), "{verdict:?}");
         refuses(
-            judge(&planner, &first(2, "u2", Some("twin")), End::Caller),
+            validate(&coordinator, &first(2, "u2", Some("twin")), End::Caller),
             &["store 2 has promised itself to the data directory twin"],
         );
     }
@@ -349,10 +358,10 @@ mod tests {
             "remove the data directory of store 2",
         ];
         for end in [End::Caller, End::Called] {
-            refuses(judge(&two, &twin, end), &parts);
-            refuses(judge(&twin, &two, end), &parts);
+            refuses(validate(&two, &twin, end), &parts);
+            refuses(validate(&twin, &two, end), &parts);
             refuses(
-                judge(&first(3, "u3", Some("twin")), &two, end),
+                validate(&first(3, "u3", Some("twin")), &two, end),
                 &["store 3 has promised itself to the data directory twin"],
             );
         }
@@ -375,16 +384,16 @@ mod tests {
         ];
         for (me, them) in mine.iter().flat_map(|me| infos.iter().map(move |them| (me, them))) {
             for end in [End::Caller, End::Called] {
-                assert!(!matches!(judge(me, them, end), Verdict::Member), "{me:?} {them:?}");
+                assert!(!matches!(validate(me, them, end), Verdict::Member), "{me:?} {them:?}");
             }
         }
         let (me, them) = (in_cluster(1, "u1", one.clone()), in_cluster(2, "u2", one.clone()));
-        assert!(matches!(judge(&me, &them, End::Called), Verdict::Member));
+        assert!(matches!(validate(&me, &them, End::Called), Verdict::Member));
         // A store that has not joined yet adopts the bootstrap config that it receives.
         let new = first(2, "u2", Some("u1"));
-        assert!(matches!(judge(&me, &new, End::Called), Verdict::Wait));
+        assert!(matches!(validate(&me, &new, End::Called), Verdict::Wait));
         assert!(matches!(
-            judge(&new, &me, End::Caller),
+            validate(&new, &me, End::Caller),
             Verdict::Adopt(adopted, _) if adopted == one
         ));
     }
@@ -395,9 +404,9 @@ mod tests {
         let wiped = first(1, "new", Some("new"));
         let fourth = HandshakeInfo { peers: BTreeSet::from([1, 2, 4]), ..first(4, "u4", None) };
         for (info, part) in [(&wiped, "was wiped"), (&fourth, "not a member of cluster c")] {
-            let verdict = judge(&known, info, End::Called);
+            let verdict = validate(&known, info, End::Called);
             assert!(matches!(verdict, Verdict::Stranger(_)), "{verdict:?}");
-            let verdict = judge(info, &known, End::Caller);
+            let verdict = validate(info, &known, End::Caller);
             assert!(matches!(verdict, Verdict::Fatal(_)), "{verdict:?}");
             refuses(verdict, &[part, "reported by store 2"]);
         }
@@ -430,8 +439,10 @@ mod tests {
                     plan: joined.then(|| one_plan.clone()),
                     ..in_cluster(2, "u2", one_plan.clone())
                 };
-                let (here, there) =
-                    (judge(&met(seen), &copy, End::Called), judge(&copy, &met(seen), End::Caller));
+                let (here, there) = (
+                    validate(&met(seen), &copy, End::Called),
+                    validate(&copy, &met(seen), End::Caller),
+                );
                 let what = format!("{seen:?} {starts:?} joined {joined}: {here:?} {there:?}");
                 let stranger = matches!(here, Verdict::Stranger(_));
                 let outdated = matches!(there, Verdict::Outdated(_));
@@ -456,12 +467,12 @@ mod tests {
             (HandshakeInfo { wire_major: 2, ..first(2, "u2", None) }, "wire version"),
         ];
         for (them, part) in cases {
-            refuses(judge(&mine, &them, End::Called), &[part]);
+            refuses(validate(&mine, &them, End::Called), &[part]);
         }
         let me = first(1, "u1", Some("u1"));
         let other_list = HandshakeInfo { peers: BTreeSet::from([2, 3]), ..first(2, "u2", None) };
         for them in [other_list, first(9, "u9", None)] {
-            refuses(judge(&me, &them, End::Caller), &["the same --peer list"]);
+            refuses(validate(&me, &them, End::Caller), &["the same --peer list"]);
         }
     }
 

@@ -47,16 +47,16 @@ fn dial_and_write(caller: &Cluster, called: &Cluster) {
 
 /// Restarts a store from its persisted state, or from a copy of it.
 fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
-    let card = store.handshake_for(0);
+    let handshake = store.handshake_for(0);
     let kept = StoredMembership {
-        promised: card.promised.filter(|to| to.store_id != card.member.store_id),
-        plan: card.plan,
-        roster: card.roster,
-        starts: incarnations::started(card.starts, incarnation),
+        promised: handshake.promised.filter(|to| to.store_id != handshake.member.store_id),
+        plan: handshake.plan,
+        roster: handshake.roster,
+        starts: incarnations::started(handshake.starts, incarnation),
         seen: store.state.lock().seen.clone(),
     };
     let note = Box::new(|_| ());
-    Cluster::new(card.member, peers(), kept, note).unwrap()
+    Cluster::new(handshake.member, peers(), kept, note).unwrap()
 }
 
 fn restarted(store: &Cluster) -> Arc<Cluster> {
@@ -78,12 +78,12 @@ fn cluster() -> [Arc<Cluster>; 3] {
     })
 }
 
-fn begins(planner: &Cluster, cluster_id: &str) -> Option<ClusterPlan> {
-    let Ok(Step::Plan(members)) = planner.next_step() else {
+fn begins(coordinator: &Cluster, cluster_id: &str) -> Option<ClusterPlan> {
+    let Ok(Step::Plan(members)) = coordinator.next_step() else {
         return None;
     };
     let plan = ClusterPlan { cluster_id: cluster_id.into(), members, ..ClusterPlan::default() };
-    planner.joined(plan.clone(), None);
+    coordinator.joined(plan.clone(), None);
     Some(plan)
 }
 
@@ -94,7 +94,9 @@ fn smallest_id_bootstraps_once_all_have_promised() {
         let _ = dial(&one, other);
     }
     match one.next_step() {
-        Ok(Step::Ask { missing, planner }) => assert_eq!((missing, planner), (vec![2, 3], 1)),
+        Ok(Step::Ask { missing, coordinator }) => {
+            assert_eq!((missing, coordinator), (vec![2, 3], 1))
+        }
         other => panic!("nobody has promised anything: {other:?}"),
     }
     // A promise is not announced before it is persisted.
@@ -151,7 +153,8 @@ fn no_two_plans_have_a_disk_in_common() {
         let mut plans: Vec<ClusterPlan> = Vec::new();
         let mut rng_state = seed;
         let mut draw = |below: usize| {
-            rng_state = rng_state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            rng_state =
+                rng_state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
             (rng_state >> 33) as usize % below
         };
         for _ in 0..80 {

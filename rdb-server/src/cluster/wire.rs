@@ -115,8 +115,8 @@ impl Handshake for Cluster {
     fn address_of(&self, store: StoreId) -> Option<String> {
         let state = self.state.lock();
         let id = u32::from(store.get());
-        let is_known =
-            state.own_handshake.plan.is_none() || roster::find(state.own_handshake.members(), id).is_some();
+        let is_known = state.own_handshake.plan.is_none()
+            || roster::find(state.own_handshake.members(), id).is_some();
         state.addresses.of(id).filter(|_| is_known).cloned()
     }
 

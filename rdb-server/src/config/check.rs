@@ -56,7 +56,12 @@ fn timing(builder: &mut Builder) {
 
     let quorum = ("consistency.quorum_timeout", consistency.quorum_timeout);
     let request = ("consistency.request_timeout", consistency.request_timeout);
-    warn_unless_less(builder, quorum, request, "requests time out before NO_QUORUM can be reported");
+    warn_unless_less(
+        builder,
+        quorum,
+        request,
+        "requests time out before NO_QUORUM can be reported",
+    );
     warn_unless_less(builder, max, quorum, "an ordinary election will be answered with NO_QUORUM");
     let retention = ("consistency.request_id_retention", consistency.request_id_retention);
     warn_unless_less(

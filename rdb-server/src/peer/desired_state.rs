@@ -31,10 +31,10 @@ impl Default for DesiredState {
 
 impl DesiredState {
     /// Replaces the desired modes, and wakes subscribers if anything changed.
-    pub fn set(&self, orders: BTreeMap<NamespaceId, DesiredMode>) {
+    pub fn set(&self, desired_state: BTreeMap<NamespaceId, DesiredMode>) {
         self.0.send_if_modified(|known| {
-            let changed = *known != orders;
-            *known = orders;
+            let changed = *known != desired_state;
+            *known = desired_state;
             changed
         });
     }

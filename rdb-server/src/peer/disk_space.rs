@@ -99,7 +99,8 @@ impl Peer {
     /// Updates whether a quorum has disk space. The result gates writes and is sent to followers.
     pub(super) fn check_disk_space(&self) {
         // The common case: no store is low on space.
-        let nobody = self.disk_levels.own() == Level::Normal && !self.disk_levels.any_low_on_space();
+        let nobody =
+            self.disk_levels.own() == Level::Normal && !self.disk_levels.any_low_on_space();
         let takes = nobody || {
             let voters = self.quorum.voters().into_iter();
             let voters: Vec<Voter> = voters.map(|store| self.voter(store)).collect();

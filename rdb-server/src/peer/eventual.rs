@@ -485,7 +485,7 @@ impl Shared {
     /// The region's eventual namespaces, according to its replicated state.
     fn served(&self) -> BTreeMap<NamespaceId, Served> {
         self.core.cell.with(|summary| {
-            if summary.fresh_copy.is_some() {
+            if summary.resync_reason.is_some() {
                 return BTreeMap::new();
             }
             summary
@@ -500,7 +500,7 @@ impl Shared {
     /// The serving state of a namespace. `None` if it is not eventual, or not known yet.
     fn serves(&self, namespace: NamespaceId) -> Option<Served> {
         self.core.cell.with(|summary| {
-            if summary.fresh_copy.is_some() || summary.replacing.contains(&namespace) {
+            if summary.resync_reason.is_some() || summary.replacing.contains(&namespace) {
                 return None;
             }
             Served::of(summary.namespaces.get(&namespace)?)

@@ -8,7 +8,7 @@ use super::corruption::ReadKind;
 use rdb_proto::raft;
 use rdb_raft::{LogRetention, RaftStatus};
 use rdb_region::expiring;
-use rdb_runtime::clock::{Standing, StoreClock};
+use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::error::Ending;
 use rdb_types::StoreId;
 use std::sync::Arc;
@@ -48,12 +48,17 @@ impl Peer {
     /// Transfers leadership while the local clock cannot be used for timestamps, because the region's time would stand
     /// still. It does not do so again if leadership returns: the other stores may be no better, or gone. `done` records
     /// that it has lost leadership since the clock was found wrong.
-    async fn step_down_if_clock_skewed(&self, standing: Standing, was_logged: &mut bool, done: &mut bool) {
+    async fn step_down_if_clock_skewed(
+        &self,
+        standing: SkewState,
+        was_logged: &mut bool,
+        done: &mut bool,
+    ) {
         let wrong = match standing {
-            Standing::Fine => None,
-            Standing::Unconfirmed(until) if Instant::now() < until => None,
-            Standing::Unconfirmed(_) => Some("not confirmed by a majority".to_owned()),
-            Standing::Off(skew) => Some(skew.to_string()),
+            SkewState::Fine => None,
+            SkewState::Unconfirmed(until) if Instant::now() < until => None,
+            SkewState::Unconfirmed(_) => Some("not confirmed by a majority".to_owned()),
+            SkewState::Off(skew) => Some(skew.to_string()),
         };
         let Some(wrong) = wrong else {
             (*was_logged, *done) = (false, false);

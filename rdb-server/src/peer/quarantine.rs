@@ -80,7 +80,7 @@ impl QuarantineReporter {
                         namespace = self.policies.name_of(namespace),
                         namespace_id = namespace.0,
                         writes,
-                        without_room = dropped().saturating_sub(before),
+                        without_disk_space = dropped().saturating_sub(before),
                         "writes that only this store held were quarantined: `flaredb conflicts` lists and restores them, except those that exceeded the conflict_log limit"
                     ),
                     Err(error) => tracing::debug!(
@@ -134,8 +134,8 @@ impl QuarantineReporter {
     ) -> Result<Page, StorageError> {
         let (mut page, mut bytes) = (Page::default(), 0);
         let (engine, region) = (self.engine.as_ref(), peer.id());
-        let untold = layout::all_unreported(region, namespace);
-        for item in engine.scan(Family::Conflicts, &untold, false) {
+        let unreported = layout::all_unreported(region, namespace);
+        for item in engine.scan(Family::Conflicts, &unreported, false) {
             if bytes >= ENTRY_BYTES {
                 break;
             }

@@ -154,7 +154,8 @@ impl QuorumWatch {
         let reached = voters
             .iter()
             .filter(|store| {
-                **store == self.me || self.contacts.age(**store).is_some_and(|age| age < recent_window)
+                **store == self.me
+                    || self.contacts.age(**store).is_some_and(|age| age < recent_window)
             })
             .count();
         (reached as u32, (voters.len() / 2 + 1) as u32)

@@ -59,7 +59,7 @@ impl Peer {
                 let pause = summary.pauses.get(&id).copied().unwrap_or_default();
                 report.write_pause_us = pause.last.as_micros() as u64;
                 report.progress = self.progress.of(id);
-                report.fresh_copy_needed = summary.fresh_copy.is_some();
+                report.fresh_copy_needed = summary.resync_reason.is_some();
             }
         });
         for report in namespaces.iter_mut().filter(|report| report.mode == strong) {

@@ -66,7 +66,7 @@ impl Resync {
         let mut was_logged = false;
         loop {
             let mut rest = BACKOFF;
-            for donor in self.cluster.others() {
+            for source_store in self.cluster.others() {
                 if self.disk_levels.own() != Level::Normal {
                     if !std::mem::replace(&mut was_logged, true) {
                         tracing::warn!(
@@ -79,13 +79,13 @@ impl Resync {
                 let fetched = tokio::select! {
                     biased;
                     () = self.stop.cancelled() => return Err(io::Error::other("the store is stopped")),
-                    fetched = self.fetch_from(donor, wanted, slot) => fetched,
+                    fetched = self.fetch_from(source_store, wanted, slot) => fetched,
                 };
                 match fetched {
                     Ok(Ok(meta)) => return Ok(meta),
                     Ok(Err(why)) => tracing::debug!(
                         region = self.region.0,
-                        donor = donor.get(),
+                        source_store = source_store.get(),
                         why,
                         "could not fetch a snapshot from this source"
                     ),
@@ -114,7 +114,7 @@ impl Resync {
     /// Downloads a snapshot from one source. `Ok(Err)` means that the source cannot provide it.
     async fn fetch_from(
         &self,
-        donor: StoreId,
+        source_store: StoreId,
         wanted: Wanted,
         slot: RegionId,
     ) -> io::Result<Result<SnapshotMeta, String>> {
@@ -127,7 +127,7 @@ impl Resync {
         let mut last_chunk_at = Instant::now();
         loop {
             let read = ReadRegion { min_index: index, snapshot_id: id.clone(), offset, first };
-            let piece = match self.ask(donor, read).await {
+            let piece = match self.ask(source_store, read).await {
                 Ok(piece) => piece,
                 // The source keeps the snapshot for a while, and can resend its last chunk.
                 Err(TransportError::Unreachable { .. } | TransportError::NoAnswer { .. })
@@ -172,14 +172,19 @@ impl Resync {
         }
     }
 
-    async fn ask(&self, donor: StoreId, read: ReadRegion) -> Result<SnapshotPiece, TransportError> {
+    async fn ask(
+        &self,
+        source_store: StoreId,
+        read: ReadRegion,
+    ) -> Result<SnapshotPiece, TransportError> {
         let request = peer_request::Body::ReadRegion(read);
-        let reply = self.transport.call(donor, Lane::Bulk, self.region, request, TIMEOUT);
+        let reply = self.transport.call(source_store, Lane::Bulk, self.region, request, TIMEOUT);
         match reply.await {
             Ok(peer_response::Body::RegionPiece(piece)) => Ok(piece),
-            Ok(_) => {
-                Err(TransportError::NoAnswer { to: donor, why: "unexpected response".to_owned() })
-            }
+            Ok(_) => Err(TransportError::NoAnswer {
+                to: source_store,
+                why: "unexpected response".to_owned(),
+            }),
             Err(error) => Err(error),
         }
     }

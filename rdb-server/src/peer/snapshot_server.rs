@@ -87,7 +87,7 @@ impl Peer {
             Error::new(Reason::NotReady, text).with("region", self.id())
         };
         let (applied, waits) =
-            self.cell.with(|summary| (summary.applied_index, summary.fresh_copy.is_some()));
+            self.cell.with(|summary| (summary.applied_index, summary.resync_reason.is_some()));
         if waits || applied < read.min_index {
             return Err(refuse("this replica has not caught up itself"));
         }

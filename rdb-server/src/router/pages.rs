@@ -40,14 +40,14 @@ impl<Page: Send + 'static> Pages<Page> {
     pub(super) fn send(
         read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
         permit: OwnedSemaphorePermit,
-        patience: PageTimeout,
+        reader_timeout: PageTimeout,
     ) -> Self {
         let (room, pages) = mpsc::channel(BUFFERED_PAGES);
         let (ended, end) = oneshot::channel();
         tasks::spawn(async move {
             let _permit = permit;
             // The reader may be gone.
-            let _ = ended.send(send_all(read, &room, patience).await);
+            let _ = ended.send(send_all(read, &room, reader_timeout).await);
         });
         Pages { pages, end: Some(end) }
     }
@@ -68,7 +68,7 @@ impl<Page: Send + 'static> Pages<Page> {
 async fn send_all<Page: Send + 'static>(
     mut read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
     room: &mpsc::Sender<Page>,
-    patience: PageTimeout,
+    reader_timeout: PageTimeout,
 ) -> Result<(), Error> {
     loop {
         let reading = tasks::blocking(move || {
@@ -83,9 +83,9 @@ async fn send_all<Page: Send + 'static>(
             Err(error) => return Err(interrupted_error(error)),
         };
         let Some(page) = page else { return Ok(()) };
-        match room.send_timeout(page, patience.0).await {
+        match room.send_timeout(page, reader_timeout.0).await {
             Ok(()) => {}
-            Err(mpsc::error::SendTimeoutError::Timeout(_)) => return Err(too_slow(patience)),
+            Err(mpsc::error::SendTimeoutError::Timeout(_)) => return Err(too_slow(reader_timeout)),
             // The reader is gone.
             Err(mpsc::error::SendTimeoutError::Closed(_)) => return Ok(()),
         }
@@ -99,8 +99,8 @@ fn interrupted_error(why: impl std::fmt::Display) -> Error {
     )
 }
 
-fn too_slow(patience: PageTimeout) -> Error {
-    let limit = format!("{}s", patience.0.as_secs());
+fn too_slow(reader_timeout: PageTimeout) -> Error {
+    let limit = format!("{}s", reader_timeout.0.as_secs());
     Error::new(
         Reason::Overloaded,
         format!(

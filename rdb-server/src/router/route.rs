@@ -44,13 +44,13 @@ impl Route {
 
 /// Resolves the route from the region's own state, or from the catalog row if the region does not know the namespace
 /// yet.
-pub(super) fn place_in(
+pub(super) fn resolve_route(
     peer: Arc<Peer>,
     row: &NamespaceRow,
     seen_epoch: u64,
 ) -> Result<Route, Error> {
     let namespace = NamespaceId(row.id);
-    let said = peer.cell().with(|summary| match &summary.fresh_copy {
+    let said = peer.cell().with(|summary| match &summary.resync_reason {
         Some(why) => Err(resync_pending_error(&peer, why)),
         None if summary.dropped.contains_key(&namespace) => Err(deleted(&row.name)),
         None if summary.replacing.contains(&namespace) => {
@@ -82,7 +82,7 @@ pub(super) fn place_in(
     Ok(Route { peer, mode, epoch: epoch.0, sealing })
 }
 
-/// Like [`place_in`], but asks the leader if the caller has seen an epoch that the region has not reached. `confirmed`
+/// Like [`resolve_route`], but asks the leader if the caller has seen an epoch that the region has not reached. `confirmed`
 /// in the error means that no such epoch exists, as after the cluster was restored from a backup.
 pub(super) async fn placed(
     peer: Arc<Peer>,
@@ -90,13 +90,15 @@ pub(super) async fn placed(
     seen_epoch: u64,
     deadline: Instant,
 ) -> Result<Route, Error> {
-    let placed = place_in(peer.clone(), row, seen_epoch);
+    let placed = resolve_route(peer.clone(), row, seen_epoch);
     let is_behind = |error: &Error| error.metadata.contains_key("epoch");
     if !placed.as_ref().is_err_and(is_behind) {
         return placed;
     }
     match peer.barrier(deadline.min(Instant::now() + CONFIRM_TIMEOUT)).await {
-        Ok(_) => place_in(peer, row, seen_epoch).map_err(|error| error.with("confirmed", true)),
+        Ok(_) => {
+            resolve_route(peer, row, seen_epoch).map_err(|error| error.with("confirmed", true))
+        }
         Err(_) => placed,
     }
 }

@@ -54,7 +54,7 @@ impl Router {
         let permit = self.scan_permit()?;
         let view = freeze(parts.iter_mut())?;
         let mut reading = ScanCursor::new(view, parts, &spec);
-        Ok(Pages::send(move || reading.next(), permit, spec.patience))
+        Ok(Pages::send(move || reading.next(), permit, spec.reader_timeout))
     }
 
     /// Scans whole namespaces from one snapshot. Each yields at least one page, numbered by its position in `rows`.
@@ -73,7 +73,8 @@ impl Router {
         }
         let permit = self.scan_permit()?;
         let view = freeze(namespaces.iter_mut().flatten())?;
-        let readings = namespaces.into_iter().map(|parts| ScanCursor::new(view.clone(), parts, &spec));
+        let readings =
+            namespaces.into_iter().map(|parts| ScanCursor::new(view.clone(), parts, &spec));
         let mut readings: VecDeque<_> = readings.enumerate().collect();
         let next = move || {
             while let Some((position, reading)) = readings.front_mut() {

@@ -14,7 +14,7 @@
 //! - A strong watch reports no progress from a replica that has lost its quorum or fallen behind. It ends instead.
 //! - The number of watches on a store is limited (`peer_manager::watches`).
 
-use super::route::{Route as Served, deleted, place_in, reach};
+use super::route::{Route as Served, deleted, reach, resolve_route};
 use super::{CATCH_UP_TIMEOUT, Router, without_outcome};
 use crate::peer::Peer;
 use crate::peer_manager::watches::{Watches, leaving};
@@ -160,7 +160,7 @@ impl Router {
         let namespace = NamespaceId(row.id);
         let epoch = from.session().map_or(0, |token| token.epoch().0);
         reach(peer, namespace, epoch, deadline).await;
-        let served = place_in(peer.clone(), row, epoch).map_err(without_outcome)?;
+        let served = resolve_route(peer.clone(), row, epoch).map_err(without_outcome)?;
         if let From::Revision(..) = from
             && served.mode == Mode::Eventual
         {
@@ -230,7 +230,12 @@ fn check_current(peer: &Peer) -> Result<(), Error> {
 
 /// Rejects a revision beyond the next one. It is a caller's mistake, such as a version or a revision of another region
 /// or cluster. Waiting for it would look like watching an idle namespace.
-async fn check_revision_not_ahead(peer: &Peer, name: &str, first: u64, deadline: Instant) -> Result<(), Error> {
+async fn check_revision_not_ahead(
+    peer: &Peer,
+    name: &str,
+    first: u64,
+    deadline: Instant,
+) -> Result<(), Error> {
     let revision = || peer.cell().with(|summary| summary.revision);
     if first - 1 <= revision() {
         return Ok(());

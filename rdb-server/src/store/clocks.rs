@@ -12,7 +12,7 @@ use rdb_proto::raft::{
 };
 use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::{Lane, SharedTransport};
-use rdb_runtime::clock::{Standing, StoreClock};
+use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::disk_space::{DiskLevels, Level};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{RegionId, StoreId, Timestamp};
@@ -112,8 +112,8 @@ async fn compare(
         // Compare even if no store responded: the wall clock may have been stepped.
         clock.compare();
         let pause = match clock.standing() {
-            Standing::Unconfirmed(_) => UNCONFIRMED_PERIOD,
-            Standing::Fine | Standing::Off(_) => PERIOD,
+            SkewState::Unconfirmed(_) => UNCONFIRMED_PERIOD,
+            SkewState::Fine | SkewState::Off(_) => PERIOD,
         };
         tokio::time::sleep(pause).await;
     }

@@ -171,12 +171,12 @@ impl StoreCore {
                     self.record_cluster_id(&plan)?;
                     return Ok(plan);
                 }
-                Step::Promise(planner) => {
+                Step::Promise(coordinator) => {
                     let mut batch = WriteBatch::new();
-                    batch.put(Family::Region, layout::row("promise"), planner.encode_to_vec());
+                    batch.put(Family::Region, layout::row("promise"), coordinator.encode_to_vec());
                     self.committer.commit(batch, Durability::Synced).await?;
-                    tracing::info!(planner = planner.store_id, disk = %planner.store_uuid, address = %planner.address, "promised to this coordinator; waiting for it to bootstrap the cluster");
-                    self.cluster.promised(planner);
+                    tracing::info!(coordinator = coordinator.store_id, disk = %coordinator.store_uuid, address = %coordinator.address, "promised to this coordinator; waiting for it to bootstrap the cluster");
+                    self.cluster.promised(coordinator);
                 }
                 Step::Plan(members) if members.len() == 1 && Instant::now() < listens_until => {
                     // The next iteration sees either a new contact or the timeout.
@@ -196,24 +196,30 @@ impl StoreCore {
                     tracing::info!(cluster = %plan.cluster_id, "bootstrapping a cluster");
                     self.persist_bootstrap_config(plan, None, true).await?;
                 }
-                Step::Adopt(plan, roster) => self.persist_bootstrap_config(plan, roster, false).await?,
+                Step::Adopt(plan, roster) => {
+                    self.persist_bootstrap_config(plan, roster, false).await?
+                }
                 Step::Join(_) => {
                     let Some(why) = self.ask_to_join().await? else {
                         continue;
                     };
-                    if last_logged_at.is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5)) {
+                    if last_logged_at
+                        .is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5))
+                    {
                         last_logged_at = Some(Instant::now());
                         tracing::warn!(why, "cannot join the cluster yet; retrying");
                     }
                     self.cluster.wait_to_join(why);
                     tokio::time::sleep(JOIN_RETRY).await;
                 }
-                Step::Ask { missing, planner } => {
-                    if last_logged_at.is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5)) {
+                Step::Ask { missing, coordinator } => {
+                    if last_logged_at
+                        .is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5))
+                    {
                         last_logged_at = Some(Instant::now());
                         tracing::info!(
                             ?missing,
-                            planner,
+                            coordinator,
                             ?heard,
                             "waiting for the other initial members: the cluster bootstraps once all of them respond"
                         );
@@ -264,7 +270,7 @@ impl StoreCore {
                     return Ok(None);
                 }
                 Ok(reply) => match Error::from_wire(reply.error.unwrap_or_default()) {
-                    error if error.is_passing() || error.reason == Reason::DeadlineExceeded => {
+                    error if error.is_transient() || error.reason == Reason::DeadlineExceeded => {
                         error.message
                     }
                     error => {

@@ -203,7 +203,7 @@ impl Survivor {
                 let Err(error) = apply(&mut machine, entry).await else {
                     continue;
                 };
-                if machine.cell().with(|summary| summary.fresh_copy.is_none()) {
+                if machine.cell().with(|summary| summary.resync_reason.is_none()) {
                     return Err(error);
                 }
                 machine = self.open(descriptor).await?;

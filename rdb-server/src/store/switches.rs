@@ -12,7 +12,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use rdb_proto::raft::{NamespaceRow, RegionReport, SettleTarget};
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::{being_undone, in_flight};
+use rdb_region::meta::modes::{being_undone, is_switching};
 use rdb_region::modes::reconciler::{Next, next};
 use rdb_region::modes::{RegionView, data_regions, regions, text_of, write_pause_us};
 use rdb_types::{NamespaceId, RegionId};
@@ -59,7 +59,7 @@ impl StoreCore {
             neighbours::tell(&tables.stores, changes);
             self.update_roster();
             self.policies.set(self.namespaces.policies());
-            self.orders.set(self.namespaces.orders());
+            self.desired_state.set(self.namespaces.desired_state());
             self.namespaces.changed(seen, IDLE).await;
         }
     }
@@ -102,7 +102,7 @@ impl StoreCore {
             return Vec::new();
         }
         let rows = tables.namespaces.values();
-        rows.filter(|row| !row.deleted && in_flight(row)).cloned().collect()
+        rows.filter(|row| !row.deleted && is_switching(row)).cloned().collect()
     }
 
     async fn drive(

@@ -104,7 +104,11 @@ impl Plain {
     }
 
     pub(crate) async fn at(addr: SocketAddr) -> Plain {
-        Plain { kv: KvClient::new(channel(addr).await), namespace: String::new(), timeout: LONG_TIMEOUT }
+        Plain {
+            kv: KvClient::new(channel(addr).await),
+            namespace: String::new(),
+            timeout: LONG_TIMEOUT,
+        }
     }
 
     pub(crate) fn namespace(&self, namespace: &str) -> Plain {

@@ -164,7 +164,12 @@ impl Cluster {
     }
 
     /// Like [`Self::says`], but ignores the first `before` bytes of the log.
-    pub(crate) async fn wait_for_log_after(&self, store: usize, before: usize, words: &str) -> String {
+    pub(crate) async fn wait_for_log_after(
+        &self,
+        store: usize,
+        before: usize,
+        words: &str,
+    ) -> String {
         let what = format!("store {} logs {words:?}", store + 1);
         eventually(Duration::from_secs(30), &what, async || {
             let log = self.log(store);

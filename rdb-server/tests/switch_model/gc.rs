@@ -104,12 +104,18 @@ fn a_deletion_and_a_crash() {
 
 #[test]
 fn a_store_with_the_lowest_id_joins() {
-    holds(joined_by(0, RACE), &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::JoinerWrites]);
+    holds(
+        joined_by(0, RACE),
+        &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::JoinerWrites],
+    );
 }
 
 #[test]
 fn a_store_with_the_highest_id_joins() {
-    holds(joined_by(2, RACE), &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::JoinerWrites]);
+    holds(
+        joined_by(2, RACE),
+        &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::JoinerWrites],
+    );
 }
 
 #[test]
@@ -134,7 +140,10 @@ fn aborted_seal() {
 
 #[test]
 fn a_seal_that_leaves_a_store_out() {
-    holds(with_excluded_store(), &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::CameBack]);
+    holds(
+        with_excluded_store(),
+        &[Reach::CollectedEverywhere, Reach::CollectedSomewhere, Reach::CameBack],
+    );
 }
 
 #[test]

@@ -8,8 +8,8 @@ use super::log::{Entry, taking_part};
 use super::model::SwitchModel;
 use super::rules::Rule;
 use super::world::{
-    CANCELLED_CAME_BACK, Call, Driving, LOG, NAMESPACE, Proposal, Question, Reply, STORES, Set,
-    Vector, World, Write, replica, small, store,
+    CANCELLED_CAME_BACK, Call, LOG, NAMESPACE, Proposal, Question, Reply, STORES, Set,
+    SwitchDriving, Vector, World, Write, replica, small, store,
 };
 use rdb_proto::convert::vector;
 use rdb_proto::raft::AskSealing;
@@ -30,7 +30,7 @@ impl World {
         };
         let initial =
             DesiredMode { target: model.mode, attempt: 0, accept_missing: Default::default() };
-        let order = self.ordered.map_or(&initial, |order| &model.orders[usize::from(order)]);
+        let order = self.ordered.map_or(&initial, |order| &model.desired_modes[usize::from(order)]);
         let mut drive = self.driving.take();
         let log = self.log.clone();
         let members = taking_part(&log.last().members, model.rules);
@@ -71,7 +71,7 @@ impl World {
                 effects.extend(drive.heard(facts, store(leader), round, held));
             }
         }
-        self.driving = Driving::of(drive);
+        self.driving = SwitchDriving::of(drive);
     }
 
     pub fn look(&mut self, model: &SwitchModel) {
@@ -145,7 +145,7 @@ impl World {
     /// Removes the leader. Its pending proposals may still commit.
     pub fn depose(&mut self) {
         self.leader = None;
-        self.driving = Driving::default();
+        self.driving = SwitchDriving::default();
         self.round = 0;
         for proposal in &mut self.proposals {
             proposal.awaited = false;

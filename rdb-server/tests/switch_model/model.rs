@@ -4,7 +4,9 @@ use super::log::{Entry, Log, voters};
 use super::membership::Request;
 use super::properties::{self, Reach};
 use super::rules::{Rule, Rules};
-use super::world::{Budget, USELESS_SNAPSHOT, Call, Late, Node, REPLICAS, STORES, Set, World, store};
+use super::world::{
+    Budget, Call, Late, Node, REPLICAS, STORES, Set, USELESS_SNAPSHOT, World, store,
+};
 use rdb_region::switching::Members;
 use rdb_server::peer::desired_state::DesiredMode;
 use rdb_types::Mode;
@@ -74,7 +76,7 @@ pub struct SwitchModel {
     pub requests: Vec<Request>,
     pub mode: Mode,
     /// The successive desired modes.
-    pub orders: Vec<DesiredMode>,
+    pub desired_modes: Vec<DesiredMode>,
     pub left: Budget,
     /// The maximum length of the log.
     pub entries: u8,
@@ -90,13 +92,18 @@ pub struct SwitchModel {
 const ROUNDS: u8 = 6;
 
 impl SwitchModel {
-    pub fn new(mode: Mode, orders: Vec<DesiredMode>, left: Budget, entries: u8) -> SwitchModel {
+    pub fn new(
+        mode: Mode,
+        desired_modes: Vec<DesiredMode>,
+        left: Budget,
+        entries: u8,
+    ) -> SwitchModel {
         SwitchModel {
             rules: Rules::default(),
             founders: voters(0..REPLICAS),
             requests: Vec::new(),
             mode,
-            orders,
+            desired_modes,
             left,
             entries,
             writers: (0..REPLICAS).collect(),
@@ -204,7 +211,7 @@ impl SwitchModel {
 
     fn by_leader(&self, world: &World, actions: &mut Vec<Action>) {
         let next = world.ordered.map_or(0, |order| order + 1);
-        if usize::from(next) < self.orders.len() {
+        if usize::from(next) < self.desired_modes.len() {
             actions.push(Action::DesiredMode);
         }
         for (at, proposal) in world.proposals.iter().enumerate() {

@@ -6,8 +6,8 @@ use super::ModelState;
 use super::log::{Entry, Role};
 use super::model::SwitchModel;
 use super::world::{
-    ACKNOWLEDGED_AFTER_SEAL, CANCELLED_CAME_BACK, USELESS_SNAPSHOT, PARTICIPANT_LEFT_BEHIND,
-    REPLICAS, Replica, STORES, Set, Vector, World, Write, small, store,
+    ACKNOWLEDGED_AFTER_SEAL, CANCELLED_CAME_BACK, PARTICIPANT_LEFT_BEHIND, REPLICAS, Replica,
+    STORES, Set, USELESS_SNAPSHOT, Vector, World, Write, small, store,
 };
 use rdb_region::switching::Change;
 use stateright::Property;
@@ -61,7 +61,9 @@ pub fn all() -> Vec<Property<SwitchModel>> {
             let leader = world.leader.map(|leader| world.written(leader));
             leader.is_none_or(|leader| leader.applied == world.log.end())
         }),
-        always("a fresh copy lets its replica go on", |_, world| !world.broken.has(USELESS_SNAPSHOT)),
+        always("a snapshot resync lets its replica continue", |_, world| {
+            !world.broken.has(USELESS_SNAPSHOT)
+        }),
         always("nothing cancelled comes back", |_, world| !world.broken.has(CANCELLED_CAME_BACK)),
     ]
 }
@@ -255,8 +257,8 @@ fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
     }
     let participants = world.log.at(index - 1).seen.sealing.unwrap_or_default();
     let may_be_missing = |who: u8| {
-        let mut orders = model.orders.iter();
-        orders.any(|order| order.accept_missing.contains(&store(who)))
+        let mut desired_modes = model.desired_modes.iter();
+        desired_modes.any(|order| order.accept_missing.contains(&store(who)))
             || world.may_miss(model).has(who)
     };
     let left_behind = |who: u8| !participants.has(who) && may_be_missing(who);

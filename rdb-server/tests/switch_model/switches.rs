@@ -24,18 +24,18 @@ pub const NONE: Budget = Budget {
     damages: 0,
 };
 
-/// A namespace that starts in `mode` and is switched to each of `orders` in turn, with a log of at most `entries`.
-pub fn from(mode: Mode, orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchModel {
-    let orders = (1..).zip(orders).map(|(attempt, (target, missing))| DesiredMode {
+/// A namespace that starts in `mode` and is switched to each of `desired_modes` in turn, with a log of at most `entries`.
+pub fn from(mode: Mode, desired_modes: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchModel {
+    let desired_modes = (1..).zip(desired_modes).map(|(attempt, (target, missing))| DesiredMode {
         target: *target,
         attempt,
         accept_missing: missing.iter().map(|who| world::store(*who)).collect(),
     });
-    SwitchModel::new(mode, orders.collect(), left, entries)
+    SwitchModel::new(mode, desired_modes.collect(), left, entries)
 }
 
-pub fn eventual(orders: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchModel {
-    from(Mode::Eventual, orders, entries, left)
+pub fn eventual(desired_modes: &[(Mode, &[u8])], entries: u8, left: Budget) -> SwitchModel {
+    from(Mode::Eventual, desired_modes, entries, left)
 }
 
 /// Asserts that every safety property holds, and that each of `reach` is reached.
@@ -140,8 +140,8 @@ fn writes_while_it_is_sealed_are_caught() {
 #[test]
 fn a_message_of_an_old_epoch_that_is_taken_is_caught() {
     let left = Budget { writes: 1, losses: 1, late: 1, ..NONE };
-    let orders = [STRONG_WITHOUT, EVENTUAL];
-    let mut model = eventual(&orders, 3, left);
+    let desired_modes = [STRONG_WITHOUT, EVENTUAL];
+    let mut model = eventual(&desired_modes, 3, left);
     model.writers = vec![2];
     caught(Rule::EpochOnArrival, model);
 }
@@ -184,8 +184,8 @@ fn unquarantined_late_writes_are_caught() {
 #[test]
 fn snapshot_merged_across_a_seal_is_caught() {
     let left = Budget { writes: 1, losses: 1, late: 1, ..NONE };
-    let orders = [STRONG_WITHOUT, EVENTUAL];
-    let mut model = eventual(&orders, 3, left);
+    let desired_modes = [STRONG_WITHOUT, EVENTUAL];
+    let mut model = eventual(&desired_modes, 3, left);
     model.writers = vec![2];
     caught(Rule::SameTime, model);
 }
@@ -193,8 +193,8 @@ fn snapshot_merged_across_a_seal_is_caught() {
 #[test]
 fn sequence_reset_by_a_snapshot_is_caught() {
     let left = Budget { writes: 2, losses: 1, ..NONE };
-    let orders = [STRONG_WITHOUT, EVENTUAL];
-    let mut model = eventual(&orders, 3, left);
+    let desired_modes = [STRONG_WITHOUT, EVENTUAL];
+    let mut model = eventual(&desired_modes, 3, left);
     model.writers = vec![2];
     caught(Rule::SequencesNeverReused, model);
 }

@@ -241,24 +241,24 @@ pub struct Budget {
 
 /// The production switch state machine, with a hash that is computed once per change.
 #[derive(Clone, Debug)]
-pub struct Driving {
+pub struct SwitchDriving {
     drive: Arc<SwitchMachine>,
     hash: u64,
 }
 
-impl Default for Driving {
-    fn default() -> Driving {
-        Driving::of(SwitchMachine::default())
+impl Default for SwitchDriving {
+    fn default() -> SwitchDriving {
+        SwitchDriving::of(SwitchMachine::default())
     }
 }
 
-impl Driving {
-    pub fn of(drive: SwitchMachine) -> Driving {
+impl SwitchDriving {
+    pub fn of(drive: SwitchMachine) -> SwitchDriving {
         let mut hasher = DefaultHasher::new();
         drive.hash(&mut hasher);
         let hash = hasher.finish();
         let drive = Arc::new(drive);
-        Driving { drive, hash }
+        SwitchDriving { drive, hash }
     }
 
     pub fn take(&self) -> SwitchMachine {
@@ -266,13 +266,13 @@ impl Driving {
     }
 }
 
-impl PartialEq for Driving {
-    fn eq(&self, other: &Driving) -> bool {
+impl PartialEq for SwitchDriving {
+    fn eq(&self, other: &SwitchDriving) -> bool {
         self.hash == other.hash
     }
 }
 
-impl Hash for Driving {
+impl Hash for SwitchDriving {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         hasher.write_u64(self.hash);
     }
@@ -287,7 +287,7 @@ pub struct World {
     /// The number of membership requests that the store table holds.
     pub requested: u8,
     pub leader: Option<u8>,
-    pub driving: Driving,
+    pub driving: SwitchDriving,
     /// The current leader's latest request round.
     pub round: u8,
     pub proposals: Vec<Proposal>,

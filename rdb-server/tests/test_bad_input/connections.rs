@@ -44,7 +44,8 @@ async fn store_rejoins_while_clients_hold_all_connections() {
     let mut cluster = Cluster::start(3, &MAX_CONNECTIONS).await;
     let first = Plain::on(&cluster, 0).await;
     first.put("before", "1").await.unwrap();
-    let _held = [fill_connection_limit(&cluster, 0).await, fill_connection_limit(&cluster, 1).await];
+    let _held =
+        [fill_connection_limit(&cluster, 0).await, fill_connection_limit(&cluster, 1).await];
     cluster.kill(2);
     first.put("while away", "2").await.unwrap();
 

@@ -1,6 +1,6 @@
 //! Oversized, malformed and wrong-version messages, alone and in batches.
 
-use crate::support::calls::{Plain, CallError, channel, refused};
+use crate::support::calls::{CallError, Plain, channel, refused};
 use crate::support::cluster::Cluster;
 use crate::{MIB, assert_serves, one, put_request};
 use bytes::{BufMut, Bytes, BytesMut};

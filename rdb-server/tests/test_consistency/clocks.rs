@@ -76,13 +76,13 @@ async fn a_store_with_a_clock_an_hour_ahead_harms_nobody() {
     }
     let wrong = Plain::on(&cluster, 2).await.namespace("cart");
     eventually(LONG_TIMEOUT, "the wrong clock is noticed", async || {
-        match wrong.put("k", "wild").await {
+        match wrong.put("k", "skewed").await {
             Err(_) => Ok(()),
             Ok(put) => Err(format!("written at {:?}", Timestamp(put.version))),
         }
     })
     .await;
-    refused(wrong.put("k", "wild").await).is(Code::FailedPrecondition, "CLOCK_SKEW");
+    refused(wrong.put("k", "skewed").await).is(Code::FailedPrecondition, "CLOCK_SKEW");
     for (store, value) in [(0, "first"), (1, "second"), (0, "third")] {
         let after = wait_for_timestamps_from(&cluster, store, before).await;
         assert!(after - before < 600_000, "{before} and {after}");

@@ -1,6 +1,8 @@
 //! Replication lag, conflicts, policies and metrics of eventual namespaces.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, channel, linearizable, refused, stale, text};
+use crate::support::calls::{
+    CallError, LONG_TIMEOUT, Plain, channel, linearizable, refused, stale, text,
+};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::wait::eventually;

@@ -111,12 +111,13 @@ async fn corrupt_read_is_reported_and_ends_leadership() {
     );
 
     // Another store leads, serves the same key and accepts writes.
-    let leader =
-        eventually(LONG_TIMEOUT, "another store leads", async || match cluster.leader_of(DATA).await {
+    let leader = eventually(LONG_TIMEOUT, "another store leads", async || {
+        match cluster.leader_of(DATA).await {
             0 => Err("the damaged one does".to_owned()),
             leader => Ok(leader),
-        })
-        .await;
+        }
+    })
+    .await;
     let sound = Plain::on(&cluster, leader).await;
     assert_eq!(text(&sound.get(KEY).await.unwrap()), Some(value(KEY)));
     sound.put("after", "1").await.unwrap();

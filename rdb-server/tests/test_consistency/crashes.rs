@@ -1,6 +1,6 @@
 //! kill -9 of a leader, of a majority, of all.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, refused, text};
+use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, refused, text};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::wait::eventually;
@@ -106,7 +106,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         assert!(answered < in_time, "NO_QUORUM took {answered:?}");
         assert_no_quorum(&first, &["unknown", "not_applied"]);
         let (refusal, read_answered) = read.await.unwrap();
-        println!("{round} alone: a read under way NO_QUORUM {read_answered:?}");
+        println!("{round} alone: a read in flight NO_QUORUM {read_answered:?}");
         assert_no_quorum(&refusal, &[""]);
         // The read's own timeout would have been much later.
         assert!(

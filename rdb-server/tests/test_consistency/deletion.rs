@@ -3,7 +3,7 @@
 
 use super::modes::{EVENTUAL, NAME, STRONG, declared, switch};
 use super::switches::declared_meshed;
-use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, channel, refused, text};
+use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, channel, refused, text};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::http;
 use crate::support::wait::eventually;
@@ -84,12 +84,14 @@ async fn deleted_namespace_is_not_found_until_recreated() {
         // The restarted store never returns `NAMESPACE_NOT_FOUND`, however far behind it is.
         cluster.launch(asleep);
         let woken = Plain::on(&cluster, asleep).await.namespace(NAME);
-        eventually(LONG_TIMEOUT, "the store that slept answers", async || match woken.get("k").await {
-            Ok(_) => Ok(()),
-            Err(status) => {
-                let refusal = CallError::of(&status);
-                assert_ne!(refusal.reason, "NAMESPACE_NOT_FOUND", "{refusal:?}");
-                Err(refusal.message)
+        eventually(LONG_TIMEOUT, "the store that slept answers", async || {
+            match woken.get("k").await {
+                Ok(_) => Ok(()),
+                Err(status) => {
+                    let refusal = CallError::of(&status);
+                    assert_ne!(refusal.reason, "NAMESPACE_NOT_FOUND", "{refusal:?}");
+                    Err(refusal.message)
+                }
             }
         })
         .await;

@@ -1,7 +1,7 @@
 //! Eventual namespaces: isolated replicas accept writes, replicas converge, only a newer write
 //! replaces an acknowledged one, and deleted keys stay deleted.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, text};
+use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, text};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
 use rdb_proto::kv;

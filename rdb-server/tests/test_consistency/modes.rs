@@ -1,6 +1,6 @@
 //! Requesting, declaring, planning, cancelling and aborting mode switches, and mode mismatches.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, channel, text};
+use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, channel, text};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::wait::eventually;
@@ -189,7 +189,8 @@ async fn mismatch_is_reported_and_cleared() {
 
     let line = |value| format!("flaredb_namespace_mode_mismatch{{namespace=\"{NAME}\"}} {value}");
     let odd_in_log = "a store disagrees with the cluster about a namespace's mode";
-    eventually(LONG_TIMEOUT, "its metrics say it", async || metric(&cluster, 1, &line(1)).await).await;
+    eventually(LONG_TIMEOUT, "its metrics say it", async || metric(&cluster, 1, &line(1)).await)
+        .await;
     let log = cluster.says(1, odd_in_log).await;
     assert_eq!(log.matches(odd_in_log).count(), 1);
     let leader = cluster.leader_of(crate::support::cluster::META).await;

@@ -1,7 +1,7 @@
 //! Partitioned and suspended stores.
 
 use crate::replicas::assert_replicas_agree;
-use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, text};
+use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, text};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::wait::eventually;
@@ -53,7 +53,10 @@ async fn recorded_write(recorder: &Recorder, process: u64, stores: &[Plain], val
                 if refusal.meta("outcome") == "not_applied" {
                     recorder.complete(token, Outcome::NotApplied);
                 }
-                assert!(started.elapsed() < LONG_TIMEOUT, "the majority takes no write: {refusal:?}");
+                assert!(
+                    started.elapsed() < LONG_TIMEOUT,
+                    "the majority takes no write: {refusal:?}"
+                );
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -261,8 +264,10 @@ async fn partial_partition_keeps_the_leader() {
     // leader.
     let serving = [Plain::on(&cluster, leader).await, Plain::on(&cluster, bridge).await];
     let deaf = Plain::on(&cluster, other).await;
-    let refusal =
-        eventually(NO_QUORUM_WITHIN, "the store that does not hear the leader refuses", async || {
+    let refusal = eventually(
+        NO_QUORUM_WITHIN,
+        "the store that does not hear the leader refuses",
+        async || {
             for store in &serving {
                 store
                     .timeout(Duration::from_secs(2))
@@ -274,8 +279,9 @@ async fn partial_partition_keeps_the_leader() {
                 Ok(_) => Err("it serves reads".to_owned()),
                 Err(status) => Ok(CallError::of(&status)),
             }
-        })
-        .await;
+        },
+    )
+    .await;
     refusal.is(Code::Unavailable, "NO_QUORUM");
     while cut.elapsed() < Duration::from_secs(5) {
         for store in &serving {

@@ -330,10 +330,14 @@ async fn follower_away_past_compaction_catches_up_by_snapshot() {
     let back = Plain::on(&cluster, follower).await;
     assert_eq!(text(&back.get("once").await.unwrap()).as_deref(), Some("newer"));
     assert!(!back.get("deleted later").await.unwrap().found);
-    eventually(LONG_TIMEOUT, "the short-lived key is gone at the store that came back", async || {
-        let got = back.get("short").await.map_err(|status| status.to_string())?;
-        if got.found { Err("it is there".to_owned()) } else { Ok(()) }
-    })
+    eventually(
+        LONG_TIMEOUT,
+        "the short-lived key is gone at the store that came back",
+        async || {
+            let got = back.get("short").await.map_err(|status| status.to_string())?;
+            if got.found { Err("it is there".to_owned()) } else { Ok(()) }
+        },
+    )
     .await;
     // It must not have caught up from the log.
     cluster.wait_for_log_after(follower, log_before, "installed a snapshot").await;

@@ -187,7 +187,7 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
         }
         if step == BEING_SEALED {
             // No seal can commit without the killed store, so the seal has either committed or is still in progress.
-            let what = "a seal is under way, or was committed";
+            let what = "a seal is in progress, or was committed";
             let mode = settles(&cluster, asked, what, |mode| {
                 mode.state == State::Sealing as i32 || is_stable(mode, target)
             })

@@ -3,7 +3,7 @@
 
 use super::modes::{EVENTUAL, NAME, STRONG, switch};
 use super::switches::declared_meshed;
-use crate::support::calls::{LONG_TIMEOUT, Plain, CallError, channel, timed};
+use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, channel, timed};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
 use bytes::Bytes;
@@ -164,22 +164,22 @@ async fn a_watch_waits_for_its_only_store_until_its_timeout() {
             WatchOptions { timeout: Some(Duration::from_secs(seconds)), ..WatchOptions::default() };
         watcher.watch("default", options)
     };
-    let (mut patient, mut hasty) = (watch_for(60), watch_for(2));
-    for watch in [&mut patient, &mut hasty] {
+    let (mut long_watch, mut short_watch) = (watch_for(60), watch_for(2));
+    for watch in [&mut long_watch, &mut short_watch] {
         watch.next().await.unwrap().unwrap();
     }
     let client = cluster.client();
     client.put("default", "a", "1", PutOptions::default()).await.unwrap();
     cluster.kill(0);
     let down = Instant::now();
-    let ended = async { while let Some(Ok(_)) = hasty.next().await {} };
+    let ended = async { while let Some(Ok(_)) = short_watch.next().await {} };
     timeout(LONG_TIMEOUT, ended).await.expect("its time is up");
     // Five attempts take at most 200 ms. The last backoff, at most 500 ms, is skipped if it would end after the
     // deadline.
     assert!(down.elapsed() >= Duration::from_secs(1), "it gave up");
     cluster.restart(0).await;
     client.put("default", "b", "2", PutOptions::default()).await.unwrap();
-    let events = read_until(patient, "b=2").await;
+    let events = read_until(long_watch, "b=2").await;
     let events: Vec<String> = events.iter().map(shown).collect();
     assert_eq!(events, ["a=1", "b=2"]);
 }

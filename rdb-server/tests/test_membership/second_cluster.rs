@@ -107,7 +107,7 @@ async fn with_tls_only_the_certificate_of_the_calling_store_can_stop_a_store() {
             ..PeerRequest::default()
         };
         let mut peer = PeerClient::new(channel(addr, files).unwrap());
-        // The service has judged the caller by the time it responds, with or without an error.
+        // The service has checked the caller by the time it responds, with or without an error.
         drop(peer.exchange(futures::stream::iter([request])).await);
     };
     let issue = |identity| ca.issue("caller", &identity, &[], in_a_year()).unwrap();

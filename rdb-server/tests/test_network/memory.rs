@@ -1,7 +1,7 @@
 //! Small requests that take a lot of memory to parse or to answer.
 
 use crate::raw::{Connection, get};
-use crate::support::calls::{Plain, CallError};
+use crate::support::calls::{CallError, Plain};
 use crate::support::cluster::{Cluster, START};
 use crate::support::http;
 use crate::support::resp::{self, Resp, encode};

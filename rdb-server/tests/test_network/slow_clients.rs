@@ -1,7 +1,7 @@
 //! Clients that do not read their responses.
 
 use crate::raw::{Connection, frame, get};
-use crate::support::calls::{LONG_TIMEOUT, Plain, CallError};
+use crate::support::calls::{CallError, LONG_TIMEOUT, Plain};
 use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
 use crate::support::wait::eventually;
 use crate::terms;

@@ -435,7 +435,7 @@ impl Story {
         .await;
         self.cluster.mesh().heal();
         let (cluster, seen) = (&self.cluster, &mut self.seen);
-        eventually(LONG_TIMEOUT, "no switch is under way", async || {
+        eventually(LONG_TIMEOUT, "no switch is in progress", async || {
             let page = page(cluster, 1).await?;
             seen.add(1, &page);
             let found = samples(&page);

@@ -17,7 +17,12 @@ use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestam
 const TAMPERED: usize = 2;
 
 /// Waits until one of these stores reports a value above 0 for the metric with these labels.
-async fn wait_for_nonzero(cluster: &Cluster, stores: &[usize], name: &str, labels: &[(&str, &str)]) {
+async fn wait_for_nonzero(
+    cluster: &Cluster,
+    stores: &[usize],
+    name: &str,
+    labels: &[(&str, &str)],
+) {
     eventually(LONG_TIMEOUT, name, async || {
         let mut seen = Vec::new();
         for store in stores {

@@ -90,8 +90,10 @@ fn fuzz_the_wal_check() {
     fuzz(&seeds, |bytes| {
         std::os::unix::fs::FileExt::write_all_at(&log, bytes, 0).unwrap();
         log.set_len(bytes.len() as u64).unwrap();
-        let (quick, full) =
-            (wal_check::check_directory(dir.path()), wal_check::locate_corruption(dir.path()).unwrap());
+        let (quick, full) = (
+            wal_check::check_directory(dir.path()),
+            wal_check::locate_corruption(dir.path()).unwrap(),
+        );
         assert!(quick.is_ok() || full.is_some(), "the full check misses {quick:?}");
         assert!(
             full.is_none() || !seeds.iter().any(|seed| seed.starts_with(bytes)),

@@ -12,7 +12,7 @@
 //! | [`sane_time`] | timestamps are bounded by the majority's clocks |
 //! | [`linearizable`] | the client history is linearizable |
 //! | [`nothing_lost`] | acknowledged puts are present |
-//! | [`honest_refusals`] | puts rejected with `NO_QUORUM` or any other reason are absent |
+//! | [`truthful_errors`] | puts rejected with `NO_QUORUM` or any other reason are absent |
 //! | [`freshness`] | reads meet their staleness bounds |
 //! | [`answered_once`] | a request id has one response |
 //! | [`in_time`] | every call completes by its deadline |
@@ -60,7 +60,7 @@ pub mod digests;
 pub mod done_or_undone;
 pub mod entries_fixed;
 pub mod freshness;
-pub mod honest_refusals;
+pub mod truthful_errors;
 pub mod in_time;
 pub mod kept;
 pub mod linearizable;

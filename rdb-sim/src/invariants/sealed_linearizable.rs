@@ -101,11 +101,11 @@ mod tests {
             },
             ..read(None, 5)
         };
-        let judge = |calls: &[Served]| check(place, calls, |_| Some(7));
-        assert_eq!(judge(&[read(Some(7), 10)]), Ok(1));
-        assert!(judge(&[read(None, 10)]).is_err());
-        assert!(judge(&[read(Some(9), 10)]).is_err());
-        assert!(judge(&[read(Some(7), 10), unknown.clone(), read(Some(9), 20)]).is_ok());
-        assert!(judge(&[read(Some(9), 10), unknown, read(Some(7), 20)]).is_err());
+        let verdict = |calls: &[Served]| check(place, calls, |_| Some(7));
+        assert_eq!(verdict(&[read(Some(7), 10)]), Ok(1));
+        assert!(verdict(&[read(None, 10)]).is_err());
+        assert!(verdict(&[read(Some(9), 10)]).is_err());
+        assert!(verdict(&[read(Some(7), 10), unknown.clone(), read(Some(9), 20)]).is_ok());
+        assert!(verdict(&[read(Some(9), 10), unknown, read(Some(7), 20)]).is_err());
     }
 }

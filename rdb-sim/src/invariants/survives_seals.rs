@@ -101,14 +101,14 @@ mod tests {
             records: BTreeMap::from([(key.clone(), record)]),
             at_ms: 0,
         };
-        let judge = |write: Acked| {
+        let checked = |write: Acked| {
             let writes = Writes::default();
             check((region, 6, 4), &sealed, &[write], "n", &writes, 0)
         };
-        assert!(judge(write(10, one, 4)).is_ok());
-        assert!(judge(write(11, one, 4)).is_err());
-        assert!(judge(write(11, two, 4)).is_ok(), "it was left out");
-        assert!(judge(write(11, one, 6)).is_ok(), "it came later");
-        assert!(judge(write(11, one, 2)).is_ok(), "it is another time's");
+        assert!(checked(write(10, one, 4)).is_ok());
+        assert!(checked(write(11, one, 4)).is_err());
+        assert!(checked(write(11, two, 4)).is_ok(), "it was left out");
+        assert!(checked(write(11, one, 6)).is_ok(), "it came later");
+        assert!(checked(write(11, one, 2)).is_ok(), "it is another time's");
     }
 }

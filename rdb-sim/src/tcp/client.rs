@@ -57,7 +57,7 @@ pub struct Caller {
     /// The history that records its calls.
     pub ledger: Ledger,
     /// The RNG for its choices.
-    pub chance: Xoshiro256PlusPlus,
+    pub rng: Xoshiro256PlusPlus,
     /// The planted bug, if any.
     pub bug: Option<Bug>,
     known: BTreeMap<u64, (u64, Option<u64>)>,
@@ -72,7 +72,7 @@ impl Caller {
             number,
             client,
             ledger,
-            chance: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xca11)),
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xca11)),
             bug,
             known: BTreeMap::new(),
             session: Bytes::new(),
@@ -83,9 +83,9 @@ impl Caller {
     /// Runs operations in sequence until simulated time `until_ms`, with pauses of `pace` on average.
     pub async fn run(mut self, until_ms: u64, pace: Duration) {
         while self.ledger.trace.now_ms() < until_ms {
-            let pause = self.chance.random_range(0..=2 * pace.as_micros() as u64);
+            let pause = self.rng.random_range(0..=2 * pace.as_micros() as u64);
             sleep(Duration::from_micros(pause)).await;
-            match self.chance.random_range(0..100) {
+            match self.rng.random_range(0..100) {
                 0..30 => self.read().await,
                 30..50 => self.write().await,
                 50..66 => self.swap().await,
@@ -99,14 +99,14 @@ impl Caller {
 
     fn register(&mut self) -> u64 {
         let era = self.ledger.trace.now_ms() / ERA_MS;
-        era * REGISTERS + self.chance.random_range(0..REGISTERS)
+        era * REGISTERS + self.rng.random_range(0..REGISTERS)
     }
 
     /// Usually returns a request id. Without one, the client must not retry by itself.
     fn request_id(&mut self) -> Option<Bytes> {
         self.requests += 1;
         let id = format!("caller {} request {}", self.number, self.requests);
-        let named = self.bug != Some(Bug::RepeatedWithoutId) && self.chance.random_bool(0.8);
+        let named = self.bug != Some(Bug::RepeatedWithoutId) && self.rng.random_bool(0.8);
         named.then(|| id.into())
     }
 
@@ -165,7 +165,7 @@ impl Caller {
     ) {
         let Some(id) = id else { return };
         self.ledger.answered_once(&id, first);
-        if self.chance.random_range(0..10) == 0 {
+        if self.rng.random_range(0..10) == 0 {
             let began = Instant::now();
             let answer = again(&self.client).await;
             self.ended(what, began, &answer);
@@ -302,9 +302,9 @@ impl Caller {
 
     async fn scan(&mut self) {
         let options = ScanOptions {
-            start: key(self.chance.random_range(0..10_000)),
+            start: key(self.rng.random_range(0..10_000)),
             limit: 50,
-            reverse: self.chance.random_bool(0.3),
+            reverse: self.rng.random_bool(0.3),
             ..ScanOptions::default()
         };
         let began = Instant::now();

@@ -21,9 +21,9 @@ fn txn(request: &TxnRequest) -> Operation<TxnResponse> {
 impl Client {
     /// Makes transfers until `until`, when the faults end, and then one more audit.
     pub async fn transfer(mut self, until: Instant) {
-        let mut teller = Teller::new(self.number, self.chance.random());
+        let mut teller = Teller::new(self.number, self.rng.random());
         loop {
-            sleep(Duration::from_millis(self.chance.random_range(0..40))).await;
+            sleep(Duration::from_millis(self.rng.random_range(0..40))).await;
             let (is_last, audit) = (Instant::now() >= until + RETRY_TIMEOUT, teller.audit());
             let Ok(audit) = self.attempt("audit", txn(&audit)).await else {
                 if Instant::now() > until + 10 * Duration::from_millis(liveness::WITHIN_MS) {

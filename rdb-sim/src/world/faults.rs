@@ -69,7 +69,7 @@ impl World {
                     self.switches.damaged(store.id);
                 }
             }
-            Fault::Mend(id) => self.mend(*id).await,
+            Fault::Mend(id) => self.repair(*id).await,
             Fault::ClockJump(id, by_ms) => {
                 // A smaller jump holds no stream. The threshold is twice the allowed skew.
                 if by_ms.unsigned_abs() > 1_000 {
@@ -169,11 +169,11 @@ impl World {
     }
 
     /// Restores a corrupted disk, and restarts the store.
-    async fn mend(&mut self, id: StoreId) {
+    async fn repair(&mut self, id: StoreId) {
         if self.damaged.remove(&id) {
             self.crash(id, Keep::Everything, Duration::ZERO).await;
             if let Some(store) = self.stores.get(&id) {
-                store.disk.engine.mend();
+                store.disk.engine.repair();
                 self.switches.repaired(id);
             }
         }
@@ -202,7 +202,7 @@ impl World {
             }
         }
         for id in self.damaged.clone() {
-            self.mend(id).await;
+            self.repair(id).await;
         }
         // A disk whose sync failed recovers only when its machine reboots.
         for id in with_failed_sync {

@@ -51,8 +51,8 @@ impl World {
         let (running, sane) = (self.door.running(), self.far_ahead.len() < 2);
         let disks = self.stores.iter();
         let disks = disks.map(|(id, store)| (*id, store.disk.clone()));
-        let judged = (sane, eventual.held == 0);
-        self.switches.judge(&running, &disks.collect(), &self.switched_ledger, judged);
+        let checked_calls = (sane, eventual.held == 0);
+        self.switches.check_history(&running, &disks.collect(), &self.switched_ledger, checked_calls);
         let looked = self.eventual.looked();
         eventual.entries = looked.entries;
         eventual.digests = looked.digests;
@@ -225,8 +225,8 @@ fn has_unreported_quarantine(store: &SimStore) -> bool {
     let tables = process.core.namespaces().tables();
     process.core.manager().data_peers().iter().any(|peer| {
         tables.namespaces.keys().any(|namespace| {
-            let untold = layout::all_unreported(peer.id(), *namespace);
-            let mut rows = store.disk.engine.scan(Family::Conflicts, &untold, false);
+            let unreported = layout::all_unreported(peer.id(), *namespace);
+            let mut rows = store.disk.engine.scan(Family::Conflicts, &unreported, false);
             rows.next().is_some()
         })
     })

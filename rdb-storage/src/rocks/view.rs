@@ -122,7 +122,8 @@ impl Database {
         Box::new(RocksScan {
             database: self,
             iterator: None,
-            moment: snapshot.map_or_else(|| ScanSnapshot::Own(self.db.snapshot()), ScanSnapshot::Of),
+            moment: snapshot
+                .map_or_else(|| ScanSnapshot::Own(self.db.snapshot()), ScanSnapshot::Of),
             family,
             range: range.clone(),
             reverse,

@@ -257,7 +257,11 @@ impl Screen {
 }
 
 /// Whether to report a change: it is a new step, it waits for different stores, or the last report is old.
-fn should_report(reported: Option<&(ModeChange, Instant)>, change: &ModeChange, now: Instant) -> bool {
+fn should_report(
+    reported: Option<&(ModeChange, Instant)>,
+    change: &ModeChange,
+    now: Instant,
+) -> bool {
     reported.is_none_or(|(reported, at)| {
         let since = now.duration_since(*at);
         reported.step != change.step

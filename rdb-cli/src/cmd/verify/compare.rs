@@ -179,8 +179,7 @@ impl Region {
             return Outcome::Different;
         }
         let reached = self.replicas.iter().all(|replica| replica.reachable);
-        let known =
-            groups.keys().all(|applied| applied.has_digest && applied.partial.is_none());
+        let known = groups.keys().all(|applied| applied.has_digest && applied.partial.is_none());
         if reached && known && groups.len() == 1 { Outcome::Equal } else { Outcome::Inconclusive }
     }
 

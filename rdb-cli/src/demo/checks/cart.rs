@@ -61,8 +61,9 @@ fn converges(cart: &Cart) -> Finding {
         grouped(keys as u64),
         spent(after)
     );
-    let late = (after > CONVERGENCE_LIMIT)
-        .then(|| format!("it took {}, and {} are promised", spent(after), spent(CONVERGENCE_LIMIT)));
+    let late = (after > CONVERGENCE_LIMIT).then(|| {
+        format!("it took {}, and {} are promised", spent(after), spent(CONVERGENCE_LIMIT))
+    });
     finding(PROMISE, seen, equal.or(late))
 }
 

@@ -6,13 +6,13 @@ use super::{Finding, finding, registers};
 
 pub(super) fn check(switched: &Switched) -> [Finding; 3] {
     [
-        there_and_back(switched),
+        switch_round_trip(switched),
         registers("it is linearizable from the seal on", &switched.calls),
         nothing_lost(switched),
     ]
 }
 
-fn there_and_back(switched: &Switched) -> Finding {
+fn switch_round_trip(switched: &Switched) -> Finding {
     let switch = |switch: &Result<Switch, String>| match switch {
         Ok(switch) => format!(
             "{} (writes paused for {}, none acknowledged for {})",

@@ -160,7 +160,7 @@ impl<L: Listen> Stream for Incoming<L> {
                 from,
                 preface_bytes: 0,
                 held_output: BytesMut::new(),
-                patience: Some(Box::pin(sleep(HANDSHAKE_TIMEOUT))),
+                handshake_timer: Some(Box::pin(sleep(HANDSHAKE_TIMEOUT))),
                 place,
                 last_protocol_warning: self.last_protocol_warning.clone(),
             })));
@@ -178,7 +178,7 @@ pub struct Accepted<I = TcpStream> {
     /// HTTP/2 output held back until the preface arrives. Otherwise it would precede the reply to another protocol.
     held_output: BytesMut,
     /// Closes the connection when it fires. `None` once the connection may stay.
-    patience: Option<Pin<Box<Sleep>>>,
+    handshake_timer: Option<Pin<Box<Sleep>>>,
     place: Arc<Permit>,
     last_protocol_warning: Arc<Mutex<Option<Instant>>>,
 }
@@ -260,14 +260,14 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<I> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.patience.is_some() && self.may_stay() {
-            self.patience = None;
+        if self.handshake_timer.is_some() && self.may_stay() {
+            self.handshake_timer = None;
         }
-        while let Some(patience) = &mut self.patience
-            && patience.as_mut().poll(context).is_ready()
+        while let Some(handshake_timer) = &mut self.handshake_timer
+            && handshake_timer.as_mut().poll(context).is_ready()
         {
             if self.place.renew() {
-                self.patience = Some(Box::pin(sleep(HANDSHAKE_TIMEOUT)));
+                self.handshake_timer = Some(Box::pin(sleep(HANDSHAKE_TIMEOUT)));
                 continue;
             }
             return Poll::Ready(Err(io::Error::new(

@@ -36,9 +36,9 @@ impl NoStream {
     }
 
     /// Classifies a handshake error. A transient one is not a rejection.
-    fn judged(by: &str, error: &Error) -> NoStream {
+    fn from_error(by: &str, error: &Error) -> NoStream {
         let why = format!("{by}: {error}");
-        if error.is_passing() { NoStream::NotYet(why) } else { NoStream::Refused(why) }
+        if error.is_transient() { NoStream::NotYet(why) } else { NoStream::Refused(why) }
     }
 
     fn status(status: &Status) -> NoStream {
@@ -110,12 +110,12 @@ impl Link {
                 match self.handshake.check_reply(self.to, &reply) {
                     Ok(()) => Ok(answers),
                     Err(error) => {
-                        Err(NoStream::judged("this store rejected its handshake", &error))
+                        Err(NoStream::from_error("this store rejected its handshake", &error))
                     }
                 }
             }
             Some(peer_response::Body::Error(error)) => {
-                Err(NoStream::judged("it refused this store", &Error::from_wire(error)))
+                Err(NoStream::from_error("it refused this store", &Error::from_wire(error)))
             }
             Some(_) => Err(NoStream::Broken("it sent an unexpected response to Hello".to_owned())),
             None => Err(NoStream::Broken("it closed the stream during the handshake".to_owned())),
@@ -190,10 +190,11 @@ mod tests {
 
     #[test]
     fn handshake_errors_are_classified_by_reason_not_by_message() {
-        let judged = |reason| NoStream::judged("it", &Error::new(reason, "REFUSED, it says"));
-        assert!(matches!(judged(Reason::Refused), NoStream::Refused(_)));
-        assert!(matches!(judged(Reason::InvalidArgument), NoStream::Refused(_)));
-        assert!(matches!(judged(Reason::NotReady), NoStream::NotYet(_)));
+        let from_error =
+            |reason| NoStream::from_error("it", &Error::new(reason, "REFUSED, it says"));
+        assert!(matches!(from_error(Reason::Refused), NoStream::Refused(_)));
+        assert!(matches!(from_error(Reason::InvalidArgument), NoStream::Refused(_)));
+        assert!(matches!(from_error(Reason::NotReady), NoStream::NotYet(_)));
         let status = NoStream::status(&Status::unavailable("REFUSED, says a proxy"));
         assert!(matches!(status, NoStream::Broken(_)));
     }

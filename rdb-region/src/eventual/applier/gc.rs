@@ -38,13 +38,17 @@ impl EventualApplier<'_> {
         through_ms: u64,
     ) -> Result<bool, StorageError> {
         let all = self.expire_due(namespace, through_ms)?;
-        if all && self.checkpoints.buried(namespace, through_ms) {
+        if all && self.checkpoints.expired_records(namespace, through_ms) {
             self.touched.insert(namespace);
         }
         Ok(all)
     }
 
-    fn expire_due(&mut self, namespace: NamespaceId, through_ms: u64) -> Result<bool, StorageError> {
+    fn expire_due(
+        &mut self,
+        namespace: NamespaceId,
+        through_ms: u64,
+    ) -> Result<bool, StorageError> {
         let Some(state) = self.states.get(&namespace) else {
             return Ok(true);
         };
@@ -84,7 +88,7 @@ impl EventualApplier<'_> {
             match current {
                 // The record still counts as live here, so expiring it removes it from the digest.
                 Some(record) if record.expires_at_ms == at_ms && !record.tombstone => {
-                    self.bury(&global, &record);
+                    self.expire_records(&global, &record);
                 }
                 _ => self.batch.delete(Family::Expiry, rows::expiring(self.region, at_ms, &global)),
             }
@@ -109,11 +113,11 @@ impl EventualApplier<'_> {
 
     /// Removes an expired record from the live counts and digest. Its data row stays, unless it was written through the
     /// Raft log: every replica started with that record, so no older write can arrive.
-    fn bury(&mut self, global: &GlobalKey, record: &Record) {
+    fn expire_records(&mut self, global: &GlobalKey, record: &Record) {
         let (region, namespace) = (self.region, global.namespace());
         let key = global.user_key();
         if let Some(state) = self.states.get(&namespace) {
-            self.checkpoints.bury(global, state, record);
+            self.checkpoints.expire_records(global, state, record);
         }
         self.batch.delete(Family::Expiry, rows::expiring(region, record.expires_at_ms, global));
         if let Some(dot) = conflicts::dot(record) {
@@ -140,7 +144,7 @@ impl EventualApplier<'_> {
         state.digest.remove(&key, record);
         state.keys = state.keys.saturating_sub(1);
         state.bytes = state.bytes.saturating_sub(record.size_bytes(&key));
-        let at = At::Own { dot: conflicts::dot(record), buried_ms: record.expires_at_ms };
+        let at = At::Own { dot: conflicts::dot(record), expired_ms: record.expires_at_ms };
         let change = Change {
             epoch: state.epoch.max(record.epoch),
             revision: 0,
@@ -159,19 +163,19 @@ impl EventualApplier<'_> {
         namespace: NamespaceId,
         settled: &VersionVector,
     ) -> Result<bool, StorageError> {
-        let mut buried = Vec::new();
+        let mut expired_records = Vec::new();
         let mut all = true;
         for (origin, last) in settled.iter() {
             let range = rows::dead_through(self.region, namespace, origin, last);
             for item in self.view.scan(Family::Expiry, &range, false) {
-                if buried.len() >= COLLECTED_PER_BATCH {
+                if expired_records.len() >= COLLECTED_PER_BATCH {
                     all = false;
                     break;
                 }
-                buried.push(item?);
+                expired_records.push(item?);
             }
         }
-        for (row, global) in buried {
+        for (row, global) in expired_records {
             let global = GlobalKey::from_bytes(global)
                 .ok_or_else(|| corrupt(self.region, "a dead record", "its key is too short"))?;
             let current = self.record(&global)?;

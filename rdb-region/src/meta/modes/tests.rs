@@ -272,7 +272,7 @@ fn the_last_vote_starts_the_switch() {
     assert_eq!(register(&mut state, 1, Some(EVENTUAL)).votes, [vote(1)]);
     let two = register(&mut state, 3, Some(EVENTUAL));
     assert_eq!(two.votes, [vote(1), vote(3)]);
-    assert!(!under_way(&two));
+    assert!(!is_switching(&two));
     let all = register(&mut state, 2, Some(EVENTUAL));
     assert_eq!(where_it_is(&all), (STRONG, EVENTUAL, 1, 0));
     assert!(all.votes.is_empty());
@@ -290,11 +290,11 @@ fn a_declaration_that_is_added_counts_and_one_that_is_removed_or_agrees_takes_th
     register(&mut state, 2, Some(EVENTUAL));
     let after = register(&mut state, 3, Some(EVENTUAL));
     assert_eq!(after.votes, [vote(2), vote(3)]);
-    assert!(!under_way(&after));
+    assert!(!is_switching(&after));
 }
 
 #[test]
-fn every_switch_clears_the_votes_and_none_is_taken_while_one_is_under_way() {
+fn a_switch_clears_the_votes_and_accepts_none_while_it_runs() {
     let mut state = three();
     register(&mut state, 1, Some(EVENTUAL));
     register(&mut state, 2, Some(EVENTUAL));

@@ -61,7 +61,7 @@ impl Backoff {
     /// `NO_QUORUM` comes after a wait of its own, so it is retried only to resolve an unknown outcome.
     pub(super) fn may_retry(&self, error: &Error) -> bool {
         let is_final = error.reason == Reason::NoQuorum && !error.is_unknown();
-        error.is_passing() && !is_final && Instant::now() + 2 * self.pause < self.deadline
+        error.is_transient() && !is_final && Instant::now() + 2 * self.pause < self.deadline
     }
 
     pub(super) async fn wait(&mut self) {

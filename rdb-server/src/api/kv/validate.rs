@@ -185,7 +185,7 @@ impl Api {
             reverse: scan.reverse,
             keys_only: scan.keys_only,
             options,
-            patience: page_timeout.map(PageTimeout).unwrap_or_default(),
+            reader_timeout: page_timeout.map(PageTimeout).unwrap_or_default(),
         })
     }
 

@@ -9,7 +9,7 @@ use rdb_proto::convert::{self, known, vector};
 use rdb_proto::raft::{NamespaceReport, NamespaceRow, Plan, RegionReport, SetTarget, StoreStatus};
 use rdb_region::eventual::conflicts;
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::in_flight;
+use rdb_region::meta::modes::is_switching;
 use rdb_region::modes::{data_regions, text_of};
 use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,7 +82,7 @@ impl DryRun<'_> {
     }
 
     fn changes_nothing(&self) -> bool {
-        !in_flight(self.row) && self.row.mode == convert::mode_to_wire(self.target)
+        !is_switching(self.row) && self.row.mode == convert::mode_to_wire(self.target)
     }
 
     fn pause(&self, answers: &TimedStatuses) -> Duration {
@@ -347,8 +347,11 @@ mod tests {
 
     #[test]
     fn the_writes_that_any_replica_lacks_are_counted_once() {
-        let all =
-            answers([status_with(has([5, 2, 0]), 3), status_with(has([4, 2, 1]), -20), status_with(has([5, 0, 1]), 0)]);
+        let all = answers([
+            status_with(has([5, 2, 0]), 3),
+            status_with(has([4, 2, 1]), -20),
+            status_with(has([5, 0, 1]), 0),
+        ]);
         let plan = plan(&tables(2), Mode::Strong, &[], &all);
         // One write from store 1, two from store 2, and one from store 3.
         assert_eq!(plan.writes_to_exchange, 4);
@@ -393,13 +396,20 @@ mod tests {
         copying.fresh_copy_needed = true;
         let mut holds = has([1, 1, 1]);
         holds.held = vec![HeldStream { origin: 1, held_ms: 1, ahead_ms: 90_000 }];
-        let all = answers([status_with(has([1, 1, 1]), 0), status_with(copying, 0), status_with(holds, 0)]);
+        let all = answers([
+            status_with(has([1, 1, 1]), 0),
+            status_with(copying, 0),
+            status_with(holds, 0),
+        ]);
         let waits = plan(&tables(2), Mode::Strong, &[], &all);
         assert_eq!(waits.obstacles.len(), 2, "{:?}", waits.obstacles);
         let mut half = has([1, 1, 1]);
         half.partial = true;
-        let behind =
-            answers([status_with(has([500_000, 1, 1]), 0), status_with(half, 0), status_with(has([1, 1, 1]), 0)]);
+        let behind = answers([
+            status_with(has([500_000, 1, 1]), 0),
+            status_with(half, 0),
+            status_with(has([1, 1, 1]), 0),
+        ]);
         let waits = plan(&tables(2), Mode::Strong, &[], &behind);
         assert!(waits.obstacles[0].contains("store 2 is receiving"), "{waits:?}");
         assert!(waits.obstacles[1].contains("499999 writes"), "{waits:?}");

@@ -8,7 +8,7 @@ use crate::api::replication::Statuses;
 use crate::store::declared_mode;
 use rdb_proto::raft::{NamespaceMode, NamespaceRow, StoreMode};
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::in_flight;
+use rdb_region::meta::modes::is_switching;
 use rdb_region::modes::mismatch::ObservedMode;
 use rdb_region::modes::{data_regions, regions, state, text_of};
 use rdb_types::NamespaceId;
@@ -85,7 +85,7 @@ pub(super) fn of(
         mode: row.mode,
         target: row.target,
         epoch: views.values().map(|view| view.epoch).max().unwrap_or(0),
-        state: state(in_flight(row), &views) as i32,
+        state: state(is_switching(row), &views) as i32,
         from_default: row.from_default,
         mismatched: !disagree.is_empty(),
         mismatch: describe_mismatch(row, &stores, &disagree, declared_otherwise),

@@ -21,7 +21,7 @@ use rdb_proto::raft::{
     ModeChange, NamespaceRow, RegionReport, SetTarget, SwitchEnd, UpdateNamespaceModeRequest,
 };
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::{being_undone, in_flight};
+use rdb_region::meta::modes::{being_undone, is_switching};
 use rdb_region::modes::reconciler::{progress_of, why_of};
 use rdb_region::modes::{RegionView, data_regions, regions, state, text_of, write_pause_us};
 use rdb_runtime::error::{Error, Outcome};
@@ -75,11 +75,11 @@ impl Switching {
             return Ok(futures::stream::iter([Ok(change)]).boxed());
         }
         let row = self.namespaces.set_target(set, deadline).await?;
-        if !request.wait || !in_flight(&row) {
+        if !request.wait || !is_switching(&row) {
             let views = self.views(&row, &self.namespaces.tables(), &[]);
             let mut change = progress(&row, &views);
             // The step stays "done", because 0.1.0 clients retry until they see that.
-            if request.cancel && !in_flight(&row) {
+            if request.cancel && !is_switching(&row) {
                 change.nothing_to_cancel = true;
                 change.why = "no switch is in progress, so nothing was cancelled".to_owned();
             }
@@ -181,7 +181,7 @@ fn validate(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
 
 /// Builds the progress message for a namespace's switch.
 fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeChange {
-    let going = in_flight(row);
+    let going = is_switching(row);
     let left = || {
         let left = views.values();
         left.filter(|view| !view.followed(row.target, row.attempt))
@@ -343,7 +343,7 @@ impl Watcher {
                 AttemptState::Done => return self.done(&row).await,
                 AttemptState::Aborted(end) => {
                     let since = *aborted_at.get_or_insert_with(Instant::now);
-                    if !in_flight(&row) || since.elapsed() >= UNDO_TIMEOUT {
+                    if !is_switching(&row) || since.elapsed() >= UNDO_TIMEOUT {
                         return self.aborted(&row, &end, &views).await;
                     }
                     self.report(progress(&row, &views)).await;

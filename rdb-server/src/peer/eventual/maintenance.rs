@@ -144,7 +144,7 @@ impl MaintenanceWorker {
             }
         }
         self.watch_lag(namespace, served.epoch, &durable, now_ms);
-        self.mend(namespace, served);
+        self.repair_from_source(namespace, served);
         self.abandon_sync(namespace, served, &durable).await
     }
 
@@ -259,7 +259,7 @@ impl MaintenanceWorker {
     }
 
     /// Starts an anti-entropy sync if the origin logs do not go back far enough, or if replicas have diverged.
-    fn mend(&mut self, namespace: NamespaceId, served: Served) {
+    fn repair_from_source(&mut self, namespace: NamespaceId, served: Served) {
         if self.sync_task.is_some() {
             return;
         }

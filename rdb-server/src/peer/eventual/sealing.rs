@@ -102,7 +102,11 @@ fn stale(namespace: NamespaceId, epoch: Epoch) -> Error {
 }
 
 /// Waits until this replica has applied the Raft log up to `epoch`.
-async fn wait_for_epoch(shared: &Shared, namespace: NamespaceId, epoch: Epoch) -> Result<(), Error> {
+async fn wait_for_epoch(
+    shared: &Shared,
+    namespace: NamespaceId,
+    epoch: Epoch,
+) -> Result<(), Error> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut applied = shared.core.cell.subscribe();
     loop {
@@ -203,7 +207,10 @@ async fn fetch_from(
 }
 
 /// Serves origin log entries to another participant of the same seal.
-pub(super) fn serve_fetch(shared: &Shared, fetch: &FetchOrigins) -> Result<FetchOriginsReply, Error> {
+pub(super) fn serve_fetch(
+    shared: &Shared,
+    fetch: &FetchOrigins,
+) -> Result<FetchOriginsReply, Error> {
     let namespace = NamespaceId(fetch.namespace_id);
     let origin = StoreId::new(u64::from(fetch.origin))
         .ok_or_else(|| Error::invalid("origin", "invalid store id"))?;

@@ -157,8 +157,9 @@ async fn reserve(
     carried: &mut Carried,
     written_to: BTreeMap<NamespaceId, u64>,
 ) -> Result<(), String> {
-    let lacking =
-        written_to.into_iter().filter(|(namespace, count)| !has_reserved_numbers(shared, *namespace, *count));
+    let lacking = written_to
+        .into_iter()
+        .filter(|(namespace, count)| !has_reserved_numbers(shared, *namespace, *count));
     let jobs: Vec<Job> = lacking
         .map(|(namespace, count)| Job::Reserve { namespace, count, reply: oneshot::channel().0 })
         .collect();

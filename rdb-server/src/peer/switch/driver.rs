@@ -64,7 +64,7 @@ pub struct DriverCore {
     /// The transport to other stores.
     pub transport: SharedTransport,
     /// The desired modes, from the cluster metadata.
-    pub orders: Arc<DesiredState>,
+    pub desired_state: Arc<DesiredState>,
     /// The live configuration.
     pub config: LiveConfig,
     /// Receives the progress of the switches.
@@ -104,7 +104,7 @@ enum Completion {
 
 /// Runs the driver until the region stops.
 pub async fn run(core: DriverCore) {
-    let mut orders = core.orders.subscribe();
+    let mut desired_state = core.desired_state.subscribe();
     let mut driver = Driver { core, driven: BTreeMap::new(), in_flight: FuturesUnordered::new() };
     loop {
         let rest = if driver.driven.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
@@ -115,7 +115,7 @@ pub async fn run(core: DriverCore) {
                 let Some(peer) = driver.core.peer.upgrade() else { return };
                 driver.take(&peer, completion);
             }
-            changed = orders.changed() => if changed.is_err() { return },
+            changed = desired_state.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(rest) => {}
         }
         let Some(peer) = driver.core.peer.upgrade() else {
@@ -171,10 +171,10 @@ impl Driver {
             }
             return;
         }
-        let orders = self.core.orders.all();
-        self.driven.retain(|namespace, _| orders.contains_key(namespace));
+        let desired_state = self.core.desired_state.all();
+        self.driven.retain(|namespace, _| desired_state.contains_key(namespace));
         let mut fences = 0;
-        for (namespace, order) in orders {
+        for (namespace, order) in desired_state {
             let Some(seen) = see(peer, namespace) else {
                 continue;
             };
@@ -303,7 +303,8 @@ impl Driver {
             let answer = peer.handle(to, request, POLL_TIMEOUT);
             Box::pin(async move { answer.await.map_err(|error| error.to_string()) })
         } else {
-            let answer = self.core.transport.call(to, Lane::Control, peer.id(), request, POLL_TIMEOUT);
+            let answer =
+                self.core.transport.call(to, Lane::Control, peer.id(), request, POLL_TIMEOUT);
             Box::pin(async move { answer.await.map_err(|error| error.to_string()) })
         };
         Box::pin(async move {

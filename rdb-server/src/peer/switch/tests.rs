@@ -99,7 +99,7 @@ impl Region {
     }
 
     fn on_seal_timeout(&mut self) {
-        self.run("patience is over", |drive, facts| drive.on_seal_timeout(facts));
+        self.run("seal timeout", |drive, facts| drive.on_seal_timeout(facts));
     }
 
     fn answer(&mut self, from: u64, answer: Result<Held, String>) {
@@ -323,7 +323,7 @@ fn a_participant_that_dies_ends_the_seal_and_is_named() {
         region.transcript(),
         [
             "< 1 holds {1: 9}",
-            "< patience is over",
+            "< seal timeout",
             "> AbortSeal \"store 2: it does not answer; store 3: it does not answer\": eventual in epoch 3",
         ]
     );
@@ -385,7 +385,11 @@ fn replicas_that_differ_are_not_sealed() {
         region.answer(id, held(&[(1, 9)], u128::from(id / 3)));
     }
     assert!(
-        region.transcript().pop().unwrap().starts_with("> AbortSeal \"stores 1, 2, 3 have seen the same")
+        region
+            .transcript()
+            .pop()
+            .unwrap()
+            .starts_with("> AbortSeal \"stores 1, 2, 3 have seen the same")
     );
 }
 

@@ -95,7 +95,7 @@ impl Matcher<'_> {
                     let byte = |at: Option<usize>| {
                         at.and_then(|at| self.text.get(at)).copied().unwrap_or(0)
                     };
-                    (!set_period(set, byte(at.checked_sub(1))) && set_period(set, byte(Some(at))))
+                    (!is_in_set(set, byte(at.checked_sub(1))) && is_in_set(set, byte(Some(at))))
                         .then_some((at, rest))
                 }
                 [b'%', digit @ b'1'..=b'9', rest @ ..] => {
@@ -126,7 +126,7 @@ impl Matcher<'_> {
 
     fn has(&self, at: usize, item: &[u8]) -> Checked<bool> {
         self.step(item.len())?;
-        Ok(self.text.get(at).is_some_and(|byte| set_period(item, *byte)))
+        Ok(self.text.get(at).is_some_and(|byte| is_in_set(item, *byte)))
     }
 
     fn repeated(
@@ -186,7 +186,7 @@ fn item_length(pattern: &[u8]) -> usize {
     pattern.len()
 }
 
-fn set_period(item: &[u8], byte: u8) -> bool {
+fn is_in_set(item: &[u8], byte: u8) -> bool {
     let (mut set, is_negated) = match item {
         [b'.'] => return true,
         [b'%', class] => return is_in_class(*class, byte),
