@@ -4,11 +4,9 @@
 //! |---|---|
 //! | Reads and writes of a key are linearizable | [`check_linearizable`] |
 //! | No acknowledged key is lost and no other key appears | [`set`] |
-//! | Acknowledged increments count once, unknown ones at most once | [`counter`] |
 //! | Transfers preserve the total balance | [`bank`] |
 //! | Replicas converge | [`convergence`] |
 //! | The newest write wins and the others are listed as conflicts | [`lww`] |
-//! | A session has monotonic reads and reads its own writes | [`session`] |
 //!
 //! [`Recorder`] records histories, and [`jepsen`] reads them from Jepsen logs. This crate depends on
 //! no other FlareDB crate, so it shares no bugs with them and can check other databases.
@@ -19,13 +17,11 @@
 
 pub mod bank;
 pub mod convergence;
-pub mod counter;
 mod history;
 pub mod jepsen;
 mod linearizable;
 pub mod lww;
 mod recorder;
-pub mod session;
 pub mod set;
 
 pub use history::{Call, Op, Outcome, Value, summarize};
