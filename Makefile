@@ -95,7 +95,7 @@ sim-others: sim-build
 	"$(bin)/rdb-sim" tonic --seeds 24
 
 sim-bugs: sim-build ## check that the simulator catches every planted bug
-	"$(bin)/rdb-sim" bugs --seeds 200 --seconds 30 --known rdb-sim/caught-by
+	"$(bin)/rdb-sim" bugs --seeds 200 --seconds 30 --known testing/sim/caught-by
 	"$(bin)/rdb-sim" tonic --controls --seeds 40
 
 sim-search: sim-build ## simulate new seeds, continuing the last search (MINUTES=10)

@@ -13,7 +13,7 @@ fn metadata() -> Value {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let run = Command::new(cargo)
         .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&run.stderr);
@@ -68,15 +68,17 @@ fn shipped_code_has_no_name_of_a_planted_bug() {
     let mut read = 0;
     let mut open: Vec<_> = [
         "rdb-server",
-        "rdb-region",
-        "rdb-raft",
-        "rdb-runtime",
+        "internal/region",
+        "internal/raft",
+        "internal/runtime",
         "rdb-storage",
         "rdb-types",
         "rdb-client",
         "rdb-cli",
     ]
-    .map(|name| std::path::PathBuf::from(format!("{}/../{name}/src", env!("CARGO_MANIFEST_DIR"))))
+    .map(|name| {
+        std::path::PathBuf::from(format!("{}/../../{name}/src", env!("CARGO_MANIFEST_DIR")))
+    })
     .into();
     while let Some(path) = open.pop() {
         if path.is_dir() {

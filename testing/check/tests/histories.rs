@@ -15,7 +15,7 @@ use support::Random;
 
 #[test]
 fn recorded_histories_get_their_known_verdicts() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/histories");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/histories");
     if !dir.exists() {
         eprintln!("SKIPPED: {} does not exist", dir.display());
         return;
