@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_first_write_finds_what_the_first_made() {
+    fn auto_create_is_idempotent() {
         let mut state = MetaState::default();
         assert_eq!(
             state.create_namespace(&create("a", true)).unwrap_err().reason,
@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_with_a_minor_version_waits_until_all_stores_have_it() {
+    fn a_new_command_needs_its_minor_version_on_all_stores() {
         let mut state = MetaState::default();
         state.init_cluster(&plan());
         let refused = |state: &MetaState| {
@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn what_all_members_declare_is_what_a_name_gets() {
+    fn a_declaration_applies_only_if_all_members_agree() {
         let ttl = |ttl_ms| raft::Policies { ttl_ms, ..Default::default() };
         let declares = |mode, ttl_ms| raft::StoreRow {
             declared: vec![raft::DeclaredNamespace {
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_name_comes_back_when_it_is_created_and_with_higher_epochs() {
+    fn a_recreated_name_starts_with_a_higher_epoch() {
         let mut state = MetaState::default();
         state.init_cluster(&plan());
         let delete = |name: &str| raft::DeleteNamespaceCommand { name: name.into() };

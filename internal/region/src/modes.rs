@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_report_counts_whoever_brings_it() {
+    fn the_newest_report_wins_in_any_order() {
         let sealing = NamespaceReport { sealing: true, ..report(3, 4, 2) };
         // Within an epoch, the higher attempt is newer.
         let told = report(3, 5, 2);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_is_of_the_last_change_and_not_of_an_earlier_one() {
+    fn the_write_pause_comes_from_the_newest_epoch() {
         let pause =
             |epoch, write_pause_us| NamespaceReport { write_pause_us, ..report(epoch, 1, 1) };
         for order in [
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_of_the_newest_attempt() {
+    fn progress_comes_from_the_newest_attempt() {
         let tells = |attempt, step: &str| NamespaceReport {
             progress: Some(SwitchProgress { step: step.into(), attempt, ..Default::default() }),
             ..report(3, 4, 2)

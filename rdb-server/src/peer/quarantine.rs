@@ -80,7 +80,7 @@ impl QuarantineReporter {
                         namespace = self.policies.name_of(namespace),
                         namespace_id = namespace.0,
                         writes,
-                        without_disk_space = dropped().saturating_sub(before),
+                        without_room = dropped().saturating_sub(before),
                         "writes that only this store held were quarantined: `flaredb conflicts` lists and restores them, except those that exceeded the conflict_log limit"
                     ),
                     Err(error) => tracing::debug!(

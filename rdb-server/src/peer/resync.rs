@@ -85,7 +85,7 @@ impl Resync {
                     Ok(Ok(meta)) => return Ok(meta),
                     Ok(Err(why)) => tracing::debug!(
                         region = self.region.0,
-                        source_store = source_store.get(),
+                        donor = source_store.get(),
                         why,
                         "could not fetch a snapshot from this source"
                     ),

@@ -175,7 +175,7 @@ impl StoreCore {
                     let mut batch = WriteBatch::new();
                     batch.put(Family::Region, layout::row("promise"), coordinator.encode_to_vec());
                     self.committer.commit(batch, Durability::Synced).await?;
-                    tracing::info!(coordinator = coordinator.store_id, disk = %coordinator.store_uuid, address = %coordinator.address, "promised to this coordinator; waiting for it to bootstrap the cluster");
+                    tracing::info!(planner = coordinator.store_id, disk = %coordinator.store_uuid, address = %coordinator.address, "promised to this coordinator; waiting for it to bootstrap the cluster");
                     self.cluster.promised(coordinator);
                 }
                 Step::Plan(members) if members.len() == 1 && Instant::now() < listens_until => {
@@ -219,7 +219,7 @@ impl StoreCore {
                         last_logged_at = Some(Instant::now());
                         tracing::info!(
                             ?missing,
-                            coordinator,
+                            planner = coordinator,
                             ?heard,
                             "waiting for the other initial members: the cluster bootstraps once all of them respond"
                         );

@@ -289,7 +289,7 @@ fn newest(world: &World, mine: &Replica) -> bool {
 }
 
 impl ModelState for World {
-    fn in_a_line(&self) -> String {
+    fn trace_line(&self) -> String {
         let name = |set: Set| {
             let places = (0..small(self.writes.len())).filter(|at| set.has(*at));
             let names = places.map(|at| {

@@ -215,7 +215,8 @@ impl EventualClient {
         let began = Instant::now();
         let answer = self.client_net.call(store, ATTEMPT * 2, operation).await;
         let took_ms = began.elapsed().as_millis() as u64;
-        let silent = matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
+        let silent =
+            matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
         if !silent {
             let verdict = in_time::check(what, ATTEMPT.as_millis() as u64, took_ms);
             self.ledger.findings.check(in_time::NAME, verdict);
@@ -263,11 +264,9 @@ impl EventualClient {
                     let full = self.ledger.was_full(store, sent_ms);
                     let is_fenced =
                         error.reason == "NO_QUORUM" && self.ledger.shared.lock().may_fence;
-                    let verdict =
-                        accepted::check(store, &error.reason, served && !is_fenced, full);
+                    let verdict = accepted::check(store, &error.reason, served && !is_fenced, full);
                     let right = self.ledger.with_writes(Writes::clocks_are_right);
-                    let verdict =
-                        verdict.and(accepted::despite_clock(store, &error.reason, right));
+                    let verdict = verdict.and(accepted::despite_clock(store, &error.reason, right));
                     self.ledger.findings.check(accepted::NAME, verdict);
                 }
             }

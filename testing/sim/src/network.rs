@@ -286,7 +286,11 @@ impl Network {
             Event::Request { envelope, deadline, .. }
                 if repeats < weather.repeated_permille && envelope.lane != Lane::Forward =>
             {
-                Some(Event::Request { envelope: envelope.clone(), deadline: *deadline, reply: None })
+                Some(Event::Request {
+                    envelope: envelope.clone(),
+                    deadline: *deadline,
+                    reply: None,
+                })
             }
             _ => None,
         };

@@ -574,8 +574,7 @@ mod tests {
         for _ in 0..200 {
             for count in [3, 5] {
                 let stores = stores(count);
-                let Fault::Cuts(Shape::Bridge | Shape::Ring, cut) = cuts(&mut rng, &stores)
-                else {
+                let Fault::Cuts(Shape::Bridge | Shape::Ring, cut) = cuts(&mut rng, &stores) else {
                     continue;
                 };
                 let mut reached = BTreeSet::from([stores[0]]);

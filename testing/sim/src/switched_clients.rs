@@ -288,7 +288,8 @@ impl SwitchedClient {
         let began = Instant::now();
         let answer = self.client_net.call(store, ATTEMPT * 2, operation).await;
         let took_ms = began.elapsed().as_millis() as u64;
-        let silent = matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
+        let silent =
+            matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
         if !silent {
             let verdict = in_time::check(what, ATTEMPT.as_millis() as u64, took_ms);
             self.ledger.findings.check(in_time::NAME, verdict);

@@ -28,7 +28,7 @@ use bugs::Bug;
 use client::Caller;
 use host::{Common, Host, name_of};
 use net::Dialer;
-use plan::{HEALTHY_LATENCY_MS, Fault, Planned};
+use plan::{Fault, HEALTHY_LATENCY_MS, Planned};
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -10,7 +10,7 @@ mod bank;
 
 use crate::client_network::{CallError, ClientNetwork, Operation};
 use crate::invariants::{
-    Findings, answered_once, freshness, truthful_errors, in_time, nothing_lost,
+    Findings, answered_once, freshness, in_time, nothing_lost, truthful_errors,
 };
 use crate::trace::Trace;
 use bytes::Bytes;
@@ -273,7 +273,8 @@ impl Client {
         // Wait longer than the store's deadline, so that a late response is detected.
         let answer = self.client_net.call(store, ATTEMPT * 2, operation).await;
         let took_ms = began.elapsed().as_millis() as u64;
-        let silent = matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
+        let silent =
+            matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
         if !silent {
             let verdict = in_time::check(what, ATTEMPT.as_millis() as u64, took_ms);
             self.ledger.findings.check(in_time::NAME, verdict);
@@ -534,7 +535,8 @@ pub async fn read_all(
         let read = Outcome::Read(value_of(&answer));
         ledger.recorder.complete(token, read);
     }
-    let pages = call_with_retries(client_net, store, give_up, || scan(scan_of(PUTS_NAMESPACE))).await?;
+    let pages =
+        call_with_retries(client_net, store, give_up, || scan(scan_of(PUTS_NAMESPACE))).await?;
     let entries = pages.iter().flat_map(|page| &page.entries);
     let found = entries.map(|entry| number_of(&entry.value)).collect();
     ledger.check_puts(&found);
@@ -560,7 +562,11 @@ async fn call_with_retries<T: Send + 'static>(
 ///
 /// # Errors
 /// A call fails.
-pub async fn probe(client_net: &ClientNetwork, ledger: &Ledger, store: StoreId) -> Result<(), CallError> {
+pub async fn probe(
+    client_net: &ClientNetwork,
+    ledger: &Ledger,
+    store: StoreId,
+) -> Result<(), CallError> {
     for namespace in [REGISTER_NAMESPACE, PUTS_NAMESPACE] {
         // Use both ends of the key space, to reach every region.
         for at in [0, u64::MAX / 2] {

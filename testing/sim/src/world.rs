@@ -467,8 +467,7 @@ impl World {
             return;
         }
         self.observer.restarted(id);
-        match store.start(&self.network, &self.bugs, &self.switches, &self.trace, &self.ended_tx)
-        {
+        match store.start(&self.network, &self.bugs, &self.switches, &self.trace, &self.ended_tx) {
             Ok(()) => {
                 if let Some(process) = store.process() {
                     self.door.open(id, process.clone());

@@ -59,13 +59,13 @@ fn head(next_index: u64, revision: u64) -> Head {
     Head { next_index, revision }
 }
 
-fn told(ring: &Ring, cursor: &mut Cursor, head: Head) -> Result<Vec<u64>, Ended> {
-    let mut told = Vec::new();
+fn read_versions(ring: &Ring, cursor: &mut Cursor, head: Head) -> Result<Vec<u64>, Ended> {
+    let mut read_versions = Vec::new();
     loop {
         let piece = ring.look(cursor, &all(), head)?;
-        told.extend(piece.changes.iter().map(|change| change.version));
+        read_versions.extend(piece.changes.iter().map(|change| change.version));
         if !piece.more {
-            return Ok(told);
+            return Ok(read_versions);
         }
     }
 }
@@ -87,7 +87,7 @@ fn a_watch_from_a_revision_gets_the_expiries_after_it() {
     let head = head(6, 3);
     for (after, wanted) in [(0, &[1, 2, 2, 3][..]), (2, &[2, 3]), (3, &[])] {
         let mut cursor = ring.watch_from(Position::after(STRONG, Epoch(1), after)).unwrap();
-        assert_eq!(told(&ring, &mut cursor, head).unwrap(), wanted, "{after}");
+        assert_eq!(read_versions(&ring, &mut cursor, head).unwrap(), wanted, "{after}");
         assert_eq!(cursor.place.log, LogPosition::Next(6, 0));
     }
 }
@@ -97,10 +97,10 @@ fn eviction_rejects_old_positions_and_overruns_slow_readers() {
     let mut ring = strong((1..=4).map(|at| logged(Kind::Put, at, 0, at)));
     let mut slow = ring.watch_from(Position::after(STRONG, Epoch(1), 0)).unwrap();
     assert!(ring.evict_oldest() && ring.evict_oldest());
-    assert_eq!(told(&ring, &mut slow, head(5, 4)), Err(Ended::Overrun));
+    assert_eq!(read_versions(&ring, &mut slow, head(5, 4)), Err(Ended::Overrun));
     let from = |after| ring.watch_from(Position::after(STRONG, Epoch(1), after));
     assert!(from(1).is_none());
-    assert_eq!(told(&ring, &mut from(2).unwrap(), head(5, 4)).unwrap(), [3, 4]);
+    assert_eq!(read_versions(&ring, &mut from(2).unwrap(), head(5, 4)).unwrap(), [3, 4]);
     let oldest = ring.oldest(head(5, 4));
     assert_eq!((oldest.revision, oldest.log), (2, LogPosition::Next(2, 1)));
     assert!(ring.watch_from(oldest).is_some());
@@ -110,7 +110,7 @@ fn eviction_rejects_old_positions_and_overruns_slow_readers() {
 fn a_mode_switch_ends_a_watch_after_all_earlier_changes() {
     let mut ring = strong([logged(Kind::Put, 1, 0, 1)]);
     let mut cursor = ring.watch_from_now(head(2, 1));
-    assert!(told(&ring, &mut cursor, head(2, 1)).unwrap().is_empty());
+    assert!(read_versions(&ring, &mut cursor, head(2, 1)).unwrap().is_empty());
     ring.push(logged(Kind::Put, 2, 0, 2));
     ring.set_period(EVENTUAL, Epoch(2), 2, Own::default);
     ring.push(own("k", 1, 1, 3));
@@ -121,7 +121,7 @@ fn a_mode_switch_ends_a_watch_after_all_earlier_changes() {
     assert_eq!(ended, Ended::Turned { time, epoch });
     // A watch resumed from that position misses nothing.
     let mut on = ring.watch_from(cursor.place).unwrap();
-    assert_eq!(told(&ring, &mut on, head(4, 2)).unwrap(), [3]);
+    assert_eq!(read_versions(&ring, &mut on, head(4, 2)).unwrap(), [3]);
 }
 
 /// Regression: a watch from a revision before two switches started in the current period, and skipped the changes in
@@ -139,7 +139,7 @@ fn a_watch_from_before_a_switch_gets_all_later_changes() {
     ring.push(later);
     let from = |ring: &Ring, revision| {
         let mut cursor = ring.watch_from(ring.behind(revision)?)?;
-        Some(told(ring, &mut cursor, head(10, 7)).unwrap())
+        Some(read_versions(ring, &mut cursor, head(10, 7)).unwrap())
     };
     assert_eq!(from(&ring, 0).unwrap(), [1, 2, 3, 7]);
     assert_eq!(from(&ring, 1).unwrap(), [2, 3, 7]);
@@ -163,7 +163,7 @@ fn a_snapshot_ends_watches_and_evicts_earlier_changes() {
     let before = cursor.place.clone();
     let lost = Evicted { time: STRONG, next: (9, 0), revision: 8, own: Own::default() };
     ring.replace(STRONG, Epoch(1), Own::default(), lost);
-    assert_eq!(told(&ring, &mut cursor, head(9, 8)), Err(Ended::Replaced));
+    assert_eq!(read_versions(&ring, &mut cursor, head(9, 8)), Err(Ended::Replaced));
     assert!(ring.watch_from(before).is_none());
     assert!(ring.watch_from(Position::after(STRONG, Epoch(1), 8)).is_some());
 }
@@ -177,11 +177,11 @@ fn a_resumed_eventual_watch_skips_superseded_changes() {
     let seen = |vector| Position { vector, ..Position::after(EVENTUAL, Epoch(2), 0) };
     // The client received the second write from a replica that applied it before the first.
     let mut cursor = ring.watch_from(seen(vector(&[(2, 1)]))).unwrap();
-    assert_eq!(told(&ring, &mut cursor, head(0, 0)).unwrap(), [3]);
+    assert_eq!(read_versions(&ring, &mut cursor, head(0, 0)).unwrap(), [3]);
     // A write that arrives now is delivered, although the client has seen it elsewhere.
     let mut cursor = ring.watch_from(seen(vector(&[(1, 2), (2, 2)]))).unwrap();
     ring.push(own("k", 2, 2, 9));
-    assert_eq!(told(&ring, &mut cursor, head(0, 0)).unwrap(), [9]);
+    assert_eq!(read_versions(&ring, &mut cursor, head(0, 0)).unwrap(), [9]);
 }
 
 #[test]
@@ -193,9 +193,9 @@ fn eventual_expiries_are_delivered_unless_already_seen() {
         *expired_ms = 100;
     }
     ring.push(expiry);
-    let seen = |sequence, told| Position {
+    let seen = |sequence, read_versions| Position {
         vector: vector(&[(1, sequence)]),
-        expired_through_ms: told,
+        expired_through_ms: read_versions,
         ..Position::after(EVENTUAL, Epoch(2), 0)
     };
     for (place, wanted) in [
@@ -205,7 +205,7 @@ fn eventual_expiries_are_delivered_unless_already_seen() {
         (seen(0, Some(200)), &[7]),
     ] {
         let mut cursor = ring.watch_from(place.clone()).unwrap();
-        assert_eq!(told(&ring, &mut cursor, head(0, 0)).unwrap(), wanted, "{place:?}");
+        assert_eq!(read_versions(&ring, &mut cursor, head(0, 0)).unwrap(), wanted, "{place:?}");
     }
     assert!(ring.evict_oldest());
     assert!(ring.watch_from(seen(1, Some(99))).is_none());
@@ -454,7 +454,7 @@ fn a_held_batch_is_neither_delivered_nor_covered_by_the_position() {
     }
     let mut release = |batch| {
         ring.release(batch);
-        let delivered = told(&ring, &mut cursor, head(1, 0)).unwrap();
+        let delivered = read_versions(&ring, &mut cursor, head(1, 0)).unwrap();
         (delivered, cursor.place.vector.get(store(1)))
     };
     assert_eq!(release(2), (vec![], 0));

@@ -77,34 +77,34 @@ async fn the_members_are_those_as_of_the_applied_index() {
 
 /// Regression: the log was compacted while a replica installed a snapshot, so it needed another one, repeatedly.
 #[tokio::test(start_paused = true)]
-async fn the_log_is_not_shortened_while_a_snapshot_is_on_its_way() {
+async fn the_log_is_not_compacted_while_a_snapshot_is_in_flight() {
     let machine = open(Arc::new(MemoryEngine::new())).await;
     let SnapshotData::Frozen(frozen) = machine.snapshot().await.unwrap().snapshot else {
         panic!("it is this replica's own");
     };
     let second = |count| tokio::time::advance(std::time::Duration::from_secs(count));
-    let ways = machine.snapshots_in_flight();
-    let way = frozen.snapshots_in_flight().begin();
+    let transfers = machine.snapshots_in_flight();
+    let transfer = frozen.snapshots_in_flight().begin();
     assert!(machine.may_compact_log(false));
-    way.goes_on_for(std::time::Duration::from_secs(60));
+    transfer.hold_log_for(std::time::Duration::from_secs(60));
     assert!(!machine.may_compact_log(false));
     assert!(machine.may_compact_log(true));
     // A full disk takes priority.
-    ways.force();
+    transfers.force();
     assert!(machine.may_compact_log(false));
     assert!(!machine.may_compact_log(false));
     // The receiver gets as long as the transfer took to catch up.
     second(20).await;
-    way.arrived();
-    drop(way);
+    transfer.arrived();
+    drop(transfer);
     second(19).await;
-    assert!(!ways.is_owed());
+    assert!(!transfers.take_deferred_compaction());
     second(1).await;
-    assert!(ways.is_owed() && !ways.is_owed());
+    assert!(transfers.take_deferred_compaction() && !transfers.is_owed());
     assert!(machine.may_compact_log(false));
     // An abandoned transfer no longer holds the log.
-    let way = frozen.snapshots_in_flight().begin();
-    way.goes_on_for(std::time::Duration::from_secs(60));
-    drop(way);
+    let transfer = frozen.snapshots_in_flight().begin();
+    transfer.hold_log_for(std::time::Duration::from_secs(60));
+    drop(transfer);
     assert!(machine.may_compact_log(false));
 }

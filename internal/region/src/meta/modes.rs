@@ -111,7 +111,7 @@ impl MetaState {
         if !is_switching(&row) || being_undone(&row) {
             return (row, Rows::new());
         }
-        self.turn_back(row, CANCELLED, Vec::new())
+        self.roll_back(row, CANCELLED, Vec::new())
     }
 
     fn begin(
@@ -129,7 +129,7 @@ impl MetaState {
         })
     }
 
-    fn turn_back(
+    fn roll_back(
         &mut self,
         row: NamespaceRow,
         why: &str,
@@ -170,7 +170,7 @@ impl MetaState {
                 // A rollback cannot be aborted.
                 return Ok((row, Rows::new()));
             }
-            return Ok(self.turn_back(row, &command.why, command.waiting_for.clone()));
+            return Ok(self.roll_back(row, &command.why, command.waiting_for.clone()));
         }
         let done = SwitchEnd {
             attempt: row.attempt,

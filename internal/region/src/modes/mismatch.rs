@@ -122,7 +122,7 @@ pub struct Change {
 struct Since {
     at: Instant,
     unix_ms: u64,
-    told: bool,
+    reported: bool,
     /// The last observation. `applies` describes any difference in the applied mode.
     has: ObservedMode,
     applies: String,
@@ -154,22 +154,22 @@ impl Mismatches {
         let declares = has.declares_another(row);
         if !declares && !has.applies_another(row) {
             let ended = self.0.remove(&place)?;
-            return ended.told.then(|| change(false, has));
+            return ended.reported.then(|| change(false, has));
         }
         let since = self.0.entry(place).or_insert(Since {
             at: now,
             unix_ms,
-            told: false,
+            reported: false,
             has: ObservedMode::default(),
             applies: String::new(),
         });
         since.has = has.clone();
         since.applies = if has.applies_another(row) { has.applies() } else { String::new() };
         let counts = declares || now.saturating_duration_since(since.at) >= mismatch_after;
-        if since.told || !counts {
+        if since.reported || !counts {
             return None;
         }
-        since.told = true;
+        since.reported = true;
         Some(change(true, has))
     }
 
@@ -180,22 +180,23 @@ impl Mismatches {
 
     /// Encodes the reported mismatches for other stores.
     pub fn to_wire(&self) -> Vec<ModeMismatch> {
-        let told = self.0.iter().filter(|(_, since)| since.told);
-        told.map(|((namespace, store), since)| ModeMismatch {
-            namespace_id: namespace.0,
-            store_id: u32::from(store.get()),
-            since_ms: i64::try_from(since.unix_ms).unwrap_or(i64::MAX),
-            applied: since.has.applied,
-            epoch: since.has.epoch,
-            applies: since.applies.clone(),
-        })
-        .collect()
+        let reported = self.0.iter().filter(|(_, since)| since.reported);
+        reported
+            .map(|((namespace, store), since)| ModeMismatch {
+                namespace_id: namespace.0,
+                store_id: u32::from(store.get()),
+                since_ms: i64::try_from(since.unix_ms).unwrap_or(i64::MAX),
+                applied: since.has.applied,
+                epoch: since.has.epoch,
+                applies: since.applies.clone(),
+            })
+            .collect()
     }
 
     /// The namespaces in which a store mismatches.
     pub fn namespaces(&self) -> BTreeSet<NamespaceId> {
-        let told = self.0.iter().filter(|(_, since)| since.told);
-        told.map(|((namespace, _), _)| *namespace).collect()
+        let reported = self.0.iter().filter(|(_, since)| since.reported);
+        reported.map(|((namespace, _), _)| *namespace).collect()
     }
 }
 
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_else_looks_after_is_forgotten() {
+    fn retain_drops_untracked_stores() {
         let mut kept = Mismatches::default();
         let row = row(STRONG, STRONG);
         let now = (Instant::now(), 1);

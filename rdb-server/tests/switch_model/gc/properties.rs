@@ -129,7 +129,7 @@ fn is_kept(model: &GcModel, world: &World, write: Write) -> bool {
 }
 
 impl ModelState for World {
-    fn in_a_line(&self) -> String {
+    fn trace_line(&self) -> String {
         let replicas = self.nodes.iter().map(|node| {
             let mine = node.written;
             let vector = mine.vector.0;

@@ -116,7 +116,9 @@ impl Promises {
             }
         }
         let digest = heard.digests.get(&seal).cloned();
-        if let (true, Some(digest), Some(fence)) = (is_altered, digest, heard.asked.get(&(seal, to))) {
+        if let (true, Some(digest), Some(fence)) =
+            (is_altered, digest, heard.asked.get(&(seal, to)))
+        {
             reply.vector.clone_from(fence);
             reply.digest = digest;
             return;

@@ -60,7 +60,6 @@ pub mod digests;
 pub mod done_or_undone;
 pub mod entries_fixed;
 pub mod freshness;
-pub mod truthful_errors;
 pub mod in_time;
 pub mod kept;
 pub mod linearizable;
@@ -81,6 +80,7 @@ pub mod sessions;
 pub mod stays_up;
 pub mod survives_seals;
 pub mod synced_first;
+pub mod truthful_errors;
 pub mod voted_by_all;
 
 use parking_lot::Mutex;

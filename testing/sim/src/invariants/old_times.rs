@@ -36,7 +36,8 @@ mod tests {
     fn detects_an_entry_from_before_the_seal() {
         let one = StoreId::new(1).unwrap();
         let dot = Dot { origin: one, sequence: 7 };
-        let checked = |epoch| check(one, (RegionId(2), NamespaceId(5)), dot, Epoch(epoch), Epoch(4));
+        let checked =
+            |epoch| check(one, (RegionId(2), NamespaceId(5)), dot, Epoch(epoch), Epoch(4));
         checked(5).unwrap();
         assert!(checked(4).is_err());
         assert!(checked(2).is_err());

@@ -52,7 +52,12 @@ impl World {
         let disks = self.stores.iter();
         let disks = disks.map(|(id, store)| (*id, store.disk.clone()));
         let checked_calls = (sane, eventual.held == 0);
-        self.switches.check_history(&running, &disks.collect(), &self.switched_ledger, checked_calls);
+        self.switches.check_history(
+            &running,
+            &disks.collect(),
+            &self.switched_ledger,
+            checked_calls,
+        );
         let looked = self.eventual.looked();
         eventual.entries = looked.entries;
         eventual.digests = looked.digests;

@@ -64,30 +64,30 @@ fn settle(state: &MetaState, attempt: u64, why: &str) -> SettleTarget {
 }
 
 /// Mode, target, attempt, settled attempt.
-fn where_it_is(row: &NamespaceRow) -> (i32, i32, u64, u64) {
+fn switch_state(row: &NamespaceRow) -> (i32, i32, u64, u64) {
     (row.mode, row.target, row.attempt, row.settled_attempt)
 }
 
 #[test]
 fn a_new_namespace_is_settled_in_its_mode() {
     let state = three();
-    assert_eq!(where_it_is(&row(&state)), (STRONG, STRONG, 0, 0));
+    assert_eq!(switch_state(&row(&state)), (STRONG, STRONG, 0, 0));
     let mut state = state;
     let create =
         raft::CreateNamespaceCommand { name: "cart".into(), mode: EVENTUAL, ..Default::default() };
     let (made, _) = state.create_namespace(&create).unwrap();
-    assert_eq!(where_it_is(&made), (EVENTUAL, EVENTUAL, 0, 0));
+    assert_eq!(switch_state(&made), (EVENTUAL, EVENTUAL, 0, 0));
 }
 
 #[test]
-fn a_switch_is_asked_for_and_ends() {
+fn a_requested_switch_completes() {
     let mut state = three();
     let (asked, rows) = state.set_target(&ask(EVENTUAL, &[])).unwrap();
-    assert_eq!(where_it_is(&asked), (STRONG, EVENTUAL, 1, 0));
+    assert_eq!(switch_state(&asked), (STRONG, EVENTUAL, 1, 0));
     assert_eq!((rows.len(), row(&state)), (1, asked));
     let command = settle(&state, 1, "");
     let (done, rows) = state.settle_target(&command).unwrap();
-    assert_eq!(where_it_is(&done), (EVENTUAL, EVENTUAL, 1, 1));
+    assert_eq!(switch_state(&done), (EVENTUAL, EVENTUAL, 1, 1));
     assert_eq!(rows.len(), 1);
     let end = done.last_switch.clone().unwrap();
     assert_eq!((end.attempt, end.from, end.to, end.done), (1, STRONG, EVENTUAL, true));
@@ -99,7 +99,7 @@ fn a_switch_is_asked_for_and_ends() {
 }
 
 #[test]
-fn what_is_in_force_is_no_switch() {
+fn requesting_the_current_mode_changes_nothing() {
     let mut state = three();
     let before = row(&state);
     for command in [ask(STRONG, &[]), ask(STRONG, &[3]), cancel()] {
@@ -109,7 +109,7 @@ fn what_is_in_force_is_no_switch() {
 }
 
 #[test]
-fn what_is_no_mode_and_what_is_no_namespace_is_refused() {
+fn unknown_modes_and_namespaces_are_rejected() {
     let mut state = three();
     for mode in [0, 3] {
         let error = state.set_target(&ask(mode, &[])).unwrap_err();
@@ -152,9 +152,9 @@ fn eventual() -> MetaState {
 fn a_larger_set_of_missing_stores_is_a_new_attempt_and_a_smaller_one_joins() {
     let mut state = eventual();
     let (asked, _) = state.set_target(&ask(STRONG, &[])).unwrap();
-    assert_eq!(where_it_is(&asked), (EVENTUAL, STRONG, 2, 1));
+    assert_eq!(switch_state(&asked), (EVENTUAL, STRONG, 2, 1));
     let (without, _) = state.set_target(&ask(STRONG, &[3, 3])).unwrap();
-    assert_eq!(where_it_is(&without), (EVENTUAL, STRONG, 3, 1));
+    assert_eq!(switch_state(&without), (EVENTUAL, STRONG, 3, 1));
     assert_eq!(without.accept_missing, [3]);
     for missing in [&[][..], &[3]] {
         let (again, rows) = state.set_target(&ask(STRONG, missing)).unwrap();
@@ -168,12 +168,12 @@ fn a_larger_set_of_missing_stores_is_a_new_attempt_and_a_smaller_one_joins() {
     assert!(state.settle_target(&command).unwrap().1.is_empty());
     let command = settle(&state, 3, "");
     let (done, _) = state.settle_target(&command).unwrap();
-    assert_eq!(where_it_is(&done), (STRONG, STRONG, 3, 3));
+    assert_eq!(switch_state(&done), (STRONG, STRONG, 3, 3));
     assert!(done.accept_missing.is_empty());
 }
 
 #[test]
-fn missing_stores_are_members_and_leave_a_majority_and_mean_nothing_on_the_way_to_eventual() {
+fn accept_missing_needs_members_a_majority_and_a_strong_target() {
     let mut state = eventual();
     let before = row(&state);
     for (mode, missing) in
@@ -193,7 +193,7 @@ fn a_cancelled_switch_is_undone_by_an_attempt_of_its_own() {
     let mut state = eventual();
     state.set_target(&ask(STRONG, &[3])).unwrap();
     let (back, _) = state.set_target(&cancel()).unwrap();
-    assert_eq!(where_it_is(&back), (EVENTUAL, EVENTUAL, 3, 1));
+    assert_eq!(switch_state(&back), (EVENTUAL, EVENTUAL, 3, 1));
     assert!(back.accept_missing.is_empty());
     let end = back.last_switch.clone().unwrap();
     assert_eq!((end.attempt, end.done, end.why.as_str()), (2, false, CANCELLED));
@@ -208,20 +208,20 @@ fn a_cancelled_switch_is_undone_by_an_attempt_of_its_own() {
     assert_eq!(error.metadata["to"], "strong");
     let command = settle(&state, 3, "");
     let (settled, _) = state.settle_target(&command).unwrap();
-    assert_eq!(where_it_is(&settled), (EVENTUAL, EVENTUAL, 3, 3));
+    assert_eq!(switch_state(&settled), (EVENTUAL, EVENTUAL, 3, 3));
     assert_eq!(settled.last_switch, back.last_switch);
     // The switch can now be requested again, as a new attempt.
     let (asked, _) = state.set_target(&ask(STRONG, &[])).unwrap();
-    assert_eq!(where_it_is(&asked), (EVENTUAL, STRONG, 4, 3));
+    assert_eq!(switch_state(&asked), (EVENTUAL, STRONG, 4, 3));
 }
 
 #[test]
-fn what_is_given_up_is_undone_and_that_is_never_given_up() {
+fn an_abort_rolls_back_and_the_rollback_cannot_be_aborted() {
     let mut state = eventual();
     state.set_target(&ask(STRONG, &[])).unwrap();
     let command = settle(&state, 2, "store 3 does not answer");
     let (back, _) = state.settle_target(&command).unwrap();
-    assert_eq!(where_it_is(&back), (EVENTUAL, EVENTUAL, 3, 1));
+    assert_eq!(switch_state(&back), (EVENTUAL, EVENTUAL, 3, 1));
     let end = back.last_switch.clone().unwrap();
     assert_eq!((end.attempt, end.from, end.to), (2, EVENTUAL, STRONG));
     assert_eq!((end.done, end.waiting_for), (false, vec![3]));
@@ -233,12 +233,12 @@ fn what_is_given_up_is_undone_and_that_is_never_given_up() {
 }
 
 #[test]
-fn what_turns_back_to_strong_may_leave_a_store_behind() {
+fn a_rollback_to_strong_may_leave_out_a_store() {
     let mut state = three();
     state.set_target(&ask(EVENTUAL, &[])).unwrap();
     state.set_target(&cancel()).unwrap();
     let (without, _) = state.set_target(&ask(STRONG, &[3])).unwrap();
-    assert_eq!(where_it_is(&without), (STRONG, STRONG, 3, 0));
+    assert_eq!(switch_state(&without), (STRONG, STRONG, 3, 0));
     assert!(being_undone(&without));
 }
 
@@ -247,7 +247,7 @@ fn vote(store_id: u32) -> ModeVote {
 }
 
 #[test]
-fn what_a_store_declares_first_is_no_vote() {
+fn a_first_declaration_is_not_a_vote() {
     let mut state = MetaState::default();
     state.init_cluster(&ClusterPlan {
         members: (1..=3).map(member).collect(),
@@ -257,7 +257,7 @@ fn what_a_store_declares_first_is_no_vote() {
     });
     for store in 1..=3 {
         let after = register(&mut state, store, Some(EVENTUAL));
-        assert_eq!(where_it_is(&after), (STRONG, STRONG, 0, 0));
+        assert_eq!(switch_state(&after), (STRONG, STRONG, 0, 0));
         assert!(after.votes.is_empty());
     }
     // Repeating a declaration, as every start does, is not a vote either.
@@ -274,12 +274,12 @@ fn the_last_vote_starts_the_switch() {
     assert_eq!(two.votes, [vote(1), vote(3)]);
     assert!(!is_switching(&two));
     let all = register(&mut state, 2, Some(EVENTUAL));
-    assert_eq!(where_it_is(&all), (STRONG, EVENTUAL, 1, 0));
+    assert_eq!(switch_state(&all), (STRONG, EVENTUAL, 1, 0));
     assert!(all.votes.is_empty());
 }
 
 #[test]
-fn a_declaration_that_is_added_counts_and_one_that_is_removed_or_agrees_takes_the_vote_back() {
+fn a_removed_or_agreeing_declaration_withdraws_the_vote() {
     let mut state = three();
     register(&mut state, 1, None);
     assert_eq!(register(&mut state, 1, Some(EVENTUAL)).votes, [vote(1)]);
@@ -321,12 +321,12 @@ fn a_store_alone_switches_with_its_own_vote() {
     });
     register(&mut state, 1, Some(STRONG));
     let after = register(&mut state, 1, Some(EVENTUAL));
-    assert_eq!(where_it_is(&after), (STRONG, EVENTUAL, 1, 0));
+    assert_eq!(switch_state(&after), (STRONG, EVENTUAL, 1, 0));
 }
 
 /// Reading the written rows back reproduces the in-memory state.
 #[test]
-fn the_rows_written_are_the_state_held() {
+fn written_rows_match_the_state() {
     let mut state = three();
     let mut read = state.clone();
     let commands = [ask(EVENTUAL, &[]), cancel()];
