@@ -373,7 +373,7 @@ impl Eventual {
         let after = read.after.as_ref();
         let after = after.map(|after| (Timestamp(after.stamp), &after.key[..]));
         let namespace = NamespaceId(read.namespace_id);
-        let judged = vector(&read.judged)
+        let already_checked = vector(&read.judged)
             .ok_or_else(|| Error::invalid("judged", "it contains an invalid store id"))?;
         // Reads from one snapshot, because rows move between the lists.
         let view = self.0.core.engine.snapshot();
@@ -388,7 +388,7 @@ impl Eventual {
             }
             let row = row?;
             page.last = Some(raft::ConflictPlace { stamp: row.stamp, key: row.key.clone() });
-            if row.key.starts_with(&read.prefix) && !conflicts::is_within(&row, &judged) {
+            if row.key.starts_with(&read.prefix) && !conflicts::is_within(&row, &already_checked) {
                 bytes += row.encoded_len();
                 page.rows.push(row);
             }

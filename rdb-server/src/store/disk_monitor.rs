@@ -42,7 +42,7 @@ impl StoreCore {
             manager: self.manager.clone(),
             committer: self.committer.clone(),
             reserve: self.manager.context().reserve.clone(),
-            judge: SpaceMonitor::default(),
+            monitor: SpaceMonitor::default(),
             last_logged: (Level::Normal, false),
             hold_after: Instant::now(),
             stuck_since: None,
@@ -85,7 +85,7 @@ struct Watch {
     manager: Arc<PeerManager>,
     committer: Committer,
     reserve: Arc<dyn Reserve>,
-    judge: SpaceMonitor,
+    monitor: SpaceMonitor,
     /// The level and stall state that were last logged.
     last_logged: (Level, bool),
     hold_after: Instant,
@@ -111,7 +111,7 @@ impl Watch {
             return;
         }
         let stalled = self.committer.is_stalled();
-        let (level, act) = self.judge.look(space, held, stalled, context.reserve_bytes);
+        let (level, act) = self.monitor.look(space, held, stalled, context.reserve_bytes);
         context.disk_levels.set_own(level, stalled);
         self.tell(level, stalled, space, held);
         self.check_stuck_writes(stalled, space);

@@ -110,8 +110,8 @@ impl EventualLedger {
     }
 
     /// Runs a check against the history of all writes.
-    pub fn with_writes<T>(&self, judge: impl FnOnce(&Writes) -> T) -> T {
-        judge(&self.shared.lock().writes)
+    pub fn with_writes<T>(&self, check: impl FnOnce(&Writes) -> T) -> T {
+        check(&self.shared.lock().writes)
     }
 
     /// Checks the keys that sessions did not find against the complete history.

@@ -86,7 +86,7 @@ pub enum Fault {
         nth: usize,
     },
     /// Restores the store's disk from a copy made before the corruption, and restarts the store.
-    Mend(StoreId),
+    Repair(StoreId),
     /// Steps the wall clock by this many milliseconds. The store adopts it at its next start, or when a majority
     /// agrees.
     ClockJump(StoreId, i64),
@@ -242,7 +242,7 @@ pub fn plan(seed: u64, stores: &[StoreId], from_ms: u64, until_ms: u64) -> Vec<P
         // Schedule the end of each lasting fault, regardless of the faults in between.
         let end = match &fault {
             Fault::Full(store, true) => Some(Fault::Full(*store, false)),
-            Fault::FlipBit { store, .. } => Some(Fault::Mend(*store)),
+            Fault::FlipBit { store, .. } => Some(Fault::Repair(*store)),
             Fault::SlowDisk(store, us) if *us > 2_000 => Some(Fault::SlowDisk(*store, 900)),
             Fault::Cuts(shape, _) if *shape != Shape::Whole => {
                 Some(Fault::Cuts(Shape::Whole, BTreeSet::new()))
@@ -560,7 +560,7 @@ mod tests {
             "FailSync",
             "FlipBit",
             "Full",
-            "Mend",
+            "Repair",
             "SlowDisk",
             "Switch",
             "Weather",

@@ -150,10 +150,10 @@ impl SwitchedLedger {
     }
 
     /// Runs a check against the history of all clients.
-    pub fn with<T>(&self, judge: impl FnOnce(&[Acked], &Writes, &[Served]) -> T) -> T {
+    pub fn with<T>(&self, check: impl FnOnce(&[Acked], &Writes, &[Served]) -> T) -> T {
         let mut shared = self.shared.lock();
         shared.drop_ambiguous_swaps();
-        judge(&shared.acked, &shared.writes, &shared.calls)
+        check(&shared.acked, &shared.writes, &shared.calls)
     }
 
     /// Returns the distinct receipts.

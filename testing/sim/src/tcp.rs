@@ -308,7 +308,7 @@ impl World {
             }
             Fault::OneWay(from, to) => sim.partition_oneway(from.as_str(), to.as_str()),
             Fault::Hold(links) => links.iter().for_each(|(a, b)| sim.hold(a.as_str(), b.as_str())),
-            Fault::Mend => self.repair(sim),
+            Fault::Repair => self.repair(sim),
             Fault::Latency(most_ms) => {
                 sim.set_max_message_latency(Duration::from_millis(*most_ms));
             }

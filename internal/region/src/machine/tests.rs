@@ -100,7 +100,7 @@ async fn the_log_is_not_compacted_while_a_snapshot_is_in_flight() {
     second(19).await;
     assert!(!transfers.take_deferred_compaction());
     second(1).await;
-    assert!(transfers.take_deferred_compaction() && !transfers.is_owed());
+    assert!(transfers.take_deferred_compaction() && !transfers.take_deferred_compaction());
     assert!(machine.may_compact_log(false));
     // An abandoned transfer no longer holds the log.
     let transfer = frozen.snapshots_in_flight().begin();

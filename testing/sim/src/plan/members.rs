@@ -43,8 +43,11 @@ pub fn plan_with_changes(seed: u64, stores: u64, from_ms: u64, until_ms: u64) ->
     let positions: Vec<StoreId> = (1..=stores + 1).filter_map(StoreId::new).collect();
     let mut planned = plan(seed, &positions, from_ms, until_ms);
     planned.retain(|it| {
-        use Fault::{ClockDrift, ClockJump, Declare, FlipBit, Mend};
-        !matches!(it.fault, ClockJump(..) | ClockDrift(..) | FlipBit { .. } | Mend(_) | Declare(..))
+        use Fault::{ClockDrift, ClockJump, Declare, FlipBit, Repair};
+        !matches!(
+            it.fault,
+            ClockJump(..) | ClockDrift(..) | FlipBit { .. } | Repair(_) | Declare(..)
+        )
     });
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x3e3be5);
     // In half of the runs no store is abandoned, so no write may be lost.
@@ -121,7 +124,7 @@ impl Fault {
             | Fault::FailSync(store)
             | Fault::Full(store, _)
             | Fault::SlowDisk(store, _)
-            | Fault::Mend(store)
+            | Fault::Repair(store)
             | Fault::ClockJump(store, _)
             | Fault::ClockDrift(store, _)
             | Fault::Clog(store, _)

@@ -17,7 +17,7 @@ pub enum Fault {
     /// Holds the traffic between each pair until the links are healed.
     Hold(Vec<(String, String)>),
     /// Heals every link, and delivers the held traffic.
-    Mend,
+    Repair,
     /// Sets the maximum latency, in milliseconds.
     Latency(u64),
     /// Kills a store's process. Its sockets close, and its disk keeps everything.
@@ -73,7 +73,7 @@ pub fn plan(
         }
         let fault = fault(&mut rng, stores, clients);
         let end = match &fault {
-            Fault::Partition(_) | Fault::OneWay(..) | Fault::Hold(_) => Some(Fault::Mend),
+            Fault::Partition(_) | Fault::OneWay(..) | Fault::Hold(_) => Some(Fault::Repair),
             Fault::Latency(_) => Some(Fault::Latency(HEALTHY_LATENCY_MS)),
             _ => None,
         };
@@ -140,7 +140,7 @@ mod tests {
             let name = format!("{:?}", planned.fault);
             name.split(['(', ' ']).next().unwrap_or_default().to_owned()
         });
-        let kinds = ["Hold", "Kill", "Latency", "Mend", "OneWay", "Partition", "PowerCut"];
+        let kinds = ["Hold", "Kill", "Latency", "OneWay", "Partition", "PowerCut", "Repair"];
         assert_eq!(all.collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>(), kinds);
     }
 }

@@ -69,7 +69,7 @@ impl World {
                     self.switches.damaged(store.id);
                 }
             }
-            Fault::Mend(id) => self.repair(*id).await,
+            Fault::Repair(id) => self.repair(*id).await,
             Fault::ClockJump(id, by_ms) => {
                 // A smaller jump holds no stream. The threshold is twice the allowed skew.
                 if by_ms.unsigned_abs() > 1_000 {
