@@ -14,6 +14,9 @@ step() { printf '\nverify: %s\n' "$*"; }
 step formatting
 cargo fmt --all --check
 
+step vocabulary
+scripts/check-vocabulary.sh
+
 step "shell scripts"
 if have shellcheck; then
   shellcheck --external-sources --severity=warning .ci/run scripts/*.sh deploy/debian/{postinst,postrm,prerm}
