@@ -8,7 +8,7 @@
 # features and recompile them. Release builds all select the same three packages, to leave out test-only features.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release install up down demo test verify fix bench bench-heal openapi api-check upgrade-check
+.PHONY: help setup build release install uninstall up down demo test verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short fuzz deb deb-test clean
 
 PREFIX ?= $(HOME)/.local
@@ -40,6 +40,9 @@ release: ## build optimized rdb-server and flaredb in target/release
 install: release ## install both in PREFIX/bin (default ~/.local/bin; honors DESTDIR)
 	mkdir -p "$(bindir)"
 	install -m 755 "$(release_bin)/rdb-server" "$(release_bin)/flaredb" "$(bindir)"
+
+uninstall: ## remove both from PREFIX/bin; data directories stay
+	rm -f "$(bindir)/rdb-server" "$(bindir)/flaredb"
 
 up: build ## start one unoptimized store in the background, with data in ./data
 	scripts/up.sh
