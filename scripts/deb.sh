@@ -74,5 +74,8 @@ gzip -9 --no-name "$files"/man/* "$files/third-party-licences"
 # The same commit gives the same package.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
-# Its last line is where the package is.
-CARGO_TARGET_DIR=$package cargo deb --package rdb-server --no-build --locked --output "${1:-$target/debian/}" "${@:2}"
+# In Debian's order, only a tilde puts 0.3.0~dev before 0.3.0.
+read -r _ version _ < <("$files/rdb-server" --version)
+# The last line of its output is the package's path.
+CARGO_TARGET_DIR=$package cargo deb --package rdb-server --no-build --locked --deb-version "${version/-/\~}-1" \
+  --output "${1:-$target/debian/}" "${@:2}"
