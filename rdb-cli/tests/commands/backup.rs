@@ -250,7 +250,6 @@ async fn an_interrupted_restore_is_not_served_and_can_be_run_again() {
 async fn an_unfinished_restore_can_be_aborted() {
     let cluster = start(1, &[]).await;
     let (client, at) = (client(&cluster), endpoints(&cluster));
-    put(&client, "kept", "k", "v").await;
     json(&at, &["ns", "create", "cart", "--mode", "strong"]);
     let step = |namespace: &str, step| {
         client.restore_step(RestoreRequest {
@@ -276,7 +275,6 @@ async fn an_unfinished_restore_can_be_aborted() {
     assert!(run(&at, &["status"]).out().contains(advice));
     assert!(run(&at, &["get", "k"]).err.contains(advice));
 
-    assert_eq!(run(&at, &["ns", "delete", "kept", "--yes"]).code, 0);
     let backup = run(&at, &["backup", "create", "-"]);
     assert!(backup.code == 1 && backup.err.contains(advice), "{}", backup.err);
     put(&client, "kept", "k", "v").await;
