@@ -195,6 +195,13 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
             delete_soon(&store, number).await;
         }
         assert_found(&store, 20).await;
+        // A flush or a compaction may have freed enough space for puts by now.
+        eventually(RECOVERY_TIMEOUT, "the disk is full again", async || {
+            Filler::take_all(&disk);
+            let level = metric(&cluster, 0, "flaredb_storage_room_level").await;
+            rdb_testkit::wait::ensure(level >= 1.0, level)
+        })
+        .await;
         assert_no_space(&put(&store, written).await.unwrap_err());
         assert_alive(&mut cluster);
 

@@ -71,10 +71,10 @@ impl Filler {
         Filler(path)
     }
 
-    /// Fills all remaining space.
+    /// Fills all remaining space. A second call extends the same file.
     pub(crate) fn take_all(disk: &Path) -> Filler {
         let path = disk.join("filler");
-        let mut file = File::create(&path).unwrap();
+        let mut file = File::options().create(true).append(true).open(&path).unwrap();
         for size in [1 << 20, 4096] {
             while file.write_all(&vec![1; size]).is_ok() {}
         }
