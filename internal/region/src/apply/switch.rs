@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - The cost of a step does not depend on the number of records, which stay in place.
-//! - A replica applies a seal only if it passes [`switching::may_go_on`]. Otherwise it first resyncs from a
+//! - A replica applies a seal only if it passes [`switching::check_can_seal`]. Otherwise it first resyncs from a
 //!   snapshot.
 
 use super::{Applier, done, newer, not_installed, refuse};
