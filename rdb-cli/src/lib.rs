@@ -1,6 +1,7 @@
 //! `flaredb`, the FlareDB command-line client.
 //!
-//! `args` defines the global flags, and `cmd` has one file per command.
+//! `cli` parses the command line and dispatches to `cmd`, which has one file per command. `args` defines the
+//! global flags.
 //!
 //! Invariants:
 //! - Only data goes to stdout.
@@ -8,6 +9,7 @@
 //! - A closed pipe (`flaredb scan | head`) is not a failure.
 
 mod args;
+mod cli;
 mod cmd;
 mod demo;
 mod exit;
@@ -25,10 +27,10 @@ pub fn main() -> ExitCode {
     if std::env::args_os().next().is_some_and(|name| name == supervisor::NAME) {
         return supervisor::main();
     }
-    let args = args::Args::of_process();
+    let args = cli::Args::of_process();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return exit::report(&exit::Error::io("cannot start", &error)),
     };
-    runtime.block_on(cmd::run(args)).unwrap_or_else(|error| exit::report(&error))
+    runtime.block_on(cli::run(args)).unwrap_or_else(|error| exit::report(&error))
 }

@@ -1,9 +1,8 @@
 //! `flaredb completion SHELL`
 
-use crate::args::Args as CommandLine;
 use crate::exit::Error;
 use crate::output;
-use clap::{Args, Command, CommandFactory, ValueEnum, ValueHint};
+use clap::{Args, Command, ValueEnum, ValueHint};
 use std::process::ExitCode;
 
 /// Arguments of `completion`.
@@ -20,9 +19,9 @@ enum Shell {
 }
 
 impl Completion {
-    pub(crate) fn run(&self) -> Result<ExitCode, Error> {
+    pub(crate) fn run(&self, flaredb: Command) -> Result<ExitCode, Error> {
         let mut script = Vec::new();
-        let mut command = complete_files_only_for_paths(CommandLine::command());
+        let mut command = complete_files_only_for_paths(flaredb);
         let generator = match self.shell {
             Shell::Bash => clap_complete::Shell::Bash,
             Shell::Zsh => clap_complete::Shell::Zsh,

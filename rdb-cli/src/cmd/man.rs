@@ -1,6 +1,5 @@
 //! `flaredb man DIR`: generates the manual pages of both programs from their help, for `make deb`.
 
-use crate::args::Args as CommandLine;
 use crate::exit::Error;
 use clap::{Args, Command, CommandFactory};
 use std::path::PathBuf;
@@ -14,10 +13,10 @@ pub(crate) struct Man {
 }
 
 impl Man {
-    pub(crate) fn run(&self) -> Result<ExitCode, Error> {
+    pub(crate) fn run(&self, flaredb: Command) -> Result<ExitCode, Error> {
         let write = || {
             std::fs::create_dir_all(&self.dir)?;
-            for command in [CommandLine::command(), rdb_server::config::Cli::command()] {
+            for command in [flaredb, rdb_server::config::Cli::command()] {
                 clap_mangen::generate_to(indent_list_items(command), &self.dir)?;
             }
             Ok(())

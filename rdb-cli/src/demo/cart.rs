@@ -1,7 +1,6 @@
 //! Writes to the eventual namespace on both sides of a partition, and observes convergence.
 
-use super::cluster::Cluster;
-use super::scenario::TIMEOUT;
+use super::cluster::{Cluster, TIMEOUT};
 use super::screen::{Screen, grouped, spent};
 use crate::cmd::verify::compare::{self, Comparison};
 use crate::cmd::verify::hexadecimal;

@@ -19,6 +19,9 @@ use std::time::Duration;
 
 pub(super) const STORES: u16 = 3;
 
+/// The timeout for anything that the cluster does on its own, such as an election.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The seed has no effect: the demo only partitions links, and never drops or delays messages at random.
 const SEED: u64 = 1;
 

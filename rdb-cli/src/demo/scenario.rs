@@ -2,7 +2,7 @@
 
 use super::cart::{self, Cart, Side};
 use super::checks::{Digests, Evidence};
-use super::cluster::Cluster;
+use super::cluster::{Cluster, TIMEOUT};
 use super::failed;
 use super::load::{self, CLIENTS, NAMESPACE};
 use super::partition::{self, Isolated};
@@ -29,9 +29,6 @@ const RECORD_BYTES: usize = 256;
 const RECORD_PREFIX: &str = "record/";
 /// The number of concurrent writers that load them.
 const LOADERS: usize = 256;
-
-/// The timeout for anything that the cluster does on its own, such as an election.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs all steps, with `phase` of load between events, and returns the evidence to check.
 pub(super) async fn run(

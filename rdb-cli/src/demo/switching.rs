@@ -4,8 +4,7 @@
 //! receipt until the switch back begins, so its whole history must be linearizable.
 
 use super::cart::{self, NAMESPACE};
-use super::cluster::Cluster;
-use super::scenario::TIMEOUT;
+use super::cluster::{Cluster, TIMEOUT};
 use super::screen::{Screen, grouped, spent};
 use super::{failed, load};
 use crate::exit::Error;

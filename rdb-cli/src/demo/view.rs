@@ -1,7 +1,6 @@
 //! Extracts the leader, replica progress and digests from a cluster status.
 
-use super::cluster::Cluster;
-use super::scenario::TIMEOUT;
+use super::cluster::{Cluster, TIMEOUT};
 use rdb_client::Client;
 use rdb_client::proto::admin::ClusterStatusResponse;
 use rdb_client::proto::raft::{NamespaceReport, RegionReport};

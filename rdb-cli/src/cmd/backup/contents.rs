@@ -175,8 +175,9 @@ impl Contents {
 
 #[cfg(test)]
 mod tests {
-    use super::super::format::Encoder;
+    use super::super::format::{Encoder, MAGIC};
     use super::*;
+    use prost::Message;
     use rdb_proto::backup::{Block, Record, Records};
 
     fn blocks() -> Vec<Kind> {
@@ -244,5 +245,29 @@ mod tests {
     fn a_newer_format_is_named() {
         let error = Contents::read(&b"FLAREBAK\0\0\0\x02"[..]).unwrap_err();
         assert!(error.contains("format version 2"), "{error}");
+    }
+
+    /// Mutates a file, and the blocks inside valid frames, which the checksums would otherwise shield.
+    #[test]
+    fn fuzz_backup_files() {
+        let file = include_bytes!("../../../tests/fixtures/format-1.backup");
+        let (mut decoder, mut blocks) = (Decoder::new(&file[..]).unwrap(), Vec::new());
+        while let Some(kind) = decoder.next().unwrap() {
+            blocks.extend(Block { kind: Some(kind) }.encode_length_delimited_to_vec());
+        }
+        rdb_testkit::fuzz::fuzz(&[file.to_vec(), blocks], |mut input| {
+            let (mut encoder, mut framed) = (Encoder::default(), Vec::new());
+            if input.starts_with(MAGIC) {
+                framed = input.to_vec();
+            }
+            while !input.starts_with(MAGIC) && !input.is_empty() {
+                framed.extend(
+                    encoder.encode(&Block::decode_length_delimited(&mut input).ok()?).unwrap(),
+                );
+            }
+            let contents = Contents::read(&framed[..]).ok()?;
+            assert!(!contents.text().contains('\x1b') && contents.json().is_object());
+            Some(())
+        });
     }
 }

@@ -108,33 +108,3 @@ impl<R: Read> Decoder<R> {
         format!("it is incomplete: it ends inside a block, at byte {}", self.offset)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::super::contents::Contents;
-    use super::*;
-
-    /// Mutates a file, and the blocks inside valid frames, which the checksums would otherwise shield.
-    #[test]
-    fn fuzz_backup_files() {
-        let file = include_bytes!("../../../tests/fixtures/format-1.backup");
-        let (mut decoder, mut blocks) = (Decoder::new(&file[..]).unwrap(), Vec::new());
-        while let Some(kind) = decoder.next().unwrap() {
-            blocks.extend(Block { kind: Some(kind) }.encode_length_delimited_to_vec());
-        }
-        rdb_testkit::fuzz::fuzz(&[file.to_vec(), blocks], |mut input| {
-            let (mut encoder, mut framed) = (Encoder::default(), Vec::new());
-            if input.starts_with(MAGIC) {
-                framed = input.to_vec();
-            }
-            while !input.starts_with(MAGIC) && !input.is_empty() {
-                framed.extend(
-                    encoder.encode(&Block::decode_length_delimited(&mut input).ok()?).unwrap(),
-                );
-            }
-            let contents = Contents::read(&framed[..]).ok()?;
-            assert!(!contents.text().contains('\x1b') && contents.json().is_object());
-            Some(())
-        });
-    }
-}
