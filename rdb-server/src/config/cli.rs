@@ -1,18 +1,12 @@
-//! The flags of `rdb-server` and the keys that they set.
+//! The flags of `rdb-server` and their help. The table in `keys` maps each key to its flag.
 //!
-//! Values stay as text here, so they are validated and reported together with those of the file. A
-//! test checks that every key has a flag or appears in `--help`.
+//! Values stay as text here, so they are validated and reported together with those of the file.
 
 use std::path::PathBuf;
 
 use clap::Parser;
 
-use super::domain::is_namespace_name;
-use super::env::peer;
-use super::error::Origin;
-use super::keys::{self, NAMESPACES};
-use super::layer::{Layer, Target, illegal_name};
-use super::value::{Value, bad};
+use super::value::Value;
 
 /// A FlareDB store: one server process with one data directory.
 ///
@@ -249,127 +243,26 @@ Example:
     --peer 1=127.0.0.1:50051 --peer 2=127.0.0.1:50052 --peer 3=127.0.0.1:50053 \\
     --namespace-mode logs=eventual";
 
-impl Cli {
-    /// The flags that each set one key, as (flag, section, key, given value).
-    #[rustfmt::skip]
-    pub(crate) fn single_flags(&self) -> [(&'static str, &'static str, &'static str, Option<&str>); 48] {
-        [
-            ("--store-id", "store", "id", self.store_id.as_deref()),
-            ("--addr", "store", "addr", self.addr.as_deref()),
-            ("--http-addr", "store", "http_addr", self.http_addr.as_deref()),
-            ("--advertise-addr", "store", "advertise_addr", self.advertise_addr.as_deref()),
-            ("--data-dir", "store", "data_dir", self.data_dir.as_deref()),
-            ("--engine", "store", "engine", self.engine.as_deref()),
-            ("--shutdown-delay", "store", "shutdown_delay", self.shutdown_delay.as_deref()),
-            ("--cluster-name", "cluster", "name", self.cluster_name.as_deref()),
-            ("--join", "cluster", "join", self.join.as_deref()),
-            ("--replace", "cluster", "replace", self.replace.as_deref()),
-            ("--non-voting", "cluster", "non_voting", self.non_voting.then_some("true")),
-            ("--separate-from", "cluster", "separate_from", self.separate_from.as_deref()),
-            ("--tls-ca", "tls", "ca", self.tls_ca.as_deref()),
-            ("--tls-cert", "tls", "cert", self.tls_cert.as_deref()),
-            ("--tls-key", "tls", "key", self.tls_key.as_deref()),
-            ("--root-token-file", "auth", "root_token_file", self.root_token_file.as_deref()),
-            ("--max-grant-age", "auth", "max_grant_age", self.max_grant_age.as_deref()),
-            ("--audit-file", "audit", "file", self.audit_file.as_deref()),
-            ("--allowed-hosts", "http", "allowed_hosts", self.allowed_hosts.as_deref()),
-            ("--resp-addr", "resp", "addr", self.resp_addr.as_deref()),
-            ("--script-timeout", "resp", "script_timeout", self.script_timeout.as_deref()),
-            ("--default-mode", "consistency", "default_mode", self.default_mode.as_deref()),
-            ("--quorum-timeout", "consistency", "quorum_timeout", self.quorum_timeout.as_deref()),
-            ("--request-timeout", "consistency", "request_timeout", self.request_timeout.as_deref()),
-            ("--switch-timeout", "consistency", "switch_timeout", self.switch_timeout.as_deref()),
-            ("--seal-timeout", "consistency", "seal_timeout", self.seal_timeout.as_deref()),
-            ("--mismatch-after", "consistency", "mismatch_after", self.mismatch_after.as_deref()),
-            ("--max-clock-skew", "consistency", "max_clock_skew", self.max_clock_skew.as_deref()),
-            ("--request-id-retention", "consistency", "request_id_retention", self.request_id_retention.as_deref()),
-            ("--auto-create", "consistency", "auto_create", self.auto_create.as_deref()),
-            ("--heartbeat", "raft", "heartbeat", self.heartbeat.as_deref()),
-            ("--election-min", "raft", "election_min", self.election_min.as_deref()),
-            ("--election-max", "raft", "election_max", self.election_max.as_deref()),
-            ("--snapshot-after", "raft", "snapshot_after", self.snapshot_after.as_deref()),
-            ("--max-batch", "raft", "max_batch", self.max_batch.as_deref()),
-            ("--memory", "storage", "memory", self.memory.as_deref()),
-            ("--reserve", "storage", "reserve", self.reserve.as_deref()),
-            ("--scrub-interval", "storage", "scrub_interval", self.scrub_interval.as_deref()),
-            ("--scrub-rate", "storage", "scrub_rate", self.scrub_rate.as_deref()),
-            ("--max-key", "limits", "max_key", self.max_key.as_deref()),
-            ("--max-value", "limits", "max_value", self.max_value.as_deref()),
-            ("--max-request", "limits", "max_request", self.max_request.as_deref()),
-            ("--max-inflight", "limits", "max_inflight", self.max_inflight.as_deref()),
-            ("--max-connections", "limits", "max_connections", self.max_connections.as_deref()),
-            ("--origin-log", "limits", "origin_log", self.origin_log.as_deref()),
-            ("--watch-history", "limits", "watch_history", self.watch_history.as_deref()),
-            ("--log-level", "log", "level", self.log_level.as_deref()),
-            ("--log-format", "log", "format", self.log_format.as_deref()),
-        ]
-    }
+/// The type of a field of [`Cli`] that sets a key.
+pub(super) trait Flag {
+    /// The raw value, or `None` if the flag was not given.
+    fn value(&self) -> Option<Value>;
+}
 
-    /// Converts the flags to a configuration layer.
-    pub(crate) fn layer(&self) -> Layer {
-        let mut layer = Layer::default();
-        for (flag, section, key, value) in self.single_flags() {
-            if let (Some(value), Some(row)) = (value, keys::find(section, key)) {
-                layer.set(
-                    Target::Key(row),
-                    Value::Bare(value.to_owned()),
-                    Origin::Flag(flag.to_owned()),
-                );
-            }
-        }
-        for entry in &self.peers {
-            peer(&mut layer, typed("--peer", entry), entry);
-        }
-        if let (false, Some(row)) =
-            (self.bootstrap_split.is_empty(), keys::find("cluster", "bootstrap_split"))
-        {
-            let splits = self.bootstrap_split.iter().cloned().map(Value::Bare).collect();
-            layer.set(
-                Target::Key(row),
-                Value::List(splits),
-                Origin::Flag("--bootstrap-split".to_owned()),
-            );
-        }
-        if let (false, Some(row)) = (self.resp_db.is_empty(), keys::find("resp", "databases")) {
-            layer.set(
-                Target::Key(row),
-                Value::Bare(self.resp_db.join(",")),
-                Origin::Flag("--resp-db".to_owned()),
-            );
-        }
-        for entry in &self.namespace_mode {
-            namespace_mode(&mut layer, typed("--namespace-mode", entry), entry);
-        }
-        layer
+impl Flag for Option<String> {
+    fn value(&self) -> Option<Value> {
+        self.clone().map(Value::Bare)
     }
 }
 
-/// The origin of a repeatable flag. It includes the value, to identify the occurrence.
-fn typed(flag: &str, value: &str) -> Origin {
-    const SHOWN_CHARS: usize = 100;
-    let shown: String = value.chars().filter(|c| !c.is_control()).take(SHOWN_CHARS).collect();
-    Origin::Flag(format!("{flag} {shown}"))
+impl Flag for bool {
+    fn value(&self) -> Option<Value> {
+        self.then(|| Value::Bare("true".to_owned()))
+    }
 }
 
-/// One `NAME=MODE`.
-fn namespace_mode(layer: &mut Layer, origin: Origin, entry: &str) {
-    match (
-        entry.split_once('=').map(|(name, mode)| (name.trim(), mode)),
-        keys::find_namespace_key("mode"),
-    ) {
-        (Some((name, _)), _) if !is_namespace_name(name) => {
-            layer.error(origin, keys::namespace_path(name, ""), illegal_name(name));
-        }
-        (Some((name, mode)), Some(row)) => {
-            layer.set(
-                Target::NamespaceKey(name.to_owned(), row),
-                Value::Bare(mode.to_owned()),
-                origin,
-            );
-        }
-        (None, _) | (_, None) => {
-            let problem = bad(entry, "a namespace and its mode (NAME=MODE, such as logs=eventual)");
-            layer.error(origin, NAMESPACES, problem);
-        }
+impl Flag for Vec<String> {
+    fn value(&self) -> Option<Value> {
+        (!self.is_empty()).then(|| Value::List(self.iter().cloned().map(Value::Bare).collect()))
     }
 }

@@ -1,7 +1,7 @@
-//! The table of keys, with their types, ranges and reload behaviour.
+//! The table of keys, with their types, ranges, flags and reload behaviour.
 //!
 //! Every schema field has exactly one row, except the maps `cluster.peers` and `namespaces`.
-//! Parsing, printing and reloading all use that row, so they cannot disagree.
+//! Flags, parsing, printing and reloading all use that row, so they cannot disagree.
 //!
 //! Mark a row [`Reload::Live`] only if the server reads the value again on each use.
 
@@ -11,6 +11,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::cli::{Cli, Flag};
 use super::domain::{Mode, STORE_IDS, parse_durability, parse_mode};
 use super::error::Problem;
 use super::schema::{Config, EngineKind, LogFormat, NamespaceConfig};
@@ -32,6 +33,10 @@ pub(crate) struct Key<T: 'static> {
     pub(crate) section: &'static str,
     pub(crate) name: &'static str,
     pub(crate) reload: Reload,
+    /// The field of [`Cli`] that sets the key; empty for a key of a namespace.
+    pub(crate) flag: &'static str,
+    /// The value of that flag, if it was given.
+    pub(crate) flag_value: fn(&Cli) -> Option<Value>,
     /// Reads `value` and stores it.
     pub(crate) set: fn(&mut T, &Value) -> Result<(), Problem>,
     /// The value as a TOML literal; `None` where it is not set and has no default.
@@ -88,13 +93,19 @@ pub(crate) const LARGEST_KEY: ByteSize = MIB;
 const LARGEST_VALUE: ByteSize = ByteSize::from_mib(12);
 const TIB: ByteSize = ByteSize::from_mib(1024 * 1024);
 
-/// Defines a row: the field, its reload behaviour, its parser and its formatter.
+/// Defines a row: the field, its reload behaviour, its parser and its formatter. `as` names the
+/// flag, if its name differs from the field's.
 macro_rules! key {
-    ($section:ident.$field:ident, $reload:ident, $read:expr, $show:expr) => {
+    ($section:ident.$field:ident, $($rest:tt)*) => {
+        key!($section.$field as $field, $($rest)*)
+    };
+    ($section:ident.$field:ident as $flag:ident, $reload:ident, $read:expr, $show:expr) => {
         Key {
             section: stringify!($section),
             name: stringify!($field),
             reload: Reload::$reload,
+            flag: stringify!($flag),
+            flag_value: |cli: &Cli| cli.$flag.value(),
             set: |config: &mut Config, value: &Value| {
                 config.$section.$field = $read(value)?;
                 Ok(())
@@ -114,6 +125,8 @@ macro_rules! namespace_key {
             section: "",
             name: stringify!($field),
             reload: Reload::Live,
+            flag: "",
+            flag_value: |_| None,
             set: |namespace: &mut NamespaceConfig, value: &Value| {
                 namespace.$field = $read(value)?;
                 Ok(())
@@ -128,7 +141,7 @@ macro_rules! namespace_key {
 
 /// All keys except the maps, in the order of the documentation.
 pub(crate) static KEYS: &[Key<Config>] = &[
-    key!(store.id, Restart, store_id, bare),
+    key!(store.id as store_id, Restart, store_id, bare),
     key!(store.addr, Restart, Value::socket_addr, text),
     key!(store.http_addr, Restart, Value::socket_addr, text),
     key!(store.advertise_addr, Restart, |v: &Value| v.host_port().map(Some), optional_text),
@@ -146,7 +159,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         |v: &Value| v.duration(Duration::ZERO..=MINUTE),
         duration
     ),
-    key!(cluster.name, Restart, Value::name, text),
+    key!(cluster.name as cluster_name, Restart, Value::name, text),
     key!(cluster.join, Restart, Value::host_ports, list),
     key!(cluster.replace, Restart, |v: &Value| store_id(v).map(Some), |id: &Option<u16>| id
         .as_ref()
@@ -184,19 +197,23 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(limits.max_connections, Restart, |v: &Value| v.integer(1..=1_000_000), bare),
     key!(limits.origin_log, Live, |v: &Value| v.size(KIB..=TIB), text),
     key!(limits.watch_history, Restart, |v: &Value| v.integer(1..=100_000_000), bare),
-    key!(tls.ca, Restart, optional_file, file),
-    key!(tls.cert, Restart, optional_file, file),
-    key!(tls.key, Restart, optional_file, file),
+    key!(tls.ca as tls_ca, Restart, optional_file, file),
+    key!(tls.cert as tls_cert, Restart, optional_file, file),
+    key!(tls.key as tls_key, Restart, optional_file, file),
     key!(auth.root_token_file, Restart, optional_file, file),
     key!(auth.max_grant_age, Live, max_grant_age, duration),
-    key!(audit.file, Restart, optional_file, file),
+    key!(audit.file as audit_file, Restart, optional_file, file),
     key!(http.allowed_hosts, Live, Value::hosts, list),
-    key!(resp.addr, Restart, |v: &Value| v.socket_addr().map(Some), optional_text),
-    key!(resp.databases, Live, Value::databases, databases),
+    key!(resp.addr as resp_addr, Restart, |v: &Value| v.socket_addr().map(Some), optional_text),
+    Key {
+        // Each `--resp-db` may itself be a comma-separated list.
+        flag_value: |cli| (!cli.resp_db.is_empty()).then(|| Value::Bare(cli.resp_db.join(","))),
+        ..key!(resp.databases as resp_db, Live, Value::databases, databases)
+    },
     key!(resp.script_timeout, Live, |v: &Value| v.duration(MS..=MINUTE), duration),
-    key!(log.level, Live, Value::log_level, text),
+    key!(log.level as log_level, Live, Value::log_level, text),
     key!(
-        log.format,
+        log.format as log_format,
         Restart,
         |v: &Value| v.word(LogFormat::parse, "a log format (text or json)"),
         text

@@ -6,7 +6,7 @@
 //! ```text
 //! file.rs (+ outline.rs) ┐
 //! env.rs                 ├─> settings ──> layer.rs ──> host.rs ──> check.rs ──> Config (schema.rs)
-//! cli.rs                 ┘   one row each of keys.rs; value.rs and units.rs read the values
+//! flags.rs (+ cli.rs)    ┘   one row each of keys.rs; value.rs and units.rs read the values
 //! ```
 //!
 //! Invariants:
@@ -22,6 +22,7 @@ mod domain;
 mod env;
 mod error;
 mod file;
+mod flags;
 mod host;
 mod keys;
 mod layer;
@@ -112,7 +113,7 @@ pub fn load_on<T: AsRef<[u8]>>(
         });
     }
     builder.apply(env::read(&variables));
-    builder.apply(cli.layer());
+    builder.apply(flags::read(cli));
     host::resolve(&mut builder, host);
     check::check(&mut builder);
 
