@@ -48,10 +48,15 @@ pub mod peer;
 #[doc(hidden)]
 pub mod store;
 
-/// The JSON form of transactions, for `flaredb txn`.
+/// The JSON types of the HTTP API that `flaredb` also uses.
 #[doc(hidden)]
-pub mod txn_json {
-    pub use crate::frontend::http::types::txn::{parse, render};
+pub mod json {
+    pub use crate::frontend::http::types::conflicts::{Conflict, Dismissed, Restored};
+    pub use crate::frontend::http::types::kv::{Change, Entry, Receipt};
+    pub use crate::frontend::http::types::members::Member;
+    pub use crate::frontend::http::types::modes::{ModeChange, NamespaceMode, Plan};
+    pub use crate::frontend::http::types::namespaces::Namespace;
+    pub use crate::frontend::http::types::txn::{parse as parse_txn, render as render_txn};
 }
 
 // The embedding interface names types from these modules.

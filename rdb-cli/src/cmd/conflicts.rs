@@ -8,8 +8,9 @@ use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use rdb_proto::raft::{Conflict, DismissConflictsResponse, RestoreConflictResponse};
+use rdb_server::json;
 use rdb_status::text::utc;
-use serde_json::{Map, json};
+use serde_json::json;
 use std::process::ExitCode;
 
 /// Arguments of `conflicts`.
@@ -149,23 +150,13 @@ fn conflict_item(conflict: &Conflict) -> Item {
     } else {
         conflict.reason.clone()
     };
-    let mut json = Map::new();
-    json.insert("id".into(), conflict.id.clone().into());
-    text::insert(&mut json, "key", &conflict.key);
-    if !conflict.deletion {
-        text::insert(&mut json, "value", &conflict.value);
-    }
+    let mut json = json!(json::Conflict::from(conflict.clone()));
     if conflict.expires_at_ms > 0 {
-        let at_ms = conflict.expires_at_ms;
-        json.insert("expires_at_ms".into(), at_ms.to_string().into());
-        lost = format!("{lost} (until {})", utc(at_ms));
+        lost = format!("{lost} (until {})", utc(conflict.expires_at_ms));
+    } else if let Some(fields) = json.as_object_mut() {
+        // Unlike HTTP, the CLI omits the expiry of a write that has none.
+        fields.remove("expires_at_ms");
     }
-    json.insert("deletion".into(), conflict.deletion.into());
-    json.insert("version".into(), conflict.version.to_string().into());
-    json.insert("winner_version".into(), conflict.winner_version.to_string().into());
-    json.insert("set_aside".into(), conflict.set_aside.into());
-    json.insert("reason".into(), conflict.reason.clone().into());
-    json.insert("stores".into(), json!(conflict.stores));
     Item {
         row: vec![
             conflict.id.clone(),
@@ -180,7 +171,7 @@ fn conflict_item(conflict: &Conflict) -> Item {
             stores.join(","),
             why,
         ],
-        json: json.into(),
+        json,
         raw: conflict.id.clone().into_bytes(),
     }
 }
@@ -188,11 +179,7 @@ fn conflict_item(conflict: &Conflict) -> Item {
 fn restored_item(restored: &RestoreConflictResponse) -> Item {
     Item {
         row: vec![restored.restored.to_string(), restored.skipped.to_string()],
-        json: json!({
-            "restored": restored.restored.to_string(),
-            "skipped": restored.skipped.to_string(),
-            "warnings": restored.warnings,
-        }),
+        json: json!(json::Restored::from(restored.clone())),
         raw: restored.restored.to_string().into_bytes(),
     }
 }
@@ -200,7 +187,7 @@ fn restored_item(restored: &RestoreConflictResponse) -> Item {
 fn dismissed_item(response: &DismissConflictsResponse) -> Item {
     let count = response.dismissed.to_string();
     Item {
-        json: json!({ "dismissed": count, "warnings": response.warnings }),
+        json: json!(json::Dismissed::from(response.clone())),
         raw: count.clone().into_bytes(),
         row: vec![count],
     }

@@ -15,8 +15,9 @@ use rdb_proto::admin::{
 };
 use rdb_proto::convert::member_state_name;
 use rdb_proto::raft::MemberState;
+use rdb_server::json;
 use rdb_status::text::utc;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -273,17 +274,7 @@ fn item(member: &MemberInfo) -> Item {
     ];
     Item {
         row: row.map(|cell| text::cell(cell.as_bytes())).into(),
-        json: json!({
-            "store_id": member.store_id,
-            "address": member.address,
-            "http_address": member.http_address,
-            "version": member.version,
-            "state": state,
-            "non_voting": member.non_voting,
-            "reachable": member.reachable,
-            "silent_since_ms": Value::from(member.silent_since_ms.to_string()),
-            "pending": member.pending,
-        }),
+        json: json!(json::Member::from(member.clone())),
         raw: member.store_id.to_string().into_bytes(),
     }
 }

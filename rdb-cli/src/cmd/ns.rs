@@ -1,4 +1,7 @@
 //! `flaredb ns`: manages namespaces and their modes.
+//!
+//! The JSON is that of the HTTP API, except that a mode or state from a newer store is "unknown to
+//! this build" instead of "unspecified". Those fields are therefore set here.
 
 mod set_mode;
 
@@ -10,6 +13,7 @@ use clap::{Args, Subcommand};
 use rdb_client::{Client, PolicyChange};
 use rdb_proto::raft;
 use rdb_server::config::{ByteSize, show_duration};
+use rdb_server::json;
 use rdb_status::text::mode;
 use rdb_types::{Durability, Mode, Policies};
 use serde_json::{Value, json};
@@ -243,6 +247,9 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
         Ok(ms @ 1..) => show_duration(Duration::from_millis(ms)),
         _ => "never expires".to_owned(),
     };
+    let mut json = json!(json::Namespace::from(namespace.clone()));
+    json["mode"] = mode(namespace.mode).into();
+    json["state"] = state(namespace.state).into();
     Item {
         row: vec![
             namespace.name.clone(),
@@ -255,27 +262,7 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
             policies.durability.clone(),
             if limits.is_empty() { "none".to_owned() } else { limits.join(", ") },
         ],
-        json: json!({
-            "id": namespace.id,
-            "name": namespace.name,
-            "mode": mode(namespace.mode),
-            "state": state(namespace.state),
-            "keys": namespace.keys.to_string(),
-            "bytes": namespace.bytes.to_string(),
-            "regions": namespace.regions,
-            "restoring": namespace.restoring,
-            "quota": {
-                "max_bytes": max_bytes.to_string(),
-                "max_keys": max_keys.to_string(),
-                "max_rate": max_rate.to_string(),
-            },
-            "policies": {
-                "durability": policies.durability,
-                "max_lag_ms": policies.max_lag_ms.to_string(),
-                "ttl_ms": policies.ttl_ms.to_string(),
-                "conflict_log_bytes": policies.conflict_log_bytes.to_string(),
-            },
-        }),
+        json,
         raw: namespace.name.clone().into_bytes(),
     }
 }
@@ -284,7 +271,6 @@ fn show_modes(shared: &Shared, namespaces: Vec<raft::NamespaceMode>) -> Result<(
     let mut out =
         Output::list(shared.output, &["NAME", "MODE", "TARGET", "EPOCH", "STATE", "MISMATCH"]);
     for namespace in &namespaces {
-        let stores: Vec<Value> = namespace.stores.iter().map(store_mode).collect();
         out.add(Item {
             row: vec![
                 namespace.namespace.clone(),
@@ -298,33 +284,23 @@ fn show_modes(shared: &Shared, namespaces: Vec<raft::NamespaceMode>) -> Result<(
                     (false, given_up) => format!("none; {given_up}"),
                 },
             ],
-            json: json!({
-                "namespace": namespace.namespace,
-                "mode": mode(namespace.mode),
-                "target": mode(namespace.target),
-                "epoch": namespace.epoch.to_string(),
-                "state": state(namespace.state),
-                "from_default": namespace.from_default,
-                "mismatched": namespace.mismatched,
-                "mismatch": namespace.mismatch,
-                "given_up": namespace.given_up,
-                "stores": stores,
-            }),
+            json: modes_json(namespace),
             raw: format!("{}\t{}", namespace.namespace, mode(namespace.mode)).into_bytes(),
         })?;
     }
     out.end()
 }
 
-fn store_mode(store: &raft::StoreMode) -> Value {
-    json!({
-        "store_id": store.store_id,
-        "declared": mode(store.declared),
-        "applied": mode(store.applied),
-        "epoch": store.epoch.to_string(),
-        "reachable": store.reachable,
-        "mismatched_since_ms": store.mismatched_since_ms.to_string(),
-    })
+fn modes_json(namespace: &raft::NamespaceMode) -> Value {
+    let mut json = json!(json::NamespaceMode::from(namespace.clone()));
+    json["mode"] = mode(namespace.mode).into();
+    json["target"] = mode(namespace.target).into();
+    json["state"] = state(namespace.state).into();
+    for (at, store) in namespace.stores.iter().enumerate() {
+        json["stores"][at]["declared"] = mode(store.declared).into();
+        json["stores"][at]["applied"] = mode(store.applied).into();
+    }
+    json
 }
 
 fn state(wire: i32) -> &'static str {

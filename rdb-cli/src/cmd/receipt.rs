@@ -1,7 +1,5 @@
 //! Formats a receipt, which describes how a request was served, as JSON or as a staleness note.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use rdb_client::Receipt;
 use rdb_proto::convert;
 use serde_json::{Value, json};
@@ -9,16 +7,10 @@ use serde_json::{Value, json};
 /// The receipt as JSON, or `null` if the store sent none.
 pub(super) fn json(receipt: Option<&Receipt>) -> Value {
     receipt.map_or(Value::Null, |receipt| {
-        json!({
-            "mode": convert::mode(receipt.mode).map(|mode| mode.as_str()),
-            "epoch": receipt.epoch.to_string(),
-            "store_id": receipt.store_id,
-            "region_id": receipt.region_id.to_string(),
-            "revision": receipt.revision.to_string(),
-            "staleness_bound_ms": receipt.staleness_bound_ms.to_string(),
-            // Encoded as `watch --session` expects.
-            "session": STANDARD.encode(&receipt.session),
-        })
+        let mut json = json!(rdb_server::json::Receipt::from(receipt));
+        // Unlike HTTP, the CLI prints null if the mode is unspecified or unknown.
+        json["mode"] = json!(convert::mode(receipt.mode).map(|mode| mode.as_str()));
+        json
     })
 }
 

@@ -8,7 +8,8 @@ use crate::text;
 use bytes::Bytes;
 use clap::Args;
 use rdb_client::{KeyValue, Receipt, ScanOptions};
-use serde_json::{Map, Value};
+use rdb_server::json;
+use serde_json::{Value, json};
 use std::process::ExitCode;
 
 /// Arguments of `scan`.
@@ -108,18 +109,9 @@ impl Scan {
 
     /// `receipt` is the page's receipt if the read may be stale.
     fn item(&self, entry: &KeyValue, receipt: Option<&Receipt>) -> Item {
-        let mut json = Map::new();
-        text::insert(&mut json, "key", &entry.key);
-        if !self.keys_only {
-            text::insert(&mut json, "value", &entry.value);
-        }
-        json.insert("version".into(), entry.version.to_string().into());
-        json.insert("revision".into(), entry.revision.to_string().into());
-        json.insert("create_revision".into(), entry.create_revision.to_string().into());
-        json.insert("expires_at_ms".into(), entry.expires_at_ms.to_string().into());
+        let mut json = json!(json::Entry::of(entry, self.keys_only));
         if let Some(receipt) = receipt {
-            let bound_ms = receipt.staleness_bound_ms.to_string();
-            json.insert("staleness_bound_ms".into(), bound_ms.into());
+            json["staleness_bound_ms"] = receipt.staleness_bound_ms.to_string().into();
         }
         let mut row = vec![text::cell(&entry.key), entry.version.to_string()];
         let mut raw = entry.key.to_vec();
@@ -128,7 +120,7 @@ impl Scan {
             raw.push(b'\t');
             raw.extend_from_slice(&entry.value);
         }
-        Item { row, json: json.into(), raw }
+        Item { row, json, raw }
     }
 }
 

@@ -9,7 +9,7 @@ use crate::text;
 use clap::Args;
 use rdb_client::proto::kv::txn_op::Op;
 use rdb_client::{TxnRequest, TxnResponse, TxnResult};
-use rdb_server::txn_json;
+use rdb_server::json;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -36,7 +36,7 @@ impl Txn {
     pub(crate) async fn run(&self, shared: &Shared) -> Result<ExitCode, Error> {
         let client = shared.client()?;
         let text = ValueArg::of_path(&self.file).read().await?;
-        let request = txn_json::parse(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text))
+        let request = json::parse_txn(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text))
             .map_err(|error| {
                 Error::Usage(format!(
                     "invalid transaction: {}; the end of `flaredb txn --help` shows the format (JSON in UTF-8)",
@@ -49,7 +49,7 @@ impl Txn {
             true => lines(&request, &response),
             false => vec![Item {
                 row: Vec::new(),
-                json: txn_json::render(&request, &response),
+                json: json::render_txn(&request, &response),
                 raw: Vec::new(),
             }],
         };

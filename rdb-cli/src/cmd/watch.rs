@@ -10,10 +10,10 @@ use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use futures::StreamExt;
-use rdb_client::proto::kv::watch_response::event::Type;
 use rdb_client::{ClientError, WatchEvent, WatchOptions};
+use rdb_server::json;
 use rdb_types::Reason;
-use serde_json::Map;
+use serde_json::json;
 use std::io;
 use std::os::fd::AsFd;
 use std::process::ExitCode;
@@ -184,34 +184,16 @@ fn line(cells: &[&str]) -> String {
 
 fn item(event: &WatchEvent) -> Item {
     let kv = event.kv.clone().unwrap_or_default();
-    let what = match event.r#type() {
-        Type::Put => "put",
-        Type::Delete => "delete",
-        Type::Expire => "expire",
-    };
-    let mut json = Map::new();
-    json.insert("type".into(), what.into());
-    text::insert(&mut json, "key", &kv.key);
-    if event.r#type() == Type::Put {
-        text::insert(&mut json, "value", &kv.value);
-    }
-    for (name, number) in [
-        ("version", kv.version.to_string()),
-        ("revision", kv.revision.to_string()),
-        ("create_revision", kv.create_revision.to_string()),
-        ("expires_at_ms", kv.expires_at_ms.to_string()),
-    ] {
-        json.insert(name.into(), number.into());
-    }
-    let raw = [what.as_bytes(), b"\t", &kv.key, b"\t", &kv.value].concat();
+    let change = json::Change::from(event.clone());
+    let raw = [change.kind.as_bytes(), b"\t", &kv.key, b"\t", &kv.value].concat();
     Item {
         row: vec![
-            what.to_owned(),
+            change.kind.to_owned(),
             text::cell(&kv.key),
             kv.version.to_string(),
             text::cell(&kv.value),
         ],
-        json: json.into(),
+        json: json!(change),
         raw,
     }
 }

@@ -16,8 +16,9 @@ use indicatif::ProgressBar;
 use rdb_client::{Client, ClientError, ErrorKind, ModeChanges, Outcome};
 use rdb_proto::convert;
 use rdb_proto::raft::{ModeChange, Plan, UpdateNamespaceModeRequest};
+use rdb_server::json;
 use rdb_types::Mode;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -349,6 +350,10 @@ fn pause_text(pause: Duration) -> String {
 }
 
 fn change_item(change: &ModeChange) -> Item {
+    let mut json = json!(json::ModeChange::from(change.clone()));
+    json["mode"] = mode(change.mode).into();
+    json["state"] = state(change.state).into();
+    json["plan"] = json!(change.plan.clone().map(json::Plan::from));
     let pause = Duration::from_micros(change.write_pause_us);
     Item {
         row: vec![
@@ -359,35 +364,9 @@ fn change_item(change: &ModeChange) -> Item {
             format!("{}/{}", change.regions_done, change.regions_total),
             pause_text(pause),
         ],
-        json: json!({
-            "state": state(change.state),
-            "mode": mode(change.mode),
-            "epoch": change.epoch.to_string(),
-            "step": change.step,
-            "remaining_writes": change.remaining_writes.to_string(),
-            "regions_done": change.regions_done,
-            "regions_total": change.regions_total,
-            "write_pause_us": change.write_pause_us.to_string(),
-            "waiting_for": change.waiting_for,
-            "why": change.why,
-            "plan": change.plan.as_ref().map(plan_json),
-        }),
+        json,
         raw: change.step.clone().into_bytes(),
     }
-}
-
-fn plan_json(plan: &Plan) -> Value {
-    json!({
-        "would_succeed": plan.would_succeed,
-        "obstacles": plan.obstacles,
-        "unreachable_stores": plan.unreachable_stores,
-        "writes_to_exchange": plan.writes_to_exchange.to_string(),
-        "estimated_write_pause_us": plan.estimated_write_pause_us.to_string(),
-        "conflicts": plan.conflicts.to_string(),
-        "clock_skew_us": plan.clock_skew_us.to_string(),
-        "stops_working": plan.stops_working,
-        "starts_working": plan.starts_working,
-    })
 }
 
 #[cfg(test)]

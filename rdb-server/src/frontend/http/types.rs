@@ -1,14 +1,16 @@
 //! JSON request and response types, and the scalars that they share.
 //!
-//! Field names match the proto files and `flaredb -o json`. 64-bit numbers are strings, because
-//! many JSON parsers keep only 53 bits. Type names are OpenAPI schema names and must not change.
+//! Field names match the proto files. 64-bit numbers are strings, because many JSON parsers keep
+//! only 53 bits. Type names are OpenAPI schema names and must not change.
+//!
+//! `flaredb -o json` prints the `pub` types too, through [`crate::json`].
 
 pub(super) mod cluster;
-pub(super) mod conflicts;
-pub(super) mod kv;
-pub(super) mod members;
-pub(super) mod modes;
-pub(super) mod namespaces;
+pub(crate) mod conflicts;
+pub(crate) mod kv;
+pub(crate) mod members;
+pub(crate) mod modes;
+pub(crate) mod namespaces;
 pub(super) mod replication;
 pub(crate) mod txn;
 

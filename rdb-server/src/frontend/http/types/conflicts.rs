@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 /// A write that lost a conflict. The key and value are encoded as in `Entry`.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Conflict {
+pub struct Conflict {
     /// Identifies the conflict in a request to restore or dismiss it.
     id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,7 +82,7 @@ pub(crate) struct Restore {
 
 /// The result of a restore.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Restored {
+pub struct Restored {
     restored: Digits,
     skipped: Digits,
     warnings: Vec<String>,
@@ -109,7 +109,7 @@ pub(crate) struct Dismiss {
 
 /// The result of a dismissal.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Dismissed {
+pub struct Dismissed {
     dismissed: Digits,
     warnings: Vec<String>,
 }

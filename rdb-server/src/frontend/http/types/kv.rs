@@ -3,6 +3,7 @@
 use super::{Digits, mode_name};
 use crate::frontend::http::encoding::text_or_base64;
 use rdb_proto::kv;
+use rdb_proto::kv::watch_response::{Event, event::Type};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -21,7 +22,7 @@ pub(crate) enum Consistency {
 
 /// How a request was served.
 #[derive(Clone, Debug, Serialize, ToSchema)]
-pub(crate) struct Receipt {
+pub struct Receipt {
     #[schema(example = "strong")]
     mode: &'static str,
     epoch: Digits,
@@ -70,7 +71,7 @@ pub(crate) struct Deleted {
 /// A key-value pair. Valid UTF-8 is returned in `key` and `value`, other bytes in `key_base64` and
 /// `value_base64`.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Entry {
+pub struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -87,8 +88,8 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// `keys_only`: the value was not asked for.
-    pub(crate) fn of(entry: &kv::KeyValue, keys_only: bool) -> Entry {
+    /// Converts an entry, without its value if `keys_only` is set.
+    pub fn of(entry: &kv::KeyValue, keys_only: bool) -> Entry {
         let (key, key_base64) = text_or_base64(&entry.key);
         let (value, value_base64) =
             if keys_only { (None, None) } else { text_or_base64(&entry.value) };
@@ -127,30 +128,32 @@ pub(crate) struct Changes {
 
 /// A change to a key. Only a put has a value.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Change {
+pub struct Change {
     /// put, delete or expire
     #[serde(rename = "type")]
-    kind: &'static str,
+    pub kind: &'static str,
     #[serde(flatten)]
     entry: Entry,
 }
 
+impl From<Event> for Change {
+    fn from(event: Event) -> Change {
+        let kind = event.r#type();
+        Change {
+            kind: match kind {
+                Type::Put => "put",
+                Type::Delete => "delete",
+                Type::Expire => "expire",
+            },
+            entry: Entry::of(&event.kv.unwrap_or_default(), kind != Type::Put),
+        }
+    }
+}
+
 impl From<kv::WatchResponse> for Changes {
     fn from(it: kv::WatchResponse) -> Changes {
-        use kv::watch_response::{Event, event::Type};
-        let change = |event: Event| {
-            let kind = event.r#type();
-            Change {
-                kind: match kind {
-                    Type::Put => "put",
-                    Type::Delete => "delete",
-                    Type::Expire => "expire",
-                },
-                entry: Entry::of(&event.kv.unwrap_or_default(), kind != Type::Put),
-            }
-        };
         Changes {
-            events: it.events.into_iter().map(change).collect(),
+            events: it.events.into_iter().map(Change::from).collect(),
             revision: it.revision.into(),
         }
     }

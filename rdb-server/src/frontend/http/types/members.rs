@@ -14,7 +14,7 @@ pub(crate) struct Members {
 
 /// A member of the cluster.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Member {
+pub struct Member {
     store_id: u32,
     address: String,
     http_address: String,

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 /// The mode of a namespace and any mismatches between stores.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct NamespaceMode {
+pub struct NamespaceMode {
     namespace: String,
     #[schema(example = "strong")]
     mode: &'static str,
@@ -83,7 +83,7 @@ pub(crate) struct ModeTarget {
 
 /// The progress of a switch.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct ModeChange {
+pub struct ModeChange {
     state: &'static str,
     /// The current mode.
     mode: &'static str,
@@ -121,7 +121,7 @@ impl From<raft::ModeChange> for ModeChange {
 
 /// What a switch would do.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Plan {
+pub struct Plan {
     would_succeed: bool,
     /// The reasons why the switch would fail.
     obstacles: Vec<String>,

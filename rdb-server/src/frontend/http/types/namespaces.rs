@@ -128,7 +128,7 @@ pub(crate) struct Policies {
 
 /// A namespace. The counts come from the responding store.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Namespace {
+pub struct Namespace {
     id: u32,
     name: String,
     #[schema(example = "strong")]
