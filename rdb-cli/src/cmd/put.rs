@@ -25,7 +25,7 @@ pub(crate) struct Put {
     write: WriteArgs,
 }
 
-/// What put and cas have in common.
+/// Arguments that `put` and `cas` share.
 #[derive(Args, Debug)]
 pub(crate) struct WriteArgs {
     /// Time to live of the key: 30s, 15m, 7d

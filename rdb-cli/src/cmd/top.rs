@@ -25,9 +25,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Between two looks of the thread that waits for keys at whether it is still wanted.
+/// The interval at which the input thread checks whether it should exit.
 const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Keys that were pressed and not acted on yet; more are waited for.
+/// The maximum number of unhandled key presses. The input thread blocks when the queue is full.
 const INPUT_QUEUE_LEN: usize = 16;
 
 #[derive(Args, Debug)]

@@ -6,7 +6,7 @@ use clap::Args;
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Far above any store's limit, which then says how large a value may be.
+/// Far above any store's value limit, so that the store's error reports the actual limit.
 const MAX_READ_BYTES: u64 = 64 << 20;
 
 #[derive(Args, Debug)]

@@ -18,11 +18,11 @@ use rdb_proto::raft;
 use std::io;
 use std::sync::Arc;
 
-/// Conflicts of a listing that says no limit.
+/// The limit of a listing that sets none.
 const DEFAULT_LIMIT: i64 = 1000;
-/// The longest listing.
+/// The highest accepted `limit`.
 const MAX_LIMIT: i64 = 1_000_000_000;
-/// Conflicts that go out as one piece.
+/// The maximum number of conflicts in one chunk of the response body.
 const CONFLICTS_PER_CHUNK: usize = 64;
 
 /// List conflicts

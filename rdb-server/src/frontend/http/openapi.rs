@@ -12,7 +12,7 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, Secur
 use utoipa::openapi::{self, ContentBuilder, Ref, RefOr, ResponseBuilder, Schema, response};
 use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
 
-/// All of `/v1`. The probes speak text, to machines that know them, and are not in it.
+/// The document of all `/v1` routes. It omits the probes, which return plain text.
 #[derive(OpenApi)]
 #[openapi(
     info(
@@ -62,7 +62,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
 )]
 pub(super) struct ApiDoc;
 
-/// The address names a namespace.
+/// The path parameter of a namespace route.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Path)]
 #[expect(dead_code, reason = "it describes a parameter, which `HttpRequest` reads")]
@@ -72,7 +72,7 @@ pub(super) struct NamespacePath {
     ns: String,
 }
 
-/// The address names a namespace and a key.
+/// The path parameters of a key route.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Path)]
 #[expect(dead_code, reason = "it describes parameters, which `HttpRequest` reads")]
@@ -86,7 +86,7 @@ pub(super) struct KeyPath {
     key: String,
 }
 
-/// A write may bring an id.
+/// The optional request id of a write.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "it describes a header, which `HttpRequest` reads")]
@@ -121,7 +121,7 @@ pub(super) struct PreconditionHeaders {
     if_unmodified_since: Option<String>,
 }
 
-/// A request may belong to a session.
+/// The optional session token of a request.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "it describes a header, which `HttpRequest` reads")]

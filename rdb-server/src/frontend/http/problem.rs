@@ -22,15 +22,15 @@ use utoipa::ToSchema;
 /// The media type of an error response.
 pub(super) const MEDIA_TYPE: &str = "application/problem+json";
 
-/// The key that was asked for is not there.
+/// The requested key does not exist.
 const KEY_NOT_FOUND: &str = "KEY_NOT_FOUND";
 /// A precondition of the request (`If-Match`, `If-None-Match`) does not hold.
 const PRECONDITION_FAILED: &str = "PRECONDITION_FAILED";
-/// There is no such page here.
+/// No route matches the path.
 const ROUTE_NOT_FOUND: &str = "ROUTE_NOT_FOUND";
-/// The page is there, and not for this method.
+/// The route exists, but does not support the method.
 const METHOD_NOT_ALLOWED: &str = "METHOD_NOT_ALLOWED";
-/// The body is of a media type that is not taken.
+/// The body has an unsupported media type or content coding.
 const UNSUPPORTED_MEDIA_TYPE: &str = "UNSUPPORTED_MEDIA_TYPE";
 
 /// An error response.
@@ -55,7 +55,7 @@ pub(super) struct Document {
     /// For a write: `not_applied`, or `unknown` if it may have been applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<String>,
-    /// Which field, header or parameter is at fault.
+    /// The invalid field, header or parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     field: Option<String>,
     /// Details that depend on the reason, such as region, leader or limit.

@@ -45,7 +45,7 @@ impl From<i64> for Digits {
 pub(crate) enum Mode {
     /// Linearizable.
     Strong,
-    /// Every replica takes writes.
+    /// Every replica accepts writes.
     Eventual,
 }
 
@@ -58,7 +58,7 @@ impl From<Mode> for i32 {
     }
 }
 
-/// `strong`, `eventual`; `unspecified` where none is meant, and so is one of a newer store.
+/// The name of a mode, or `unspecified` if it is unset or known only to a newer store.
 pub(super) fn mode_name(wire: i32) -> &'static str {
     convert::mode(wire).map_or("unspecified", |mode| mode.as_str())
 }
@@ -72,7 +72,7 @@ fn state_name(wire: i32) -> &'static str {
     }
 }
 
-/// A JSON object, and nothing else: serde takes an array for a struct, too, by the order of its fields.
+/// Accepts only a JSON object. By default, serde also reads a struct from an array of its fields.
 #[derive(Debug, Default)]
 pub(crate) struct Object<T>(pub(super) T);
 
@@ -97,7 +97,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     }
 }
 
-/// A number of 64 bits in a request: a JSON number, or decimal text.
+/// A 64-bit integer in a request: a JSON number, or decimal text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Number(pub(super) u64);
 
@@ -119,7 +119,7 @@ impl<'de> Deserialize<'de> for Number {
                 }
             }
 
-            /// To JSON, 5.0 is the number 5.
+            /// JSON does not distinguish 5.0 from 5.
             fn visit_f64<E: serde::de::Error>(self, number: f64) -> Result<Number, E> {
                 const EXACT: f64 = (1u64 << 53) as f64;
                 if number.fract() == 0.0 && (0.0..=EXACT).contains(&number) {

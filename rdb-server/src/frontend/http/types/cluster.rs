@@ -24,7 +24,7 @@ pub(crate) struct Store {
     store_id: u32,
     address: String,
     reachable: bool,
-    /// Why it could not be reached.
+    /// The reason why the store is unreachable.
     error: String,
     /// The server version. Like the other optional fields, absent if the store is unreachable.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -54,7 +54,7 @@ impl From<raft::Conflict> for Conflict {
 
 /// A list of conflicts.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "it describes what `conflicts` writes piece by piece")]
+#[expect(dead_code, reason = "it describes the document that `conflicts` streams")]
 pub(crate) struct ConflictList {
     conflicts: Vec<Conflict>,
     /// Whether the list was truncated at `limit`.

@@ -12,11 +12,11 @@ use utoipa::ToSchema;
 #[schema(rename_all = "lowercase")]
 #[expect(dead_code, reason = "it describes a parameter, which `Query` reads")]
 pub(crate) enum Consistency {
-    /// What the namespace's mode offers.
+    /// Linearizable in a strong namespace, and local in an eventual one.
     Default,
     /// `WRONG_MODE` in an eventual namespace.
     Linearizable,
-    /// This replica, now.
+    /// Reads the local replica, which may be behind.
     Stale,
 }
 

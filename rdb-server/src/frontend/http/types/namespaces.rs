@@ -9,9 +9,9 @@ use utoipa::ToSchema;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Durability {
-    /// Once it is synced.
+    /// After the disk sync.
     Sync,
-    /// Once it is written.
+    /// After the write, before the disk sync.
     Relaxed,
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct NamespaceChange {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct QuotaChange {
-    /// Of keys and values.
+    /// The total size of keys and values.
     #[schema(value_type = Option<u64>)]
     max_bytes: Option<Number>,
     #[schema(value_type = Option<u64>)]

@@ -116,7 +116,7 @@ impl<'de> Deserialize<'de> for Millis {
 pub(crate) struct Compare {
     key: Option<String>,
     key_base64: Option<String>,
-    /// How what is stored relates to the target; `equal` by default.
+    /// The relation of the stored data to the target; `equal` by default.
     relation: Option<Relation>,
     /// A missing key has version 0.
     #[schema(value_type = Option<Unsigned>)]
