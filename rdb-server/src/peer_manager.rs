@@ -4,7 +4,7 @@ pub(crate) mod watches;
 
 use crate::cluster::Cluster;
 use crate::peer::{Peer, PeerContext};
-use crate::scrub::Scrubs;
+use crate::scrub::{self, Scrubs};
 use crate::security::Security;
 use crate::store::reload::Reloader;
 use futures::future::BoxFuture;
@@ -93,6 +93,11 @@ impl PeerManager {
     /// This store's scrubs.
     pub(crate) fn scrubs(&self) -> &Scrubs {
         &self.scrubs
+    }
+
+    /// Runs the background scrub of all peers. Never returns.
+    pub(crate) async fn scrub_in_background(self: Arc<Self>) {
+        scrub::run_in_background(&self.scrubs, &self.context, || self.peers()).await;
     }
 
     /// The context shared by all peers.
@@ -337,7 +342,8 @@ impl PeerHandler for PeerManager {
             return Box::pin(async move { Ok(peer_response::Body::LogLevel(reply)) });
         }
         if let peer_request::Body::Scrub(poll) = &request {
-            let progress = self.scrubs.poll(self, poll);
+            let progress =
+                self.scrubs.poll(&self.context, poll, |range| self.peers_of_range(range));
             return Box::pin(async move { progress.map(peer_response::Body::Scrub) });
         }
         match self.peer(region) {

@@ -7,9 +7,8 @@
 //! - One scrub reads at a time. A requested scrub pauses the background scrub.
 //! - A requested scrub stops, and is forgotten, once nobody polls it.
 
-use crate::peer::Peer;
 use crate::peer::corruption::ReadKind;
-use crate::peer_manager::PeerManager;
+use crate::peer::{Peer, PeerContext};
 use parking_lot::Mutex;
 use rdb_proto::raft::{PollScrub, ScrubProgress};
 use rdb_region::scrub::{Scrub, Step};
@@ -62,11 +61,12 @@ impl Scrubs {
         self.completed_ms.load(Ordering::Relaxed)
     }
 
-    /// Returns the progress of a requested scrub. The first poll starts it.
+    /// Returns the progress of a requested scrub. The first poll starts it, on the peers that `peers_of` finds.
     pub(crate) fn poll(
         self: &Arc<Self>,
-        manager: &PeerManager,
+        context: &PeerContext,
         poll: &PollScrub,
+        peers_of: impl FnOnce(&KeyRange) -> Option<Vec<(Arc<Peer>, KeyRange)>>,
     ) -> Result<ScrubProgress, Error> {
         let namespace = NamespaceId(poll.namespace_id);
         let mut requests = self.requests.lock();
@@ -84,14 +84,14 @@ impl Scrubs {
             start: GlobalKey::namespace_start(namespace),
             end: GlobalKey::namespace_end(namespace),
         };
-        let peers = manager.peers_of_range(&range).ok_or_else(Error::joining)?;
+        let peers = peers_of(&range).ok_or_else(Error::joining)?;
         let request = Arc::new(Mutex::new(Request {
             progress: ScrubProgress::default(),
             polled: Instant::now(),
         }));
         requests.insert((poll.scrub_id, namespace), request.clone());
-        let (scrubs, engine) = (self.clone(), manager.context().engine.clone());
-        manager.context().tasks.spawn(async move {
+        let (scrubs, engine) = (self.clone(), context.engine.clone());
+        context.tasks.spawn(async move {
             let _reading = scrubs.reading.lock().await;
             let peers = peers.into_iter().map(|(peer, _)| peer);
             let scrubbed = run_request(&engine, peers, namespace, &request).await;
@@ -129,12 +129,15 @@ async fn run_request(
 }
 
 /// Scrubs all replicas soon after the store starts, and then once per `storage.scrub_interval`.
-pub(crate) async fn run_in_background(manager: Arc<PeerManager>) {
-    let context = manager.context();
+pub(crate) async fn run_in_background(
+    scrubs: &Scrubs,
+    context: &PeerContext,
+    peers: impl Fn() -> Vec<Arc<Peer>>,
+) {
     let (mut since, mut max_delay) = (Instant::now(), FIRST_DELAY);
     loop {
         let interval = context.config.load().storage.scrub_interval;
-        let wait = match rate(&manager) {
+        let wait = match rate(context) {
             Some(_) => interval.min(max_delay).saturating_sub(since.elapsed()),
             None => RECHECK_INTERVAL,
         };
@@ -143,12 +146,11 @@ pub(crate) async fn run_in_background(manager: Arc<PeerManager>) {
             continue;
         }
         (since, max_delay) = (Instant::now(), FIRST_DELAY);
-        match scrub_store(&manager).await {
+        match scrub_store(scrubs, context, &peers).await {
             Ok(Some(bytes)) => {
                 let elapsed_ms = since.elapsed().as_millis() as u64;
                 tracing::info!(bytes, elapsed_ms, "background scrub completed");
-                let completed_ms = &manager.scrubs().completed_ms;
-                completed_ms.store(context.clock.unix_ms(), Ordering::Relaxed);
+                scrubs.completed_ms.store(context.clock.unix_ms(), Ordering::Relaxed);
                 max_delay = Duration::MAX;
             }
             Ok(None) => {}
@@ -161,22 +163,26 @@ pub(crate) async fn run_in_background(manager: Arc<PeerManager>) {
 }
 
 /// Bytes per second that the background scrub may read, or `None` if it is disabled.
-fn rate(manager: &PeerManager) -> Option<u64> {
-    let storage = &manager.context().config.load().storage;
+fn rate(context: &PeerContext) -> Option<u64> {
+    let storage = &context.config.load().storage;
     let rate = storage.scrub_rate.as_bytes();
     (rate > 0 && !storage.scrub_interval.is_zero()).then_some(rate)
 }
 
 /// Returns the bytes read, or `None` if the scrub was disabled meanwhile.
-async fn scrub_store(manager: &PeerManager) -> Result<Option<u64>, Error> {
-    let (engine, mut total) = (&manager.context().engine, 0);
+async fn scrub_store(
+    scrubs: &Scrubs,
+    context: &PeerContext,
+    peers: impl Fn() -> Vec<Arc<Peer>>,
+) -> Result<Option<u64>, Error> {
+    let (engine, mut total) = (&context.engine, 0);
     clear_cache(engine).await?;
-    for peer in manager.peers() {
+    for peer in peers() {
         let namespaces =
             peer.cell().with(|summary| Vec::from_iter(summary.namespaces.keys().copied()));
         let mut scrub = Scrub::new(peer.descriptor(), &namespaces);
         loop {
-            let reading = manager.scrubs().reading.lock().await;
+            let reading = scrubs.reading.lock().await;
             let Some((rest, mut unpaid)) = step(engine, &peer, scrub).await? else {
                 break;
             };
@@ -184,7 +190,7 @@ async fn scrub_store(manager: &PeerManager) -> Result<Option<u64>, Error> {
             (scrub, total) = (rest, total + unpaid);
             // A second at a time, so that a very low rate delays neither a reload nor the snapshot's release.
             while unpaid > 0 {
-                let Some(rate) = rate(manager) else {
+                let Some(rate) = rate(context) else {
                     return Ok(None);
                 };
                 let paid = unpaid.min(rate);

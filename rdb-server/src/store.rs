@@ -407,7 +407,7 @@ impl StoreCore {
             }
         }
         self.follow_meta();
-        let scrub = crate::scrub::run_in_background(self.manager.clone());
+        let scrub = self.manager.clone().scrub_in_background();
         self.tasks.spawn(scrub);
         let registered = async {
             self.register(&plan).await?;

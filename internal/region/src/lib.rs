@@ -30,7 +30,7 @@ mod install;
 pub mod layout;
 pub mod machine;
 pub mod member_steps;
-mod members;
+pub mod members;
 pub mod meta;
 pub mod modes;
 mod quarantine;

@@ -13,9 +13,9 @@
 //! - No change is proposed during a seal. One may still commit during a seal, which is safe.
 
 use crate::Summary;
+use crate::members::stores_from_wire;
 use crate::meta::MetaState;
 use crate::meta::members::is_abandoned;
-use crate::state::stores_from_wire;
 use crate::switching::Members;
 use rdb_proto::raft::{MemberState, StoreRow};
 use rdb_types::StoreId;

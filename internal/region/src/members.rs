@@ -18,3 +18,14 @@ impl Members {
         self.voters.intersection(stores).count() > self.voters.len() / 2
     }
 }
+
+/// Encodes a set of store ids.
+pub fn stores_to_wire(stores: &BTreeSet<StoreId>) -> Vec<u32> {
+    stores.iter().map(|store| u32::from(store.get())).collect()
+}
+
+/// Decodes a set of store ids. Returns `None` if one is invalid.
+pub fn stores_from_wire(stores: &[u32]) -> Option<BTreeSet<StoreId>> {
+    let stores = stores.iter();
+    stores.map(|id| StoreId::new(u64::from(*id))).collect()
+}

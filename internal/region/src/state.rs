@@ -5,7 +5,7 @@
 
 use crate::checkpoint::{Checkpoint, due_ms};
 use crate::layout;
-use crate::members::Members;
+use crate::members::{Members, stores_from_wire, stores_to_wire};
 use crate::meta::MetaState;
 use crate::request_ids::IdTable;
 use bytes::Bytes;
@@ -247,17 +247,6 @@ impl NamespaceState {
             },
         })
     }
-}
-
-/// Encodes a set of store ids.
-pub fn stores_to_wire(stores: &BTreeSet<StoreId>) -> Vec<u32> {
-    stores.iter().map(|store| u32::from(store.get())).collect()
-}
-
-/// Decodes a set of store ids. Returns `None` if one is invalid.
-pub fn stores_from_wire(stores: &[u32]) -> Option<BTreeSet<StoreId>> {
-    let stores = stores.iter();
-    stores.map(|id| StoreId::new(u64::from(*id))).collect()
 }
 
 /// The state that describes a region's data.

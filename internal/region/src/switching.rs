@@ -22,7 +22,8 @@
 
 use crate::eventual::EventualState;
 pub use crate::members::Members;
-use crate::state::{FENCES_KEPT, Fence, NamespaceState, Sealing, stores_from_wire};
+use crate::members::stores_from_wire;
+use crate::state::{FENCES_KEPT, Fence, NamespaceState, Sealing};
 use rdb_proto::convert;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{self, SwitchStep};

@@ -33,7 +33,8 @@ use rdb_proto::raft::{
     AbortSeal, AskSealing, BeginSeal, OriginHolder, Seal, SetEventual, SwitchProgress, SwitchStep,
 };
 use rdb_region::eventual::reports::is_lost;
-use rdb_region::state::{NamespaceState, stores_to_wire};
+use rdb_region::members::stores_to_wire;
+use rdb_region::state::NamespaceState;
 use rdb_region::switching::Members;
 use rdb_types::{Digest, Epoch, Mode, NamespaceId, StoreId, Timestamp, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};

@@ -12,7 +12,7 @@
 use super::{Applier, done, newer, not_installed, refuse};
 use crate::eventual::EventualState;
 use crate::layout::eventual as own;
-use crate::state::stores_from_wire;
+use crate::members::stores_from_wire;
 use crate::switching::{self, Change};
 use crate::{layout, removals};
 use bytes::Bytes;

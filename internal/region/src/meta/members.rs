@@ -13,7 +13,7 @@
 //! - At least one voter is `UP`.
 
 use super::{MetaState, Rows, not_initialised};
-use crate::state::stores_from_wire;
+use crate::members::stores_from_wire;
 use rdb_proto::raft::change_member::{Add, Change, Leave};
 use rdb_proto::raft::{self, MemberState, StoreRow};
 use rdb_runtime::error::{Error, Outcome};

@@ -8,7 +8,7 @@ use crate::world::{LOG, NAMESPACE, REPLICAS, Set, Vector, store};
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{AbortSeal, BeginSeal, Seal, SetEventual, SwitchStep};
-use rdb_region::state::stores_to_wire;
+use rdb_region::members::stores_to_wire;
 use rdb_region::switching::Members;
 use rdb_types::{Digest, Mode};
 use stateright::{Model, Property};
