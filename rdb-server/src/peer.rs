@@ -115,7 +115,6 @@ pub struct PeerContext {
 pub struct Peer {
     me: StoreId,
     cluster: ClusterTag,
-    descriptor: raft::RegionDescriptor,
     raft: Replica<RegionMachine>,
     cell: Arc<SummaryCell>,
     engine: Arc<dyn Engine>,
@@ -193,7 +192,6 @@ impl Peer {
         let eventual = Eventual::start(
             EventualCore {
                 me: context.me,
-                descriptor: descriptor.clone(),
                 engine: context.engine.clone(),
                 committer: context.committer.clone(),
                 clock: context.clock.clone(),
@@ -214,7 +212,6 @@ impl Peer {
         let peer = Arc::new(Peer {
             me: context.me,
             cluster,
-            descriptor,
             inbound: raft.inbound(context.spool.clone()),
             log,
             raft,
@@ -271,7 +268,7 @@ impl Peer {
 
     /// The region's id.
     pub fn id(&self) -> RegionId {
-        RegionId(self.descriptor.id)
+        RegionId(self.descriptor().id)
     }
 
     /// The tag that binds tokens to this cluster.
@@ -281,12 +278,12 @@ impl Peer {
 
     /// The region's id and key range.
     pub fn descriptor(&self) -> &raft::RegionDescriptor {
-        &self.descriptor
+        self.cell.descriptor()
     }
 
     /// Whether the region holds a global key.
     pub fn covers(&self, global: &[u8]) -> bool {
-        layout::covers(&self.descriptor, global)
+        layout::covers(self.descriptor(), global)
     }
 
     /// The summary of the applied state.

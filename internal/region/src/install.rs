@@ -47,7 +47,7 @@ const FILL_BYTES: usize = 4 << 20;
 /// Installs snapshots into a region.
 pub(crate) struct Installer {
     pub(crate) me: StoreId,
-    pub(crate) descriptor: RegionDescriptor,
+    pub(crate) descriptor: Arc<RegionDescriptor>,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) committer: Committer,
     pub(crate) spool: Arc<dyn SnapshotSpool>,

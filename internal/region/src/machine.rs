@@ -75,6 +75,7 @@ impl RegionMachine {
         spool: Arc<dyn SnapshotSpool>,
         source: Option<Box<dyn SnapshotSource>>,
     ) -> Result<RegionMachine, io::Error> {
+        let descriptor = Arc::new(descriptor);
         let installer = Installer {
             me,
             descriptor: descriptor.clone(),
@@ -94,7 +95,7 @@ impl RegionMachine {
             EventualState::load(state.id(), namespace, engine.as_ref())
         })
         .map_err(io::Error::other)?;
-        let cell = Arc::new(SummaryCell::new(state.summary(), history));
+        let cell = Arc::new(SummaryCell::new(&state, history));
         Ok(RegionMachine {
             me,
             state,

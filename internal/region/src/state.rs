@@ -252,8 +252,8 @@ impl NamespaceState {
 /// The state that describes a region's data.
 #[derive(Clone, Debug)]
 pub struct RegionState {
-    /// Range and id.
-    pub descriptor: RegionDescriptor,
+    /// The region's id and key range. The installer and [`crate::machine::SummaryCell`] share this one copy.
+    pub descriptor: Arc<RegionDescriptor>,
     /// The last entry that was applied.
     pub applied: Option<LogId>,
     /// The members as of the last membership entry applied.
@@ -300,7 +300,8 @@ pub fn time_and_revision(
 
 impl RegionState {
     /// The state before the first entry.
-    pub fn empty(descriptor: RegionDescriptor) -> RegionState {
+    pub fn empty(descriptor: impl Into<Arc<RegionDescriptor>>) -> RegionState {
+        let descriptor: Arc<RegionDescriptor> = descriptor.into();
         let is_meta = descriptor.id == RegionId::META.0;
         RegionState {
             descriptor,
@@ -361,9 +362,10 @@ impl RegionState {
 
     /// Loads the state from disk.
     pub fn load(
-        descriptor: RegionDescriptor,
+        descriptor: impl Into<Arc<RegionDescriptor>>,
         view: &dyn View,
     ) -> Result<RegionState, StorageError> {
+        let descriptor: Arc<RegionDescriptor> = descriptor.into();
         let region = RegionId(descriptor.id);
         let damaged = |what: &str, why: String| {
             StorageError::corruption(format!("{what} of region {region}"), why)

@@ -31,7 +31,7 @@ use crate::config::LiveConfig;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use rdb_proto::convert::{skipped, skipped_to_wire, vector, vector_to_wire};
-use rdb_proto::raft::{self, RegionDescriptor, WriteOp, WriteResult};
+use rdb_proto::raft::{self, WriteOp, WriteResult};
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_raft::transport::SharedTransport;
 use rdb_region::checkpoint::Checkpoint;
@@ -109,8 +109,6 @@ pub trait Counters: Send + Sync + 'static {
 pub struct EventualCore {
     /// This store's id.
     pub me: StoreId,
-    /// The region's id and key range.
-    pub descriptor: RegionDescriptor,
     /// The storage engine.
     pub engine: Arc<dyn Engine>,
     /// The thread that makes batches durable.
@@ -211,7 +209,7 @@ impl Eventual {
     /// # Errors
     /// Reading failed, or the data is corrupt.
     pub fn start(core: EventualCore, stop: CancellationToken) -> Result<Eventual, Error> {
-        let region = RegionId(core.descriptor.id);
+        let region = RegionId(core.cell.descriptor().id);
         let mut on_disk = EventualState::load_all(region, core.engine.as_ref())?;
         // The persisted clock bound covers only timestamps that this store issued, not those it merged or applied.
         let applied = core.cell.with(|summary| summary.last_stamp);

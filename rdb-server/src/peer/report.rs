@@ -81,7 +81,7 @@ impl Peer {
             member_waits: waits.map(|(store, why)| (u32::from(store.get()), why)).collect(),
             resyncing: self.is_resyncing(),
             unreported_writes: self.has_unreported_writes(),
-            region_id: self.descriptor.id,
+            region_id: self.id().0,
             leader: position.leader.map_or(0, |leader| u32::from(leader.get())),
             term: position.term,
             applied_index: self.cell.applied_index(),

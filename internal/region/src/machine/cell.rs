@@ -5,13 +5,16 @@ use crate::history::History;
 use crate::history::ring::Head;
 use crate::state::{NamespaceState, Pause, RegionState, Summary};
 use parking_lot::RwLock;
+use rdb_proto::raft::RegionDescriptor;
 use rdb_runtime::watch;
 use rdb_types::NamespaceId;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// The readers' view of a region: its [`Summary`], the applied index to wait on, and its recent changes.
 pub struct SummaryCell {
+    descriptor: Arc<RegionDescriptor>,
     summary: RwLock<Summary>,
     applied: watch::Sender<u64>,
     owner: tokio::sync::Mutex<()>,
@@ -19,7 +22,8 @@ pub struct SummaryCell {
 }
 
 impl SummaryCell {
-    pub(super) fn new(mut summary: Summary, history: History) -> SummaryCell {
+    pub(super) fn new(state: &RegionState, history: History) -> SummaryCell {
+        let mut summary = state.summary();
         // Start the timeout of any seal that was in progress before this restart.
         let sealing = summary.namespaces.iter();
         let sealing = sealing.filter(|(_, state)| state.sealing.is_some());
@@ -29,11 +33,17 @@ impl SummaryCell {
         }
         let (applied, _) = watch::channel(summary.applied_index);
         SummaryCell {
+            descriptor: state.descriptor.clone(),
             summary: RwLock::new(summary),
             applied,
             owner: tokio::sync::Mutex::new(()),
             history,
         }
+    }
+
+    /// The region's id and key range.
+    pub fn descriptor(&self) -> &RegionDescriptor {
+        &self.descriptor
     }
 
     /// Locks ownership of eventual data. Held while writing it and while a namespace changes owner, so that the log and

@@ -62,7 +62,7 @@ pub(super) struct SyncedRange {
 
 /// The part of a namespace that the region holds, as user keys.
 fn held(shared: &Shared, namespace: NamespaceId) -> KeyRange {
-    let region = data_range(&shared.core.descriptor);
+    let region = data_range(shared.core.cell.descriptor());
     let start = GlobalKey::namespace_start(namespace).max(region.start);
     let end = match (GlobalKey::namespace_end(namespace), region.end) {
         (Some(a), Some(b)) => Some(a.min(b)),

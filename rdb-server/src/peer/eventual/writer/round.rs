@@ -234,7 +234,7 @@ impl Round<'_, '_> {
             return Err(self.with_state(changed(), namespace));
         }
         let global = GlobalKey::new(namespace, &op.key);
-        if !covers(&self.shared.core.descriptor, global.as_bytes()) {
+        if !covers(self.shared.core.cell.descriptor(), global.as_bytes()) {
             return Err(Error::new(
                 Reason::NotReady,
                 format!("region {} does not hold this key; try again", self.shared.region),
@@ -319,7 +319,7 @@ impl Round<'_, '_> {
             if entry.filler_from == 0 {
                 let global = GlobalKey::new(namespace, &entry.key);
                 let sound = stamp.store() == Some(origin)
-                    && covers(&self.shared.core.descriptor, global.as_bytes());
+                    && covers(self.shared.core.cell.descriptor(), global.as_bytes());
                 if !sound {
                     return Ok(Err(Error::invalid(
                         "entries",
@@ -462,7 +462,9 @@ impl Round<'_, '_> {
         for stored in records {
             let global = GlobalKey::new(namespace, &stored.key);
             let record = match Record::decode(stored.record.clone()) {
-                Ok(record) if covers(&self.shared.core.descriptor, global.as_bytes()) => record,
+                Ok(record) if covers(self.shared.core.cell.descriptor(), global.as_bytes()) => {
+                    record
+                }
                 Ok(_) => {
                     return Ok(Err(Error::invalid("records", "one lies outside of the region")));
                 }
