@@ -44,7 +44,7 @@ pub use context::{Caller, RequestContext};
 pub(crate) use context::{Credentials, MAX_TIMEOUT, require_tls};
 pub use error::{ApiError, ApiResult, ApiStream};
 pub(crate) use health::Health;
-pub(crate) use kv::{Expiry, Snapshot, Write};
+pub(crate) use kv::{Snapshot, Write};
 
 use crate::client_buffers::{ClientBuffers, budget_for};
 use crate::config::{Config, LiveConfig};

@@ -4,7 +4,9 @@
 //! This crate does no I/O and does not depend on the wire protocol. Time and randomness are passed
 //! in as arguments.
 
+pub mod counter;
 pub mod digest;
+pub mod expiry;
 pub mod grant;
 pub mod ids;
 pub mod key;
@@ -20,6 +22,7 @@ pub mod vector;
 pub mod watch_token;
 
 pub use digest::Digest;
+pub use expiry::Expiry;
 pub use grant::{Grant, Keys, Level};
 pub use ids::{Epoch, NamespaceId, RegionId, StoreId};
 pub use key::GlobalKey;

@@ -1,117 +1,107 @@
 //! The state that data commands work on: a snapshot, the writes made on top of it, and the read set.
 //!
-//! Invariant: if the compares of [`Db::into_commit`] hold, every read would still give the same result.
+//! Invariant: if [`Changes::reads`] and [`Changes::counts`] still hold, every read would give the same result.
 
-use super::Shared;
-use super::commands::{Command, Handler};
-use super::reply::{Failure, Reply, err};
-use super::reservation::{MAX_BYTES, Reservation};
-use super::session::Session;
-use crate::api::{Expiry, Snapshot, Write};
+use crate::reply::{Abort, Failure, Reply, err};
+use crate::storage::{Budget, MAX_BYTES, MAX_KEYS, Server, Storage, Value};
+use crate::table::{Command, Handler};
 use bytes::Bytes;
-use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
-use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
-use rdb_region::txn::MAX_ITEMS;
-use rdb_runtime::error::Error;
-use rdb_types::{Reason, Record};
+use rdb_types::{Expiry, Record};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-#[derive(Clone)]
-pub(super) struct Value {
-    pub(super) bytes: Bytes,
-    pub(super) expiry: Expiry,
-}
-
-#[derive(Clone, Copy)]
-enum Read {
+/// The part of a key's state that a command depended on.
+#[derive(Clone, Copy, Debug)]
+pub enum Read {
+    /// Its version, or 0 if it was missing.
     Version(u64),
+    /// Only whether it exists.
     Exists(bool),
 }
 
-pub(super) struct Db {
-    pub(super) shared: Arc<Shared>,
-    pub(super) snapshot: Snapshot,
-    pub(super) reservation: Arc<Reservation>,
-    namespace: String,
-    /// This store's clock when the snapshot was taken.
-    pub(super) now_ms: i64,
-    reads: BTreeMap<Bytes, Read>,
+/// The reads and writes of a transaction.
+#[derive(Debug, Default)]
+pub struct Changes {
+    /// The keys that were read from the snapshot.
+    pub reads: BTreeMap<Bytes, Read>,
     /// The number of keys under each prefix that was listed.
-    counts: BTreeMap<Bytes, u64>,
-    writes: BTreeMap<Bytes, Option<Value>>,
-    held_bytes: usize,
+    pub counts: BTreeMap<Bytes, u64>,
+    /// `None` deletes the key.
+    pub writes: BTreeMap<Bytes, Option<Value>>,
     /// A key that was read although its expiry time has passed on this store's clock.
-    pub(super) overdue: Option<Bytes>,
+    pub overdue: Option<Bytes>,
 }
 
-impl Db {
-    pub(super) fn new(session: &Session, snapshot: Snapshot) -> Db {
-        Db {
-            now_ms: session.shared.api.unix_ms(),
-            shared: session.shared.clone(),
-            snapshot,
-            reservation: session.reservation.clone(),
-            namespace: session.namespace.clone(),
-            reads: BTreeMap::new(),
-            counts: BTreeMap::new(),
-            writes: BTreeMap::new(),
-            held_bytes: 0,
-            overdue: None,
-        }
+/// A running transaction.
+pub struct Db<'a> {
+    pub(crate) server: &'a dyn Server,
+    pub(crate) storage: &'a dyn Storage,
+    pub(crate) budget: &'a dyn Budget,
+    /// This store's clock when the transaction started.
+    pub(crate) now_ms: i64,
+    changes: Changes,
+    held_bytes: usize,
+}
+
+impl<'a> Db<'a> {
+    /// Starts a transaction on a snapshot.
+    pub fn new(server: &'a dyn Server, storage: &'a dyn Storage, budget: &'a dyn Budget) -> Db<'a> {
+        let now_ms = server.unix_ms();
+        Db { server, storage, budget, now_ms, changes: Changes::default(), held_bytes: 0 }
+    }
+
+    /// Ends the transaction, and returns what the caller must commit.
+    pub fn into_changes(self) -> Changes {
+        self.changes
     }
 
     /// Runs a command. Its own errors become replies.
-    pub(super) fn run(&mut self, command: &Command, args: &[Bytes]) -> Result<Reply, Error> {
+    pub fn run(&mut self, command: &Command, args: &[Bytes]) -> Result<Reply, Abort> {
         let outcome = match command.handler {
             Handler::Data(run) | Handler::Whole(run) => run(self, args),
-            Handler::Plain(run) => run(&self.shared, args),
+            Handler::Plain(run) => run(self.server, args),
             _ => err("This Redis command is not allowed from script"),
         };
         match outcome {
-            Err(Failure::Api(error)) => Err(error),
+            Err(Failure::Abort(error)) => Err(error),
             outcome => Ok(outcome.into()),
         }
     }
 
     /// Counts memory against the limit.
-    pub(super) fn hold(&mut self, bytes: usize) -> Result<(), Error> {
+    pub fn hold(&mut self, bytes: usize) -> Result<(), Abort> {
         self.held_bytes += bytes;
         self.check_size(0)
     }
 
     /// Checks the limits and reserves the memory, with `bytes` more in use.
-    pub(super) fn check_size(&self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Abort> {
         if self.held_bytes + bytes > MAX_BYTES
-            || self.reads.len() + self.counts.len() > MAX_ITEMS
-            || self.writes.len() > MAX_ITEMS
+            || self.changes.reads.len() + self.changes.counts.len() > MAX_KEYS
+            || self.changes.writes.len() > MAX_KEYS
         {
             let text = format!(
-                "the command or transaction uses more than {MAX_ITEMS} keys or {} MiB: split it",
+                "the command or transaction uses more than {MAX_KEYS} keys or {} MiB: split it",
                 MAX_BYTES >> 20
             );
-            return Err(Error::invalid("command", text));
+            return Err(Abort::Rejected(text));
         }
-        self.reservation.cover(self.held_bytes + bytes)
+        self.budget.reserve(self.held_bytes + bytes)
     }
 
     /// Conditional and read-modify-write commands call this first.
-    pub(super) fn require_strong(&self) -> Result<(), Error> {
-        match self.snapshot.is_strong() {
-            true => Ok(()),
-            false => Err(Error::new(Reason::WrongMode, "").with("namespace", &self.namespace)),
-        }
+    pub(crate) fn require_strong(&self) -> Result<(), Abort> {
+        self.storage.require_strong()
     }
 
-    fn note(&mut self, key: &Bytes, record: Option<&Record>, read: Read) -> Result<(), Error> {
+    fn note(&mut self, key: &Bytes, record: Option<&Record>, read: Read) -> Result<(), Abort> {
         if record.is_some_and(|it| (1..=self.now_ms.unsigned_abs()).contains(&it.expires_at_ms)) {
-            self.overdue = Some(key.clone());
+            self.changes.overdue = Some(key.clone());
         }
-        match self.reads.get_mut(key) {
+        match self.changes.reads.get_mut(key) {
             Some(Read::Version(_)) => {}
             Some(known) => *known = read,
             None => {
-                self.reads.insert(key.clone(), read);
+                self.changes.reads.insert(key.clone(), read);
                 self.hold(key.len())?;
             }
         }
@@ -119,8 +109,8 @@ impl Db {
     }
 
     /// Reads the stored value, ignoring this transaction's writes.
-    pub(super) fn read(&mut self, key: &Bytes) -> Result<Option<Value>, Error> {
-        let record = self.snapshot.get(key)?;
+    pub fn read(&mut self, key: &Bytes) -> Result<Option<Value>, Abort> {
+        let record = self.storage.get(key)?;
         self.note(key, record.as_ref(), Read::Version(record.as_ref().map_or(0, |it| it.stamp.0)))?;
         Ok(record.map(|record| Value {
             bytes: record.value,
@@ -131,42 +121,42 @@ impl Db {
         }))
     }
 
-    pub(super) fn get(&mut self, key: &Bytes) -> Result<Option<Value>, Error> {
-        match self.writes.get(key) {
+    pub(crate) fn get(&mut self, key: &Bytes) -> Result<Option<Value>, Abort> {
+        match self.changes.writes.get(key) {
             Some(written) => Ok(written.clone()),
             None => self.read(key),
         }
     }
 
-    pub(super) fn bytes(&mut self, key: &Bytes) -> Result<Option<Bytes>, Error> {
+    pub(crate) fn bytes(&mut self, key: &Bytes) -> Result<Option<Bytes>, Abort> {
         Ok(self.get(key)?.map(|value| value.bytes))
     }
 
     /// Unlike [`Db::get`], this does not conflict with a change of the value.
-    pub(super) fn exists(&mut self, key: &Bytes) -> Result<bool, Error> {
-        if let Some(written) = self.writes.get(key) {
+    pub(crate) fn exists(&mut self, key: &Bytes) -> Result<bool, Abort> {
+        if let Some(written) = self.changes.writes.get(key) {
             return Ok(written.is_some());
         }
-        let record = self.snapshot.get(key)?;
+        let record = self.storage.get(key)?;
         self.note(key, record.as_ref(), Read::Exists(record.is_some()))?;
         Ok(record.is_some())
     }
 
     /// The keys with a prefix, in order.
-    pub(super) fn keys(&mut self, prefix: Bytes) -> Result<BTreeSet<Bytes>, Error> {
+    pub(crate) fn keys(&mut self, prefix: Bytes) -> Result<BTreeSet<Bytes>, Abort> {
         let (mut keys, mut bytes) = (BTreeSet::new(), 0);
-        for found in self.snapshot.scan(&prefix)?.take(MAX_ITEMS + 1) {
+        for found in self.storage.scan(&prefix)?.take(MAX_KEYS + 1) {
             let (key, _) = found?;
             bytes += key.len();
             self.check_size(bytes)?;
             keys.insert(key);
         }
-        self.counts.insert(prefix.clone(), keys.len() as u64);
+        self.changes.counts.insert(prefix.clone(), keys.len() as u64);
         for key in &keys {
-            let record = self.snapshot.get(key)?;
+            let record = self.storage.get(key)?;
             self.note(key, record.as_ref(), Read::Exists(true))?;
         }
-        for (key, value) in self.writes.iter().filter(|(key, _)| key.starts_with(&prefix)) {
+        for (key, value) in self.changes.writes.iter().filter(|(key, _)| key.starts_with(&prefix)) {
             match value {
                 Some(_) => keys.insert(key.clone()),
                 None => keys.remove(key),
@@ -176,7 +166,7 @@ impl Db {
     }
 
     /// Stores a value, or deletes the key if the value has already expired.
-    pub(super) fn put(&mut self, key: &Bytes, bytes: Bytes, expiry: Expiry) -> Result<(), Error> {
+    pub(crate) fn put(&mut self, key: &Bytes, bytes: Bytes, expiry: Expiry) -> Result<(), Abort> {
         if self.expires_at(expiry).is_some_and(|at_ms| at_ms <= self.now_ms) {
             return self.delete(key);
         }
@@ -184,78 +174,39 @@ impl Db {
     }
 
     /// Stores a value and keeps the expiry of `old`.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         key: &Bytes,
         old: Option<&Value>,
         bytes: impl Into<Bytes>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), Abort> {
         let expiry = old.map_or(Expiry::Default, |old| old.expiry);
         self.write(key, Some(Value { bytes: bytes.into(), expiry }))
     }
 
-    pub(super) fn delete(&mut self, key: &Bytes) -> Result<(), Error> {
+    pub(crate) fn delete(&mut self, key: &Bytes) -> Result<(), Abort> {
         self.write(key, None)
     }
 
-    fn write(&mut self, key: &Bytes, value: Option<Value>) -> Result<(), Error> {
-        self.snapshot.check_write(write_of(key.clone(), value.clone()))?;
+    fn write(&mut self, key: &Bytes, value: Option<Value>) -> Result<(), Abort> {
+        self.storage.check_write(key, value.as_ref())?;
         let size =
             |value: &Option<Value>| key.len() + value.as_ref().map_or(0, |it| it.bytes.len());
         let added = size(&value);
-        self.held_bytes -= self.writes.insert(key.clone(), value).map_or(0, |old| size(&old));
+        self.held_bytes -=
+            self.changes.writes.insert(key.clone(), value).map_or(0, |old| size(&old));
         self.hold(added)
     }
 
     /// The Unix time of an expiry in milliseconds, or `None` for never.
-    pub(super) fn expires_at(&self, expiry: Expiry) -> Option<i64> {
+    pub(crate) fn expires_at(&self, expiry: Expiry) -> Option<i64> {
         match expiry {
             Expiry::Default => {
-                self.snapshot.default_ttl_ms().map(|ttl_ms| self.now_ms.saturating_add(ttl_ms))
+                self.storage.default_ttl_ms().map(|ttl_ms| self.now_ms.saturating_add(ttl_ms))
             }
             Expiry::Never => None,
             Expiry::After(ttl_ms) => Some(self.now_ms.saturating_add(ttl_ms)),
             Expiry::At(at_ms) => Some(at_ms),
         }
-    }
-
-    /// The writes to make: one transaction in a strong namespace, and one for each key in an eventual one.
-    pub(super) fn into_commit(self) -> (Snapshot, Vec<Write>) {
-        if !self.snapshot.is_strong() || self.writes.is_empty() {
-            return (
-                self.snapshot,
-                self.writes.into_iter().map(|(key, value)| write_of(key, value)).collect(),
-            );
-        }
-        let compares = self.reads.into_iter().map(|(key, read)| match read {
-            Read::Version(version) => Compare::version(key, version),
-            Read::Exists(exists) => Compare::exists(key, exists),
-        });
-        let counts = self.counts.into_iter().map(|(prefix, count)| Compare::count(prefix, count));
-        let ops = self.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
-        (self.snapshot, vec![Write::Txn(TxnRequest::when(compares.chain(counts), ops))])
-    }
-}
-
-fn write_of(key: Bytes, value: Option<Value>) -> Write {
-    match value {
-        Some(value) => Write::Put(key, value.bytes, value.expiry),
-        None => Write::Delete(key),
-    }
-}
-
-fn ops_of(key: Bytes, value: Option<Value>) -> Vec<TxnOp> {
-    let Some(Value { bytes: value, expiry }) = value else {
-        return vec![TxnOp::delete(key)];
-    };
-    let put = |ttl_ms| Op::Put(Put { key: key.clone(), value, ttl_ms }).into();
-    let set_expiry = |expires_at_ms| {
-        Op::SetExpiry(SetExpiry { key: key.clone(), ttl_ms: 0, expires_at_ms }).into()
-    };
-    match expiry {
-        Expiry::Default => vec![put(0)],
-        Expiry::After(ttl_ms) => vec![put(ttl_ms)],
-        Expiry::Never => vec![put(0), set_expiry(0)],
-        Expiry::At(at_ms) => vec![put(0), set_expiry(at_ms)],
     }
 }

@@ -1,15 +1,17 @@
 //! Redis's glob patterns, on bytes: `*`, `?`, `[a-z]`, `[^a]` and backslash escapes.
 
-use super::reply::{Outcome, err};
+use crate::reply::{Outcome, err};
 use bytes::Bytes;
 
 /// Matching takes time in proportion to this times the key's length.
 const MAX_PATTERN_BYTES: usize = 1024;
 
-pub(super) struct Glob(Bytes);
+/// A pattern of bounded length.
+pub struct Glob(Bytes);
 
 impl Glob {
-    pub(super) fn new(pattern: &Bytes) -> Outcome<Glob> {
+    /// Fails if the pattern is too long.
+    pub fn new(pattern: &Bytes) -> Outcome<Glob> {
         match pattern.len() {
             ..=MAX_PATTERN_BYTES => Ok(Glob(pattern.clone())),
             _ => err(format_args!("a pattern may have {MAX_PATTERN_BYTES} bytes")),
@@ -17,11 +19,12 @@ impl Glob {
     }
 
     /// The literal prefix of every match.
-    pub(super) fn prefix(&self) -> Bytes {
+    pub fn prefix(&self) -> Bytes {
         self.0.slice(..self.0.iter().take_while(|byte| !b"*?[\\".contains(byte)).count())
     }
 
-    pub(super) fn matches(&self, mut text: &[u8]) -> bool {
+    /// Whether the pattern matches all of `text`.
+    pub fn matches(&self, mut text: &[u8]) -> bool {
         let mut pattern = &self.0[..];
         // Backtracking only ever needs to extend the last star.
         let mut star: Option<(&[u8], &[u8])> = None;

@@ -7,8 +7,9 @@ use std::io::IoSlice;
 /// The size at which small replies become a piece of their own.
 const PIECE_BYTES: usize = 64 << 10;
 
+/// Encoded replies, in order.
 #[derive(Default)]
-pub(super) struct Output {
+pub struct Output {
     /// None is empty.
     pieces: VecDeque<Bytes>,
     piece_bytes: usize,
@@ -18,7 +19,7 @@ pub(super) struct Output {
 
 impl Output {
     /// The buffer to append a small reply to.
-    pub(super) fn tail(&mut self) -> &mut BytesMut {
+    pub(crate) fn tail(&mut self) -> &mut BytesMut {
         if self.tail.len() >= PIECE_BYTES {
             self.push(Bytes::new());
         }
@@ -26,7 +27,7 @@ impl Output {
     }
 
     /// Appends bytes without copying them.
-    pub(super) fn push(&mut self, bytes: Bytes) {
+    pub(crate) fn push(&mut self, bytes: Bytes) {
         for piece in [self.tail.split().freeze(), bytes] {
             if !piece.is_empty() {
                 self.piece_bytes += piece.len();
@@ -36,7 +37,7 @@ impl Output {
     }
 
     /// Moves everything from `other` to the end.
-    pub(super) fn append(&mut self, other: &mut Output) {
+    pub fn append(&mut self, other: &mut Output) {
         if !other.has_remaining() {
             return;
         }
@@ -83,15 +84,16 @@ impl Buf for Output {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     #[test]
     fn bytes_leave_in_the_order_in_which_they_were_added() {
-        let mut rng = rdb_testkit::rng::Rng::new(1);
+        let mut rng = StdRng::seed_from_u64(1);
         let (mut added, mut sending) = (Output::default(), Output::default());
         let (mut expected, mut sent) = (Vec::new(), Vec::new());
         for round in 0..1000 {
-            let bytes = vec![round as u8; rng.below(PIECE_BYTES as u64) as usize];
-            match rng.below(4) {
+            let bytes = vec![round as u8; rng.random_range(0..PIECE_BYTES)];
+            match rng.random_range(0..4) {
                 0 => added.push(Bytes::copy_from_slice(&bytes)),
                 1 => added.tail().extend_from_slice(&bytes),
                 _ => {

@@ -6,7 +6,7 @@
 //! Invariant: a command takes at most `max_bytes` of memory, counting [`ARGUMENT_BYTES`] for each argument.
 
 use bytes::{Buf, Bytes, BytesMut};
-use rdb_region::txn::parse_integer;
+use rdb_types::counter::parse_integer;
 
 const MAX_INLINE_BYTES: usize = 64 << 10;
 /// The longest line that can hold a length.
@@ -14,16 +14,17 @@ const MAX_HEADER_BYTES: usize = 32;
 const ARGUMENT_BYTES: usize = size_of::<Bytes>();
 
 /// A command's name and arguments. It is never empty.
-pub(super) type Args = Vec<Bytes>;
+pub type Args = Vec<Bytes>;
 
 /// The memory that a command takes.
-pub(super) fn size(args: &[Bytes]) -> usize {
+pub fn size(args: &[Bytes]) -> usize {
     args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum()
 }
 
 /// Why the connection must be closed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Invalid {
+pub enum Invalid {
+    /// The input is malformed or too large.
     Protocol(String),
     /// A web page may be trying to send commands in a request body.
     Http,
@@ -35,19 +36,20 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, Invalid> {
 
 /// The part of an array that has arrived.
 #[derive(Default)]
-pub(super) struct Parser {
+pub struct Parser {
     args: Args,
     missing: usize,
     bytes: usize,
 }
 
 impl Parser {
-    pub(super) fn buffered_bytes(&self) -> usize {
+    /// The memory that the incomplete command takes.
+    pub fn buffered_bytes(&self) -> usize {
         self.bytes
     }
 
     /// Takes the next command from `input`, or returns `None` if it is incomplete.
-    pub(super) fn next(
+    pub fn next(
         &mut self,
         input: &mut BytesMut,
         max_bytes: usize,
@@ -176,6 +178,7 @@ fn words(mut rest: &[u8]) -> Option<Args> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     /// Feeds `text` in pieces of `step` bytes.
     fn parse(text: &[u8], step: usize) -> (Vec<Args>, Option<Invalid>) {
@@ -225,12 +228,11 @@ mod tests {
 
     #[test]
     fn corrupt_input_parses_the_same_in_any_pieces() {
-        let mut rng = rdb_testkit::rng::Rng::new(1);
+        let mut rng = StdRng::seed_from_u64(1);
         for _ in 0..20_000 {
             let mut text = SAMPLE.to_vec();
             for _ in 0..3 {
-                text[rng.below(SAMPLE.len() as u64) as usize] =
-                    SAMPLE[rng.below(SAMPLE.len() as u64) as usize];
+                text[rng.random_range(0..SAMPLE.len())] = SAMPLE[rng.random_range(0..SAMPLE.len())];
             }
             assert_eq!(parse(&text, 1), parse(&text, text.len()), "{}", text.escape_ascii());
         }

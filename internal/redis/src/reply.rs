@@ -1,64 +1,96 @@
 //! Replies and errors, and their encoding in RESP2 and RESP3.
 
-use super::output::Output;
+use crate::output::Output;
 use bytes::Bytes;
-use rdb_runtime::error::Error;
-use rdb_types::Reason;
 use redis_protocol::resp2::types::BytesFrame as Resp2;
 use redis_protocol::resp3::types::{BytesFrame as Resp3, VerbatimStringFormat};
 use redis_protocol::{resp2, resp3};
+use std::sync::Arc;
 
 /// A value of at least this size is sent from its own buffer.
 const SHARED_BYTES: usize = 16 << 10;
 
+/// A reply, independent of the protocol version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Reply {
+pub enum Reply {
+    /// A simple string.
     Status(String),
     /// Starts with a code such as `ERR`.
     Error(String),
+    /// A number.
     Integer(i64),
+    /// A binary string.
     Bulk(Bytes),
     /// Human-readable text.
     Verbatim(String),
+    /// A missing value.
     Nil,
     /// The reply of an `EXEC` whose watched keys changed.
     Aborted,
+    /// A list of replies.
     Array(Vec<Reply>),
+    /// Named replies, which RESP2 flattens.
     Map(Vec<(&'static str, Reply)>),
 }
 
 /// Why a command failed.
 #[derive(Clone, Debug)]
-pub(super) enum Failure {
+pub enum Failure {
     /// Redis would give this error too. The other commands of a transaction still run.
     Command(String),
-    /// Nothing of the transaction is applied, unless this comes from its commit.
-    Api(Error),
+    /// The whole transaction fails.
+    Abort(Abort),
 }
 
-pub(super) type Outcome<T = Reply> = Result<T, Failure>;
+/// Why a transaction applies nothing.
+#[derive(Clone, Debug)]
+pub enum Abort {
+    /// It exceeded a limit, or its script could not run. The text has no error code.
+    Rejected(String),
+    /// The store's own error, which only the store interprets.
+    Storage(Arc<dyn std::error::Error + Send + Sync>),
+}
+
+impl std::fmt::Display for Abort {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Abort::Rejected(text) => text.fmt(f),
+            Abort::Storage(error) => error.fmt(f),
+        }
+    }
+}
+
+/// The result of a command.
+pub type Outcome<T = Reply> = Result<T, Failure>;
 
 /// An `ERR` failure.
-pub(super) fn err<T>(text: impl std::fmt::Display) -> Outcome<T> {
+pub fn err<T>(text: impl std::fmt::Display) -> Outcome<T> {
     Err(Failure::Command(format!("ERR {text}")))
 }
 
-pub(super) fn syntax_error<T>() -> Outcome<T> {
+/// The failure for unknown or misplaced options.
+pub fn syntax_error<T>() -> Outcome<T> {
     err("syntax error")
 }
 
-pub(super) fn wrong_arity<T>(name: &str) -> Outcome<T> {
+/// The failure for a wrong number of arguments.
+pub fn wrong_arity<T>(name: &str) -> Outcome<T> {
     err(format_args!("wrong number of arguments for '{name}' command"))
 }
 
+/// The failure for a subcommand that is unknown or has wrong arguments.
+pub fn unknown_subcommand<T>(args: &[Bytes]) -> Outcome<T> {
+    err(format_args!("unknown subcommand or wrong number of arguments for {}", quoted(&args[1])))
+}
+
 /// The start of an argument, for an error message.
-pub(super) fn quoted(arg: &[u8]) -> String {
+pub fn quoted(arg: &[u8]) -> String {
     format!("'{}'", String::from_utf8_lossy(&arg[..arg.len().min(128)]))
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        Failure::Api(error)
+impl From<Abort> for Failure {
+    fn from(abort: Abort) -> Failure {
+        Failure::Abort(abort)
     }
 }
 
@@ -67,31 +99,8 @@ impl From<Outcome> for Reply {
         match outcome {
             Ok(reply) => reply,
             Err(Failure::Command(text)) => Reply::Error(text),
-            Err(Failure::Api(error)) => Reply::Error(describe(&error)),
+            Err(Failure::Abort(abort)) => Reply::Error(format!("ERR {abort}")),
         }
-    }
-}
-
-/// The code is the reason without its underscores, unless Redis has one that clients know.
-fn describe(error: &Error) -> String {
-    let text = &error.message;
-    match (error.code(), error.reason) {
-        _ if error.is_unknown() => {
-            format!("OUTCOMEUNKNOWN the write may have been applied: {error}")
-        }
-        (tonic::Code::Unauthenticated, _) if text.contains("Bearer") => {
-            "NOAUTH Authentication required. Send AUTH with a token's secret.".to_owned()
-        }
-        (tonic::Code::Unauthenticated, _) => format!("NOAUTH {text}"),
-        (tonic::Code::PermissionDenied, _) => format!("NOPERM {text}"),
-        (_, Reason::InvalidArgument | Reason::Refused) => format!("ERR {text}"),
-        (_, Reason::WrongMode) => {
-            let name = error.metadata.get("namespace").map_or("NAME", String::as_str);
-            format!(
-                "WRONGMODE conditional and read-modify-write commands need a strong namespace, and {name} is eventual: SELECT a strong one, or run `flaredb ns set-mode {name} strong`"
-            )
-        }
-        (_, reason) => format!("{} {text}", reason.as_str().replace('_', "")),
     }
 }
 
@@ -114,20 +123,23 @@ impl From<Option<Bytes>> for Reply {
 }
 
 impl Reply {
-    pub(super) fn ok() -> Reply {
+    /// The status `OK`.
+    pub fn ok() -> Reply {
         Reply::Status("OK".to_owned())
     }
 
-    pub(super) fn text(text: impl ToString) -> Reply {
+    /// A bulk string from anything printable.
+    pub fn text(text: impl ToString) -> Reply {
         Reply::Bulk(text.to_string().into())
     }
 
-    pub(super) fn bulks(values: impl IntoIterator<Item = Bytes>) -> Reply {
+    /// An array of bulk strings.
+    pub fn bulks(values: impl IntoIterator<Item = Bytes>) -> Reply {
         Reply::Array(values.into_iter().map(Reply::Bulk).collect())
     }
 
     /// The approximate size in memory.
-    pub(super) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         size_of::<Reply>()
             + match self {
                 Reply::Status(text) | Reply::Error(text) | Reply::Verbatim(text) => text.len(),
@@ -137,8 +149,10 @@ impl Reply {
             }
     }
 
+    /// Appends the reply to `output`.
+    ///
     /// The library encodes only whole frames, by copying. Arrays and large values are therefore framed here.
-    pub(super) fn encode(self, is_resp3: bool, output: &mut Output) {
+    pub fn encode(self, is_resp3: bool, output: &mut Output) {
         let tail = output.tail();
         let encoded = match self {
             // The library has no null array.

@@ -7,26 +7,22 @@ mod json;
 mod pattern;
 mod sandbox;
 
-use super::commands::{integer, word};
-use super::db::Db;
-use super::reply::{Failure, Outcome, Reply, err};
-use super::server_commands::unknown_subcommand;
-use super::session::Session;
+use crate::args::{integer, word};
+use crate::db::Db;
+use crate::reply::{Failure, Outcome, Reply, err, unknown_subcommand};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
-use tokio::sync::Semaphore;
 
 const MAX_CACHED_BYTES: usize = 16 << 20;
 const MAX_SCRIPT_BYTES: usize = 256 << 10;
 /// The overhead of a cache entry, excluding its source.
 const ENTRY_BYTES: usize = 256;
-/// The maximum number of scripts and large transactions that run concurrently.
-const THREADS: usize = 8;
 
-pub(super) struct Scripts {
+/// The scripts that a store knows.
+#[derive(Default)]
+pub struct Scripts {
     cache: Mutex<Cache>,
-    pub(super) threads: Semaphore,
 }
 
 /// Sources by digest. The oldest is evicted first; its clients get `NOSCRIPT` and send it again.
@@ -35,12 +31,6 @@ struct Cache {
     sources: HashMap<String, Bytes>,
     order: VecDeque<String>,
     bytes: usize,
-}
-
-impl Default for Scripts {
-    fn default() -> Scripts {
-        Scripts { cache: Mutex::default(), threads: Semaphore::new(THREADS) }
-    }
 }
 
 fn sha1_hex(bytes: &[u8]) -> String {
@@ -80,7 +70,7 @@ impl Scripts {
     }
 }
 
-pub(super) fn eval(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn eval(db: &mut Db, args: &[Bytes]) -> Outcome {
     let Ok(count) = usize::try_from(integer(&args[2])?) else {
         return err("Number of keys can't be negative");
     };
@@ -88,7 +78,7 @@ pub(super) fn eval(db: &mut Db, args: &[Bytes]) -> Outcome {
         return err("Number of keys can't be greater than number of args");
     };
     db.require_strong()?;
-    let scripts = &db.shared.scripts;
+    let scripts = db.server.scripts();
     let source = match &*word(&args[0]) {
         "eval" => scripts.load(&args[1]).map(|_| args[1].clone())?,
         _ => scripts.find(&args[1]).ok_or_else(|| {
@@ -98,8 +88,8 @@ pub(super) fn eval(db: &mut Db, args: &[Bytes]) -> Outcome {
     sandbox::run(db, &source, keys, arguments)
 }
 
-pub(super) fn manage(session: &mut Session, args: &[Bytes]) -> Outcome {
-    let scripts = &session.shared.scripts;
+/// Runs `SCRIPT`.
+pub fn manage(scripts: &Scripts, args: &[Bytes]) -> Outcome {
     match (&*word(&args[1]), &args[2..]) {
         ("load", [source]) => scripts.load(source).map(Reply::text),
         ("exists", digests @ [_, ..]) => Ok(Reply::Array(

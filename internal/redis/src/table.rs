@@ -1,11 +1,13 @@
 //! The command table: each command's arity, keys and handler.
 
-use super::db::Db;
-use super::reply::{Outcome, Reply, err, quoted, wrong_arity};
-use super::session::Session;
-use super::{Shared, expiry, keys, scan, script, server_commands as server, strings};
+use crate::args::word;
+use crate::commands::{expiry, keys, keyspace, server, strings};
+use crate::db::Db;
+use crate::reply::{Outcome, Reply, err, quoted, wrong_arity};
+use crate::script;
+use crate::storage::Server;
 use bytes::Bytes;
-use rdb_region::txn::parse_integer;
+use rdb_types::counter::parse_integer;
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
@@ -13,28 +15,31 @@ type DataFn = fn(&mut Db, &[Bytes]) -> Outcome;
 
 /// How a command runs. Each function gets the arguments with the command's name first.
 #[derive(Clone, Copy)]
-pub(super) enum Handler {
+pub enum Handler {
     /// Runs on the keys that it names.
     Data(DataFn),
     /// Runs on all keys. The function is used in transactions; otherwise the session works in pages.
     Whole(DataFn),
     /// Needs no keys and no session.
-    Plain(fn(&Shared, &[Bytes]) -> Outcome),
+    Plain(fn(&dyn Server, &[Bytes]) -> Outcome),
     /// Runs on the session, and never in a transaction.
-    Server(fn(&mut Session, &[Bytes]) -> Outcome),
-    Select,
+    Session,
     /// Starts or ends a transaction, and is never queued.
     Control,
 }
 
-pub(super) struct Command {
-    pub(super) name: &'static str,
+/// A row of the table.
+pub struct Command {
+    /// In lower case.
+    pub name: &'static str,
     /// The number of arguments including the name. A negative number is a minimum.
-    pub(super) arity: i64,
+    pub arity: i64,
     /// The first key, the last (-1 for the last argument) and the step between them.
-    pub(super) keys: [i64; 3],
-    pub(super) writes: bool,
-    pub(super) handler: Handler,
+    pub keys: [i64; 3],
+    /// Whether it may write.
+    pub writes: bool,
+    /// How it runs.
+    pub handler: Handler,
 }
 
 const NONE: [i64; 3] = [0, 0, 0];
@@ -55,7 +60,8 @@ const fn other(name: &'static str, arity: i64, handler: Handler) -> Command {
     Command { name, arity, keys: NONE, writes: false, handler }
 }
 
-pub(super) static COMMANDS: &[Command] = &[
+/// Every supported command.
+pub static COMMANDS: &[Command] = &[
     read("get", 2, ONE, strings::get),
     read("mget", -2, ALL, strings::mget),
     read("strlen", 2, ONE, strings::strlen),
@@ -92,13 +98,13 @@ pub(super) static COMMANDS: &[Command] = &[
     read("pttl", 2, ONE, expiry::ttl),
     read("expiretime", 2, ONE, expiry::ttl),
     read("pexpiretime", 2, ONE, expiry::ttl),
-    other("scan", -2, Handler::Whole(scan::scan)),
-    other("keys", 2, Handler::Whole(scan::keys)),
-    other("dbsize", 1, Handler::Whole(scan::dbsize)),
-    Command { writes: true, ..other("flushdb", -1, Handler::Whole(scan::flushdb)) },
+    other("scan", -2, Handler::Whole(keyspace::scan)),
+    other("keys", 2, Handler::Whole(keyspace::keys)),
+    other("dbsize", 1, Handler::Whole(keyspace::dbsize)),
+    Command { writes: true, ..other("flushdb", -1, Handler::Whole(keyspace::flushdb)) },
     write("eval", -3, NONE, script::eval),
     write("evalsha", -3, NONE, script::eval),
-    other("script", -2, Handler::Server(script::manage)),
+    other("script", -2, Handler::Session),
     other("multi", 1, Handler::Control),
     other("exec", 1, Handler::Control),
     other("discard", 1, Handler::Control),
@@ -107,12 +113,12 @@ pub(super) static COMMANDS: &[Command] = &[
     other("readonly", 1, Handler::Plain(|_, _| Ok(Reply::ok()))),
     other("quit", -1, Handler::Control),
     other("reset", 1, Handler::Control),
-    other("select", 2, Handler::Select),
-    other("hello", -1, Handler::Server(server::hello)),
-    other("auth", -2, Handler::Server(server::auth)),
-    other("client", -2, Handler::Server(server::client)),
-    other("command", -1, Handler::Server(server::command)),
-    other("config", -2, Handler::Server(server::config)),
+    other("select", 2, Handler::Session),
+    other("hello", -1, Handler::Session),
+    other("auth", -2, Handler::Session),
+    other("client", -2, Handler::Session),
+    other("command", -1, Handler::Session),
+    other("config", -2, Handler::Session),
     other("info", -1, Handler::Plain(server::info)),
     other("ping", -1, Handler::Plain(server::ping)),
     other("echo", 2, Handler::Plain(|_, args| Ok(Reply::Bulk(args[1].clone())))),
@@ -147,23 +153,15 @@ const OUT_OF_SCOPE: [(&str, &str); 6] = [
     ),
 ];
 
-/// An argument as a keyword: in lower case, or empty if it is too long to be one.
-pub(super) fn word(arg: &[u8]) -> String {
-    String::from_utf8_lossy(if arg.len() <= 32 { arg } else { &[] }).to_ascii_lowercase()
-}
-
-pub(super) fn integer(arg: &[u8]) -> Outcome<i64> {
-    parse_integer(arg).map_or_else(|| err("value is not an integer or out of range"), Ok)
-}
-
-pub(super) fn named(name: &[u8]) -> Option<&'static Command> {
+/// Finds a command by its name, in any case.
+pub fn named(name: &[u8]) -> Option<&'static Command> {
     static BY_NAME: LazyLock<HashMap<&str, &Command>> =
         LazyLock::new(|| COMMANDS.iter().map(|it| (it.name, it)).collect());
     BY_NAME.get(&*word(name)).copied()
 }
 
 /// Finds a command and checks the number of its arguments.
-pub(super) fn find(args: &[Bytes]) -> Outcome<&'static Command> {
+pub fn find(args: &[Bytes]) -> Outcome<&'static Command> {
     let count = args.len() as i64;
     match named(&args[0]) {
         Some(it) if count == it.arity || (it.arity < 0 && count >= -it.arity) => Ok(it),
@@ -184,15 +182,13 @@ pub(super) fn find(args: &[Bytes]) -> Outcome<&'static Command> {
 }
 
 impl Command {
-    pub(super) fn is_script(&self) -> bool {
+    /// Whether it runs a script.
+    pub fn is_script(&self) -> bool {
         self.name.starts_with("eval")
     }
 
     /// The keys that the arguments name.
-    pub(super) fn keys_of<'a>(
-        &self,
-        args: &'a [Bytes],
-    ) -> impl Iterator<Item = &'a Bytes> + use<'a> {
+    pub fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let [first, last, step] = match self.is_script() {
             true => [3, parse_integer(&args[2]).unwrap_or(0).max(0).saturating_add(2), 1],
             false => self.keys,

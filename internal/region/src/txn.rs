@@ -15,6 +15,7 @@ use rdb_proto::kv::txn_op::{Op, Range};
 use rdb_proto::kv::{Compare, KeyValue, TxnRequest, TxnResponse, TxnResult};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::KeyRange;
+use rdb_types::counter::parse_integer;
 use rdb_types::{Epoch, Record, Timestamp};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -75,12 +76,6 @@ pub struct Commit {
     pub default_ttl_ms: i64,
     /// The longest value that an append may produce.
     pub max_value_bytes: u64,
-}
-
-/// Parses a counter. Only the canonical decimal form is a number, as in Redis.
-pub fn parse_integer(text: &[u8]) -> Option<i64> {
-    let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    is_canonical.then(|| std::str::from_utf8(text).ok()?.parse().ok())?
 }
 
 /// `stored` with `newer` applied. Both are in key order.

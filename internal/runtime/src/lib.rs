@@ -8,6 +8,7 @@
 //! | [`clock`] | wall time, HLC timestamps and skew detection |
 //! | [`disk_space`] | which writes to reject when disk space is low |
 //! | [`host`] | memory, file and CPU usage of the process |
+//! | [`permits`] | connection limits |
 //! | [`error`] | the error type of all server crates, and its wire forms |
 //! | [`store_keys`] | keys of the rows that belong to the store rather than a region |
 
@@ -15,6 +16,7 @@ pub mod clock;
 pub mod disk_space;
 pub mod error;
 pub mod host;
+pub mod permits;
 pub mod prefetch;
 pub mod store_keys;
 pub mod tasks;

@@ -1,4 +1,4 @@
-//! Connection limits for the port that clients and stores share. It uses no I/O or clock.
+//! Connection limits for the gRPC port, which clients and stores share, and the Redis port. It uses no I/O or clock.
 //!
 //! A new connection takes a client permit and returns it if it identifies itself as a store. When
 //! client permits run out, a few more connections are admitted on probation so that stores and
@@ -97,7 +97,7 @@ impl Permits {
     }
 
     /// Takes a permit for a new connection. `None` if probation is full too.
-    pub(super) fn take(self: &Arc<Permits>) -> Option<Arc<Permit>> {
+    pub fn take(self: &Arc<Permits>) -> Option<Arc<Permit>> {
         let mut counts = self.counts.lock();
         let kind = if counts.clients < self.max_clients {
             Kind::Client
@@ -125,7 +125,7 @@ pub struct Permit {
     places: Arc<Permits>,
     /// `None` once the connection has closed.
     kind: Mutex<Option<Kind>>,
-    pub(super) origin: OnceLock<Arc<Origin>>,
+    origin: OnceLock<Arc<Origin>>,
     admin_calls: AtomicUsize,
     /// Whether an administrative call has ended since the last [`Permit::renew`].
     was_used: AtomicBool,
@@ -145,6 +145,11 @@ impl Permit {
     /// The other end of the connection.
     pub fn origin(&self) -> Option<&Arc<Origin>> {
         self.origin.get()
+    }
+
+    /// Records the other end of the connection, once.
+    pub fn set_origin(&self, origin: Arc<Origin>) {
+        self.origin.get_or_init(|| origin);
     }
 
     /// The connection's current kind. A closed connection reports `Client`.
@@ -182,13 +187,13 @@ impl Permit {
     }
 
     /// Whether the connection has a reserved permit, and has used it since the last renewal.
-    pub(super) fn renew(&self) -> bool {
+    pub fn renew(&self) -> bool {
         let is_in_use = self.admin_calls.load(Ordering::SeqCst) > 0;
         (self.was_used.swap(false, Ordering::SeqCst) || is_in_use) && self.kind() == Kind::Admin
     }
 
     /// Counts the connection as a store's, which frees its previous permit.
-    pub(crate) fn mark_as_store(&self) {
+    pub fn mark_as_store(&self) {
         let mut kind = self.kind.lock();
         if let Some(before) = *kind {
             let mut counts = self.places.counts.lock();
@@ -199,7 +204,7 @@ impl Permit {
     }
 
     /// Releases the permit when the connection closes.
-    pub(super) fn give_back(&self) {
+    pub fn give_back(&self) {
         let Some(kind) = self.kind.lock().take() else {
             return;
         };

@@ -13,7 +13,7 @@ mod txn;
 mod validate;
 
 pub(super) use quota::Quotas;
-pub(crate) use retrying::{Expiry, Write};
+pub(crate) use retrying::Write;
 pub(crate) use snapshot::Snapshot;
 
 use super::operation::name_of;

@@ -1,52 +1,48 @@
 //! The Redis front end: RESP2 and RESP3 over [`Api`]. `docs/redis.md` lists the commands.
 //!
-//! A data command is a function on a [`db::Db`], which is a snapshot plus the writes made so far. [`atomic`] runs one
-//! command, a `MULTI` or a script on it, commits the writes in a transaction that compares everything read, and starts
-//! over on a conflict. The commonest commands need no snapshot, and [`direct`] batches them.
+//! The commands themselves are in [`rdb_redis`]. [`atomic`] runs one command, a `MULTI` or a script on a snapshot, commits
+//! the writes in a transaction that compares everything read, and starts over on a conflict. The commonest commands need
+//! no snapshot, and [`direct`] batches them.
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`connection`], [`parse`], [`reply`], [`output`] | socket I/O, requests and replies |
-//! | [`reservation`] | the memory of a running command |
+//! | [`connection`] | socket I/O |
 //! | [`session`], [`server_commands`] | per-connection state and the commands about it |
-//! | [`commands`] | the command table |
-//! | [`strings`], [`keys`], [`expiry`], [`scan`] | data commands |
-//! | [`script`] | Lua |
+//! | [`storage`], [`failure`] | the store and its errors, as commands see them |
+//! | [`reservation`] | the memory of a running command |
+//! | [`scan`] | commands on all keys |
 //!
 //! Invariant: a connection's commands take effect in the order in which they were sent.
 
 mod atomic;
-mod commands;
 mod connection;
-mod db;
 mod direct;
-mod expiry;
-mod glob;
-mod keys;
-mod output;
-mod parse;
-mod reply;
+mod failure;
 mod reservation;
 mod scan;
-mod script;
 mod server_commands;
 mod session;
-mod strings;
+mod storage;
 
 use crate::api::Api;
-use rdb_raft::transport::grpc::Permits;
+use rdb_redis::script::Scripts;
+use rdb_redis::storage::Server;
+use rdb_runtime::permits::Permits;
 use rdb_runtime::tasks;
 use rdb_tls::{Protocol, Stream, Tls};
 use socket2::{SockRef, TcpKeepalive};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// After this long without traffic, the kernel checks that the client still exists.
 const KEEPALIVE: Duration = Duration::from_secs(300);
+/// The most scripts and large transactions that run concurrently.
+const THREADS: usize = 8;
 
 /// State shared by all connections.
 struct Shared {
@@ -54,8 +50,32 @@ struct Shared {
     permits: Arc<Permits>,
     locks: atomic::KeyLocks,
     cursors: scan::Cursors,
-    scripts: script::Scripts,
+    scripts: Scripts,
+    /// Limits the jobs on blocking threads.
+    threads: Semaphore,
     started: Instant,
+}
+
+impl Server for Shared {
+    fn unix_ms(&self) -> i64 {
+        self.api.unix_ms()
+    }
+
+    fn max_value_bytes(&self) -> u64 {
+        self.api.max_value_bytes()
+    }
+
+    fn scripts(&self) -> &Scripts {
+        &self.scripts
+    }
+
+    fn script_timeout(&self) -> Duration {
+        self.api.config().resp.script_timeout
+    }
+
+    fn info(&self) -> Vec<(&'static str, String)> {
+        server_commands::info(self)
+    }
 }
 
 /// Serves connections until `stop` is cancelled, then lets each finish its current commands.
@@ -72,6 +92,7 @@ pub(crate) async fn serve(
         locks: Default::default(),
         cursors: Default::default(),
         scripts: Default::default(),
+        threads: Semaphore::new(THREADS),
         started: Instant::now(),
     });
     let mut connections = JoinSet::new();

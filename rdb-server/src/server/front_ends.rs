@@ -25,8 +25,9 @@ use rdb_proto::raft::raft_service_server::RaftServiceServer;
 use rdb_proto::scrub::scrub_server::ScrubServer;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::transport::grpc::{
-    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Permits, TcpWithTls,
+    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, TcpWithTls,
 };
+use rdb_runtime::permits::Permits;
 use rdb_types::StoreId;
 use std::sync::Arc;
 use tokio::task::JoinSet;

@@ -5,7 +5,7 @@
 
 use crate::config::Config;
 use crate::frontend::http::MAX_CONNECTIONS as HTTP_CONNECTIONS;
-use rdb_raft::transport::grpc::Permits;
+use rdb_runtime::permits::Permits;
 use rdb_storage::MAX_OPEN_FILES;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

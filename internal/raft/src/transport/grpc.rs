@@ -19,13 +19,11 @@ mod calls;
 mod dial;
 mod line;
 mod link;
-mod permits;
 mod serve;
 
 pub use accept::{Accepted, Incoming, Listen};
 pub use dial::{Dial, Tcp, TcpWithTls};
 pub use link::explain;
-pub use permits::{Kind, PROBATION, Permit, Permits};
 pub use serve::PeerService;
 
 use super::{Handshake, Lane, Transport, TransportError};

@@ -8,10 +8,9 @@ use rdb_proto::raft::peer_client::PeerClient;
 use rdb_proto::raft::{
     Hello, Member, PeerRequest, PeerResponse, ReadIndexRequest, peer_request, peer_response,
 };
-use rdb_raft::transport::grpc::{
-    GrpcOptions, HANDSHAKE_TIMEOUT, Incoming, PROBATION, PeerService, Permits,
-};
+use rdb_raft::transport::grpc::{GrpcOptions, HANDSHAKE_TIMEOUT, Incoming, PeerService};
 use rdb_raft::transport::{Lane, PeerHandler, Transport, TransportError};
+use rdb_runtime::permits::{PROBATION, Permits};
 use rdb_types::RegionId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -7,9 +7,10 @@ use parking_lot::Mutex;
 use rdb_proto::raft::{
     Hello, HelloReply, Member, Propose, ProposeReply, peer_request, peer_response,
 };
-use rdb_raft::transport::grpc::{GrpcOptions, GrpcTransport, Incoming, PeerService, Permits};
+use rdb_raft::transport::grpc::{GrpcOptions, GrpcTransport, Incoming, PeerService};
 use rdb_raft::transport::{Greeting, Handshake, Lane, PeerHandler, Transport, TransportError};
 use rdb_runtime::error::Error;
+use rdb_runtime::permits::Permits;
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;

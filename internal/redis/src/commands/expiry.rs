@@ -1,21 +1,21 @@
 //! Commands that read and change expiry times. A change rewrites the whole record.
 
-use super::commands::{integer, word};
-use super::db::Db;
-use super::reply::{Outcome, Reply, err};
-use crate::api::Expiry;
+use crate::args::{integer, word};
+use crate::db::Db;
+use crate::reply::{Outcome, Reply, err};
 use bytes::Bytes;
+use rdb_types::Expiry;
 use rdb_types::namespace::MAX_TTL_MS;
 
 /// The time unit of a command or option, and whether its times are absolute.
 #[derive(Clone, Copy)]
-pub(super) struct Unit {
+pub(crate) struct Unit {
     milliseconds: i64,
     is_absolute: bool,
 }
 
 impl Unit {
-    pub(super) fn named(name: &str) -> Option<Unit> {
+    pub(crate) fn named(name: &str) -> Option<Unit> {
         let (milliseconds, is_absolute) = match name {
             "ex" | "setex" | "expire" | "ttl" => (1000, false),
             "px" | "psetex" | "pexpire" | "pttl" => (1, false),
@@ -43,7 +43,7 @@ impl Unit {
     }
 
     /// Parses the expiry of a command that stores a value.
-    pub(super) fn positive(self, amount: &[u8], command: &str, now_ms: i64) -> Outcome<Expiry> {
+    pub(crate) fn positive(self, amount: &[u8], command: &str, now_ms: i64) -> Outcome<Expiry> {
         match integer(amount)? {
             ..=0 => invalid(command),
             amount => self.expiry(amount, command, now_ms),
@@ -55,7 +55,7 @@ fn invalid<T>(command: &str) -> Outcome<T> {
     err(format_args!("invalid expire time in '{command}' command"))
 }
 
-pub(super) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
     let mut given = [false; 4];
     for option in &args[3..] {
         match ["nx", "xx", "gt", "lt"].iter().position(|name| *name == word(option)) {
@@ -94,7 +94,7 @@ pub(super) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok((!is_skipped).into())
 }
 
-pub(super) fn persist(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn persist(db: &mut Db, args: &[Bytes]) -> Outcome {
     let Some(old) = db.get(&args[1])?.filter(|old| db.expires_at(old.expiry).is_some()) else {
         return Ok(false.into());
     };
@@ -102,7 +102,7 @@ pub(super) fn persist(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(true.into())
 }
 
-pub(super) fn ttl(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn ttl(db: &mut Db, args: &[Bytes]) -> Outcome {
     let Unit { milliseconds, is_absolute } = Unit::of(&word(&args[0]));
     Ok(Reply::Integer(match db.get(&args[1])?.map(|value| db.expires_at(value.expiry)) {
         None => -2,

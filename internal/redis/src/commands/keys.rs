@@ -1,32 +1,32 @@
 //! Commands that delete, find and rename keys.
 
-use super::db::Db;
-use super::reply::{Outcome, Reply, err};
+use crate::db::Db;
+use crate::reply::{Outcome, Reply, err};
 use bytes::Bytes;
 
-pub(super) fn del(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn del(db: &mut Db, args: &[Bytes]) -> Outcome {
     let mut deleted = 0;
     for key in &args[1..] {
         let exists = db.exists(key)?;
         deleted += usize::from(exists);
         // In an eventual namespace, another store may have the key.
-        if exists || !db.snapshot.is_strong() {
+        if exists || !db.storage.is_strong() {
             db.delete(key)?;
         }
     }
     Ok(deleted.into())
 }
 
-pub(super) fn exists(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn exists(db: &mut Db, args: &[Bytes]) -> Outcome {
     let found = args[1..].iter().map(|key| db.exists(key).map(usize::from));
     Ok(found.sum::<Result<usize, _>>()?.into())
 }
 
-pub(super) fn key_type(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn key_type(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::Status(if db.exists(&args[1])? { "string" } else { "none" }.to_owned()))
 }
 
-pub(super) fn rename(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn rename(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require_strong()?;
     let Some(value) = db.get(&args[1])? else {
         return err("no such key");
@@ -38,7 +38,7 @@ pub(super) fn rename(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::ok())
 }
 
-pub(super) fn renamenx(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn renamenx(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require_strong()?;
     if db.exists(&args[1])? && db.exists(&args[2])? {
         return Ok(false.into());

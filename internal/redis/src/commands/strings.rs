@@ -1,18 +1,17 @@
 //! Commands that read and write values.
 
-use super::commands::{integer, word};
-use super::db::Db;
 use super::expiry::Unit;
-use super::reply::{Outcome, Reply, err, syntax_error, wrong_arity};
-use crate::api::Expiry;
+use crate::args::{integer, word};
+use crate::db::Db;
+use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
-use rdb_runtime::error::Error;
+use rdb_types::Expiry;
 
-pub(super) fn get(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn get(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(db.bytes(&args[1])?.into())
 }
 
-pub(super) fn mget(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn mget(db: &mut Db, args: &[Bytes]) -> Outcome {
     let (mut values, mut bytes) = (Vec::new(), 0);
     for key in &args[1..] {
         let value = Reply::from(db.bytes(key)?);
@@ -23,11 +22,11 @@ pub(super) fn mget(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::Array(values))
 }
 
-pub(super) fn strlen(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn strlen(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(db.bytes(&args[1])?.unwrap_or_default().len().into())
 }
 
-pub(super) fn getrange(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn getrange(db: &mut Db, args: &[Bytes]) -> Outcome {
     let (start, end) = (integer(&args[2])?, integer(&args[3])?);
     let value = db.bytes(&args[1])?.unwrap_or_default();
     let position = |at: i64| if at < 0 { (at + value.len() as i64).max(0) } else { at } as usize;
@@ -49,10 +48,11 @@ enum Condition {
 }
 
 /// The arguments of `SET`, `SETEX`, `PSETEX` or `GETSET`.
-pub(super) struct Set {
-    pub(super) value: Bytes,
+pub struct Set {
+    /// The new value.
+    pub value: Bytes,
     /// `None` keeps the current expiry.
-    pub(super) expiry: Option<Expiry>,
+    pub expiry: Option<Expiry>,
     condition: Option<Condition>,
     returns_old: bool,
 }
@@ -66,7 +66,8 @@ fn choose<T: PartialEq>(chosen: &mut Option<T>, option: T) -> Outcome<()> {
 }
 
 impl Set {
-    pub(super) fn parse(args: &[Bytes], now_ms: i64) -> Outcome<Set> {
+    /// Parses the arguments, including the name.
+    pub fn parse(args: &[Bytes], now_ms: i64) -> Outcome<Set> {
         let name = word(&args[0]);
         let mut set = Set {
             value: args[2].clone(),
@@ -105,12 +106,13 @@ impl Set {
         Ok(set)
     }
 
-    pub(super) fn is_unconditional(&self) -> bool {
+    /// Whether the command needs no read.
+    pub fn is_unconditional(&self) -> bool {
         self.condition.is_none() && !self.returns_old && self.expiry.is_some()
     }
 }
 
-pub(super) fn set(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn set(db: &mut Db, args: &[Bytes]) -> Outcome {
     let (set, key) = (Set::parse(args, db.now_ms)?, &args[1]);
     if !set.is_unconditional() {
         db.require_strong()?;
@@ -140,14 +142,14 @@ fn pairs(args: &[Bytes]) -> Outcome<&[[Bytes; 2]]> {
     }
 }
 
-pub(super) fn mset(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn mset(db: &mut Db, args: &[Bytes]) -> Outcome {
     for [key, value] in pairs(args)? {
         db.put(key, value.clone(), Expiry::Default)?;
     }
     Ok(Reply::ok())
 }
 
-pub(super) fn msetnx(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn msetnx(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require_strong()?;
     for [key, _] in pairs(args)? {
         if db.exists(key)? {
@@ -157,7 +159,7 @@ pub(super) fn msetnx(db: &mut Db, args: &[Bytes]) -> Outcome {
     mset(db, args).map(|_| true.into())
 }
 
-pub(super) fn getdel(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn getdel(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require_strong()?;
     let old = db.bytes(&args[1])?;
     if old.is_some() {
@@ -166,7 +168,7 @@ pub(super) fn getdel(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(old.into())
 }
 
-pub(super) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
     let given = match (args.get(2).map(|option| word(option)).as_deref(), &args[2..]) {
         (None, _) => return get(db, args),
         (Some("persist"), [_]) => None,
@@ -187,7 +189,7 @@ pub(super) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 /// The amount that `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
-pub(super) fn increment_of(args: &[Bytes]) -> Outcome<i64> {
+pub fn increment_of(args: &[Bytes]) -> Outcome<i64> {
     let amount = args.get(2).map_or(Ok(1), |amount| integer(amount))?;
     match word(&args[0]).starts_with("decr") {
         true => amount.checked_neg().map_or_else(|| err("decrement would overflow"), Ok),
@@ -195,17 +197,18 @@ pub(super) fn increment_of(args: &[Bytes]) -> Outcome<i64> {
     }
 }
 
-pub(super) fn incr(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn incr(db: &mut Db, args: &[Bytes]) -> Outcome {
     let by = increment_of(args)?;
     db.require_strong()?;
     let old = db.get(&args[1])?;
-    let sum = rdb_region::txn::add(old.as_ref().map(|old| &*old.bytes), by)
-        .or_else(|error| err(error.message))?;
+    let Some(sum) = old.as_ref().map_or(Ok(0), |old| integer(&old.bytes))?.checked_add(by) else {
+        return err("increment or decrement would overflow");
+    };
     db.update(&args[1], old.as_ref(), sum.to_string())?;
     Ok(Reply::Integer(sum))
 }
 
-pub(super) fn incrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn incrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
     let float = |text: &[u8]| {
         let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
         number
@@ -228,7 +231,7 @@ pub(super) fn incrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::text(text))
 }
 
-pub(super) fn append(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn append(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require_strong()?;
     let old = db.get(&args[1])?;
     let value = [old.as_ref().map_or(&[][..], |old| &old.bytes), &args[2]].concat();
@@ -237,7 +240,7 @@ pub(super) fn append(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(length.into())
 }
 
-pub(super) fn setrange(db: &mut Db, args: &[Bytes]) -> Outcome {
+pub(crate) fn setrange(db: &mut Db, args: &[Bytes]) -> Outcome {
     let Ok(offset) = usize::try_from(integer(&args[2])?) else {
         return err("offset is out of range");
     };
@@ -247,9 +250,9 @@ pub(super) fn setrange(db: &mut Db, args: &[Bytes]) -> Outcome {
     if part.is_empty() {
         return Ok(value.len().into());
     }
-    let (end, limit) = (offset + part.len(), db.shared.api.max_value_bytes());
+    let (end, limit) = (offset + part.len(), db.server.max_value_bytes());
     if end as u64 > limit {
-        return Err(Error::over_limit("value", limit, end as u64).into());
+        return Err(Abort::Rejected(format!("value has {end} bytes; the limit is {limit}")).into());
     }
     let length = value.len().max(end);
     value.resize(length, 0);

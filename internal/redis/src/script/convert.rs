@@ -1,7 +1,7 @@
 //! Converts between replies and Lua values, by the rules of Redis for RESP2.
 
 use super::sandbox::{MAX_MEMORY_BYTES, needs_memory};
-use crate::frontend::resp::reply::Reply;
+use crate::reply::Reply;
 use bytes::Bytes;
 use mlua::{Lua, Value};
 

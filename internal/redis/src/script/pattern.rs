@@ -228,6 +228,7 @@ fn is_in_class(class: u8, byte: u8) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     #[test]
     fn matches_end_where_those_of_lua_end() {
@@ -237,11 +238,11 @@ mod tests {
             "a", "b", ".", "%d", "%A", "[a-b]", "[^a]", "[]a]", "[%d-]", "*", "+", "-", "?", "(",
             ")", "%1", "%bab", "%f[a]", "$", "%.",
         ];
-        let (mut rng, mut matched) = (rdb_testkit::rng::Rng::new(1), 0);
+        let (mut rng, mut matched) = (StdRng::seed_from_u64(1), 0);
         for _ in 0..20_000 {
             let mut draw = |from: &[&str], most| -> String {
-                (0..rng.between(1, most))
-                    .map(|_| from[rng.below(from.len() as u64) as usize])
+                (0..rng.random_range(1..=most))
+                    .map(|_| from[rng.random_range(0..from.len())])
                     .collect()
             };
             let (pattern, text) = (draw(&items, 6), draw(&["a", "a", "b", "1", "-", "."], 8));

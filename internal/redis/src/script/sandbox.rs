@@ -9,16 +9,15 @@
 
 use super::convert::{argument, to_lua, to_reply};
 use super::{json, pattern, sha1_hex};
-use crate::frontend::resp::commands;
-use crate::frontend::resp::db::Db;
-use crate::frontend::resp::reply::{Outcome, Reply, err};
-use crate::frontend::resp::reservation;
+use crate::db::Db;
+use crate::reply::{Abort, Outcome, Reply, err};
+use crate::storage::MAX_BYTES;
+use crate::table;
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{
     Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Value, VmState,
 };
-use rdb_runtime::error::Error;
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -34,20 +33,17 @@ struct Limits {
     timeout: Duration,
     started: Instant,
     memory_bytes: usize,
-    failure: OnceCell<Error>,
+    failure: OnceCell<Abort>,
     is_out_of_memory: Cell<bool>,
 }
 
 impl Limits {
-    fn fail<T>(&self, error: Error) -> mlua::Result<T> {
+    fn fail<T>(&self, error: Abort) -> mlua::Result<T> {
         Err(mlua::Error::runtime(self.failure.get_or_init(|| error)))
     }
 
     fn exceeded<T>(&self, what: String) -> mlua::Result<T> {
-        self.fail(Error::invalid(
-            "script",
-            format!("the script exceeded its {what}; nothing was applied"),
-        ))
+        self.fail(Abort::Rejected(format!("the script exceeded its {what}; nothing was applied")))
     }
 
     fn check(&self) -> mlua::Result<()> {
@@ -93,9 +89,9 @@ pub(super) fn check(source: &[u8]) -> Outcome<()> {
 }
 
 pub(super) fn run(db: &mut Db, source: &[u8], keys: &[Bytes], arguments: &[Bytes]) -> Outcome {
-    let timeout = db.shared.api.config().resp.script_timeout;
+    let timeout = db.server.script_timeout();
     // The reservation covers the Lua state and the reply that is copied from it.
-    let is_reserved = db.reservation.bytes() >= reservation::MAX_BYTES;
+    let is_reserved = db.budget.reserved_bytes() >= MAX_BYTES;
     let limits = Rc::new(Limits {
         timeout,
         started: Instant::now(),
@@ -108,16 +104,15 @@ pub(super) fn run(db: &mut Db, source: &[u8], keys: &[Bytes], arguments: &[Bytes
         let _ = limits.out_of_memory::<()>(); // recorded in `limits`
     }
     if limits.is_out_of_memory.get() && !is_reserved {
-        return Err(db.reservation.demand(reservation::MAX_BYTES).into());
+        return Err(db.budget.demand(MAX_BYTES).into());
     }
     match (limits.failure.get(), result) {
         (Some(error), _) => Err(error.clone().into()),
         (None, Ok(reply)) => Ok(reply),
-        (None, Err(error)) => Err(Error::invalid(
-            "script",
-            format!("the script failed, and nothing was applied: {error}"),
-        )
-        .into()),
+        (None, Err(error)) => {
+            Err(Abort::Rejected(format!("the script failed, and nothing was applied: {error}"))
+                .into())
+        }
     }
 }
 
@@ -197,7 +192,7 @@ fn is_out_of_memory(error: &mlua::Error) -> bool {
 }
 
 /// Runs the command of a `redis.call`.
-fn call(db: &mut Db, args: &MultiValue) -> Result<Reply, Error> {
+fn call(db: &mut Db, args: &MultiValue) -> Result<Reply, Abort> {
     let mut command = Vec::with_capacity(args.len());
     let mut bytes = 0;
     for value in args {
@@ -211,7 +206,7 @@ fn call(db: &mut Db, args: &MultiValue) -> Result<Reply, Error> {
     if command.is_empty() {
         return Ok(err("Please specify at least one argument for this call").into());
     }
-    match commands::find(&command) {
+    match table::find(&command) {
         Ok(found) if found.is_script() => {
             Ok(err("This Redis command is not allowed from script").into())
         }

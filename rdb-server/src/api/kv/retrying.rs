@@ -17,7 +17,7 @@ use futures::TryStreamExt;
 use rdb_proto::kv::{self, batch_request::Op};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Reason, Record};
+use rdb_types::{Expiry, Reason, Record};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,18 +27,6 @@ const FIRST_PAUSE: Duration = Duration::from_millis(2);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum size of a key listing.
 const MAX_LISTED_BYTES: usize = 64 << 20;
-
-/// The expiry of a value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Expiry {
-    /// By the namespace's default time to live, if it has one.
-    Default,
-    Never,
-    /// This many milliseconds after the write.
-    After(i64),
-    /// At this Unix time in milliseconds.
-    At(i64),
-}
 
 #[derive(Clone, Debug)]
 pub(crate) enum Write {

@@ -69,6 +69,14 @@ impl Snapshot {
         }
     }
 
+    /// Fails with `WRONG_MODE` unless the namespace is strong.
+    pub(crate) fn require_strong(&self) -> Result<(), Error> {
+        match self.is_strong() {
+            true => Ok(()),
+            false => Err(Error::new(Reason::WrongMode, "").with("namespace", &self.namespace)),
+        }
+    }
+
     /// The namespace's default time to live.
     pub(crate) fn default_ttl_ms(&self) -> Option<i64> {
         let tables = self.api.namespaces.tables();

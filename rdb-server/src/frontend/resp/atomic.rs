@@ -4,15 +4,19 @@
 //!
 //! Invariant: a job is run again only if its commit was certainly not applied.
 
-use super::commands::Command;
-use super::db::Db;
-use super::parse::Args;
-use super::reply::{Failure, Outcome, Reply};
+use super::Shared;
+use super::failure::{Failure, Outcome, from_abort};
+use super::reservation::Reservation;
 use super::session::Session;
-use crate::api::{KeyMark, MAX_TIMEOUT, RequestContext, Write};
+use super::storage::writes_of;
+use crate::api::{KeyMark, MAX_TIMEOUT, RequestContext, Snapshot, Write};
 use bytes::Bytes;
 use rand::RngExt;
 use rdb_proto::kv::{Compare, TxnRequest};
+use rdb_redis::db::{Changes, Db};
+use rdb_redis::parse::Args;
+use rdb_redis::reply::Reply;
+use rdb_redis::table::Command;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::Reason;
@@ -73,12 +77,19 @@ impl Job {
         Job { commands, watched: Watched::new(), is_optional: false }
     }
 
-    /// Returns `None` if a watched key has changed.
-    fn evaluate(&self, db: &mut Db, deadline: Instant) -> Result<Option<Vec<Reply>>, Error> {
+    /// Returns no replies if a watched key has changed.
+    fn evaluate(
+        &self,
+        shared: &Shared,
+        snapshot: &Snapshot,
+        reservation: &Reservation,
+        deadline: Instant,
+    ) -> Result<(Option<Vec<Reply>>, Changes), Error> {
+        let mut db = Db::new(shared, snapshot, reservation);
         for (key, mark) in &self.watched {
-            db.read(key)?;
-            if !db.snapshot.is_strong() || db.snapshot.has_changed(key, *mark)? {
-                return Ok(None);
+            db.read(key).map_err(from_abort)?;
+            if !snapshot.is_strong() || snapshot.has_changed(key, *mark)? {
+                return Ok((None, db.into_changes()));
             }
         }
         let replies = self.commands.iter().map(|(command, args)| {
@@ -86,10 +97,11 @@ impl Job {
                 let text = "the transaction ran past the request timeout; nothing was applied";
                 return Err(Error::new(Reason::DeadlineExceeded, text));
             }
-            let reply = db.run(command, args)?;
-            db.hold(reply.size()).map(|()| reply)
+            let reply = db.run(command, args).map_err(from_abort)?;
+            db.hold(reply.size()).map(|()| reply).map_err(from_abort)
         });
-        replies.collect::<Result<_, _>>().map(Some)
+        let replies = replies.collect::<Result<_, _>>()?;
+        Ok((Some(replies), db.into_changes()))
     }
 
     fn may_be_slow(&self) -> bool {
@@ -119,46 +131,46 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
     let (mut needs_strong, mut has_advanced_time, mut conflicts) = (false, false, 0);
     loop {
         let snapshot = shared.api.snapshot(&context, namespace, needs_strong).await?;
-        let mut db = Db::new(session, snapshot);
-        let (db, replies) = match (job.may_be_slow(), job.clone()) {
+        let (snapshot, evaluated) = match (job.may_be_slow(), job.clone()) {
             (true, job) => {
-                let _permit = timeout_at(deadline, shared.scripts.threads.acquire())
+                let _permit = timeout_at(deadline, shared.threads.acquire())
                     .await
                     .map_err(|_| too_contended())?;
+                let (shared, reservation) = (shared.clone(), session.reservation.clone());
                 let work = move || {
-                    let replies = job.evaluate(&mut db, deadline);
-                    (db, replies)
+                    let evaluated = job.evaluate(&shared, &snapshot, &reservation, deadline);
+                    (snapshot, evaluated)
                 };
                 tasks::blocking(work).await.map_err(|error| {
                     Error::new(Reason::NotReady, format!("the command failed: {error}"))
                 })?
             }
             (false, job) => {
-                let replies = job.evaluate(&mut db, deadline);
-                (db, replies)
+                let evaluated = job.evaluate(shared, &snapshot, &session.reservation, deadline);
+                (snapshot, evaluated)
             }
         };
-        let replies = match replies {
+        let (replies, changes) = match evaluated {
             // The router can tell an eventual namespace from one that is about to be strong.
             Err(error) if error.reason == Reason::WrongMode && !needs_strong => {
                 needs_strong = true;
                 continue;
             }
             Err(error) if !job.is_optional => {
-                drop(db);
+                drop(snapshot);
                 session.reservation.recover(error, last_start()).await?;
                 continue;
             }
-            replies => replies?,
+            evaluated => evaluated?,
         };
         if let Some(key) =
-            db.overdue.as_ref().filter(|_| !has_advanced_time && db.snapshot.is_strong())
+            changes.overdue.as_ref().filter(|_| !has_advanced_time && snapshot.is_strong())
         {
             has_advanced_time = true;
             advance_time(session, &context, key).await;
             continue;
         }
-        let (snapshot, writes) = db.into_commit();
+        let writes = writes_of(changes, snapshot.is_strong());
         if writes.is_empty() || commit_succeeded(snapshot.commit(writes).await)? {
             return Ok(replies);
         }
@@ -203,7 +215,6 @@ async fn advance_time(session: &Session, context: &RequestContext, key: &Bytes) 
 pub(super) async fn mark(session: &Session, keys: &[Bytes]) -> Outcome<Vec<Option<KeyMark>>> {
     let snapshot =
         session.shared.api.snapshot(&session.context(), &session.namespace, true).await?;
-    let db = Db::new(session, snapshot);
-    db.require_strong()?;
-    Ok(keys.iter().map(|key| db.snapshot.mark(key)).collect::<Result<_, _>>()?)
+    snapshot.require_strong()?;
+    Ok(keys.iter().map(|key| snapshot.mark(key)).collect::<Result<_, _>>()?)
 }

@@ -7,12 +7,12 @@
 //!   [`MAX_ANONYMOUS_OUTPUT_BYTES`] before authentication.
 //! - Replies are sent while a command runs, because it may be waiting for the memory that they hold.
 
-use super::output::Output;
-use super::parse::{self, Invalid, Parser};
 use super::session::Session;
 use crate::client_buffers::Charge;
 use bytes::{Buf, BytesMut};
 use futures::FutureExt;
+use rdb_redis::output::Output;
+use rdb_redis::parse::{self, Invalid, Parser};
 use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;

@@ -5,13 +5,15 @@
 //! Invariant: a batch holds only reads or only writes, and its replies equal those of [`super::atomic`].
 
 use super::atomic::{self, Job};
-use super::commands;
-use super::parse::Args;
-use super::reply::{Failure, Outcome, Reply};
+use super::failure::{Failure, Outcome};
 use super::session::Session;
-use super::strings::{Set, increment_of};
-use crate::api::{Expiry, Write};
+use crate::api::Write;
 use rdb_proto::kv::{TxnOp, TxnRequest, TxnResult};
+use rdb_redis::commands::strings::{Set, increment_of};
+use rdb_redis::parse::Args;
+use rdb_redis::reply::Reply;
+use rdb_redis::table;
+use rdb_types::Expiry;
 use std::collections::VecDeque;
 
 const MAX_WRITES: usize = 512;
@@ -43,7 +45,7 @@ pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec
     results
         .into_iter()
         .zip(to_replies)
-        .map(|(result, to_reply)| reply(result, to_reply).into())
+        .map(|(result, to_reply)| reply(result, to_reply).unwrap_or_else(Reply::from))
         .collect()
 }
 
@@ -60,20 +62,20 @@ async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
         drop(records);
         let recovery = session.reservation.recover(error, api.default_deadline());
         if let Err(error) = Box::pin(recovery).await {
-            return vec![Err(error.into()).into(); keys.len()];
+            return vec![Failure::Api(error).into(); keys.len()];
         }
     };
     let now_ms = api.unix_ms().unsigned_abs();
     if records.iter().flatten().flatten().any(|record| (1..=now_ms).contains(&record.expires_at_ms))
     {
         let commands =
-            gets.into_iter().filter_map(|args| Some((commands::named(&args[0])?, args))).collect();
+            gets.into_iter().filter_map(|args| Some((table::named(&args[0])?, args))).collect();
         if let Ok(Some(replies)) = Box::pin(atomic::run(session, Job::of(commands))).await {
             return replies;
         }
     }
     let values = records.into_iter().map(|record| Ok(record?.map(|record| record.value).into()));
-    values.map(|outcome: Outcome| outcome.into()).collect()
+    values.map(|outcome: Outcome| outcome.unwrap_or_else(Reply::from)).collect()
 }
 
 /// Whether [`run`] takes this command.
@@ -82,7 +84,7 @@ pub(super) fn takes(args: &Args, now_ms: i64) -> bool {
 }
 
 fn write_of(args: &Args, now_ms: i64) -> Option<(Write, ToReply)> {
-    let name = commands::find(args).ok()?.name;
+    let name = table::find(args).ok()?.name;
     let key = args.get(1)?.clone();
     let txn = |op| Write::Txn(TxnRequest::of([op]));
     Some(match name {

@@ -1,19 +1,17 @@
 //! The memory that a running command has reserved for the values that it reads and writes.
 //!
 //! A reply's size is not known in advance, so the reservation grows as values are read. When the budget
-//! has no room, the command fails before it has applied anything. Its runner drops what it has built,
+//! is exhausted, the command fails before it has applied anything. Its runner drops what it has built,
 //! waits for a larger reservation, and starts over.
 //!
 //! Invariant: a command waits for the budget only while it holds none, so commands cannot deadlock.
 
 use crate::client_buffers::{Account, Charge, ClientBuffers, SMALL_BYTES};
 use parking_lot::Mutex;
+use rdb_redis::storage::MAX_BYTES;
 use rdb_runtime::error::Error;
 use std::sync::Arc;
 use tokio::time::Instant;
-
-/// The most bytes that a command or transaction holds in writes and replies.
-pub(super) const MAX_BYTES: usize = 64 << 20;
 
 pub(super) struct Reservation {
     buffers: Arc<ClientBuffers>,

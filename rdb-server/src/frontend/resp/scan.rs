@@ -1,23 +1,19 @@
-//! Commands on all keys of a database: `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB`.
-//!
-//! Each has two forms. In a transaction it lists the keys through [`Db`], within that one's limits. On its own it works
-//! at any size.
+//! `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB` outside a transaction, where they work in pages and at any size.
 
-use super::commands::{integer, word};
-use super::db::Db;
-use super::glob::Glob;
-use super::reply::{Outcome, Reply, err, syntax_error};
+use super::failure::Outcome;
 use super::session::Session;
 use crate::api::Write;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::ScanRequest;
+use rdb_redis::commands::keyspace::{Scan, check_flush_options, unknown_cursor};
+use rdb_redis::glob::Glob;
+use rdb_redis::reply::Reply;
 use rdb_types::key::prefix_end;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const MAX_COUNT: i64 = 10_000;
 const FLUSH_BATCH: u32 = 500;
 const CURSOR_TTL: Duration = Duration::from_secs(15 * 60);
 const MAX_CURSOR_BYTES: usize = 16 << 20;
@@ -96,79 +92,6 @@ impl Cursors {
         table.evict();
         table.last
     }
-}
-
-struct Scan {
-    cursor: u64,
-    pattern: Glob,
-    count: u32,
-    wants_strings: bool,
-}
-
-impl Scan {
-    fn parse(args: &[Bytes]) -> Outcome<Scan> {
-        let Ok(cursor) = String::from_utf8_lossy(&args[1]).parse() else {
-            return err("invalid cursor");
-        };
-        let mut scan =
-            Scan { cursor, pattern: Glob::new(&"*".into())?, count: 10, wants_strings: true };
-        for option in args[2..].chunks(2) {
-            match (&*word(&option[0]), &option[1..]) {
-                ("match", [pattern]) => scan.pattern = Glob::new(pattern)?,
-                ("count", [count]) if integer(count)? > 0 => {
-                    scan.count = integer(count)?.min(MAX_COUNT) as u32
-                }
-                ("type", [name]) => scan.wants_strings = word(name) == "string",
-                _ => return syntax_error(),
-            }
-        }
-        Ok(scan)
-    }
-
-    fn reply(&self, cursor: u64, keys: impl IntoIterator<Item = Bytes>) -> Reply {
-        let keys = keys.into_iter().filter(|key| self.wants_strings && self.pattern.matches(key));
-        Reply::Array(vec![Reply::text(cursor), Reply::bulks(keys)])
-    }
-}
-
-fn unknown_cursor<T>() -> Outcome<T> {
-    err(
-        "invalid cursor: it has expired, or belongs to another store or database; start again from 0",
-    )
-}
-
-fn check_flush_options(args: &[Bytes]) -> Outcome<()> {
-    match &args[1..] {
-        [] => Ok(()),
-        [option] if matches!(&*word(option), "sync" | "async") => Ok(()),
-        _ => syntax_error(),
-    }
-}
-
-/// In a transaction, the first page holds all keys.
-pub(super) fn scan(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let scan = Scan::parse(args)?;
-    match scan.cursor {
-        0 => Ok(scan.reply(0, db.keys(scan.pattern.prefix())?)),
-        _ => unknown_cursor(),
-    }
-}
-
-pub(super) fn keys(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let pattern = Glob::new(&args[1])?;
-    Ok(Reply::bulks(db.keys(pattern.prefix())?.into_iter().filter(|key| pattern.matches(key))))
-}
-
-pub(super) fn dbsize(db: &mut Db, _: &[Bytes]) -> Outcome {
-    Ok(db.keys(Bytes::new())?.len().into())
-}
-
-pub(super) fn flushdb(db: &mut Db, args: &[Bytes]) -> Outcome {
-    check_flush_options(args)?;
-    for key in db.keys(Bytes::new())? {
-        db.delete(&key)?;
-    }
-    Ok(Reply::ok())
 }
 
 impl Session {

@@ -1,13 +1,16 @@
 //! The commands that clients use to connect and to learn about the server.
 
 use super::Shared;
-use super::commands::{self, COMMANDS, Command, word};
-use super::glob::Glob;
-use super::reply::{Failure, Outcome, Reply, err, quoted, syntax_error, wrong_arity};
+use super::failure::{Failure, Outcome, err};
 use super::session::Session;
 use bytes::Bytes;
-use rdb_raft::transport::grpc::Kind;
-use rdb_region::txn::parse_integer;
+use rdb_redis::args::word;
+use rdb_redis::glob::Glob;
+use rdb_redis::reply::{Reply, quoted, syntax_error, unknown_subcommand};
+use rdb_redis::script;
+use rdb_redis::table::{self, COMMANDS, Command};
+use rdb_runtime::permits::Kind;
+use rdb_types::counter::parse_integer;
 
 /// The Redis release whose commands these are. Clients choose features by it.
 const REDIS_VERSION: &str = "7.2.4";
@@ -15,8 +18,18 @@ const MAX_NAME_BYTES: usize = 1024;
 /// The most names in one `COMMAND INFO`. A description is a hundred times larger than a name.
 const MAX_DESCRIBED: usize = 1024;
 
-pub(super) fn unknown_subcommand<T>(args: &[Bytes]) -> Outcome<T> {
-    err(format_args!("unknown subcommand or wrong number of arguments for {}", quoted(&args[1])))
+/// Runs a command whose handler is `Session`.
+pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Outcome {
+    match name {
+        "auth" => auth(session, args),
+        "client" => client(session, args),
+        "command" => command(args),
+        "config" => config(session, args),
+        "hello" => hello(session, args),
+        "script" => Ok(script::manage(&session.shared.scripts, args)?),
+        "select" => session.select(&args[1]).await,
+        _ => unreachable!("{name} is not a session command"),
+    }
 }
 
 /// The user name is ignored: a secret identifies its token.
@@ -35,10 +48,10 @@ fn log_in(session: &mut Session, secret: &[u8]) -> Outcome<()> {
     Ok(())
 }
 
-pub(super) fn auth(session: &mut Session, args: &[Bytes]) -> Outcome {
+fn auth(session: &mut Session, args: &[Bytes]) -> Outcome {
     match args {
         [_, secret] | [_, _, secret] => log_in(session, secret).map(|()| Reply::ok()),
-        _ => syntax_error(),
+        _ => Ok(syntax_error()?),
     }
 }
 
@@ -49,7 +62,7 @@ fn client_name(name: &Bytes) -> Outcome<Option<Bytes>> {
     Ok(Some(name.clone()).filter(|name| !name.is_empty()))
 }
 
-pub(super) fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
+fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
     let is_resp3 = match args.get(1).map(|version| parse_integer(version)) {
         None => session.is_resp3,
         Some(Some(version @ 2..=3)) => version == 3,
@@ -84,7 +97,7 @@ pub(super) fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
     ]))
 }
 
-pub(super) fn client(session: &mut Session, args: &[Bytes]) -> Outcome {
+fn client(session: &mut Session, args: &[Bytes]) -> Outcome {
     match (&*word(&args[1]), &args[2..]) {
         ("id", []) => Ok(Reply::Integer(session.id)),
         ("getname", []) => Ok(session.name.clone().into()),
@@ -111,11 +124,11 @@ pub(super) fn client(session: &mut Session, args: &[Bytes]) -> Outcome {
                 "id={id} addr={address} name={name} db={database} namespace={namespace} resp={protocol}\n"
             )))
         }
-        _ => unknown_subcommand(args),
+        _ => Ok(unknown_subcommand(args)?),
     }
 }
 
-pub(super) fn command(_: &mut Session, args: &[Bytes]) -> Outcome {
+fn command(args: &[Bytes]) -> Outcome {
     let describe = |command: &Command| {
         let flag = Reply::Status(if command.writes { "write" } else { "readonly" }.to_owned());
         let head =
@@ -132,19 +145,19 @@ pub(super) fn command(_: &mut Session, args: &[Bytes]) -> Outcome {
             err(format_args!("COMMAND INFO takes at most {MAX_DESCRIBED} names"))
         }
         (Some("info"), names) => Ok(Reply::Array(
-            names.iter().map(|name| commands::named(name).map_or(Reply::Nil, describe)).collect(),
+            names.iter().map(|name| table::named(name).map_or(Reply::Nil, describe)).collect(),
         )),
         (Some("count"), []) => Ok(COMMANDS.len().into()),
         (Some("list"), []) => Ok(Reply::bulks(COMMANDS.iter().map(|command| command.name.into()))),
         (Some("getkeys"), call @ [_, ..]) => {
-            Ok(Reply::bulks(commands::find(call)?.keys_of(call).cloned()))
+            Ok(Reply::bulks(table::find(call)?.keys_of(call).cloned()))
         }
         // Without `COMMAND DOCS`, redis-cli uses its built-in help.
-        _ => unknown_subcommand(args),
+        _ => Ok(unknown_subcommand(args)?),
     }
 }
 
-pub(super) fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
+fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
     if word(&args[1]) != "get" || args.len() < 3 {
         return err("only CONFIG GET is supported; configure FlareDB with its flags or file");
     }
@@ -163,16 +176,16 @@ pub(super) fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
         ("timeout", "0".to_owned()),
     ];
     let patterns = args[2..].iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
-    let patterns = patterns.collect::<Outcome<Vec<_>>>()?;
+    let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
     let wanted = settings
         .into_iter()
         .filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
     Ok(Reply::Map(wanted.map(|(name, value)| (name, Reply::text(value))).collect()))
 }
 
-pub(super) fn info(shared: &Shared, args: &[Bytes]) -> Outcome {
+pub(super) fn info(shared: &Shared) -> Vec<(&'static str, String)> {
     let (version, uptime) = (crate::version::VERSION, shared.started.elapsed().as_secs());
-    let sections = [
+    vec![
         (
             "Server",
             format!(
@@ -191,30 +204,5 @@ pub(super) fn info(shared: &Shared, args: &[Bytes]) -> Outcome {
         ("Persistence", "loading:0".to_owned()),
         ("Replication", "role:master\nconnected_slaves:0".to_owned()),
         ("Cluster", "cluster_enabled:0".to_owned()),
-    ];
-    let asked: Vec<String> = args[1..].iter().map(|name| word(name)).collect();
-    let is_wanted = |title: &str| {
-        asked.is_empty()
-            || asked.iter().any(|name| {
-                matches!(&**name, "all" | "default" | "everything")
-                    || name.eq_ignore_ascii_case(title)
-            })
-    };
-    let sections = sections.iter().filter(|(title, _)| is_wanted(title));
-    let texts: Vec<String> =
-        sections.map(|(title, lines)| format!("# {title}\n{lines}\n")).collect();
-    Ok(Reply::Verbatim(texts.join("\n").replace('\n', "\r\n")))
-}
-
-pub(super) fn ping(_: &Shared, args: &[Bytes]) -> Outcome {
-    match args {
-        [_] => Ok(Reply::Status("PONG".to_owned())),
-        [_, text] => Ok(Reply::Bulk(text.clone())),
-        _ => wrong_arity("ping"),
-    }
-}
-
-pub(super) fn time(shared: &Shared, _: &[Bytes]) -> Outcome {
-    let now_ms = shared.api.unix_ms();
-    Ok(Reply::Array(vec![Reply::text(now_ms / 1000), Reply::text(now_ms % 1000 * 1000)]))
+    ]
 }

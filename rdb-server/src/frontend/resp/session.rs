@@ -1,15 +1,16 @@
 //! The state of one connection: its token, database, protocol version and open transaction.
 
 use super::atomic::{self, Job, Watched};
-use super::commands::{self, Command, Handler};
-use super::output::Output;
-use super::parse::{self, Args, Invalid};
-use super::reply::{Failure, Outcome, Reply, err};
+use super::failure::{Failure, Outcome, err};
 use super::reservation::Reservation;
-use super::{Shared, direct};
+use super::{Shared, direct, server_commands};
 use crate::api::{Caller, Credentials, RequestContext};
 use bytes::Bytes;
-use rdb_region::txn::MAX_ITEMS;
+use rdb_redis::output::Output;
+use rdb_redis::parse::{self, Args, Invalid};
+use rdb_redis::reply::Reply;
+use rdb_redis::storage::MAX_KEYS;
+use rdb_redis::table::{self, Command, Handler};
 use rdb_tls::Origin;
 use rdb_types::NamespaceName;
 use std::collections::VecDeque;
@@ -115,9 +116,9 @@ impl Session {
     pub(super) async fn run(&mut self, commands: &mut VecDeque<Args>) {
         if self.shared.api.check_encrypted(Some(&self.origin)).is_err() {
             self.is_closing = true;
-            return self.send(
-                err("this port requires TLS: use rediss://, or give redis-cli --tls").into(),
-            );
+            return self.send(Reply::Error(
+                "ERR this port requires TLS: use rediss://, or give redis-cli --tls".to_owned(),
+            ));
         }
         if self.multi.is_none() {
             let mut replies = direct::run(self, commands).await;
@@ -131,7 +132,7 @@ impl Session {
         if let Some(args) = commands.pop_front() {
             self.unmerged = self.unmerged.saturating_sub(1);
             let outcome = Box::pin(self.dispatch(args)).await;
-            self.send(outcome.into());
+            self.send(outcome.unwrap_or_else(Reply::from));
         }
     }
 
@@ -139,7 +140,7 @@ impl Session {
     async fn run_merged(&mut self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
         let now_ms = self.shared.api.unix_ms();
         let merged = commands.iter().take(MAX_MERGED).map_while(|args| {
-            let command = commands::find(args).ok()?;
+            let command = table::find(args).ok()?;
             let is_data = matches!(command.handler, Handler::Data(_)) && !command.is_script();
             (is_data && !direct::takes(args, now_ms)).then(|| (command, args.clone()))
         });
@@ -150,7 +151,9 @@ impl Session {
         }
         let replies = match atomic::run(self, job).await {
             Ok(Some(replies)) => replies,
-            Err(Failure::Api(error)) if error.is_unknown() => vec![Err(error.into()).into(); count],
+            Err(Failure::Api(error)) if error.is_unknown() => {
+                vec![Failure::Api(error).into(); count]
+            }
             _ => {
                 self.unmerged = count;
                 return Vec::new();
@@ -167,7 +170,7 @@ impl Session {
             }
             // AUTH is not allowed in a transaction, so EXEC and DISCARD must end it even if the token is no longer
             // valid.
-            if commands::find(&args).is_ok_and(|it| matches!(it.name, "exec" | "discard")) {
+            if table::find(&args).is_ok_and(|it| matches!(it.name, "exec" | "discard")) {
                 self.end_transaction();
             }
         })?;
@@ -178,13 +181,12 @@ impl Session {
                 multi.queue.push((command, args));
                 Ok(Reply::Status("QUEUED".to_owned()))
             }
-            (Handler::Server(run), None) => run(self, &args),
-            (Handler::Select, None) => self.select(&args[1]).await,
+            (Handler::Session, None) => server_commands::run(self, command.name, &args).await,
             (Handler::Plain(_), None) if command.name == "unwatch" => {
                 self.end_transaction();
                 Ok(Reply::ok())
             }
-            (Handler::Plain(run), None) => run(&self.shared, &args),
+            (Handler::Plain(run), None) => Ok(run(&*self.shared, &args)?),
             (Handler::Whole(_), None) => self.run_on_all_keys(command.name, &args).await,
             (Handler::Data(_), None) => {
                 let job = Job::of(vec![(command, args)]);
@@ -196,14 +198,14 @@ impl Session {
 
     /// Finds the command, and checks that it may run or be queued.
     fn check(&self, args: &Args) -> Outcome<&'static Command> {
-        let command = commands::find(args)?;
+        let command = table::find(args)?;
         if !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
             self.shared.api.connect(&self.context())?;
         }
         match command.handler {
             _ if self.multi.is_none() => {}
             Handler::Control => {}
-            Handler::Server(_) | Handler::Select => {
+            Handler::Session => {
                 return err("Command not allowed inside a transaction");
             }
             _ => self.check_queue(args)?,
@@ -213,10 +215,10 @@ impl Session {
 
     fn check_queue(&self, args: &[Bytes]) -> Outcome<()> {
         if self.queued_bytes + parse::size(args) > MAX_QUEUED_BYTES
-            || self.watched.len() + args.len() > MAX_ITEMS
+            || self.watched.len() + args.len() > MAX_KEYS
         {
             return err(format_args!(
-                "a transaction may queue {} MiB and watch {MAX_ITEMS} keys: split it",
+                "a transaction may queue {} MiB and watch {MAX_KEYS} keys: split it",
                 MAX_QUEUED_BYTES >> 20
             ));
         }
@@ -273,9 +275,9 @@ impl Session {
         Ok(replies.map_or(Reply::Aborted, Reply::Array))
     }
 
-    async fn select(&mut self, database: &[u8]) -> Outcome {
+    pub(super) async fn select(&mut self, database: &[u8]) -> Outcome {
         let api = &self.shared.api;
-        let namespace = match rdb_region::txn::parse_integer(database) {
+        let namespace = match rdb_types::counter::parse_integer(database) {
             Some(number) => {
                 let mapped = u32::try_from(number)
                     .ok()

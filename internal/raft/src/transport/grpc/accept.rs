@@ -13,10 +13,10 @@
 //! - Connection and accept errors never stop the listener.
 
 use super::HANDSHAKE_TIMEOUT;
-use super::permits::{Kind, Permit, Permits};
 use bytes::{Buf, BytesMut};
 use futures::Stream;
 use parking_lot::Mutex;
+use rdb_runtime::permits::{Kind, Permit, Permits};
 use rdb_tls::{Protocol, Tls};
 use std::io;
 use std::net::SocketAddr;
@@ -154,7 +154,7 @@ impl<L: Listen> Stream for Incoming<L> {
             };
             let (stream, origin) =
                 rdb_tls::Stream::accept(stream, from, self.tls.as_ref(), Protocol::Grpc);
-            place.origin.get_or_init(|| origin);
+            place.set_origin(origin);
             return Poll::Ready(Some(Ok(Accepted {
                 stream,
                 from,

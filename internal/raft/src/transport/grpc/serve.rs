@@ -10,7 +10,7 @@
 //!   while the caller does not read responses, and HTTP/2 flow control then applies backpressure.
 //! - An unrecognized request fails with `INVALID_ARGUMENT` and the stream stays open.
 
-use super::{GrpcOptions, HANDSHAKE_TIMEOUT, MAX_WAIT, MESSAGE_SLACK_BYTES, Permit};
+use super::{GrpcOptions, HANDSHAKE_TIMEOUT, MAX_WAIT, MESSAGE_SLACK_BYTES};
 use crate::transport::{Greeting, Handshake, PeerHandler};
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -19,6 +19,7 @@ use prost::Message;
 use rdb_proto::raft::peer_server::{Peer, PeerServer};
 use rdb_proto::raft::{Hello, PeerRequest, PeerResponse, peer_request, peer_response};
 use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::permits::Permit;
 use rdb_tls::Identity;
 use rdb_types::{RegionId, StoreId};
 use std::pin::Pin;

@@ -1,0 +1,7 @@
+//! The commands that can run in a transaction. Each gets its arguments with the command's name first.
+
+pub(crate) mod expiry;
+pub(crate) mod keys;
+pub mod keyspace;
+pub(crate) mod server;
+pub mod strings;

@@ -1,0 +1,90 @@
+//! `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB` in a transaction, within its limits. The server runs them in pages otherwise.
+
+use crate::args::{integer, word};
+use crate::db::Db;
+use crate::glob::Glob;
+use crate::reply::{Outcome, Reply, err, syntax_error};
+use bytes::Bytes;
+
+const MAX_COUNT: i64 = 10_000;
+
+/// The arguments of `SCAN`.
+pub struct Scan {
+    /// 0 starts a scan.
+    pub cursor: u64,
+    /// The keys to return.
+    pub pattern: Glob,
+    /// The number of keys to examine.
+    pub count: u32,
+    wants_strings: bool,
+}
+
+impl Scan {
+    /// Parses the arguments, including the name.
+    pub fn parse(args: &[Bytes]) -> Outcome<Scan> {
+        let Ok(cursor) = String::from_utf8_lossy(&args[1]).parse() else {
+            return err("invalid cursor");
+        };
+        let mut scan =
+            Scan { cursor, pattern: Glob::new(&"*".into())?, count: 10, wants_strings: true };
+        for option in args[2..].chunks(2) {
+            match (&*word(&option[0]), &option[1..]) {
+                ("match", [pattern]) => scan.pattern = Glob::new(pattern)?,
+                ("count", [count]) if integer(count)? > 0 => {
+                    scan.count = integer(count)?.min(MAX_COUNT) as u32
+                }
+                ("type", [name]) => scan.wants_strings = word(name) == "string",
+                _ => return syntax_error(),
+            }
+        }
+        Ok(scan)
+    }
+
+    /// The reply for a page of keys, of which it keeps those that match.
+    pub fn reply(&self, cursor: u64, keys: impl IntoIterator<Item = Bytes>) -> Reply {
+        let keys = keys.into_iter().filter(|key| self.wants_strings && self.pattern.matches(key));
+        Reply::Array(vec![Reply::text(cursor), Reply::bulks(keys)])
+    }
+}
+
+/// The failure for a cursor that this store does not hold.
+pub fn unknown_cursor<T>() -> Outcome<T> {
+    err(
+        "invalid cursor: it has expired, or belongs to another store or database; start again from 0",
+    )
+}
+
+/// Checks the arguments of `FLUSHDB`.
+pub fn check_flush_options(args: &[Bytes]) -> Outcome<()> {
+    match &args[1..] {
+        [] => Ok(()),
+        [option] if matches!(&*word(option), "sync" | "async") => Ok(()),
+        _ => syntax_error(),
+    }
+}
+
+/// In a transaction, the first page holds all keys.
+pub(crate) fn scan(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let scan = Scan::parse(args)?;
+    match scan.cursor {
+        0 => Ok(scan.reply(0, db.keys(scan.pattern.prefix())?)),
+        _ => unknown_cursor(),
+    }
+}
+
+pub(crate) fn keys(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let pattern = Glob::new(&args[1])?;
+    Ok(Reply::bulks(db.keys(pattern.prefix())?.into_iter().filter(|key| pattern.matches(key))))
+}
+
+pub(crate) fn dbsize(db: &mut Db, _: &[Bytes]) -> Outcome {
+    Ok(db.keys(Bytes::new())?.len().into())
+}
+
+pub(crate) fn flushdb(db: &mut Db, args: &[Bytes]) -> Outcome {
+    check_flush_options(args)?;
+    for key in db.keys(Bytes::new())? {
+        db.delete(&key)?;
+    }
+    Ok(Reply::ok())
+}

@@ -1,0 +1,35 @@
+//! The commands that need neither keys nor a session.
+
+use crate::args::word;
+use crate::reply::{Outcome, Reply, wrong_arity};
+use crate::storage::Server;
+use bytes::Bytes;
+
+pub(crate) fn info(server: &dyn Server, args: &[Bytes]) -> Outcome {
+    let sections = server.info();
+    let asked: Vec<String> = args[1..].iter().map(|name| word(name)).collect();
+    let is_wanted = |title: &str| {
+        asked.is_empty()
+            || asked.iter().any(|name| {
+                matches!(&**name, "all" | "default" | "everything")
+                    || name.eq_ignore_ascii_case(title)
+            })
+    };
+    let sections = sections.iter().filter(|(title, _)| is_wanted(title));
+    let texts: Vec<String> =
+        sections.map(|(title, lines)| format!("# {title}\n{lines}\n")).collect();
+    Ok(Reply::Verbatim(texts.join("\n").replace('\n', "\r\n")))
+}
+
+pub(crate) fn ping(_: &dyn Server, args: &[Bytes]) -> Outcome {
+    match args {
+        [_] => Ok(Reply::Status("PONG".to_owned())),
+        [_, text] => Ok(Reply::Bulk(text.clone())),
+        _ => wrong_arity("ping"),
+    }
+}
+
+pub(crate) fn time(server: &dyn Server, _: &[Bytes]) -> Outcome {
+    let now_ms = server.unix_ms();
+    Ok(Reply::Array(vec![Reply::text(now_ms / 1000), Reply::text(now_ms % 1000 * 1000)]))
+}

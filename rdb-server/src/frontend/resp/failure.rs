@@ -1,0 +1,83 @@
+//! Errors of the Redis front end, and their replies.
+
+use rdb_redis::reply::{self, Abort, Reply};
+use rdb_runtime::error::Error;
+use rdb_types::Reason;
+use std::sync::Arc;
+
+/// Why a command failed.
+#[derive(Clone, Debug)]
+pub(super) enum Failure {
+    /// Redis would give this error too. The text starts with a code.
+    Command(String),
+    /// Nothing of the transaction is applied, unless this comes from its commit.
+    Api(Error),
+}
+
+pub(super) type Outcome<T = Reply> = Result<T, Failure>;
+
+/// An `ERR` failure.
+pub(super) fn err<T>(text: impl std::fmt::Display) -> Outcome<T> {
+    Ok(reply::err(text)?)
+}
+
+/// Wraps an error so that it passes through the commands unchanged.
+pub(super) fn to_abort(error: Error) -> Abort {
+    Abort::Storage(Arc::new(error))
+}
+
+/// The inverse of [`to_abort`].
+pub(super) fn from_abort(abort: Abort) -> Error {
+    let wrapped = match &abort {
+        Abort::Storage(error) => error.downcast_ref::<Error>().cloned(),
+        Abort::Rejected(_) => None,
+    };
+    wrapped.unwrap_or_else(|| Error::invalid("command", abort.to_string()))
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Api(error)
+    }
+}
+
+impl From<reply::Failure> for Failure {
+    fn from(failure: reply::Failure) -> Failure {
+        match failure {
+            reply::Failure::Command(text) => Failure::Command(text),
+            reply::Failure::Abort(abort) => Failure::Api(from_abort(abort)),
+        }
+    }
+}
+
+impl From<Failure> for Reply {
+    fn from(failure: Failure) -> Reply {
+        Reply::Error(match failure {
+            Failure::Command(text) => text,
+            Failure::Api(error) => describe(&error),
+        })
+    }
+}
+
+/// The code is the reason without its underscores, unless Redis has one that clients know.
+fn describe(error: &Error) -> String {
+    let text = &error.message;
+    match (error.code(), error.reason) {
+        _ if error.is_unknown() => {
+            format!("OUTCOMEUNKNOWN the write may have been applied: {error}")
+        }
+        (tonic::Code::Unauthenticated, _) if text.contains("Bearer") => {
+            "NOAUTH Authentication required. Send AUTH with a token's secret.".to_owned()
+        }
+        (tonic::Code::Unauthenticated, _) => format!("NOAUTH {text}"),
+        (tonic::Code::PermissionDenied, _) => format!("NOPERM {text}"),
+        (_, Reason::InvalidArgument | Reason::Refused) => format!("ERR {text}"),
+        (_, Reason::WrongMode) => {
+            let name = error.metadata.get("namespace").map_or("NAME", String::as_str);
+            format!(
+                "WRONGMODE conditional and read-modify-write commands need a strong namespace, and {name} is eventual: SELECT a strong one, or run `flaredb ns set-mode {name} strong`"
+            )
+        }
+        (_, reason) => format!("{} {text}", reason.as_str().replace('_', "")),
+    }
+}

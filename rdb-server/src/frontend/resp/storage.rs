@@ -1,0 +1,89 @@
+//! Connects the commands to this store: implements their traits, and turns their changes into writes.
+
+use super::failure::to_abort;
+use super::reservation::Reservation;
+use crate::api::{Snapshot, Write};
+use bytes::Bytes;
+use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
+use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
+use rdb_redis::db::{Changes, Read};
+use rdb_redis::reply::Abort;
+use rdb_redis::storage::{Budget, Records, Storage, Value};
+use rdb_types::{Expiry, Record};
+
+impl Storage for Snapshot {
+    fn is_strong(&self) -> bool {
+        self.is_strong()
+    }
+
+    fn require_strong(&self) -> Result<(), Abort> {
+        self.require_strong().map_err(to_abort)
+    }
+
+    fn default_ttl_ms(&self) -> Option<i64> {
+        self.default_ttl_ms()
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort> {
+        self.get(key).map_err(to_abort)
+    }
+
+    fn scan(&self, prefix: &[u8]) -> Result<Records<'_>, Abort> {
+        Ok(Box::new(self.scan(prefix).map_err(to_abort)?.map(|found| found.map_err(to_abort))))
+    }
+
+    fn check_write(&self, key: &Bytes, value: Option<&Value>) -> Result<(), Abort> {
+        self.check_write(write_of(key.clone(), value.cloned())).map_err(to_abort)
+    }
+}
+
+impl Budget for Reservation {
+    fn reserved_bytes(&self) -> usize {
+        self.bytes()
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<(), Abort> {
+        self.cover(bytes).map_err(to_abort)
+    }
+
+    fn demand(&self, bytes: usize) -> Abort {
+        to_abort(self.demand(bytes))
+    }
+}
+
+/// The writes to make: one transaction in a strong namespace, and one for each key in an eventual one.
+pub(super) fn writes_of(changes: Changes, is_strong: bool) -> Vec<Write> {
+    if !is_strong || changes.writes.is_empty() {
+        return changes.writes.into_iter().map(|(key, value)| write_of(key, value)).collect();
+    }
+    let compares = changes.reads.into_iter().map(|(key, read)| match read {
+        Read::Version(version) => Compare::version(key, version),
+        Read::Exists(exists) => Compare::exists(key, exists),
+    });
+    let counts = changes.counts.into_iter().map(|(prefix, count)| Compare::count(prefix, count));
+    let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
+    vec![Write::Txn(TxnRequest::when(compares.chain(counts), ops))]
+}
+
+fn write_of(key: Bytes, value: Option<Value>) -> Write {
+    match value {
+        Some(value) => Write::Put(key, value.bytes, value.expiry),
+        None => Write::Delete(key),
+    }
+}
+
+fn ops_of(key: Bytes, value: Option<Value>) -> Vec<TxnOp> {
+    let Some(Value { bytes: value, expiry }) = value else {
+        return vec![TxnOp::delete(key)];
+    };
+    let put = |ttl_ms| Op::Put(Put { key: key.clone(), value, ttl_ms }).into();
+    let set_expiry = |expires_at_ms| {
+        Op::SetExpiry(SetExpiry { key: key.clone(), ttl_ms: 0, expires_at_ms }).into()
+    };
+    match expiry {
+        Expiry::Default => vec![put(0)],
+        Expiry::After(ttl_ms) => vec![put(ttl_ms)],
+        Expiry::Never => vec![put(0), set_expiry(0)],
+        Expiry::At(at_ms) => vec![put(0), set_expiry(at_ms)],
+    }
+}
