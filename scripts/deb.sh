@@ -15,7 +15,7 @@ fail() {
 
 cargo deb --version >/dev/null 2>&1 || fail "cargo-deb is not installed (cargo install --locked cargo-deb)"
 
-# Licences and notices of all that is linked into the programs, each text once.
+# Prints the licences and notices of all linked libraries, without repeating a text.
 licences() {
   local package licence name version where dir file sum
   local -A first=()
@@ -28,7 +28,7 @@ licences() {
     dir=$(sed -n 's/^(\(\/.*\))$/\1/p' <<<"$where")
     [[ -n $dir ]] || dir=$(compgen -G "${CARGO_HOME:-$HOME/.cargo}/registry/src/*/$name-${version#v}") \
       || fail "the source of $name ${version#v} is not in cargo's registry"
-    # Of several registries with the same crate one will do.
+    # If several registries have the crate, use the first.
     while IFS= read -r file; do
       sum=$(sha256sum <"$file")
       if [[ -n ${first[$sum]:-} ]]; then
@@ -62,7 +62,7 @@ for shell in bash zsh fish; do
 done
 "$files/flaredb" man "$files/man"
 
-# The example with every key, and the one that has to differ.
+# The packaged configuration is the example, with data_dir set.
 sed 's|^#data_dir = "\./data"$|data_dir = "/var/lib/flaredb"|' deploy/flaredb.example.toml >"$files/flaredb.toml"
 grep -q '^data_dir = "/var/lib/flaredb"$' "$files/flaredb.toml" \
   || fail "deploy/flaredb.example.toml has no data_dir line"
@@ -71,11 +71,11 @@ grep -q '^data_dir = "/var/lib/flaredb"$' "$files/flaredb.toml" \
 licences >"$files/third-party-licences"
 gzip -9 --no-name "$files"/man/* "$files/third-party-licences"
 
-# The same commit gives the same package.
+# Makes the package reproducible.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
 # In Debian's order, only a tilde puts 0.3.0~dev before 0.3.0.
 read -r _ version _ < <("$files/rdb-server" --version)
-# The last line of its output is the package's path.
+# cargo-deb prints the package's path last.
 CARGO_TARGET_DIR=$package cargo deb --package rdb-server --no-build --locked --deb-version "${version/-/\~}-1" \
   --output "${1:-$target/debian/}" "${@:2}"

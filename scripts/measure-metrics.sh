@@ -55,7 +55,7 @@ for id in 1 2 3; do
     END {
       printf "store %d: median %.1f ms, 90 %% %.1f ms, worst %.1f ms\n", id, ms[int((NR + 1) / 2)], ms[int(NR * 0.9)], ms[NR]
     }'
-  # On a machine that does other things, too, this is what the store itself needed (its other duties included).
+  # The store's CPU time, including its background work. Unlike latency, it does not depend on the machine's load.
   awk -v before="$before" -v after="$(cpu "$id")" \
     'BEGIN { printf "         %.1f ms of processor time each\n", (after - before) * 1000 / 60 }'
   printf '         %d bytes, %d lines\n' "$(wc -c <"$dir/page")" "$(wc -l <"$dir/page")"

@@ -21,7 +21,7 @@ leave() {
 
 [[ ${FLAREDB_ROCKSDB:-} != crate ]] || exit 1
 machine=$(uname -sm)
-# As .cargo/config.toml has it for Rust: without these, checksums are slow.
+# These enable hardware checksums, as .cargo/config.toml does for cargo's build.
 case $machine in
   "Linux x86_64") arch="-march=x86-64-v2 -mpclmul" ;;
   "Linux aarch64") arch="-march=armv8-a+crc+aes+crypto" ;;
@@ -35,7 +35,7 @@ flags="-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w $arch -includ
 locked() { awk -v name="\"$1\"" '$1 == "name" { this = $3 == name } this && $1 == "version" { gsub(/"/, "", $3); print $3 }' Cargo.lock; }
 version=$(locked librocksdb-sys)
 kept=${FLAREDB_ROCKSDB_DIR:-${XDG_CACHE_HOME:-${HOME:-$PWD/.local}/.cache}/flaredb/rocksdb}
-# The library of one compiler is as good as that of another: what is there is taken.
+# Accept a cached library from any of the compilers.
 wanted=()
 for cxx in ${CXX:-clang++ c++}; do
   if key=$("$cxx" --version 2>/dev/null) \
@@ -46,13 +46,13 @@ for cxx in ${CXX:-clang++ c++}; do
       printf '%s\n' "$dir"
       exit 0
     fi
-    # It would fail again, unless it lacked memory or room.
+    # Skip a compiler that failed in the last day. Only a lack of memory or disk space is worth a retry.
     [[ -n $(find "$dir.failed" -mtime -1 2>/dev/null) ]] || wanted+=("$cxx $dir")
   fi
 done
 ((${#wanted[@]})) && [[ ${1:-} != --if-there ]] || exit 1
 
-# Where cargo unpacked a crate; fetches it when it is not there yet.
+# cargo metadata downloads missing crates and reports where their sources are.
 crates=$(cargo metadata --locked --format-version 1 --filter-platform "$(rustc -vV | sed -n 's/^host: //p')" </dev/null) \
   || leave "cargo could not fetch its source"
 source_of() { grep -o "\"manifest_path\":\"[^\"]*/$1-[^\"/]*/Cargo.toml\"" <<<"$crates" | head -n 1 | sed 's/.*:"//; s|/Cargo.toml"||'; }
@@ -67,9 +67,9 @@ trap 'rm -rf "$work"' EXIT
 # Each compiler takes up to 2 GiB.
 jobs=$(awk -v cores="$(nproc)" '/^MemAvailable:/ { fit = int($2 / 2097152) }
   END { print fit < 1 ? 1 : fit < cores ? fit : cores }' /proc/meminfo)
-# One part is what no store runs (transactions, backups, tools, formats that it does not use), or only when it opens its
-# directory: it must be there, but need not be fast, and half the time goes into that. The parts are three for each
-# compiler, so that they end together; no smaller ones than save much.
+# The idle part holds code that a store never runs (transactions, backups, tools, unused formats) or runs only while it opens
+# its directory. It is not optimized, because that would take half of the build time. There are three parts for each job, so
+# that the jobs finish together. Parts have a minimum size, because small ones gain little from a unity build.
 idle='^(utilities|trace_replay|tools|test_util|options|db/blob|table/(plain|cuckoo|adaptive|external|persistent|sst_file)'
 idle+='|cache/(charged|compressed|secondary|tiered)|env/(env_chroot|env_encryption|file_system_tracer|fs_remap|mock_env)'
 idle+='|memory/(jemalloc|memkind)|memtable/(hash|vector|wbwi)|monitoring/(in_memory|persistent)|port/stack_trace'
@@ -92,7 +92,7 @@ export cxx flags rocksdb lz4
 compiled=
 for one in "${wanted[@]}"; do
   read -r cxx dir <<<"$one"
-  # shellcheck disable=SC2016 # for the shell that it starts
+  # shellcheck disable=SC2016 # the inner shell expands these
   if printf '%s\n' "$work"/part*.cc | xargs -P "$jobs" -I{} sh -c \
     'case $1 in *-idle.cc) flags="$flags -O0" ;; esac
     "$cxx" $flags -I"$rocksdb/rocksdb/include" -I"$rocksdb/rocksdb" -I"$rocksdb" -I"$lz4/liblz4/lib" -c "$1" -o "$1.o"' sh {} \
@@ -105,9 +105,9 @@ for one in "${wanted[@]}"; do
   say "$cxx failed (it is retried after a day; remove $dir.failed to retry now)"
 done
 [[ -n $compiled ]] || leave "every compiler failed"
-# Of a function that several parts have, the linker takes that of the first: not the slow one.
+# The linker takes the first copy of a function that several parts define, so the unoptimized part goes last.
 ar crs "$work/librocksdb.a" "$work"/part[0-9]*.o "$work"/part-idle.cc.o || leave "ar failed"
 rm -f "$work"/part* "$work/busy" "$work/log"
-# Renamed whole: half a library is never taken for one. Another that was quicker did the same work.
+# The rename is atomic, so a partial library is never used. It fails harmlessly if a concurrent run finished first.
 mv -T "$work" "$dir" 2>/dev/null || [[ -e $dir/librocksdb.a ]] || leave "$dir cannot be written"
 printf '%s\n' "$dir"

@@ -14,7 +14,7 @@ host=${http%:*}
 host=${host#[}
 host=${host%]}
 
-# Whether a store there is ready, without a program that may not be installed.
+# Checks /readyz without curl, which may not be installed.
 ready() {
   local answer
   { exec 3<>"/dev/tcp/$host/${http##*:}"; } 2>/dev/null || return 1
@@ -29,7 +29,7 @@ if ready; then
   echo "up: a store is already running at http://$http"
   exit 0
 fi
-# Behind what an earlier one had to say, also where this one is refused because that one runs.
+# Append, to keep the log of an earlier store, which may still be running.
 nohup "$server" >>data.log 2>&1 </dev/null &
 store=$!
 for _ in $(seq 300); do
