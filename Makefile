@@ -9,17 +9,21 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down demo test verify fix bench bench-heal openapi api-check upgrade-check
-.PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short fuzz deb deb-test clean
+.PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short fuzz deb deb-test clean clean-cache
 
 PREFIX ?= $(HOME)/.local
 # Some shells do not expand the tilde in PREFIX=~/dir.
 bindir := $(DESTDIR)$(patsubst ~/%,$(HOME)/%,$(PREFIX))/bin
 
+cache := $(or $(XDG_CACHE_HOME),$(or $(HOME),$(CURDIR)/.local)/.cache)/flaredb
+# The tools that the set-up scripts install; see scripts/tools.sh.
+export PATH := $(PATH):$(cache)/tools/bin
+
 target := $(or $(CARGO_TARGET_DIR),target)
 bin := $(or $(BUILT),$(target)/debug)
 release_bin := $(or $(BUILT),$(target)/release)
 optimized := --config .cargo/optimized.toml
-release_flags := --release --locked -p rdb-server -p rdb-cli -p rdb-bench
+release_flags := --release --locked -p rdb-server -p rdb-cli -p rdb-bench $(RELEASE_FLAGS)
 build = $(if $(BUILT),,scripts/setup.sh && cargo build $(1))
 
 help: ## list the targets
@@ -27,6 +31,7 @@ help: ## list the targets
 	@echo
 	@echo '  ARGS="..."  passes arguments to demo, bench, api-check and chaos'
 	@echo '  BUILT=DIR   uses prebuilt binaries for install, demo, bench, api-check, sim and chaos'
+	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
 setup: ## find or install the build prerequisites (other targets run this first)
 	@scripts/setup.sh
@@ -54,12 +59,12 @@ demo: ## run three stores, inject faults, and check that no write is lost
 	$(call build,--workspace --bin flaredb)
 	"$(bin)/flaredb" demo $(ARGS)
 
-test: setup ## run the tests, with cargo-nextest if it is installed
-	@scripts/test-setup.sh
+test: ## run the tests, with cargo-nextest if it is installed
+	@scripts/test-setup.sh && scripts/setup.sh
 	scripts/test.sh
 
-verify: setup ## check formatting, lints, doc links, scripts and dependencies
-	@scripts/verify-setup.sh
+verify: ## check formatting, lints, doc links, scripts and dependencies
+	@scripts/verify-setup.sh && scripts/setup.sh
 	scripts/verify.sh
 
 fix: setup ## format the code and apply clippy's fixes
@@ -89,7 +94,7 @@ sim-build:
 	$(call build,$(optimized) --workspace --bin rdb-sim)
 
 sim-three: sim-build
-	"$(bin)/rdb-sim" search --first 1 --seeds $(or $(SEEDS),270) --seconds 15 --minutes $(or $(MINUTES),8) $(if $(SEEDS),,--at-least-seeds 100 --at-least-switches 1000)
+	"$(bin)/rdb-sim" search --first 1 --seeds $(or $(SEEDS),270) --seconds 15 --minutes $(or $(MINUTES),8) $(if $(SEEDS),--at-least-switches $(or $(SWITCHES),0),--at-least-seeds 100 --at-least-switches 1000)
 
 sim-others: sim-build
 	"$(bin)/rdb-sim" search --first 1 --seeds 10 --stores 5 --seconds 15 --minutes $(or $(MINUTES),8)
@@ -126,3 +131,6 @@ deb-test: ## install, run and purge the package in a fresh Debian (PACKAGE=FILE 
 
 clean: ## remove the target directory
 	cargo clean
+
+clean-cache: ## remove the compiled RocksDB and the downloaded tools (~/.cache/flaredb)
+	rm -rf "$(cache)" .local/libclang .cargo/local.toml

@@ -1,12 +1,15 @@
 #!/usr/bin/env bash
-# Runs a benchmark command (`make bench`) with Valkey and Kvrocks on the PATH. They come from conda-forge, if micromamba
-# is installed. rdb-bench names the peers that are still missing, and measures without them.
+# Runs a benchmark command (`make bench`) with etcd, Valkey and Kvrocks on the PATH. See scripts/install.sh.
+# rdb-bench names the systems that are still missing, and measures without them.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# shellcheck source=scripts/tools.sh
-. scripts/tools.sh
+me=bench
+# shellcheck source=scripts/install.sh
+. scripts/install.sh
 
-from_conda valkey-server valkey-server valkey-benchmark || true
-from_conda kvrocks kvrocks || true
+want_unpacked etcd-server etcd
+want_conda valkey-server=9.1.0 valkey-server valkey-benchmark
+want_conda kvrocks=2.14.0 kvrocks
+install_wanted
 exec "$@"

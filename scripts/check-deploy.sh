@@ -5,8 +5,6 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 me=check-deploy
-# shellcheck source=scripts/apt.sh
-. scripts/apt.sh
 # shellcheck source=scripts/tools.sh
 . scripts/tools.sh
 cd deploy
@@ -29,14 +27,14 @@ if ! systemd-analyze --version >/dev/null 2>&1; then
 else
   unit=$(mktemp -d)
   trap 'rm -rf "$unit"' EXIT
-  # It wants to find the programs; here they are built, not installed.
+  # systemd-analyze requires the program to exist, and it is not installed here.
   sed 's|/usr/bin/rdb-server|/bin/sh|' systemd/flaredb.service >"$unit/flaredb.service"
-  # An unknown key is a warning to it; of other units of this machine it may say what it likes.
+  # An unknown key is only a warning, so check the output. Ignore messages about other units.
   said=$(systemd-analyze verify --man=no "$unit/flaredb.service" 2>&1) || true
   if grep 'flaredb\.service' <<<"$said"; then
     echo "deploy/systemd/flaredb.service is invalid: see above"
     exit 1
   fi
-  # From 0 (locked up) to 10 (does what it likes); 2.0 is "OK" to systemd.
+  # Exposure ranges from 0 (fully sandboxed) to 10. The threshold is 2.0, which systemd rates "OK".
   systemd-analyze security --offline=yes --threshold=20 "$unit/flaredb.service" | tail -n 1
 fi

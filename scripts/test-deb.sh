@@ -21,7 +21,7 @@ skip() {
   exit 0
 }
 
-# ---- outside: the package, a fresh Debian, namespaces of their own ---------------------------------------------
+# ---- on the host: prepare the package, Debian and namespaces ---------------------------------------------------
 
 outside() {
   local deb=${1:-} codename arch target base kept root packages=adduser,ca-certificates,procps,man-db,bash-completion,systemd-sysv
@@ -32,9 +32,10 @@ outside() {
   [[ -n $codename ]] || skip "/etc/os-release names no release"
   unshare --mount --pid --net --fork --kill-child true 2>/dev/null \
     || skip "namespaces cannot be created (unshare)"
-  have mmdebstrap || install mmdebstrap
-  have ip || install iproute2
-  have mmdebstrap && have ip || skip "mmdebstrap or iproute2 could not be installed"
+  have mmdebstrap || want_apt mmdebstrap
+  have ip || want_apt iproute2
+  install_wanted
+  have mmdebstrap && have ip || skip "mmdebstrap or iproute2 is not installed"
   if [[ -z $deb ]]; then
     cargo deb --version >/dev/null 2>&1 || skip "cargo-deb is not installed (cargo install --locked cargo-deb)"
     deb=$(scripts/deb.sh | tail -n 1)
@@ -48,8 +49,9 @@ outside() {
   mkdir -p "$base"
   find "$base" -name '*.tar' -mtime +30 -delete
   if [[ ! -f $kept ]]; then
-    say "making a fresh Debian ($codename)"
-    # From where this machine's own packages come. Renamed when it is whole.
+    may_install || skip "FLAREDB_NO_INSTALL is set, and a fresh Debian would have to be downloaded"
+    say "downloading a fresh Debian ($codename) into $base"
+    # Uses this machine's mirror. The archive is renamed when it is complete.
     if ! mmdebstrap --quiet --format=tar --variant=minbase --include="$packages" \
       "$codename" "$kept.new" - < <(sources "$codename"); then
       rm -f "$kept.new"
@@ -59,17 +61,17 @@ outside() {
   fi
 
   root=$(mktemp -d "$base/root.XXXXXX")
-  # shellcheck disable=SC2064  # as it is now
+  # shellcheck disable=SC2064  # expand $root now
   trap "rm -rf --one-file-system '$root'" EXIT
   tar --extract --file "$kept" --directory "$root" --numeric-owner
   cp "$deb" "$root/srv/flaredb.deb"
-  # Mounts, processes and ports end with the namespaces, however this ends.
+  # Mounts, processes and ports disappear with the namespaces, even after a failure.
   unshare --mount --propagation private --pid --net --fork --kill-child scripts/test-deb.sh --inside "$root"
   unshare --mount --propagation private scripts/test-deb.sh --boot "$root"
   say "all checks passed"
 }
 
-# The mirror of this machine's own release, as apt has it.
+# Prints the apt source of this machine's release.
 sources() {
   local mirror
   mirror=$(apt-get indextargets --format '$(SITE) $(RELEASE) $(COMPONENT)' "Created-By: Packages" 2>/dev/null \
@@ -77,13 +79,13 @@ sources() {
   [[ -n $mirror ]] && printf 'deb %s %s main\n' "$mirror" "$1"
 }
 
-# ---- inside -----------------------------------------------------------------------------------------------------
+# ---- in a chroot ------------------------------------------------------------------------------------------------
 
 run() { chroot "$root" env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C.UTF-8 "$@"; }
 unit_says() { sed -n "/^$1=/{s///p;q}" "$root/usr/lib/systemd/system/flaredb.service"; }
 
-# What a system expects to find beside its files.
-furnish() {
+# Mounts /proc, /dev and /run, and brings up the loopback interface.
+prepare_root() {
   local device name major minor
   mount --bind "$root" "$root"
   mount -t proc proc "$root/proc"
@@ -115,7 +117,7 @@ until_true() {
   fail "$what: not within 30 s"
 }
 
-# says PATTERN COMMAND...: all of the output is read, so that no command writes into a closed pipe.
+# says PATTERN COMMAND...: requires the pattern in the output. Reads all of it, so the command gets no SIGPIPE.
 says() {
   local pattern=$1 said
   shift
@@ -128,7 +130,7 @@ heard() { grep -q "^$1" "$root/tmp/heard"; }
 inside() {
   root=$1
   trap 'say "FAILED at line $LINENO" >&2' ERR
-  furnish
+  prepare_root
 
   local said
   said=$(run env DEBIAN_FRONTEND=noninteractive dpkg --install /srv/flaredb.deb)
@@ -144,12 +146,12 @@ inside() {
   [[ ! -e $root/etc/systemd/system/multi-user.target.wants/flaredb.service ]]
   ok "the user and conffile exist, and the unit is not enabled"
 
-  looks_right
-  lives
-  goes
+  check_contents
+  check_store
+  check_removal
 }
 
-looks_right() {
+check_contents() {
   local command page
   run rdb-server --config /etc/flaredb/flaredb.toml --check-config >/dev/null
   ok "the installed configuration is valid"
@@ -160,7 +162,7 @@ looks_right() {
   for command in $(run flaredb --help | sed -n '/^Commands:/,/^$/s/^  \([a-z-]*\) .*/\1/p'); do
     [[ $command == help ]] || run man -w "flaredb-$command" >/dev/null || fail "no manual page flaredb-$command"
   done
-  # What roff does not understand it says on stderr.
+  # roff reports errors on stderr.
   for page in "$root"/usr/share/man/man1/{flaredb,rdb-server}*; do
     [[ -z $(run man --warnings=w -l "${page#"$root"}" 2>&1 >/dev/null) ]] || fail "$page is not valid roff"
   done
@@ -181,7 +183,7 @@ looks_right() {
   ok "the manual and the licences, including third-party licences"
 }
 
-# Starts the store as systemd would; its process is $store.
+# Starts the store as systemd would, and sets $store to its PID.
 start() {
   : >"$root/tmp/heard"
   rm -f "$root/run/notify"
@@ -200,7 +202,7 @@ start() {
   until_true "the store says READY" heard READY=1
 }
 
-# Ends it as systemd would.
+# Stops the store as systemd would.
 stop() {
   kill -TERM "$store"
   wait "$store" || fail "it ended with exit code $?"
@@ -209,7 +211,7 @@ stop() {
   wait "$listener" || true
 }
 
-lives() {
+check_store() {
   start
   [[ $(run stat -c %U "/proc/$store") == flaredb ]]
   until_true "the store serves" heard STATUS=serving
@@ -222,7 +224,7 @@ lives() {
   until_true "the store says RELOADING" heard RELOADING=1
   ok "a reload is reported"
 
-  # An upgrade with a configuration that was edited: both stay, and the store goes on.
+  # An upgrade keeps an edited configuration, and leaves the store running.
   echo '# ours' >>"$root/etc/flaredb/flaredb.toml"
   run env DEBIAN_FRONTEND=noninteractive dpkg --install /srv/flaredb.deb >/dev/null
   grep -q '^# ours' "$root/etc/flaredb/flaredb.toml"
@@ -238,7 +240,7 @@ lives() {
   ok "SIGTERM exits with 0, and the data survives a restart"
 }
 
-goes() {
+check_removal() {
   run dpkg --remove flaredb >/dev/null
   [[ ! -e $root/usr/bin/rdb-server && -s $root/etc/flaredb/flaredb.toml && -s $root/var/lib/flaredb/STORE ]]
   ok "removed: configuration and data are still there"
@@ -248,9 +250,9 @@ goes() {
   ok "purged: nothing is left but the user"
 }
 
-# ---- booted -----------------------------------------------------------------------------------------------------
+# ---- under systemd ----------------------------------------------------------------------------------------------
 
-# Boots the same Debian, as a machine of its own: with its processes in a control group, and the kernel's settings out of reach.
+# Boots the same Debian as a container, with its own cgroup and read-only kernel settings.
 boot() {
   root=$1
   group=$root/mnt/flaredb-test-$$ machine=
@@ -280,10 +282,10 @@ boot() {
   runs_the_unit
 }
 
-# Becomes the first process of that machine.
+# Becomes the container's init process.
 init() {
   root=$1
-  furnish
+  prepare_root
   mount -t sysfs -o ro sysfs "$root/sys"
   mount -t cgroup2 cgroup "$root/sys/fs/cgroup"
   mount --bind "$root/proc/sys" "$root/proc/sys"
@@ -291,12 +293,12 @@ init() {
   cd "$root"
   pivot_root . .
   umount -l .
-  # As in any container: the clock, the modules and the log of the kernel belong to others.
+  # Drop the capabilities that reach the host's clock, kernel modules and kernel log.
   exec setpriv --bounding-set=-sys_module,-sys_time,-sys_rawio,-syslog \
     env -i container=test-deb PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --unit=multi-user.target
 }
 
-# Nothing outlives its first process; the groups can go once they are empty.
+# Killing init kills the whole container. Its cgroups can be removed once they are empty.
 end_machine() {
   local tries
   kill -KILL "$machine" 2>/dev/null || true
@@ -307,7 +309,7 @@ end_machine() {
   done
 }
 
-# on COMMAND...: on that machine. Its first process is the only one in the group init.scope.
+# on COMMAND...: runs it in the container, whose init is the only process in the cgroup init.scope.
 on() {
   nsenter --target "$(head -n 1 "$group/init.scope/cgroup.procs")" --mount --pid --net --uts --ipc \
     env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C.UTF-8 "$@"
@@ -317,7 +319,7 @@ unit() { on systemctl show --value --property "$1" flaredb; }
 # journal_says PATTERN [UNIT]
 journal_says() { on journalctl --no-pager --unit "${2:-flaredb}" --output cat | grep -q "$1"; }
 unit_is() { [[ $(unit "$1") == "$2" ]]; }
-# serves_anew PID: another process than that one
+# serves_anew PID: whether a process other than PID is serving
 serves_anew() { [[ $(unit MainPID) != @(0|"$1") ]] && unit_is StatusText serving; }
 
 runs_the_unit() {
@@ -387,12 +389,12 @@ runs_the_unit() {
   ok "systemd: removing the package stops the store"
 }
 
-# ---- which part -------------------------------------------------------------------------------------------------
+# ---- entry point ------------------------------------------------------------------------------------------------
 
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 me=test-deb
-# shellcheck source=scripts/apt.sh
-. scripts/apt.sh
+# shellcheck source=scripts/install.sh
+. scripts/install.sh
 case ${1:-} in
   --inside) inside "$2" ;;
   --boot) boot "$2" ;;

@@ -6,7 +6,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# The dashboard test uses promtool if `make verify` has fetched it.
+me='test'
 # shellcheck source=scripts/tools.sh
 . scripts/tools.sh
 

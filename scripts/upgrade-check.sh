@@ -13,8 +13,8 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 me=upgrade-check
-# shellcheck source=scripts/apt.sh
-. scripts/apt.sh
+# shellcheck source=scripts/tools.sh
+. scripts/tools.sh
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 

@@ -4,8 +4,6 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 me=verify
-# shellcheck source=scripts/apt.sh
-. scripts/apt.sh
 # shellcheck source=scripts/tools.sh
 . scripts/tools.sh
 
@@ -24,18 +22,21 @@ else
   skipped "the shell scripts were not checked" "shellcheck is not installed"
 fi
 
+step "set-up scripts"
+scripts/check-setup.sh
+
 step "Python (ruff, mypy)"
 if have python-lint; then
   python=(--no-cache --config .config/ruff.toml examples rdb-server/tests/test_redis_clients)
   python-lint -m ruff check "${python[@]}"
   python-lint -m ruff format --check "${python[@]}"
-  python-lint -m mypy --strict --cache-dir "${tools%/bin}/mypy-cache" examples/python
+  python-lint -m mypy --strict --cache-dir "${CARGO_TARGET_DIR:-target}/mypy-cache" examples/python
 else
   skipped "the Python programs were not checked" "Ruff and mypy are not installed (scripts/verify-setup.sh)"
 fi
 
 step "JavaScript (eslint, tsc)"
-modules=${tools%/bin}/node-lint
+modules=$tools/node-lint/node_modules
 if have node && [[ -d $modules ]]; then
   NODE_PATH=$modules "$modules/.bin/eslint" --config .config/eslint.config.cjs --max-warnings 0 \
     examples/node/*.js rdb-server/tests/{test_redis_clients,test_console}/*.js rdb-server/console testing/bench/console.js
@@ -65,7 +66,7 @@ step clippy
 cargo clippy --workspace --all-targets --locked -- -D warnings
 
 step "links in the documentation"
-# Our own crates as clippy has just checked them: by itself, cargo would have the compiler check them once more.
+# Using clippy as the wrapper reuses its results. Otherwise cargo would check our crates again.
 clippy=$(rustc --print sysroot)/bin/clippy-driver
 [[ ! -x $clippy ]] || export RUSTC_WORKSPACE_WRAPPER=$clippy CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
 cargo doc --workspace --no-deps --document-private-items --locked --quiet
@@ -79,7 +80,7 @@ if ! cargo deny --version >/dev/null 2>&1; then
   skipped "licences, sources and advisories of dependencies were not checked" "cargo-deny is not installed (cargo install --locked cargo-deny)"
 else
   cargo deny --locked check --hide-inclusion-graph bans licenses sources
-  # The database of advisories is fetched from the network: being offline is not the change's fault.
+  # The advisory database comes from the network. Being offline is not a failure.
   if cargo deny --locked fetch db >/dev/null 2>&1; then
     cargo deny --locked check --disable-fetch advisories
   else
