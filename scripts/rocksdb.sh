@@ -31,6 +31,18 @@ flags="-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w $arch -includ
   -DNDEBUG=1 -DLZ4=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX
   -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
   -DROCKSDB_RANGESYNC_PRESENT"
+# The idle part holds features that a store does not use (transactions, backups, tools, other formats) and option parsing.
+# It is not optimized, because that would take half of the build time.
+idle='^(utilities|trace_replay|tools|test_util|options|db/blob|table/(plain|cuckoo|adaptive|external|persistent|sst_file)'
+idle+='|cache/(charged|compressed|secondary|tiered)|env/(env_chroot|env_encryption|file_system_tracer|fs_remap|mock_env)'
+idle+='|memory/(jemalloc|memkind)|memtable/(hash|vector|wbwi)|monitoring/(in_memory|persistent)|port/stack_trace'
+idle+='|db/db_impl/(compacted|db_impl_(secondary|follower|experimental|debug))'
+idle+='|db/compaction/(compaction_picker_(fifo|universal)|compaction_service|sst_partitioner)'
+idle+='|db/(attribute_group|coalescing|db_filesnapshot|db_info|event_helpers|experimental|external_sst|forward)'
+idle+='|db/(import|internal_stats|malloc_stats|manifest_ops|multi_scan|repair|transaction_log|version_util))'
+# The code that opens a database, replays its log and deletes files is an optimized part of its own.
+opening='^db/(db_impl/db_impl_(open|readonly)|convenience)'
+readonly idle opening
 
 locked() { awk -v name="\"$1\"" '$1 == "name" { this = $3 == name } this && $1 == "version" { gsub(/"/, "", $3); print $3 }' Cargo.lock; }
 version=$(locked librocksdb-sys)
@@ -40,7 +52,7 @@ wanted=()
 for cxx in ${CXX:-clang++ c++}; do
   if key=$("$cxx" --version 2>/dev/null) \
     && "$cxx" -std=c++20 -fsyntax-only -x c++ - <<<$'#include <compare>\n#include <string>' 2>/dev/null; then
-    key=$(printf '%s\n' "$version" "$flags" "$(head -n 1 <<<"$key")" | cksum | cut -d' ' -f1)
+    key=$(printf '%s\n' "$version" "$flags" "$idle" "$(head -n 1 <<<"$key")" | cksum | cut -d' ' -f1)
     dir=$kept/$version-$key
     if [[ -e $dir/librocksdb.a ]]; then
       printf '%s\n' "$dir"
@@ -67,21 +79,13 @@ trap 'rm -rf "$work"' EXIT
 # Each compiler takes up to 2 GiB.
 jobs=$(awk -v cores="$(nproc)" '/^MemAvailable:/ { fit = int($2 / 2097152) }
   END { print fit < 1 ? 1 : fit < cores ? fit : cores }' /proc/meminfo)
-# The idle part holds code that a store never runs (transactions, backups, tools, unused formats) or runs only while it opens
-# its directory. It is not optimized, because that would take half of the build time. There are three parts for each job, so
-# that the jobs finish together. Parts have a minimum size, because small ones gain little from a unity build.
-idle='^(utilities|trace_replay|tools|test_util|options|db/blob|table/(plain|cuckoo|adaptive|external|persistent|sst_file)'
-idle+='|cache/(charged|compressed|secondary|tiered)|env/(env_chroot|env_encryption|file_system_tracer|fs_remap|mock_env)'
-idle+='|memory/(jemalloc|memkind)|memtable/(hash|vector|wbwi)|monitoring/(in_memory|persistent)|port/stack_trace'
-idle+='|db/db_impl/(compacted|db_impl_(open|readonly|secondary|follower|experimental|debug))'
-idle+='|db/compaction/(compaction_picker_(fifo|universal)|compaction_service|sst_partitioner)'
-idle+='|db/(attribute_group|coalescing|convenience|db_filesnapshot|db_info|event_helpers|experimental|external_sst|forward)'
-idle+='|db/(import|internal_stats|malloc_stats|manifest_ops|multi_scan|repair|transaction_log|version_util))'
-readonly idle
+# There are three parts for each job, so that the jobs finish together. Parts have a minimum size, because small ones gain
+# little from a unity build.
 included() { sed '/^$/d; s|.*|#include "&"|'; }
 grep -E "$idle" "$rocksdb/rocksdb_lib_sources.txt" | included >"$work/part-idle.cc"
+grep -E "$opening" "$rocksdb/rocksdb_lib_sources.txt" | included >"$work/part99.cc"
 {
-  grep -Ev "$idle|^util/build_version.cc$" "$rocksdb/rocksdb_lib_sources.txt"
+  grep -Ev "$idle|$opening|^util/build_version.cc$" "$rocksdb/rocksdb_lib_sources.txt"
   echo ../build_version.cc # the crate's own
 } | included >"$work/busy"
 lines=$(($(wc -l <"$work/busy") / (3 * jobs - 1) + 1))
