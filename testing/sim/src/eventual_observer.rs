@@ -4,11 +4,11 @@
 
 use crate::clock::EPOCH_MS;
 use crate::disk::Disk;
-use crate::eventual_clients::{EventualLedger, RELAXED, SYNCED, value_of};
 use crate::invariants::{Findings, clocks_bounded, convergence, entries_fixed, kept, synced_first};
 use crate::network::{Answer, Envelope, Tap};
 use crate::store::Process;
 use crate::trace::Trace;
+use crate::workload::eventual::{EventualLedger, RELAXED, SYNCED, value_of};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;

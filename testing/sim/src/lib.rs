@@ -6,7 +6,7 @@
 //! | [`world`] | one run, from setup to the final checks |
 //! | [`plan`], [`crash_trigger`] | the fault schedule and targeted crashes |
 //! | [`store`], [`disk`], [`network`], [`clock`], [`client_network`] | a store's simulated environment |
-//! | [`workload`], [`eventual_clients`], [`switched_clients`] | client workloads |
+//! | [`workload`] | client workloads |
 //! | [`observer`], [`eventual_observer`], [`switch_observer`], [`invariants`] | correctness checks |
 //! | [`bugs`] | planted bugs that test the checks |
 //! | [`tcp`] | runs with real gRPC and the real client over simulated TCP |
@@ -19,7 +19,6 @@ pub mod client_network;
 pub mod clock;
 pub mod crash_trigger;
 pub mod disk;
-pub mod eventual_clients;
 pub mod eventual_observer;
 pub mod invariants;
 pub mod network;
@@ -28,7 +27,6 @@ pub mod plan;
 pub mod search;
 pub mod store;
 pub mod switch_observer;
-pub mod switched_clients;
 pub mod tcp;
 pub mod trace;
 pub mod vote_observer;

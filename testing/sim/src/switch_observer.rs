@@ -14,9 +14,9 @@ use crate::invariants::{
 use crate::invariants::{old_times, promises_bind, sealed_linearizable, survives_seals};
 use crate::plan::Step;
 use crate::store::Process;
-use crate::switched_clients::{SWITCHED, SwitchedLedger};
 use crate::trace::Trace;
 use crate::workload::number_of;
+use crate::workload::switched::{SWITCHED, SwitchedLedger};
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use prost::Message;

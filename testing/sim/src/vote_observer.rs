@@ -7,8 +7,8 @@
 //! mistaken for a requested one, but a requested switch is never attributed to config votes.
 
 use crate::invariants::{Findings, voted_by_all};
-use crate::switched_clients::SWITCHED;
 use crate::trace::Trace;
+use crate::workload::switched::SWITCHED;
 use parking_lot::Mutex;
 use rdb_proto::convert;
 use rdb_server::store::StoreCore;

@@ -7,6 +7,8 @@
 //! that the register held a different value.
 
 mod bank;
+pub mod eventual;
+pub mod switched;
 
 use crate::client_network::{CallError, ClientNetwork, Operation};
 use crate::invariants::{

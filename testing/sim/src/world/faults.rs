@@ -5,7 +5,7 @@ use crate::disk::DiskSettings;
 use crate::network::Weather;
 use crate::plan::{Ask, CorruptionSite, Fault, Keep, Step};
 use crate::store::SimStore;
-use crate::switched_clients;
+use crate::workload::switched::SWITCHED;
 use rdb_proto::convert;
 use rdb_proto::raft::SetTarget;
 use rdb_raft::transport::Lane;
@@ -91,7 +91,7 @@ impl World {
             Fault::Declare(id, mode) => {
                 self.ballot.declares(*id, *mode);
                 if let Some(store) = self.stores.get(id) {
-                    store.declare(switched_clients::SWITCHED, *mode);
+                    store.declare(SWITCHED, *mode);
                 }
             }
             Fault::ClockDrift(id, ppm) => {
@@ -109,7 +109,7 @@ impl World {
             return;
         };
         let core = process.core.clone();
-        let name = switched_clients::SWITCHED.to_owned();
+        let name = SWITCHED.to_owned();
         let tables = core.namespaces().tables();
         let Some(row) = tables.namespace(&name) else {
             return;

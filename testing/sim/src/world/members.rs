@@ -4,9 +4,10 @@ use super::{OBSERVE_INTERVAL, World};
 use crate::invariants::{kept, members};
 use crate::plan::Keep;
 use crate::plan::members::Change;
+use crate::store::SimStore;
 use crate::switch_observer::listed;
-use crate::switched_clients::SWITCHED;
-use crate::{eventual_clients, store::SimStore};
+use crate::workload::eventual;
+use crate::workload::switched::SWITCHED;
 use rdb_proto::admin::{RemoveMemberRequest, SetMemberRoleRequest};
 use rdb_proto::raft::MemberState;
 use rdb_region::meta::MetaState;
@@ -209,7 +210,7 @@ impl World {
 
     /// Records in the ledgers the quarantined writes, and those that only a removed store can export.
     pub(super) fn account_for_left_out_writes(&self) {
-        let names = [eventual_clients::SYNCED, eventual_clients::RELAXED, SWITCHED];
+        let names = [eventual::SYNCED, eventual::RELAXED, SWITCHED];
         let left_out = |name: &str, key, stamp| match names.into_iter().find(|it| *it == name) {
             Some(SWITCHED) => self.switched_ledger.left_out(key, stamp),
             Some(name) => self.eventual_ledger.left_out((name, key), stamp),

@@ -3,8 +3,8 @@
 //! Stores use the default settings, except where those would make an event too rare to test.
 
 use super::RunOptions;
-use crate::eventual_clients::{RELAXED, SYNCED};
-use crate::switched_clients::SWITCHED;
+use crate::workload::eventual::{RELAXED, SYNCED};
+use crate::workload::switched::SWITCHED;
 use crate::workload::{ATTEMPT, PUTS_NAMESPACE, REGISTER_NAMESPACE};
 use rdb_server::config::{ByteSize, Config, NamespaceConfig, SplitKey};
 use rdb_types::{Durability, Mode, NamespaceId};

@@ -5,14 +5,14 @@
 
 use super::{OBSERVE_INTERVAL, World};
 use crate::client_network::CallError;
-use crate::eventual_clients::{RELAXED, SYNCED};
 use crate::eventual_observer::EventualCoverage;
 use crate::invariants::kept::Writes;
 use crate::invariants::{convergence, done_or_undone, linearizable, liveness};
 use crate::store::SimStore;
 use crate::switch_observer::SwitchObserver;
-use crate::switched_clients::SWITCHED;
 use crate::workload;
+use crate::workload::eventual::{RELAXED, SYNCED};
+use crate::workload::switched::SWITCHED;
 use rdb_region::layout::eventual as layout;
 use rdb_storage::{Family, View};
 use std::time::Duration;
