@@ -27,8 +27,8 @@ pub struct CallError {
     pub message: String,
     /// A write may have been applied.
     pub maybe_applied: bool,
-    /// Whether the error is a response from the store rather than a network failure.
-    pub said: bool,
+    /// Whether the store was down or crashed, or its response was lost. The store's deadline does not apply then.
+    pub disconnected: bool,
 }
 
 /// Delivers client calls to stores. Clones share state.
@@ -103,23 +103,23 @@ impl ClientNetwork {
                 reason: "nobody is there".to_owned(),
                 message: String::new(),
                 maybe_applied: false,
-                said: false,
+                disconnected: true,
             });
         };
         let call = process.tasks.spawn(operation(process.api));
-        let silence = |why: &str| CallError {
+        let no_response = |why: &str| CallError {
             reason: why.to_owned(),
             message: String::new(),
             maybe_applied: true,
-            said: false,
+            disconnected: true,
         };
         match timeout_at(deadline, call).await {
-            Err(_) => Err(silence("no answer in time")),
-            Ok(Err(_)) => Err(silence("the store died")),
+            Err(_) => Err(CallError { disconnected: false, ..no_response("no answer in time") }),
+            Ok(Err(_)) => Err(no_response("the store died")),
             Ok(Ok(answer)) => {
                 sleep(Duration::from_micros(response_us)).await;
                 if lost {
-                    return Err(silence("the answer was lost"));
+                    return Err(no_response("the answer was lost"));
                 }
                 answer.map_err(call_error)
             }
@@ -133,6 +133,6 @@ fn call_error(ApiError { error, .. }: ApiError) -> CallError {
         reason: error.reason.as_str().to_owned(),
         message: error.message,
         maybe_applied: outcome.is_none_or(|outcome| outcome != "not_applied"),
-        said: true,
+        disconnected: false,
     }
 }

@@ -8,7 +8,8 @@ use crate::invariants::{Findings, clocks_bounded, convergence, entries_fixed, ke
 use crate::network::{Answer, Envelope, Tap};
 use crate::store::Process;
 use crate::trace::Trace;
-use crate::workload::eventual::{EventualLedger, RELAXED, SYNCED, value_of};
+use crate::workload::eventual::{EventualLedger, RELAXED, SYNCED};
+use crate::workload::requests::number_of;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -291,7 +292,7 @@ impl EventualObserver {
                     here.map(|(_, at)| at.clone()).chain(writes.keys()).collect();
                 for at in keys {
                     let record = found.get(&(*store, at.clone()));
-                    let found = record.map(|record| (record, value_of(&record.value)));
+                    let found = record.map(|record| (record, number_of(&record.value)));
                     if let Err((name, why)) = writes.check(&at, found, now_ms) {
                         self.findings.report(name, format!("store {store}: {why}"));
                     }

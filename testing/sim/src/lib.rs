@@ -6,7 +6,7 @@
 //! | [`world`] | one run, from setup to the final checks |
 //! | [`plan`], [`crash_trigger`] | the fault schedule and targeted crashes |
 //! | [`store`], [`disk`], [`network`], [`clock`], [`client_network`] | a store's simulated environment |
-//! | [`workload`] | client workloads |
+//! | [`client`], [`workload`] | the client loop, and the workloads that it runs |
 //! | [`observer`], [`eventual_observer`], [`switch_observer`], [`invariants`] | correctness checks |
 //! | [`bugs`] | planted bugs that test the checks |
 //! | [`tcp`] | runs with real gRPC and the real client over simulated TCP |
@@ -15,6 +15,7 @@
 //! The stores run unmodified `rdb-server` code with an injected network, disk, clock and RNG.
 
 pub mod bugs;
+mod client;
 pub mod client_network;
 pub mod clock;
 pub mod crash_trigger;

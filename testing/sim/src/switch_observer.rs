@@ -15,7 +15,7 @@ use crate::invariants::{old_times, promises_bind, sealed_linearizable, survives_
 use crate::plan::Step;
 use crate::store::Process;
 use crate::trace::Trace;
-use crate::workload::number_of;
+use crate::workload::requests::number_of;
 use crate::workload::switched::{SWITCHED, SwitchedLedger};
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;

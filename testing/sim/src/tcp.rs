@@ -20,12 +20,13 @@ pub mod host;
 pub mod net;
 pub mod plan;
 
+use crate::client::{Environment, pace};
 use crate::invariants::{Findings, Violation, linearizable, liveness, no_panic};
 use crate::observer::{Coverage, Observer};
 use crate::trace::Trace;
-use crate::workload::{Ledger, Tally};
+use crate::workload::ledger::{Ledger, Tally};
 use bugs::Bug;
-use client::Caller;
+use client::TcpWorkload;
 use host::{Common, Host, name_of};
 use net::Dialer;
 use plan::{Fault, HEALTHY_LATENCY_MS, Planned};
@@ -255,13 +256,13 @@ impl World {
         let until_ms = FIRST_FAULT_MS + options.fault_s * 1_000;
         async move {
             // The first client sends unary calls. The others share batch streams.
-            let client = client::connect(&stores, at > 0, &dialer)?;
-            let pace = Duration::from_secs(CLIENTS * CALLERS) / options.rate.max(1) as u32;
+            let net = client::connect(&stores, at > 0, &dialer)?;
+            let (findings, trace) = (ledger.findings.clone(), ledger.trace.clone());
+            let env = Environment { seed: options.seed, until_ms, net, findings, trace };
+            let pace = pace(CLIENTS * CALLERS, options.rate);
             let callers = (0..CALLERS).map(|caller| {
-                let (client, ledger) = (client.clone(), ledger.clone());
-                let number = at * CALLERS + caller;
-                let caller = Caller::new(number, options.seed, client, ledger, options.bug);
-                caller.run(until_ms, pace)
+                let caller = env.client(&client::PROFILE, at * CALLERS + caller, pace);
+                caller.run(TcpWorkload::new(ledger.clone(), options.bug))
             });
             futures::future::join_all(callers).await;
             Ok(())

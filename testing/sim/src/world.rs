@@ -11,6 +11,7 @@ mod verdict;
 pub use setup::Layout;
 
 use crate::bugs::{Bug, Bugs};
+use crate::client::{Environment, Profile, pace};
 use crate::client_network::ClientNetwork;
 use crate::clock::MachineClock;
 use crate::crash_trigger::CrashTrigger;
@@ -24,9 +25,11 @@ use crate::store::{Ended, SimStore};
 use crate::switch_observer::{SwitchObserver, Switches};
 use crate::trace::Trace;
 use crate::vote_observer::VoteObserver;
-use crate::workload::eventual::{EventualClient, EventualLedger};
-use crate::workload::switched::{SwitchedClient, SwitchedLedger};
-use crate::workload::{Client, Ledger, Tally};
+use crate::workload::bank::Bank;
+use crate::workload::eventual::{self, Eventual, EventualLedger};
+use crate::workload::ledger::{Ledger, Tally};
+use crate::workload::strong::{self, SteadyWrites, Strong};
+use crate::workload::switched::{self, Switched, SwitchedLedger};
 use futures::FutureExt;
 use rdb_server::config::Config;
 use rdb_server::store::StartError;
@@ -284,48 +287,8 @@ impl World {
         for id in self.ids.clone() {
             self.start(id).await;
         }
-        let mut clients = JoinSet::new();
         let until = self.began + Duration::from_millis(until_ms);
-        let pace = Duration::from_secs(self.options.clients) / (self.options.rate.max(1) as u32);
-        for number in 0..self.options.clients {
-            let client =
-                Client::new(number, self.options.seed, self.door.clone(), self.ledger.clone());
-            match self.options.only_writes {
-                true => clients.spawn(client.only_write(until, pace)),
-                false => clients.spawn(client.run(until, pace)),
-            };
-        }
-        for number in (0..TELLERS).filter(|_| self.options.bank) {
-            let client = Client::new(
-                self.options.clients + number,
-                self.options.seed,
-                self.door.clone(),
-                self.ledger.clone(),
-            );
-            clients.spawn(client.transfer(until));
-        }
-        let (count, rate) = self.options.eventual;
-        let pace = Duration::from_secs(count) / (rate.max(1) as u32);
-        for number in 0..count {
-            let client = EventualClient::new(
-                number,
-                self.options.seed,
-                self.door.clone(),
-                self.eventual_ledger.clone(),
-            );
-            clients.spawn(client.run(until, pace));
-        }
-        let (count, rate) = self.options.switched;
-        let pace = Duration::from_secs(count) / (rate.max(1) as u32);
-        for number in 0..count {
-            let client = SwitchedClient::new(
-                number,
-                self.options.seed,
-                self.door.clone(),
-                self.switched_ledger.clone(),
-            );
-            clients.spawn(client.run(until, pace));
-        }
+        let mut clients = self.spawn_clients(until_ms);
         for (number, planned) in plan.iter().enumerate() {
             let at = self.began + Duration::from_millis(planned.at_ms);
             self.live(at, Findings::any).await;
@@ -378,6 +341,41 @@ impl World {
             }),
             eventual_by_second: self.eventual_ledger.by_second(),
         }
+    }
+
+    /// Starts the clients of every workload. `until_ms` is the time at which the faults end.
+    fn spawn_clients(&self, until_ms: u64) -> JoinSet<()> {
+        let RunOptions { seed, clients: count, rate, .. } = self.options;
+        let (findings, trace) = (self.findings.clone(), self.trace.clone());
+        let env = Environment { seed, until_ms, net: self.door.clone(), findings, trace };
+        let clients = |profile: &'static Profile, (count, rate): (u64, u64)| {
+            let env = &env;
+            (0..count).map(move |number| env.client(profile, number, pace(count, rate)))
+        };
+        let mut tasks = JoinSet::new();
+        for mut client in clients(&strong::PROFILE, (count, rate)) {
+            if self.options.only_writes {
+                let until = self.began + Duration::from_millis(until_ms);
+                let workload = SteadyWrites::new(&mut client, self.ledger.clone(), until);
+                tasks.spawn(client.run(workload));
+            } else {
+                tasks.spawn(client.run(Strong::new(self.ledger.clone())));
+            }
+        }
+        for number in (count..count + TELLERS).filter(|_| self.options.bank) {
+            let mut client = env.client(&strong::PROFILE, number, Duration::ZERO);
+            let workload = Bank::new(&mut client, self.ledger.clone());
+            tasks.spawn(client.run(workload));
+        }
+        for client in clients(&eventual::PROFILE, self.options.eventual) {
+            let workload = Eventual::new(&client, self.eventual_ledger.clone());
+            tasks.spawn(client.run(workload));
+        }
+        for client in clients(&switched::PROFILE, self.options.switched) {
+            let workload = Switched::new(&client, self.switched_ledger.clone());
+            tasks.spawn(client.run(workload));
+        }
+        tasks
     }
 
     /// Advances time, regardless of violations.

@@ -1,37 +1,47 @@
 //! Client workload for TCP runs. It exercises the retries, shared streams and discovery of `rdb-client`.
 //!
-//! Several callers share one client, and an auditor reads the data after healing. Results go into the ledger of
-//! [`crate::workload`].
+//! Several callers share one client, and an auditor reads the data after healing. Results go into a [`Ledger`].
 //!
 //! Invariant: this module generates request ids and backoff delays, because the client would use the system RNG.
 
 use super::bugs::Bug;
 use super::host::PORT;
 use super::net::Dialer;
-use crate::invariants::{in_time, liveness};
-use crate::workload::{
-    Ledger, PUTS_NAMESPACE, REGISTER_NAMESPACE, key, number, number_of, value_of,
+use crate::client::{self, Profile, Workload};
+use crate::invariants::liveness;
+use crate::workload::ledger::Ledger;
+use crate::workload::registers::{
+    PUTS_NAMESPACE, REGISTER_NAMESPACE, Registers, WriteResult, put_summary, swap_summary,
 };
+use crate::workload::requests::{key, number, number_of, value_of};
+use crate::workload::strong;
 use bytes::Bytes;
 use futures::StreamExt;
-use rand::rngs::Xoshiro256PlusPlus;
-use rand::{RngExt, SeedableRng};
+use rand::RngExt;
 use rdb_check::{Op, Outcome};
 use rdb_client::proto::kv;
 use rdb_client::{
     Change, Client, ClientError, ClientOptions, PutOptions, ReadOptions, RetryPolicy, ScanOptions,
     WriteOptions,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The number of registers in use at a time, and how long each set stays in use. Same as in `crate::workload`.
-const REGISTERS: u64 = 8;
-const ERA_MS: u64 = 8_000;
 /// Time limit for one call, including all its attempts.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) const PROFILE: Profile = Profile {
+    name: "caller",
+    id_prefix: "caller",
+    salt: 0xca11,
+    sends_id: |rng| rng.random_bool(0.8),
+    ..strong::PROFILE
+};
+
+/// A simulated client that calls through a shared `rdb-client`, which chooses the store and retries.
+type Caller = client::Client<Client>;
 
 /// Creates a client of the named stores, the preferred one first.
 ///
@@ -48,223 +58,148 @@ pub fn connect(stores: &[String], batch: bool, dialer: &Dialer) -> Result<Client
     Client::with_dial(options, Arc::new(dialer.clone()))
 }
 
-/// One caller of a client that it shares with others.
-pub struct Caller {
-    /// Its number in the history.
-    pub number: u64,
-    /// The shared client.
-    pub client: Client,
-    /// The history that records its calls.
-    pub ledger: Ledger,
-    /// The RNG for its choices.
-    pub rng: Xoshiro256PlusPlus,
-    /// The planted bug, if any.
-    pub bug: Option<Bug>,
-    known: BTreeMap<u64, (u64, Option<u64>)>,
-    session: Bytes,
-    requests: u64,
+/// The operations of [`strong::Strong`], made with `rdb-client`.
+pub(super) struct TcpWorkload {
+    registers: Registers,
+    bug: Option<Bug>,
 }
 
-impl Caller {
-    /// Creates caller `number`.
-    pub fn new(number: u64, seed: u64, client: Client, ledger: Ledger, bug: Option<Bug>) -> Caller {
-        Caller {
-            number,
-            client,
-            ledger,
-            rng: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xca11)),
-            bug,
-            known: BTreeMap::new(),
-            session: Bytes::new(),
-            requests: 0,
+impl Workload<Client> for TcpWorkload {
+    async fn step(&mut self, caller: &mut Caller) {
+        match caller.rng.random_range(0..100) {
+            0..30 => self.read(caller).await,
+            30..50 => self.write(caller).await,
+            50..66 => self.swap(caller).await,
+            66..72 => self.delete(caller).await,
+            72..84 => self.put_once(caller).await,
+            84..97 => self.read_stale(caller).await,
+            _ => self.scan(caller).await,
         }
     }
+}
 
-    /// Runs operations in sequence until simulated time `until_ms`, with pauses of `pace` on average.
-    pub async fn run(mut self, until_ms: u64, pace: Duration) {
-        while self.ledger.trace.now_ms() < until_ms {
-            let pause = self.rng.random_range(0..=2 * pace.as_micros() as u64);
-            sleep(Duration::from_micros(pause)).await;
-            match self.rng.random_range(0..100) {
-                0..30 => self.read().await,
-                30..50 => self.write().await,
-                50..66 => self.swap().await,
-                66..72 => self.delete().await,
-                72..84 => self.put_once().await,
-                84..97 => self.read_stale().await,
-                _ => self.scan().await,
-            }
-        }
+impl TcpWorkload {
+    pub(super) fn new(ledger: Ledger, bug: Option<Bug>) -> TcpWorkload {
+        TcpWorkload { registers: Registers::new(ledger), bug }
     }
 
-    fn register(&mut self) -> u64 {
-        let era = self.ledger.trace.now_ms() / ERA_MS;
-        era * REGISTERS + self.rng.random_range(0..REGISTERS)
+    fn ledger(&self) -> &Ledger {
+        &self.registers.ledger
     }
 
-    /// Usually returns a request id. Without one, the client must not retry by itself.
-    fn request_id(&mut self) -> Option<Bytes> {
-        self.requests += 1;
-        let id = format!("caller {} request {}", self.number, self.requests);
-        let named = self.bug != Some(Bug::RepeatedWithoutId) && self.rng.random_bool(0.8);
-        named.then(|| id.into())
+    /// Usually returns a request id. Without one, `rdb-client` must not retry by itself.
+    fn request_id(&self, caller: &mut Caller) -> Option<Bytes> {
+        let id = caller.new_request_id();
+        (self.bug != Some(Bug::RepeatedWithoutId) && (PROFILE.sends_id)(&mut caller.rng))
+            .then_some(id)
     }
 
-    /// Records the outcome of a call, and checks that it met its deadline.
-    fn ended<T>(&self, what: &str, began: Instant, answer: &Result<T, ClientError>) {
-        let took_ms = began.elapsed().as_millis() as u64;
-        let verdict = in_time::check(what, TIMEOUT.as_millis() as u64, took_ms);
-        self.ledger.findings.check(in_time::NAME, verdict);
-        let reason = answer.as_ref().err().map(reason_of);
-        let (number, how) = (self.number, reason.as_deref().unwrap_or("done"));
-        self.ledger.trace.note(format_args!("caller {number}: {what}: {how}"));
-        if let Some(reason) = reason {
-            self.ledger.refused(&reason);
-        }
+    /// Awaits a call, checks that it met its deadline, and counts an error in the ledger.
+    async fn call<T>(
+        &self,
+        caller: &Caller,
+        what: &str,
+        call: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        let began = Instant::now();
+        let result = call.await;
+        caller.check_deadline(what, began, TIMEOUT);
+        caller.trace_call(what, result.as_ref().err().map(reason_of).as_deref());
+        result.inspect_err(|error| self.ledger().refused(&reason_of(error)))
     }
 
     /// Sends a write, and retries it once after an unknown outcome if it has a request id. The planted bug retries
     /// without one.
-    async fn write_with<T>(
-        &mut self,
+    async fn send_write<T>(
+        &self,
+        caller: &Caller,
         what: &str,
         id: Option<&Bytes>,
         write: impl AsyncFn(&Client) -> Result<T, ClientError>,
-    ) -> Result<T, Outcome> {
-        let mut unknown = false;
+    ) -> WriteResult<T> {
+        let may_retry = id.is_some() || self.bug == Some(Bug::RepeatedWithoutId);
+        let mut maybe_applied = false;
         for _ in 0..2 {
-            let began = Instant::now();
-            let answer = write(&self.client).await;
-            self.ended(what, began, &answer);
-            let error = match answer {
-                Ok(answer) => return Ok(answer),
-                Err(error) => error,
-            };
-            unknown |= error.outcome != rdb_client::Outcome::NotApplied;
-            let careless = self.bug == Some(Bug::RepeatedWithoutId);
-            if !(unknown && (id.is_some() || careless)) {
+            match self.call(caller, what, write(&caller.env.net)).await {
+                Ok(response) => return Ok(response),
+                Err(error) => maybe_applied |= error.outcome != rdb_client::Outcome::NotApplied,
+            }
+            if !(maybe_applied && may_retry) {
                 break;
             }
         }
-        if unknown {
-            self.ledger.unknown();
-            Err(Outcome::Unknown)
-        } else {
-            Err(Outcome::NotApplied)
-        }
+        Err(self.ledger().failed_write(maybe_applied))
     }
 
     /// Occasionally repeats an acknowledged write, and checks that the response is the same.
-    async fn once<T>(
-        &mut self,
+    async fn repeat<T>(
+        &self,
+        caller: &mut Caller,
         what: &str,
-        id: Option<Bytes>,
-        first: String,
-        again: impl AsyncFn(&Client) -> Result<T, ClientError>,
-        show: impl Fn(&T) -> String,
+        id: Option<&Bytes>,
+        result: WriteResult<T>,
+        write: impl AsyncFn(&Client) -> Result<T, ClientError>,
+        summary: fn(&T) -> String,
     ) {
-        let Some(id) = id else { return };
-        self.ledger.answered_once(&id, first);
-        if self.rng.random_range(0..10) == 0 {
-            let began = Instant::now();
-            let answer = again(&self.client).await;
-            self.ended(what, began, &answer);
-            if let Ok(answer) = answer {
-                self.ledger.answered_once(&id, show(&answer));
-            }
+        if let (Some(id), Ok(first)) = (id, result)
+            && caller.should_repeat(id)
+            && let Ok(again) = self.call(caller, what, write(&caller.env.net)).await
+        {
+            self.ledger().answered_once(id, [summary(&first), summary(&again)]);
         }
     }
 
-    async fn read(&mut self) {
-        let register = self.register();
-        let (asked_ms, session) = (self.ledger.trace.now_ms(), self.session.clone());
-        let options = ReadOptions { session: session.clone(), ..ReadOptions::linearizable() };
-        let token = self.ledger.recorder.invoke(self.number, register, Op::Read);
-        let began = Instant::now();
-        let answer = self.client.get(REGISTER_NAMESPACE, key(register), options).await;
-        self.ended("read", began, &answer);
-        match answer {
-            Ok(answer) => {
-                let value = value_of(&answer);
-                self.ledger.recorder.complete(token, Outcome::Read(value));
-                self.known.insert(register, (answer.version, value));
-                self.ledger.answered(answer.receipt.as_ref(), asked_ms, &session);
-                self.remember(answer.receipt);
-            }
-            // A namespace that does not exist yet reads as empty.
-            Err(error) if reason_of(&error) == "NAMESPACE_NOT_FOUND" => {
-                self.ledger.recorder.complete(token, Outcome::Read(None));
-            }
-            Err(_) => drop(token),
+    async fn read(&mut self, caller: &mut Caller) {
+        let register = caller.pick_key();
+        let options =
+            ReadOptions { session: self.registers.session.clone(), ..ReadOptions::linearizable() };
+        let pending = self.registers.begin(caller.number, register, Op::Read);
+        let get = caller.env.net.get(REGISTER_NAMESPACE, key(register), options);
+        let result = self.call(caller, "read", get).await;
+        self.registers.end_read(pending, result.map_err(|error| reason_of(&error)));
+    }
+
+    async fn read_stale(&mut self, caller: &mut Caller) {
+        let (register, began_ms) = (caller.pick_key(), caller.now_ms());
+        let options =
+            ReadOptions { session: self.registers.session.clone(), ..ReadOptions::stale() };
+        let get = caller.env.net.get(REGISTER_NAMESPACE, key(register), options);
+        if let Ok(response) = self.call(caller, "stale read", get).await {
+            self.registers.check_freshness(began_ms, response);
         }
     }
 
-    async fn read_stale(&mut self) {
-        let register = self.register();
-        let (asked_ms, session) = (self.ledger.trace.now_ms(), self.session.clone());
-        let options = ReadOptions { session: session.clone(), ..ReadOptions::stale() };
-        let began = Instant::now();
-        let answer = self.client.get(REGISTER_NAMESPACE, key(register), options).await;
-        self.ended("stale read", began, &answer);
-        if let Ok(answer) = answer {
-            self.ledger.answered(answer.receipt.as_ref(), asked_ms, &session);
-            self.remember(answer.receipt);
-        }
-    }
-
-    async fn write(&mut self) {
-        let (register, value, id) = (self.register(), self.ledger.value(), self.request_id());
+    async fn write(&mut self, caller: &mut Caller) {
+        let (register, value, id) =
+            (caller.pick_key(), self.ledger().value(), self.request_id(caller));
         let put = async |client: &Client| {
             let options = put_options(id.as_ref());
             client.put(REGISTER_NAMESPACE, key(register), number(value), options).await
         };
-        let op = Op::Write(value);
-        let token = self.ledger.recorder.invoke(self.number, register, op);
-        let ended = self.write_with("write", id.as_ref(), put).await;
-        let outcome = ended.as_ref().map_or_else(Clone::clone, |_| Outcome::Done);
-        self.ledger.recorder.complete(token, outcome);
-        let Ok(answer) = ended else { return };
-        self.known.insert(register, (answer.version, Some(value)));
-        self.ledger.acknowledged(answer.receipt.as_ref());
-        let show = |answer: &kv::PutResponse| format!("version {}", answer.version);
-        let first = show(&answer);
-        self.remember(answer.receipt);
-        self.once("write again", id.clone(), first, put, show).await;
+        let pending = self.registers.begin(caller.number, register, Op::Write(value));
+        let result = self.send_write(caller, "write", id.as_ref(), put).await;
+        self.registers.end_write(pending, value, &result);
+        self.repeat(caller, "write again", id.as_ref(), result, put, put_summary).await;
     }
 
-    async fn swap(&mut self) {
-        let (register, value, id) = (self.register(), self.ledger.value(), self.request_id());
-        let (expected, from) = self.known.get(&register).copied().unwrap_or((0, None));
+    async fn swap(&mut self, caller: &mut Caller) {
+        let (register, value, id) =
+            (caller.pick_key(), self.ledger().value(), self.request_id(caller));
+        let (expected, from) = self.registers.expected(register);
         let swap = async |client: &Client| {
             let (change, options) = (Change::Put(number(value)), put_options(id.as_ref()));
             client
                 .compare_and_swap(REGISTER_NAMESPACE, key(register), expected, change, options)
                 .await
         };
-        let op = Op::Cas { from, to: value };
-        let token = self.ledger.recorder.invoke(self.number, register, op);
-        let ended = self.write_with("swap", id.as_ref(), swap).await;
-        let outcome = ended.as_ref().map_or_else(Clone::clone, |answer| {
-            if answer.success { Outcome::Done } else { Outcome::CasLost }
-        });
-        self.ledger.recorder.complete(token, outcome);
-        let Ok(answer) = ended else { return };
-        if answer.success {
-            self.known.insert(register, (answer.new_version, Some(value)));
-            self.ledger.acknowledged(answer.receipt.as_ref());
-        } else {
-            self.known.remove(&register);
-        }
-        let show = |answer: &kv::CompareAndSwapResponse| {
-            format!("{} {}", answer.success, answer.new_version)
-        };
-        let first = show(&answer);
-        self.remember(answer.receipt);
-        self.once("swap again", id.clone(), first, swap, show).await;
+        let pending = self.registers.begin(caller.number, register, Op::Cas { from, to: value });
+        let result = self.send_write(caller, "swap", id.as_ref(), swap).await;
+        self.registers.end_swap(pending, value, &result);
+        self.repeat(caller, "swap again", id.as_ref(), result, swap, swap_summary).await;
     }
 
-    async fn delete(&mut self) {
-        let (register, id) = (self.register(), self.request_id());
+    async fn delete(&mut self, caller: &mut Caller) {
+        let (register, id) = (caller.pick_key(), self.request_id(caller));
         let delete = async |client: &Client| {
             let options = WriteOptions {
                 no_request_id: id.is_none(),
@@ -274,48 +209,29 @@ impl Caller {
             };
             client.delete(REGISTER_NAMESPACE, key(register), options).await
         };
-        let token = self.ledger.recorder.invoke(self.number, register, Op::Delete);
-        let ended = self.write_with("delete", id.as_ref(), delete).await;
-        let outcome = ended.as_ref().map_or_else(Clone::clone, |_| Outcome::Done);
-        self.ledger.recorder.complete(token, outcome);
-        if let Ok(answer) = ended {
-            self.known.insert(register, (0, None));
-            self.ledger.acknowledged(answer.receipt.as_ref());
-            self.remember(answer.receipt);
-        }
+        let pending = self.registers.begin(caller.number, register, Op::Delete);
+        let result = self.send_write(caller, "delete", id.as_ref(), delete).await;
+        self.registers.end_delete(pending, &result);
     }
 
-    async fn put_once(&mut self) {
-        let (value, id) = (self.ledger.value(), self.request_id());
+    async fn put_once(&mut self, caller: &mut Caller) {
+        let (value, id) = (self.ledger().value(), self.request_id(caller));
         let put = async |client: &Client| {
-            let options = put_options(id.as_ref());
-            client.put(PUTS_NAMESPACE, key(value), number(value), options).await
+            client.put(PUTS_NAMESPACE, key(value), number(value), put_options(id.as_ref())).await
         };
-        let ended = self.write_with("put", id.as_ref(), put).await;
-        let fate = ended.as_ref().map_or_else(Clone::clone, |_| Outcome::Done);
-        self.ledger.put_once(value, &fate);
-        if let Ok(answer) = ended {
-            self.ledger.acknowledged(answer.receipt.as_ref());
-            self.remember(answer.receipt);
-        }
+        let result = self.send_write(caller, "put", id.as_ref(), put).await;
+        self.registers.end_put_once(value, &result);
     }
 
-    async fn scan(&mut self) {
+    async fn scan(&self, caller: &mut Caller) {
         let options = ScanOptions {
-            start: key(self.rng.random_range(0..10_000)),
+            start: key(caller.rng.random_range(0..10_000)),
             limit: 50,
-            reverse: self.rng.random_bool(0.3),
+            reverse: caller.rng.random_bool(0.3),
             ..ScanOptions::default()
         };
-        let began = Instant::now();
-        let answer = scan(&self.client, options).await;
-        self.ended("scan", began, &answer);
-    }
-
-    fn remember(&mut self, receipt: Option<kv::Receipt>) {
-        if let Some(receipt) = receipt {
-            self.session = receipt.session;
-        }
+        // Only the deadline is checked. The auditor checks the contents.
+        let _ = self.call(caller, "scan", scan(&caller.env.net, options)).await;
     }
 }
 

@@ -1,54 +1,68 @@
 //! Bank transfers in transactions. [`Teller`] makes them and checks its audits.
 
-use super::{Client, Ended, RETRY_TIMEOUT, context};
-use crate::client_network::Operation;
+use super::ledger::Ledger;
+use super::requests::txn;
+use super::strong::{PROFILE, call, write};
+use crate::client::{Client, Workload};
 use crate::invariants::liveness;
-use futures::FutureExt;
 use rand::RngExt;
-use rdb_proto::kv::{TxnRequest, TxnResponse};
+use rdb_check::Outcome;
 use rdb_testkit::workload::teller::Teller;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-/// The invariant's name.
+/// The invariant's name in reports.
 const NAME: &str = "bank balances";
 
-fn txn(request: &TxnRequest) -> Operation<TxnResponse> {
-    let request = request.clone();
-    Box::new(move |api| async move { api.txn(&context(), request).await }.boxed())
+/// Alternates audits and transfers. It ends with an audit, once the faults and all retries are over.
+pub(crate) struct Bank {
+    teller: Teller,
+    ledger: Ledger,
+    done: bool,
 }
 
-impl Client {
-    /// Makes transfers until `until`, when the faults end, and then one more audit.
-    pub async fn transfer(mut self, until: Instant) {
-        let mut teller = Teller::new(self.number, self.rng.random());
-        loop {
-            sleep(Duration::from_millis(self.rng.random_range(0..40))).await;
-            let (is_last, audit) = (Instant::now() >= until + RETRY_TIMEOUT, teller.audit());
-            let Ok(audit) = self.attempt("audit", txn(&audit)).await else {
-                if Instant::now() > until + 10 * Duration::from_millis(liveness::WITHIN_MS) {
-                    return self
-                        .ledger
-                        .findings
-                        .report(liveness::NAME, "no audit succeeds".to_owned());
-                }
-                continue;
-            };
-            let mut transfer = match teller.transfer(&audit) {
-                Ok(_) if is_last => return,
-                Ok(transfer) => transfer,
-                Err(what) => return self.ledger.findings.report(NAME, what),
-            };
-            transfer.request_id = self.sometimes_id();
-            match self.persist("transfer", !transfer.request_id.is_empty(), || txn(&transfer)).await
-            {
-                Ended::Answered(response) => {
-                    teller.acknowledged += i64::from(response.succeeded);
-                    self.ledger.shared.lock().tally.transfers += u64::from(response.succeeded);
-                }
-                Ended::Unknown => teller.unknown += 1,
-                Ended::NotApplied => {}
+impl Bank {
+    pub(crate) fn new(client: &mut Client, ledger: Ledger) -> Bank {
+        Bank { teller: Teller::new(client.number, client.rng.random()), ledger, done: false }
+    }
+
+    fn fail(&mut self, invariant: &'static str, what: String) {
+        self.ledger.findings.report(invariant, what);
+        self.done = true;
+    }
+}
+
+impl Workload for Bank {
+    async fn step(&mut self, client: &mut Client) {
+        let healed = Duration::from_millis(client.env.until_ms);
+        let is_last = client.env.trace.now() >= healed + PROFILE.retry_timeout;
+        let Ok(audit) = call(client, &self.ledger, "audit", txn(self.teller.audit())).await else {
+            if client.env.trace.now() > healed + 10 * Duration::from_millis(liveness::WITHIN_MS) {
+                self.fail(liveness::NAME, "no audit succeeds".to_owned());
             }
+            return;
+        };
+        let mut transfer = match self.teller.transfer(&audit) {
+            Ok(transfer) => transfer,
+            Err(what) => return self.fail(NAME, what),
+        };
+        if is_last {
+            self.done = true;
+            return;
         }
+        transfer.request_id = client.pick_request_id();
+        let id = &transfer.request_id;
+        match write(client, &self.ledger, "transfer", id, || txn(transfer.clone())).await {
+            Ok(response) if response.succeeded => {
+                self.teller.acknowledged += 1;
+                self.ledger.transferred();
+            }
+            Err(Outcome::Unknown) => self.teller.unknown += 1,
+            Ok(_) | Err(_) => {}
+        }
+    }
+
+    fn next_start(&mut self, client: &mut Client) -> Option<Instant> {
+        (!self.done).then(|| Instant::now() + Duration::from_millis(client.rng.random_range(0..40)))
     }
 }

@@ -1,4 +1,4 @@
-//! Client workload and history for eventual namespaces.
+//! The workload and history for eventual namespaces.
 //!
 //! Clients put, delete, write with TTLs, and read and scan in sessions that move between stores. They retry a
 //! request at the same store. They contact every store, including isolated ones and those in a minority, and pass
@@ -6,35 +6,41 @@
 //!
 //! Every written value is a unique number.
 
-use crate::client_network::{CallError, ClientNetwork, Operation};
+use super::requests::{delete, get, key, number, put, scan};
+use crate::client::{Client, Profile, Target, Workload};
+use crate::client_network::{CallError, Operation};
 use crate::clock::EPOCH_MS;
 use crate::eventual_observer::ANY_TIME_MS;
 use crate::invariants::kept::{self, At, Ended, Write, Writes};
-use crate::invariants::{Findings, accepted, answered_once, in_time, sessions};
+use crate::invariants::{Findings, accepted, answered_once, sessions};
 use crate::trace::Trace;
-use crate::workload::{ATTEMPT, delete, get, number, number_of, put, scan};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rand::rngs::Xoshiro256PlusPlus;
-use rand::{RngExt, SeedableRng};
+use rand::RngExt;
 use rdb_proto::kv;
 use rdb_region::session::SessionToken;
 use rdb_types::{StoreId, Timestamp};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 /// The namespace that acknowledges before the sync.
 pub const RELAXED: &str = "loose";
 /// The namespace that acknowledges after the sync.
 pub const SYNCED: &str = "open";
-/// The number of keys in use per namespace at a time, and how long each set stays in use.
-const KEYS: u64 = 10;
-const ERA_MS: u64 = 9_000;
-/// Time limit for retrying one write.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) const PROFILE: Profile = Profile {
+    name: "eventual client",
+    id_prefix: "eventual",
+    salt: 0xe7e7,
+    keys: 10,
+    era_ms: 9_000,
+    sends_id: |rng| rng.random_bool(0.7),
+    retry_timeout: Duration::from_secs(2),
+    repeat_one_in: 10,
+};
 
 /// The history of all eventual clients in a run. Clones share state.
 #[derive(Clone)]
@@ -104,9 +110,15 @@ impl EventualLedger {
         *until_ms = if full { u64::MAX } else { now_ms.min(*until_ms) };
     }
 
-    /// Whether the store's disk was full at any time after `since_ms`.
-    fn was_full(&self, store: StoreId, since_ms: u64) -> bool {
-        self.shared.lock().full_until_ms.get(&store) > Some(&since_ms)
+    /// Checks that a store had a valid reason to fail a write that was sent at `sent_ms`.
+    fn check_rejection(&self, store: StoreId, at: &At, error: &CallError, sent_ms: u64) {
+        let shared = self.shared.lock();
+        let served = shared.served.contains(&(store, at.0, at.1[0]));
+        let was_full = shared.full_until_ms.get(&store) > Some(&sent_ms);
+        let is_fenced = error.reason == "NO_QUORUM" && shared.may_fence;
+        let verdict = accepted::check(store, &error.reason, served && !is_fenced, was_full)
+            .and(accepted::despite_clock(store, &error.reason, shared.writes.clocks_are_right()));
+        self.findings.check(accepted::NAME, verdict);
     }
 
     /// Runs a check against the history of all writes.
@@ -135,154 +147,96 @@ impl EventualLedger {
     }
 }
 
-/// One client.
-pub struct EventualClient {
-    number: u64,
-    client_net: ClientNetwork,
+/// The state of one client.
+pub(crate) struct Eventual {
     ledger: EventualLedger,
-    rng: Xoshiro256PlusPlus,
+    /// Every second client has a session. In a partition, session reads block on writes seen elsewhere, so the other
+    /// clients keep all stores busy.
+    has_session: bool,
     session: sessions::Session,
     /// Session tokens by namespace and key prefix, which determine the region.
     tokens: BTreeMap<(&'static str, u8), SessionToken>,
     /// The newest version that the session has seen: its next write is newer.
     newest: u64,
-    requests: u64,
 }
 
-impl EventualClient {
-    /// Creates client `number`.
-    pub fn new(
-        number: u64,
-        seed: u64,
-        client_net: ClientNetwork,
-        ledger: EventualLedger,
-    ) -> EventualClient {
-        EventualClient {
-            number,
-            client_net,
+impl Workload for Eventual {
+    async fn step(&mut self, client: &mut Client) {
+        match client.rng.random_range(0..100) {
+            0..35 => self.read(client).await,
+            35..65 => self.write(client, 0).await,
+            65..85 => self.delete(client).await,
+            85..95 => {
+                let ttl_ms = client.rng.random_range(200..8_000);
+                self.write(client, ttl_ms).await;
+            }
+            _ => self.scan(client).await,
+        }
+    }
+}
+
+impl Eventual {
+    pub(crate) fn new(client: &Client, ledger: EventualLedger) -> Eventual {
+        Eventual {
             ledger,
-            rng: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0xe7e7)),
+            has_session: client.number.is_multiple_of(2),
             session: sessions::Session::default(),
             tokens: BTreeMap::new(),
             newest: 0,
-            requests: 0,
         }
     }
 
-    /// Runs operations in sequence until `until`, with pauses of `pace` on average.
-    pub async fn run(mut self, until: Instant, pace: Duration) {
-        while Instant::now() < until {
-            let pause = self.rng.random_range(0..=2 * pace.as_micros() as u64);
-            sleep(Duration::from_micros(pause)).await;
-            match self.rng.random_range(0..100) {
-                0..35 => self.read().await,
-                35..65 => self.write(0).await,
-                65..85 => self.delete().await,
-                85..95 => {
-                    let ttl_ms = self.rng.random_range(200..8_000);
-                    self.write(ttl_ms).await;
-                }
-                _ => self.scan().await,
-            }
-        }
-    }
-
-    fn store(&mut self) -> StoreId {
-        let stores = self.client_net.stores();
-        stores[self.rng.random_range(0..stores.len())]
-    }
-
-    /// Every second client has a session. In a partition, session reads block on writes seen elsewhere, so the other
-    /// clients keep all stores busy.
-    fn has_session(&self) -> bool {
-        self.number.is_multiple_of(2)
-    }
-
-    fn key(&mut self) -> At {
-        let namespace = if self.rng.random_bool(0.5) { SYNCED } else { RELAXED };
-        let era = self.ledger.trace.now_ms() / ERA_MS;
-        let number = era * KEYS + self.rng.random_range(0..KEYS);
-        let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
-        (namespace, format!("{letter}{number}").into())
-    }
-
-    async fn attempt<T: Send + 'static>(
+    async fn call<T: Send + 'static>(
         &mut self,
+        client: &mut Client,
         store: StoreId,
         what: &str,
         operation: Operation<T>,
     ) -> Result<T, CallError> {
-        let began = Instant::now();
-        let answer = self.client_net.call(store, ATTEMPT * 2, operation).await;
-        let took_ms = began.elapsed().as_millis() as u64;
-        let silent =
-            matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
-        if !silent {
-            let verdict = in_time::check(what, ATTEMPT.as_millis() as u64, took_ms);
-            self.ledger.findings.check(in_time::NAME, verdict);
-        }
-        let ended = answer.as_ref().err().map(|r| r.reason.as_str());
-        if ended == Some("SESSION_LOST") {
+        let result = client.call(Target::Store(store), what, operation).await;
+        result.inspect_err(|error| self.check_session_lost(store, error))
+    }
+
+    /// If the error says that the session is lost, checks that this is possible and starts a new session.
+    fn check_session_lost(&mut self, store: StoreId, error: &CallError) {
+        if error.reason == "SESSION_LOST" {
             let shared = self.ledger.shared.lock();
-            // A relaxed write that a crash lost is beyond the next fence too.
+            // A session is also lost if it saw a relaxed write that a crash discarded before the next fence.
             if !shared.may_leave_out && !shared.writes.any_crashed() {
                 let why = format!("store {store} returned SESSION_LOST, but no store was left out");
                 self.ledger.findings.report(sessions::NAME, why);
             }
             (self.session, self.tokens) = Default::default();
         }
-        self.ledger.trace.note(format_args!(
-            "eventual client {}: {what} at store {store}: {}",
-            self.number,
-            ended.unwrap_or("done")
-        ));
-        answer
     }
 
-    /// Retries a write at one store until it succeeds, cannot be retried safely, or times out. Records the outcome.
-    async fn persist<T: Send + 'static>(
+    /// Sends a write to one store, with retries, and records the outcome.
+    async fn send_write<T: Send + 'static>(
         &mut self,
+        client: &mut Client,
         (at, write): (&At, Write),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
         seen: impl Fn(T) -> (u64, Option<kv::Receipt>),
     ) {
-        let (store, what) = (self.store(), if write.value.is_some() { "put" } else { "delete" });
+        let (store, what) =
+            (client.pick_store(), if write.value.is_some() { "put" } else { "delete" });
         let (again, is_deletion) = (write.clone(), write.value.is_none());
         let number = self.ledger.shared.lock().writes.began(at.clone(), write);
-        let give_up = Instant::now() + RETRY_TIMEOUT;
-        let mut maybe_applied = false;
-        // Record the send time: a crash before the response arrives can already lose the write.
-        let mut sent_ms;
-        let answer = loop {
-            sent_ms = self.ledger.trace.now_ms();
-            match self.attempt(store, what, operation()).await {
-                Ok(answer) => break Some(answer),
-                Err(error) => {
-                    maybe_applied |= error.maybe_applied;
-                    let served = self.ledger.shared.lock().served.contains(&(store, at.0, at.1[0]));
-                    let full = self.ledger.was_full(store, sent_ms);
-                    let is_fenced =
-                        error.reason == "NO_QUORUM" && self.ledger.shared.lock().may_fence;
-                    let verdict = accepted::check(store, &error.reason, served && !is_fenced, full);
-                    let right = self.ledger.with_writes(Writes::clocks_are_right);
-                    let verdict = verdict.and(accepted::despite_clock(store, &error.reason, right));
-                    self.ledger.findings.check(accepted::NAME, verdict);
-                }
-            }
-            if Instant::now() >= give_up || (maybe_applied && id.is_empty()) {
-                break None;
-            }
-            sleep(Duration::from_millis(self.rng.random_range(5..100))).await;
+        let on_error = |error: &CallError, sent_ms| {
+            self.check_session_lost(store, error);
+            self.ledger.check_rejection(store, at, error, sent_ms);
+            ControlFlow::Continue(())
         };
-        let at_ms = self.ledger.trace.now_ms();
-        let Some(answer) = answer else {
-            if !maybe_applied {
-                let mut shared = self.ledger.shared.lock();
-                shared.writes.ended(at, number, Ended::Refused);
+        let written = client.write(Target::Store(store), what, id, &operation, on_error).await;
+        let Some(answer) = written.response else {
+            if !written.maybe_applied {
+                self.ledger.shared.lock().writes.ended(at, number, Ended::Refused);
             }
             return;
         };
+        // The history uses the send time, because a crash before the response arrives can already lose the write.
+        let (sent_ms, at_ms) = (written.sent_ms, client.now_ms());
         let (version, receipt) = seen(answer);
         let stamp = Timestamp(version);
         let verdict = sessions::wrote(stamp, Timestamp(self.after()));
@@ -296,25 +250,24 @@ impl EventualClient {
             *shared.by_second.entry((store, at_ms / 1_000)).or_default() += 1;
         }
         self.session.knows(at.clone(), stamp, is_deletion, at_ms);
-        self.remember(at, receipt);
-        if !id.is_empty() && self.rng.random_range(0..10) == 0 {
-            self.repeat((at, again), (store, sent_ms), version, id, operation, seen).await;
+        self.merge_token(at, receipt);
+        if client.should_repeat(id) {
+            self.repeat(client, (at, again), (store, sent_ms, version), id, operation, seen).await;
         }
     }
 
     /// Repeats an acknowledged write, as a client does after a lost response, and checks that the response is the same.
     async fn repeat<T: Send + 'static>(
         &mut self,
+        client: &mut Client,
         (at, write): (&At, Write),
-        (store, at_ms): (StoreId, u64),
-        version: u64,
+        (store, at_ms, version): (StoreId, u64, u64),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
         seen: impl Fn(T) -> (u64, Option<kv::Receipt>),
     ) {
-        let pause = self.rng.random_range(1..800);
-        sleep(Duration::from_millis(pause)).await;
-        let again = self.attempt(store, "write again", operation()).await;
+        client.sleep_ms(1..800).await;
+        let again = self.call(client, store, "write again", operation()).await;
         let mut shared = self.ledger.shared.lock();
         // A crash may have lost a relaxed write together with its request id, so the repeat is a new write. The same
         // holds for a quarantined write.
@@ -329,8 +282,8 @@ impl EventualClient {
         }
     }
 
-    async fn write(&mut self, ttl_ms: u64) {
-        let (at, id) = (self.key(), self.sometimes_id());
+    async fn write(&mut self, client: &mut Client, ttl_ms: u64) {
+        let (at, id) = (pick_key(client), client.pick_request_id());
         let value = {
             let mut shared = self.ledger.shared.lock();
             shared.next_value += 1;
@@ -350,9 +303,10 @@ impl EventualClient {
             ttl_ms,
             relaxed: at.0 == RELAXED,
             ended: Ended::Unknown,
-            began_ms: self.ledger.trace.now_ms(),
+            began_ms: client.now_ms(),
         };
-        self.persist(
+        self.send_write(
+            client,
             (&at, write),
             &id,
             || put(message.clone()),
@@ -361,8 +315,8 @@ impl EventualClient {
         .await;
     }
 
-    async fn delete(&mut self) {
-        let (at, id) = (self.key(), self.sometimes_id());
+    async fn delete(&mut self, client: &mut Client) {
+        let (at, id) = (pick_key(client), client.pick_request_id());
         let message = kv::DeleteRequest {
             namespace: at.0.to_owned(),
             key: at.1.clone(),
@@ -375,9 +329,10 @@ impl EventualClient {
             ttl_ms: 0,
             relaxed: at.0 == RELAXED,
             ended: Ended::Unknown,
-            began_ms: self.ledger.trace.now_ms(),
+            began_ms: client.now_ms(),
         };
-        self.persist(
+        self.send_write(
+            client,
             (&at, write),
             &id,
             || delete(message.clone()),
@@ -388,35 +343,35 @@ impl EventualClient {
 
     /// The version that this client's next write must exceed.
     fn after(&self) -> u64 {
-        if self.has_session() { self.newest } else { 0 }
+        if self.has_session { self.newest } else { 0 }
     }
 
     fn options(&self, at: &At) -> kv::ReadOptions {
         let token = self.tokens.get(&(at.0, at.1[0]));
-        let token = token.filter(|_| self.has_session());
+        let token = token.filter(|_| self.has_session);
         kv::ReadOptions {
             session: token.map(SessionToken::encode).unwrap_or_default(),
             ..Default::default()
         }
     }
 
-    async fn read(&mut self) {
-        let at = self.key();
-        let store = self.store();
+    async fn read(&mut self, client: &mut Client) {
+        let at = pick_key(client);
+        let store = client.pick_store();
         let message = kv::GetRequest {
             namespace: at.0.to_owned(),
             key: at.1.clone(),
             read: Some(self.options(&at)),
         };
-        if let Ok(answer) = self.attempt(store, "session read", get(message)).await {
+        if let Ok(answer) = self.call(client, store, "session read", get(message)).await {
             let found = answer.found.then_some(Timestamp(answer.version));
-            self.saw(&at, found, store);
-            self.remember(&at, answer.receipt);
+            self.check_read(client, &at, found, store);
+            self.merge_token(&at, answer.receipt);
         }
     }
 
-    async fn scan(&mut self) {
-        let (at, store) = (self.key(), self.store());
+    async fn scan(&mut self, client: &mut Client) {
+        let (at, store) = (pick_key(client), client.pick_store());
         let message = kv::ScanRequest {
             namespace: at.0.to_owned(),
             start: at.1.clone(),
@@ -425,30 +380,30 @@ impl EventualClient {
             read: Some(self.options(&at)),
             ..Default::default()
         };
-        let Ok(pages) = self.attempt(store, "session scan", scan(message)).await else {
+        let Ok(pages) = self.call(client, store, "session scan", scan(message)).await else {
             return;
         };
         for page in pages {
             for entry in &page.entries {
                 let found = (at.0, entry.key.clone());
-                self.saw(&found, Some(Timestamp(entry.version)), store);
+                self.check_read(client, &found, Some(Timestamp(entry.version)), store);
             }
             let first = page.entries.first().map(|entry| entry.key.clone());
             if first.as_ref() != Some(&at.1) {
-                self.saw(&at, None, store);
+                self.check_read(client, &at, None, store);
             }
-            self.remember(&at, page.receipt);
+            self.merge_token(&at, page.receipt);
         }
     }
 
-    fn saw(&mut self, at: &At, found: Option<Timestamp>, store: StoreId) {
-        if !self.has_session() {
+    fn check_read(&mut self, client: &Client, at: &At, found: Option<Timestamp>, store: StoreId) {
+        if !self.has_session {
             return;
         }
         self.newest = self.newest.max(found.map_or(0, |stamp| stamp.0));
-        let at_ms = self.ledger.trace.now_ms();
+        let at_ms = client.now_ms();
         let mut shared = self.ledger.shared.lock();
-        let by = format!("client {}: store {store} at {at_ms} ms", self.number);
+        let by = format!("client {}: store {store} at {at_ms} ms", client.number);
         let times = (at_ms, EPOCH_MS + at_ms);
         match self.session.read(at, found, times, &by, &shared.writes) {
             Ok(absence) => shared.absences.extend(absence),
@@ -456,16 +411,8 @@ impl EventualClient {
         }
     }
 
-    fn sometimes_id(&mut self) -> Bytes {
-        if !self.rng.random_bool(0.7) {
-            return Bytes::new();
-        }
-        self.requests += 1;
-        format!("eventual {} request {}", self.number, self.requests).into()
-    }
-
     /// Merges a response's token into the session's. A write's token does not include what the session saw before.
-    fn remember(&mut self, at: &At, receipt: Option<kv::Receipt>) {
+    fn merge_token(&mut self, at: &At, receipt: Option<kv::Receipt>) {
         let Some(receipt) = receipt else { return };
         let Some(token) = SessionToken::decode(&receipt.session) else {
             return;
@@ -480,7 +427,7 @@ impl EventualClient {
     }
 }
 
-/// Decodes a written value.
-pub fn value_of(bytes: &[u8]) -> u64 {
-    number_of(bytes)
+fn pick_key(client: &mut Client) -> At {
+    let namespace = if client.rng.random_bool(0.5) { SYNCED } else { RELAXED };
+    (namespace, key(client.pick_key()))
 }

@@ -1,4 +1,4 @@
-//! Client workload and history for a namespace that switches modes during a run.
+//! The workload and history for a namespace that switches modes during a run.
 //!
 //! Clients put, delete, compare-and-swap, read and write with TTLs at every store, regardless of the current mode.
 //! They retry a request only at the same store. The mode and epoch in the receipt determine which invariant checks
@@ -6,33 +6,39 @@
 //!
 //! Every written value is a unique number.
 
-use crate::client_network::{CallError, ClientNetwork, Operation};
+use super::requests::{delete, get, number, put, swap, value_of};
+use crate::client::{Client, Profile, Target, Workload};
+use crate::client_network::{CallError, Operation};
 use crate::invariants::kept::{At, Ended, Write, Writes};
 use crate::invariants::sealed_linearizable::Served;
 use crate::invariants::survives_seals::Acked;
-use crate::invariants::{Findings, answered_once, in_time};
+use crate::invariants::{Findings, answered_once};
 use crate::trace::Trace;
-use crate::workload::{ATTEMPT, delete, get, number, put, swap, value_of};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rand::rngs::Xoshiro256PlusPlus;
-use rand::{RngExt, SeedableRng};
+use rand::RngExt;
 use rdb_check::{Call, Op, Outcome};
 use rdb_proto::convert;
 use rdb_proto::kv::{self, compare_and_swap_request::Change};
 use rdb_types::{Mode, Reason, RegionId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 /// The namespace that switches modes. It has the highest id of the declared namespaces.
 pub const SWITCHED: &str = "switched";
-/// The number of keys in use at a time, and how long each set stays in use.
-const KEYS: u64 = 6;
-const ERA_MS: u64 = 6_000;
-/// Time limit for retrying one write.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) const PROFILE: Profile = Profile {
+    name: "switched client",
+    id_prefix: "switched",
+    salt: 0x5e17,
+    keys: 6,
+    era_ms: 6_000,
+    sends_id: |rng| !rng.random_bool(0.4),
+    retry_timeout: Duration::from_secs(2),
+    repeat_one_in: 8,
+};
 
 /// The history of all clients of the switched namespace. Clones share state.
 #[derive(Clone)]
@@ -183,17 +189,15 @@ impl SwitchedLedger {
     }
 }
 
-/// One client.
-pub struct SwitchedClient {
-    number: u64,
-    client_net: ClientNetwork,
+/// The state of one client.
+pub(crate) struct Switched {
     ledger: SwitchedLedger,
-    rng: Xoshiro256PlusPlus,
+    /// Every second client sends the highest epoch that it has seen.
+    sends_epoch: bool,
     /// The last known version and value of each key.
     known: BTreeMap<Bytes, (u64, Option<u64>)>,
     /// The highest epoch seen for each key prefix.
     seen: BTreeMap<u8, u64>,
-    requests: u64,
 }
 
 /// A store's response to a write.
@@ -204,63 +208,25 @@ struct Answered {
     receipt: kv::Receipt,
 }
 
-impl SwitchedClient {
-    /// Creates client `number`.
-    pub fn new(
-        number: u64,
-        seed: u64,
-        client_net: ClientNetwork,
-        ledger: SwitchedLedger,
-    ) -> SwitchedClient {
-        SwitchedClient {
-            number,
-            client_net,
-            ledger,
-            rng: Xoshiro256PlusPlus::seed_from_u64(seed ^ number.wrapping_mul(0x5e17)),
-            known: BTreeMap::new(),
-            seen: BTreeMap::new(),
-            requests: 0,
-        }
-    }
-
-    /// Runs operations in sequence until `until`, with pauses of `pace` on average.
-    pub async fn run(mut self, until: Instant, pace: Duration) {
-        while Instant::now() < until {
-            let pause = self.rng.random_range(0..=2 * pace.as_micros() as u64);
-            sleep(Duration::from_micros(pause)).await;
-            match self.rng.random_range(0..100) {
-                0..38 => self.read().await,
-                38..68 => self.put(0).await,
-                68..80 => self.delete().await,
-                80..88 => self.swap().await,
-                _ => {
-                    let ttl_ms = self.rng.random_range(200..6_000);
-                    self.put(ttl_ms).await;
-                }
+impl Workload for Switched {
+    async fn step(&mut self, client: &mut Client) {
+        match client.rng.random_range(0..100) {
+            0..38 => self.read(client).await,
+            38..68 => self.put(client, 0).await,
+            68..80 => self.delete(client).await,
+            80..88 => self.swap(client).await,
+            _ => {
+                let ttl_ms = client.rng.random_range(200..6_000);
+                self.put(client, ttl_ms).await;
             }
         }
     }
+}
 
-    fn store(&mut self) -> StoreId {
-        let stores = self.client_net.stores();
-        stores[self.rng.random_range(0..stores.len())]
-    }
-
-    /// Picks a key. Writes with a TTL use separate keys, because only keys without one are checked for linearizability.
-    fn key(&mut self, expires: bool) -> Bytes {
-        let era = self.ledger.trace.now_ms() / ERA_MS;
-        let number = era * KEYS + self.rng.random_range(0..KEYS);
-        let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
-        let kind = if expires { "t" } else { "" };
-        format!("{letter}{kind}{number}").into()
-    }
-
-    fn request_id(&mut self) -> Bytes {
-        if self.rng.random_bool(0.4) {
-            return Bytes::new();
-        }
-        self.requests += 1;
-        format!("switched {} request {}", self.number, self.requests).into()
+impl Switched {
+    pub(crate) fn new(client: &Client, ledger: SwitchedLedger) -> Switched {
+        let sends_epoch = client.number.is_multiple_of(2);
+        Switched { ledger, sends_epoch, known: BTreeMap::new(), seen: BTreeMap::new() }
     }
 
     fn value(&self) -> u64 {
@@ -274,33 +240,7 @@ impl SwitchedClient {
     }
 
     fn seen_epoch(&self, key: &Bytes) -> u64 {
-        // Only every second client sends its epoch.
-        let seen = self.seen.get(&key[0]).copied().unwrap_or(0);
-        if self.number.is_multiple_of(2) { seen } else { 0 }
-    }
-
-    async fn attempt<T: Send + 'static>(
-        &mut self,
-        store: StoreId,
-        what: &str,
-        operation: Operation<T>,
-    ) -> Result<T, CallError> {
-        let began = Instant::now();
-        let answer = self.client_net.call(store, ATTEMPT * 2, operation).await;
-        let took_ms = began.elapsed().as_millis() as u64;
-        let silent =
-            matches!(&answer, Err(error) if !error.said && error.reason != "no answer in time");
-        if !silent {
-            let verdict = in_time::check(what, ATTEMPT.as_millis() as u64, took_ms);
-            self.ledger.findings.check(in_time::NAME, verdict);
-        }
-        let ended = answer.as_ref().err().map(|r| r.reason.as_str());
-        self.ledger.trace.note(format_args!(
-            "switched client {}: {what} at store {store}: {}",
-            self.number,
-            ended.unwrap_or("done")
-        ));
-        answer
+        if self.sends_epoch { self.seen.get(&key[0]).copied().unwrap_or(0) } else { 0 }
     }
 
     /// Records a receipt, and returns its region, epoch and mode.
@@ -322,15 +262,15 @@ impl SwitchedClient {
         ((region, receipt.epoch), mode)
     }
 
-    async fn read(&mut self) {
-        let (store, key) = (self.store(), self.key(false));
+    async fn read(&mut self, client: &mut Client) {
+        let (store, key) = (client.pick_store(), pick_key(client, false));
         let message = kv::GetRequest {
             namespace: SWITCHED.to_owned(),
             key: key.clone(),
             read: Some(kv::ReadOptions { seen_epoch: self.seen_epoch(&key), ..Default::default() }),
         };
         let invoked_ns = self.now_ns();
-        let Ok(answer) = self.attempt(store, "read", get(message)).await else {
+        let Ok(answer) = client.call(Target::Store(store), "read", get(message)).await else {
             return;
         };
         let value = value_of(&answer);
@@ -339,7 +279,7 @@ impl SwitchedClient {
         let (place, mode) = self.receipt(&key, &receipt, false);
         if mode == Mode::Strong {
             let call = Call {
-                process: self.number,
+                process: client.number,
                 key: 0,
                 op: Op::Read,
                 invoked_ns,
@@ -351,8 +291,9 @@ impl SwitchedClient {
         }
     }
 
-    async fn put(&mut self, ttl_ms: u64) {
-        let (key, id, value) = (self.key(ttl_ms > 0), self.request_id(), self.value());
+    async fn put(&mut self, client: &mut Client, ttl_ms: u64) {
+        let (key, id, value) =
+            (pick_key(client, ttl_ms > 0), client.pick_request_id(), self.value());
         let message = kv::PutRequest {
             namespace: SWITCHED.to_owned(),
             key: key.clone(),
@@ -365,7 +306,8 @@ impl SwitchedClient {
         };
         let write = write(Some(value), ttl_ms);
         let version = self
-            .persist(
+            .send_write(
+                client,
                 (&key, write, Op::Write(value)),
                 &id,
                 || put(message.clone()),
@@ -381,8 +323,8 @@ impl SwitchedClient {
         }
     }
 
-    async fn delete(&mut self) {
-        let (key, id) = (self.key(false), self.request_id());
+    async fn delete(&mut self, client: &mut Client) {
+        let (key, id) = (pick_key(client, false), client.pick_request_id());
         let message = kv::DeleteRequest {
             namespace: SWITCHED.to_owned(),
             key: key.clone(),
@@ -392,7 +334,8 @@ impl SwitchedClient {
             after_version: 0,
         };
         let deleted = self
-            .persist(
+            .send_write(
+                client,
                 (&key, write(None, 0), Op::Delete),
                 &id,
                 || delete(message.clone()),
@@ -408,8 +351,8 @@ impl SwitchedClient {
         }
     }
 
-    async fn swap(&mut self) {
-        let (key, id, value) = (self.key(false), self.request_id(), self.value());
+    async fn swap(&mut self, client: &mut Client) {
+        let (key, id, value) = (pick_key(client, false), client.pick_request_id(), self.value());
         let (expected, from) = self.known.get(&key).copied().unwrap_or((0, None));
         let message = kv::CompareAndSwapRequest {
             namespace: SWITCHED.to_owned(),
@@ -422,7 +365,8 @@ impl SwitchedClient {
         };
         let op = Op::Cas { from, to: value };
         let version = self
-            .persist(
+            .send_write(
+                client,
                 (&key, write(Some(value), 0), op),
                 &id,
                 || swap(message.clone()),
@@ -439,15 +383,16 @@ impl SwitchedClient {
         }
     }
 
-    /// Retries a write at one store until it succeeds, cannot be retried safely, or times out. Returns its version.
-    async fn persist<T: Send + 'static>(
+    /// Sends a write to one store, with retries, and records the outcome. Returns its version.
+    async fn send_write<T: Send + 'static>(
         &mut self,
+        client: &mut Client,
         (key, write, op): (&Bytes, Write, Op),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
         seen: impl Fn(T) -> Answered,
     ) -> Option<u64> {
-        let store = self.store();
+        let store = client.pick_store();
         let what = match op {
             Op::Read | Op::Write(_) => "put",
             Op::Delete => "delete",
@@ -457,26 +402,15 @@ impl SwitchedClient {
         let invoked_ns = self.now_ns();
         let write = Write { began_ms: invoked_ns / 1_000_000, ..write };
         let writes = self.ledger.shared.lock().writes.began(at.clone(), write);
-        let give_up = Instant::now() + RETRY_TIMEOUT;
-        let mut maybe_applied = false;
-        let answer = loop {
-            match self.attempt(store, what, operation()).await {
-                Ok(answer) => break Some(seen(answer)),
-                Err(error) => {
-                    maybe_applied |= error.maybe_applied;
-                    // An eventual namespace would reject the swap again.
-                    if error.reason == Reason::WrongMode.as_str() {
-                        break None;
-                    }
-                }
-            }
-            if Instant::now() >= give_up || (maybe_applied && id.is_empty()) {
-                break None;
-            }
-            sleep(Duration::from_millis(self.rng.random_range(5..100))).await;
+        // An eventual namespace would reject a swap again.
+        let on_error = |error: &CallError, _| match error.reason == Reason::WrongMode.as_str() {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
         };
+        let written = client.write(Target::Store(store), what, id, &operation, on_error).await;
+        let (answer, maybe_applied) = (written.response.map(&seen), written.maybe_applied);
         let call = |outcome| Call {
-            process: self.number,
+            process: client.number,
             key: 0,
             op,
             invoked_ns,
@@ -496,7 +430,7 @@ impl SwitchedClient {
         let outcome = if answer.lost { Outcome::CasLost } else { Outcome::Done };
         let call = call(outcome);
         let (place, mode) = self.receipt(key, &answer.receipt, !answer.lost);
-        let at_ms = self.ledger.trace.now_ms();
+        let at_ms = client.now_ms();
         {
             let mut shared = self.ledger.shared.lock();
             let stamp = Timestamp(answer.version);
@@ -523,8 +457,8 @@ impl SwitchedClient {
                 });
             }
         }
-        if !id.is_empty() && self.rng.random_range(0..8) == 0 {
-            self.repeat((&at.1, op), store, answer.version, id, operation, seen).await;
+        if client.should_repeat(id) {
+            self.repeat(client, (&at.1, op), (store, answer.version), id, operation, seen).await;
         }
         (!answer.lost).then_some(answer.version)
     }
@@ -535,22 +469,21 @@ impl SwitchedClient {
     /// A quarantined write loses its stored response, so its repeat is a new write.
     async fn repeat<T: Send + 'static>(
         &mut self,
+        client: &mut Client,
         (key, op): (&Bytes, Op),
-        store: StoreId,
-        version: u64,
+        (store, version): (StoreId, u64),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
         seen: impl Fn(T) -> Answered,
     ) {
-        let pause = self.rng.random_range(1..1_500);
-        sleep(Duration::from_millis(pause)).await;
+        client.sleep_ms(1..1_500).await;
         let invoked_ns = self.now_ns();
-        let answer = self.attempt(store, "write again", operation()).await;
+        let answer = client.call(Target::Store(store), "write again", operation()).await;
         let returned_ns = Some(self.now_ns());
         {
             let mut shared = self.ledger.shared.lock();
             if shared.left_out {
-                shared.again((key, op), (self.number, invoked_ns, returned_ns));
+                shared.again((key, op), (client.number, invoked_ns, returned_ns));
                 return;
             }
         }
@@ -566,4 +499,12 @@ impl SwitchedClient {
 
 fn write(value: Option<u64>, ttl_ms: u64) -> Write {
     Write { value, ttl_ms, relaxed: false, ended: Ended::Unknown, began_ms: 0 }
+}
+
+/// Picks a key. Writes with a TTL use separate keys, because only keys without one are checked for linearizability.
+fn pick_key(client: &mut Client, expires: bool) -> Bytes {
+    let number = client.pick_key();
+    let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
+    let kind = if expires { "t" } else { "" };
+    format!("{letter}{kind}{number}").into()
 }

@@ -3,9 +3,10 @@
 //! Stores use the default settings, except where those would make an event too rare to test.
 
 use super::RunOptions;
+use crate::client::CALL_TIMEOUT;
 use crate::workload::eventual::{RELAXED, SYNCED};
+use crate::workload::registers::{PUTS_NAMESPACE, REGISTER_NAMESPACE};
 use crate::workload::switched::SWITCHED;
-use crate::workload::{ATTEMPT, PUTS_NAMESPACE, REGISTER_NAMESPACE};
 use rdb_server::config::{ByteSize, Config, NamespaceConfig, SplitKey};
 use rdb_types::{Durability, Mode, NamespaceId};
 
@@ -46,7 +47,7 @@ pub(super) fn tune(config: &mut Config, options: &RunOptions) {
     // With the lower threshold, a store that is down for a second needs a snapshot. With the higher one it takes much
     // longer.
     config.raft.snapshot_after = if options.seed % 5 < 2 { 40 } else { 300 };
-    config.consistency.request_timeout = ATTEMPT;
+    config.consistency.request_timeout = CALL_TIMEOUT;
     // With small origin logs, a store that is briefly down needs an anti-entropy sync.
     if options.seed.is_multiple_of(4) {
         config.limits.origin_log = ByteSize::from_bytes(2 << 10);

@@ -10,7 +10,7 @@ use crate::invariants::kept::Writes;
 use crate::invariants::{convergence, done_or_undone, linearizable, liveness};
 use crate::store::SimStore;
 use crate::switch_observer::SwitchObserver;
-use crate::workload;
+use crate::workload::audit;
 use crate::workload::eventual::{RELAXED, SYNCED};
 use crate::workload::switched::SWITCHED;
 use rdb_region::layout::eventual as layout;
@@ -86,7 +86,7 @@ impl World {
         let namespaces = [(RELAXED, eventual), (SYNCED, eventual), (SWITCHED, switched)];
         for (namespace, _) in namespaces.into_iter().filter(|(_, clients)| *clients > 0) {
             for id in &self.ids {
-                let taken = workload::takes_writes(&self.door, *id, namespace, give_up).await;
+                let taken = audit::accepts_writes(&self.door, *id, namespace, give_up).await;
                 let verdict = taken.map_err(|CallError { reason, message, .. }| {
                     format!("write to {namespace} failed at store {id}: {reason}: {message}")
                 });
@@ -147,8 +147,7 @@ impl World {
             let (mut took_ms, mut refused) = (None, String::new());
             while Instant::now() < limit {
                 let (door, ledger) = (self.door.clone(), self.ledger.clone());
-                let mut probe =
-                    tokio::spawn(async move { workload::probe(&door, &ledger, id).await });
+                let mut probe = tokio::spawn(async move { audit::probe(&door, &ledger, id).await });
                 // Meanwhile, keep restarting stores that stop or are due.
                 while !probe.is_finished() {
                     self.advance_until(Instant::now() + Duration::from_millis(10)).await;
@@ -201,7 +200,7 @@ impl World {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
         self.advance_until(Instant::now() + Duration::from_secs(1)).await;
         for id in self.ids.clone() {
-            let read = workload::read_all(&self.door, &self.ledger, id, give_up).await;
+            let read = audit::read_all(&self.door, &self.ledger, id, give_up).await;
             if let Err(error) = read {
                 let CallError { reason, message, .. } = error;
                 let what = format!("read failed at store {id}: {reason}: {message}");

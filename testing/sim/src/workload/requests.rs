@@ -1,0 +1,68 @@
+//! Builds calls to a store's service, and encodes numbers as keys and values.
+
+use crate::client_network::Operation;
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt};
+use rdb_proto::kv;
+use rdb_server::api::{Caller, RequestContext};
+
+/// Returns the key with this number. Even and odd numbers get different prefixes, so they are in different regions if the
+/// namespace is split.
+pub(crate) fn key(number: u64) -> Bytes {
+    let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
+    format!("{letter}{number}").into()
+}
+
+pub(crate) fn number(value: u64) -> Bytes {
+    Bytes::copy_from_slice(&value.to_be_bytes())
+}
+
+pub(crate) fn number_of(value: &[u8]) -> u64 {
+    value.try_into().map_or(u64::MAX, u64::from_be_bytes)
+}
+
+pub(crate) fn value_of(answer: &kv::GetResponse) -> Option<u64> {
+    answer.found.then(|| number_of(&answer.value))
+}
+
+pub(crate) fn scan_of(namespace: &str) -> kv::ScanRequest {
+    kv::ScanRequest { namespace: namespace.to_owned(), ..Default::default() }
+}
+
+fn context() -> RequestContext {
+    RequestContext::new(Caller::Local, None)
+}
+
+pub(crate) fn get(message: kv::GetRequest) -> Operation<kv::GetResponse> {
+    Box::new(move |api| async move { api.get(&context(), message).await }.boxed())
+}
+
+pub(crate) fn put(message: kv::PutRequest) -> Operation<kv::PutResponse> {
+    Box::new(move |api| async move { api.put(&context(), message).await }.boxed())
+}
+
+pub(crate) fn delete(message: kv::DeleteRequest) -> Operation<kv::DeleteResponse> {
+    Box::new(move |api| async move { api.delete(&context(), message).await }.boxed())
+}
+
+pub(crate) fn swap(message: kv::CompareAndSwapRequest) -> Operation<kv::CompareAndSwapResponse> {
+    Box::new(move |api| async move { api.compare_and_swap(&context(), message).await }.boxed())
+}
+
+pub(crate) fn scan(message: kv::ScanRequest) -> Operation<Vec<kv::ScanResponse>> {
+    Box::new(move |api| {
+        async move {
+            let mut pages = api.scan(&context(), message, None).await?;
+            let mut read = Vec::new();
+            while let Some(page) = pages.next().await {
+                read.push(page?);
+            }
+            Ok(read)
+        }
+        .boxed()
+    })
+}
+
+pub(crate) fn txn(message: kv::TxnRequest) -> Operation<kv::TxnResponse> {
+    Box::new(move |api| async move { api.txn(&context(), message).await }.boxed())
+}
