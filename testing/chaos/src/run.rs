@@ -9,7 +9,6 @@ use crate::schedule::Schedule;
 use crate::testbed::{STORES, Testbed, TestbedOptions};
 use rdb_testkit::Error;
 use rdb_testkit::wait::eventually;
-use rdb_testkit::workload::registers::FlareDb;
 use rdb_testkit::workload::switching::Switching;
 use rdb_testkit::workload::transfers::Transfers;
 use rdb_testkit::workload::{History, WorkloadOptions};
@@ -342,7 +341,7 @@ async fn one_round(
 
     // Every store must have every write acknowledged so far.
 
-    for (store, reader) in (1..).zip(&readers(ctx.cluster, ctx.load)?) {
+    for (store, reader) in (1..).zip(&ctx.cluster.readers(ctx.load)?) {
         let lost = eventually(SCAN_TIMEOUT, "a scan of what was acknowledged", async || {
             ctx.load.missing(reader).await
         })
@@ -353,11 +352,11 @@ async fn one_round(
             )));
         }
     }
-    converged(ctx.cluster, ctx.eventual).await?;
+    ctx.cluster.converged(ctx.eventual).await?;
     loads.bank.more(5).await?;
     // Wait for the switch that the fault interrupted, and for one in the other direction.
     loads.switching.more(2).await?;
-    converged(ctx.cluster, &loads.switched).await?;
+    ctx.cluster.converged(&loads.switched).await?;
     for store in 0..STORES {
         let node = ctx.cluster.node_mut(store);
         let runs = node.check_running();
@@ -380,23 +379,15 @@ fn line(report: &mut String, text: &str) {
     report.push_str(text);
 }
 
-fn readers(cluster: &Testbed, history: &History) -> Result<Vec<FlareDb>, Error> {
-    FlareDb::readers(&cluster.endpoints(), &history.options)
-}
-
-pub(crate) async fn converged(cluster: &Testbed, history: &History) -> Result<(), Error> {
-    history.converged(&readers(cluster, history)?).await
-}
-
 async fn final_checks(
     cluster: &Testbed,
     [strong, eventual, switched]: [&History; 3],
     switches: &str,
 ) -> Result<String, Error> {
-    let mut report = strong.check(&readers(cluster, strong)?).await?;
+    let mut report = strong.check(&cluster.readers(strong)?).await?;
     for history in [eventual, switched] {
-        converged(cluster, history).await?;
-        let keys = history.check_unique(&readers(cluster, history)?).await?;
+        cluster.converged(history).await?;
+        let keys = history.check_unique(&cluster.readers(history)?).await?;
         report += &format!("\n{} namespace: {keys}", history.options.namespace);
     }
     let replicas = cluster.replicas_agree().await?;

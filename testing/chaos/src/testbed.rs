@@ -16,6 +16,8 @@ use rdb_testkit::cluster::{Cluster, DATA};
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::node::Node;
 use rdb_testkit::security;
+use rdb_testkit::workload::History;
+use rdb_testkit::workload::registers::FlareDb;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -265,5 +267,15 @@ impl Testbed {
         }
         let keys: u64 = digests[0].iter().map(|(_, _, keys)| keys).sum();
         Ok(format!("equal digests at index {index} ({keys} keys)"))
+    }
+
+    /// Returns one reader of a workload's namespace for each store.
+    pub(crate) fn readers(&self, history: &History) -> Result<Vec<FlareDb>, Error> {
+        FlareDb::readers(&self.endpoints(), &history.options)
+    }
+
+    /// Waits until every store has the unique keys that a workload has had acknowledged.
+    pub(crate) async fn converged(&self, history: &History) -> Result<(), Error> {
+        history.converged(&self.readers(history)?).await
     }
 }

@@ -3,7 +3,7 @@
 //! It tracks which stores are running, and fails a call if its store crashes or its response is lost. Calls go to
 //! the same service that gRPC calls in production. Retries are left to the caller.
 
-use crate::store::Process;
+use crate::process::Process;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;

@@ -12,6 +12,8 @@ use tokio::time::Instant;
 /// The start of simulated time, in Unix milliseconds. It is over ten years after the HLC epoch, so that a clock can be
 /// that far behind.
 pub const EPOCH_MS: u64 = 2_100_000_000_000;
+/// A time by which every record with a TTL has expired.
+pub const ANY_TIME_MS: u64 = u64::MAX / 2;
 
 /// A machine's clock, which can jump and drift.
 pub struct MachineClock {

@@ -6,7 +6,7 @@
 use crate::client_network::ClientNetwork;
 use crate::network::{Answer, Envelope, Tap};
 use crate::plan::{Driving, Step};
-use crate::store::Ended;
+use crate::process::Ended;
 use parking_lot::Mutex;
 use rdb_proto::raft::peer_response;
 use rdb_types::{RegionId, StoreId};

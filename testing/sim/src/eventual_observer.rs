@@ -2,11 +2,11 @@
 //!
 //! It checks the invariants that need no client history, and compares all replicas at the end of a run.
 
-use crate::clock::EPOCH_MS;
+use crate::clock::{ANY_TIME_MS, EPOCH_MS};
 use crate::disk::Disk;
 use crate::invariants::{Findings, clocks_bounded, convergence, entries_fixed, kept, synced_first};
 use crate::network::{Answer, Envelope, Tap};
-use crate::store::Process;
+use crate::process::Process;
 use crate::trace::Trace;
 use crate::workload::eventual::{EventualLedger, RELAXED, SYNCED};
 use crate::workload::requests::number_of;
@@ -25,9 +25,6 @@ use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId,
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
-
-/// A time by which every record with a TTL has expired.
-pub const ANY_TIME_MS: u64 = u64::MAX / 2;
 
 #[derive(Default)]
 struct Seen {

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`world`] | one run, from setup to the final checks |
 //! | [`plan`], [`crash_trigger`] | the fault schedule and targeted crashes |
-//! | [`store`], [`disk`], [`network`], [`clock`], [`client_network`] | a store's simulated environment |
+//! | [`store`], [`process`], [`disk`], [`network`], [`clock`], [`client_network`] | a store's simulated environment |
 //! | [`client`], [`workload`] | the client loop, and the workloads that it runs |
 //! | [`observer`], [`eventual_observer`], [`switch_observer`], [`invariants`] | correctness checks |
 //! | [`bugs`] | planted bugs that test the checks |
@@ -25,6 +25,7 @@ pub mod invariants;
 pub mod network;
 pub mod observer;
 pub mod plan;
+pub mod process;
 pub mod search;
 pub mod store;
 pub mod switch_observer;

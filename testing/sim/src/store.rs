@@ -4,8 +4,9 @@
 
 use crate::bugs::Bugs;
 use crate::clock::MachineClock;
-use crate::disk::{Disk, Point, SimDiskSpace};
+use crate::disk::{Disk, SimDiskSpace};
 use crate::network::{Endpoint, Network};
+use crate::process::{Ended, Process};
 use crate::switch_observer::SwitchObserver;
 use crate::trace::Trace;
 use parking_lot::Mutex;
@@ -25,21 +26,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// The reason that a store's process stopped itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// An injected crash at this point in the write path.
-    At(Point),
-    /// A fatal disk error.
-    Disk,
-    /// The store reported a fatal error, and expects to be restarted.
-    Failed,
-    /// An injected crash right after it sent a vote.
-    AfterVote,
-    /// An injected crash when a step of a mode switch took effect.
-    AtStep,
-}
-
 /// A store of the simulated cluster.
 pub struct SimStore {
     /// Its id.
@@ -56,27 +42,6 @@ pub struct SimStore {
     seed: u64,
     incarnation: u64,
     process: Option<Process>,
-}
-
-/// The state of a running store, which is lost in a crash.
-#[derive(Clone)]
-pub struct Process {
-    /// The store.
-    pub core: Arc<StoreCore>,
-    /// The service that clients call.
-    pub api: Arc<Api>,
-    /// The store's tasks.
-    pub tasks: Tasks,
-    /// Whether the process has stopped.
-    is_stopped: Arc<Mutex<bool>>,
-    stop: Arc<dyn Fn(Ended) + Send + Sync>,
-}
-
-impl Process {
-    /// Stops the process immediately. One of its own tasks may call this.
-    pub fn stop(&self, how: Ended) {
-        (self.stop)(how);
-    }
 }
 
 impl SimStore {

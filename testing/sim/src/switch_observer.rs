@@ -3,17 +3,16 @@
 //! An engine wrapper sees every batch before it is written. It thus observes each switch step as it takes effect,
 //! together with the replica's data at that point.
 
-use crate::clock::EPOCH_MS;
+use crate::clock::{ANY_TIME_MS, EPOCH_MS};
 use crate::crash_trigger::CrashTrigger;
 use crate::disk::Disk;
-use crate::eventual_observer::ANY_TIME_MS;
 use crate::invariants::sealed_alike::{self, Sealed};
 use crate::invariants::{
     Findings, convergence, digests, done_or_undone, kept, listed_by_all, one_mode,
 };
 use crate::invariants::{old_times, promises_bind, sealed_linearizable, survives_seals};
 use crate::plan::Step;
-use crate::store::Process;
+use crate::process::Process;
 use crate::trace::Trace;
 use crate::workload::requests::number_of;
 use crate::workload::switched::{SWITCHED, SwitchedLedger};

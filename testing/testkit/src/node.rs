@@ -5,7 +5,9 @@
 use crate::Error;
 use crate::ports::Port;
 use crate::process::{clean, resident_bytes};
+use crate::security::{self, Authority, in_a_year};
 use crate::wait::eventually;
+use rdb_tls::Identity;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -189,7 +191,7 @@ impl Node {
             return Err(Error::Harness(what));
         }
         let is_flaredb = self.args.iter().any(|arg| arg == "--store-id");
-        if let Some(authority) = crate::security::everywhere().filter(|_| is_flaredb) {
+        if let Some(authority) = security::everywhere().filter(|_| is_flaredb) {
             authority.secure(self)?;
             authority.require_token(self);
         }
@@ -293,5 +295,29 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
+    }
+}
+
+impl Authority {
+    /// Issues a store's certificate and sets its TLS flags.
+    pub fn secure(&self, node: &mut Node) -> Result<(), Error> {
+        let (stem, identity) = (format!("store-{}", node.id()), Identity::Store(node.id() as u16));
+        let hosts = [node.addr(), node.http_addr()].map(|addr| addr.ip().to_string());
+        self.issue(
+            &stem,
+            &identity,
+            &[&hosts[..], &["127.0.0.1".to_owned()]].concat(),
+            in_a_year(),
+        )?;
+        let text = |path: &Path| path.display().to_string();
+        node.set_flag("--tls-ca", &text(&self.path("ca.crt")));
+        node.set_flag("--tls-cert", &text(&self.path(&format!("{stem}.crt"))));
+        node.set_flag("--tls-key", &text(&self.path(&format!("{stem}.key"))));
+        Ok(())
+    }
+
+    /// Makes a store start with auth enabled, and [`security::ROOT_TOKEN`].
+    pub fn require_token(&self, node: &mut Node) {
+        node.set_flag("--root-token-file", &self.path("root.token").display().to_string());
     }
 }

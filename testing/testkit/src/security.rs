@@ -3,13 +3,12 @@
 //! A test secures its own stores with an [`Authority`]. A harness calls [`secure_everything`] instead.
 
 use crate::Error;
-use crate::node::Node;
 use hyper_util::rt::TokioIo;
 use rdb_client::{Client, ClientError, ClientOptions, Credentials};
 use rdb_tls::issue::{self, Issued};
 use rdb_tls::{Files, Identity, Stream, Tls};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
@@ -88,28 +87,6 @@ impl Authority {
         self.save(stem, issue::certificate(&self.0, identity, hosts, expires))?;
         let identity = Some((self.path(&format!("{stem}.crt")), self.path(&format!("{stem}.key"))));
         Ok(Files { ca: self.path("ca.crt"), identity })
-    }
-
-    /// Issues a store's certificate and sets its TLS flags.
-    pub fn secure(&self, node: &mut Node) -> Result<(), Error> {
-        let (stem, identity) = (format!("store-{}", node.id()), Identity::Store(node.id() as u16));
-        let hosts = [node.addr(), node.http_addr()].map(|addr| addr.ip().to_string());
-        self.issue(
-            &stem,
-            &identity,
-            &[&hosts[..], &["127.0.0.1".to_owned()]].concat(),
-            in_a_year(),
-        )?;
-        let text = |path: &Path| path.display().to_string();
-        node.set_flag("--tls-ca", &text(&self.path("ca.crt")));
-        node.set_flag("--tls-cert", &text(&self.path(&format!("{stem}.crt"))));
-        node.set_flag("--tls-key", &text(&self.path(&format!("{stem}.key"))));
-        Ok(())
-    }
-
-    /// Makes a store start with auth enabled, and [`ROOT_TOKEN`].
-    pub fn require_token(&self, node: &mut Node) {
-        node.set_flag("--root-token-file", &self.path("root.token").display().to_string());
     }
 
     /// The CA without a certificate.

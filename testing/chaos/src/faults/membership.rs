@@ -4,7 +4,6 @@
 //! exactly the three remaining stores as replicas and voters.
 
 use super::{Context, Fault, Injected, QUORUM_LEFT, RecoveryTargets, Step, clean_exit, millis};
-use crate::run::converged;
 use crate::testbed::{STORES, Testbed};
 use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::raft::MemberState;
@@ -122,8 +121,8 @@ impl Change {
     async fn destroy_leaver(&self, ctx: &mut Context<'_>) -> Result<(), Error> {
         let _paused =
             futures::join!(ctx.eventual.pause(self.leaver), ctx.switched.pause(self.leaver));
-        converged(ctx.cluster, ctx.eventual).await?;
-        converged(ctx.cluster, ctx.switched).await?;
+        ctx.cluster.converged(ctx.eventual).await?;
+        ctx.cluster.converged(ctx.switched).await?;
         ctx.cluster.destroy(self.leaver)
     }
 

@@ -9,8 +9,7 @@
 use super::requests::{delete, get, key, number, put, scan};
 use crate::client::{Client, Profile, Target, Workload};
 use crate::client_network::{CallError, Operation};
-use crate::clock::EPOCH_MS;
-use crate::eventual_observer::ANY_TIME_MS;
+use crate::clock::{ANY_TIME_MS, EPOCH_MS};
 use crate::invariants::kept::{self, At, Ended, Write, Writes};
 use crate::invariants::{Findings, accepted, answered_once, sessions};
 use crate::trace::Trace;

@@ -3,7 +3,6 @@
 //! Version 0 means that the key is absent. Any other version identifies one value.
 
 use super::WorkloadOptions;
-use super::worker::unique_value;
 use crate::Error;
 use crate::security;
 use bytes::Bytes;
@@ -213,4 +212,10 @@ impl Registers for FlareDb {
         }
         Ok(keys)
     }
+}
+
+/// The value that a worker writes to a unique key, or `None` for any other key.
+fn unique_value(key: &str) -> Option<u64> {
+    let (client, turn) = key.split_once("unique/")?.1.split_once('/')?;
+    Some(client.parse::<u64>().ok()? << 32 | turn.parse::<u64>().ok()?)
 }

@@ -40,12 +40,6 @@ pub(super) async fn run(number: u64, client: impl Registers, history: Arc<Histor
     }
 }
 
-/// The value that a worker writes to a unique key, or `None` for any other key.
-pub(super) fn unique_value(key: &str) -> Option<u64> {
-    let (client, turn) = key.split_once("unique/")?.1.split_once('/')?;
-    Some(client.parse::<u64>().ok()? << 32 | turn.parse::<u64>().ok()?)
-}
-
 pub(super) struct Worker<'a, R> {
     pub(super) number: u64,
     pub(super) client: &'a R,

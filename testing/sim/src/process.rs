@@ -1,0 +1,44 @@
+//! A handle to a running store, for clients, observers and crash triggers.
+
+use crate::disk::Point;
+use parking_lot::Mutex;
+use rdb_runtime::tasks::Tasks;
+use rdb_server::api::Api;
+use rdb_server::store::StoreCore;
+use std::sync::Arc;
+
+/// The state of a running store, which is lost in a crash.
+#[derive(Clone)]
+pub struct Process {
+    /// The store.
+    pub core: Arc<StoreCore>,
+    /// The service that clients call.
+    pub api: Arc<Api>,
+    /// The store's tasks.
+    pub tasks: Tasks,
+    /// Whether the process has stopped.
+    pub(crate) is_stopped: Arc<Mutex<bool>>,
+    pub(crate) stop: Arc<dyn Fn(Ended) + Send + Sync>,
+}
+
+impl Process {
+    /// Stops the process immediately. One of its own tasks may call this.
+    pub fn stop(&self, how: Ended) {
+        (self.stop)(how);
+    }
+}
+
+/// The reason that a store's process stopped itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ended {
+    /// An injected crash at this point in the write path.
+    At(Point),
+    /// A fatal disk error.
+    Disk,
+    /// The store reported a fatal error, and expects to be restarted.
+    Failed,
+    /// An injected crash right after it sent a vote.
+    AfterVote,
+    /// An injected crash when a step of a mode switch took effect.
+    AtStep,
+}
