@@ -1,4 +1,4 @@
-//! Compiles the part of etcd's interface that is measured, with protox (pure Rust: no protoc).
+//! Compiles the subset of etcd's API that the benchmarks use. It uses protox, so protoc is not needed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto/etcd.proto");

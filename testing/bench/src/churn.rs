@@ -1,6 +1,6 @@
-//! Measures whether disk use, idle CPU and read latency follow the live data.
+//! Measures whether disk use, idle CPU and read latency depend only on the live data.
 //!
-//! Two clusters hold the same live keys. One of them also receives data that is then removed. After
+//! Two clusters hold the same live keys. The churned one also receives data that is then removed. After
 //! each removal the benchmark waits for that cluster to recover, and measures both.
 //!
 //! Writes carry no request ids, because those are retained by design.
@@ -24,7 +24,7 @@ const TTL: Duration = Duration::from_secs(2);
 const ATTEMPTS: u32 = 5;
 /// Reads per latency measurement.
 const READS: u64 = 100;
-/// A recovered store occupies at most this much more than a fresh one: a share, and bytes.
+/// The extra disk space that a recovered store may use compared with a fresh one: a fraction, plus a number of bytes.
 const DISK_SLACK: (f64, f64) = (0.25, (4 << 20) as f64);
 /// A recovered store skips fewer tombstones per second than this while idle.
 const IDLE_TOMBSTONES: f64 = 1000.0;
@@ -42,7 +42,7 @@ pub struct Plan {
     /// Number of small keys that expire, or are deleted
     #[arg(long, value_name = "N", default_value_t = 100_000)]
     keys: u64,
-    /// Number of small keys that stay, in each mode
+    /// Number of small keys that are never removed, in each mode
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     live_keys: u64,
     /// Seconds over which idle CPU is measured
@@ -138,7 +138,7 @@ async fn run(
     }
 }
 
-/// Removed keys sort before the live ones, so a scan has to pass them.
+/// Removed keys sort before the live ones, so a scan has to skip them.
 fn key(prefix: &str, number: u64) -> String {
     format!("{prefix}/{number:09}")
 }

@@ -22,17 +22,18 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Callers that write while leaders die.
+/// The number of callers that write while leaders are killed.
 const WRITERS: usize = 4;
-/// Between two writes of one of them: a load, but none that fills the machine.
+/// The pause between a caller's writes. It keeps the load from saturating the machine.
 const PAUSE: Duration = Duration::from_millis(5);
-/// How long a write may take before it counts as failed.
+/// Time limit for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a restarted store may take until it has what it missed.
+/// Time limit for a restarted store to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between a store's return and the next kill; drawn, so that kills meet every phase of a heartbeat.
+/// The pause between a store's recovery and the next kill. It is random, so that kills occur at every point of the
+/// heartbeat interval.
 const CALM_MS: std::ops::Range<u64> = 1000..1500;
-/// Between two attempts of etcd's timed write.
+/// The interval between attempts of etcd's timed write.
 const RESEND: Duration = Duration::from_millis(10);
 
 /// The parameters of a run.
@@ -178,7 +179,7 @@ async fn etcd(program: &Path, times: u32) -> Result<String, Error> {
     Ok(format!("etcd {}: {failovers}", etcd.servers().version))
 }
 
-/// Returns when one of its overlapping writes is acknowledged.
+/// Starts a write every [`RESEND`], and returns when the first one is acknowledged.
 async fn first_write(caller: &EtcdCaller) {
     let (mut attempts, mut resend) = (JoinSet::new(), tokio::time::interval(RESEND));
     loop {

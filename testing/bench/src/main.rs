@@ -1,5 +1,9 @@
 //! The `rdb-bench` command. Exit codes: 0 measured (however slow), 1 could not run, 2 usage error.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command talks to the terminal")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a command prints its results and errors"
+)]
 
 use clap::Parser;
 use rdb_bench::{backup, churn, console, eventual, failover, memory, suite, switching};
@@ -7,7 +11,7 @@ use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
 use std::process::ExitCode;
 
-/// The callers share the cores with the servers, so their cost should be low. It serves the callers of every system.
+/// A fast allocator, because the load generator shares the cores with the servers. It benefits every system equally.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// The longest that a sample waits for the replication and compaction that it caused, so that their
-/// cost counts for it and does not slow the next. A short sample waits at most half its own time.
+/// cost is attributed to it and does not slow the next. A short sample waits at most half its own duration.
 const SETTLE: Duration = Duration::from_secs(1);
 /// The longest wait after writing the keys.
 pub(crate) const SETTLE_AFTER_PRELOAD: Duration = Duration::from_secs(5);

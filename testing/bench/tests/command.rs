@@ -3,7 +3,7 @@
 #![allow(
     clippy::expect_used,
     clippy::unwrap_used,
-    reason = "a test may stop at what it did not expect"
+    reason = "a test may panic on an unexpected result"
 )]
 
 use rdb_testkit::process::find_on_path;

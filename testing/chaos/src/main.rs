@@ -1,5 +1,9 @@
 //! The `rdb-chaos` command. Exit codes: 0 passed, 1 a check failed or could not run, 2 usage error.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command talks to the terminal")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a command prints its results and errors"
+)]
 
 use clap::Parser;
 use rdb_chaos::control;
@@ -77,7 +81,7 @@ struct Run {
     /// Inject only these faults
     #[arg(long, value_name = "FAULT,...", value_delimiter = ',', value_enum)]
     only: Vec<Kind>,
-    /// Maximum duration of a freeze or partition (changes the schedule)
+    /// Maximum duration of a freeze, a partition or the interruption of a membership change (changes the schedule)
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
     longest: u32,
     /// Timeouts as a multiple of the recovery targets; raise it on a slow machine

@@ -32,7 +32,7 @@ pub struct RunOptions {
     pub seed: u64,
     /// Kinds of faults to choose from.
     pub kinds: Vec<Kind>,
-    /// The maximum duration of a freeze or partition.
+    /// The maximum duration of a freeze, a partition or the interruption of a membership change.
     pub longest: Duration,
     /// No round starts after this much time.
     pub time: Option<Duration>,

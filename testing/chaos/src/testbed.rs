@@ -185,7 +185,7 @@ impl Testbed {
         self.launch(STORES)
     }
 
-    /// Forgets a removed store, and moves the joiner to its index.
+    /// Drops a removed store, and moves the joiner to its index.
     pub fn succeed(&mut self, removed: usize) {
         self.nodes.swap_remove(removed);
         self.hosts.swap_remove(removed);
@@ -274,7 +274,7 @@ impl Testbed {
         FlareDb::readers(&self.endpoints(), &history.options)
     }
 
-    /// Waits until every store has the unique keys that a workload has had acknowledged.
+    /// Waits until every store has a workload's acknowledged unique keys.
     pub(crate) async fn converged(&self, history: &History) -> Result<(), Error> {
         history.converged(&self.readers(history)?).await
     }

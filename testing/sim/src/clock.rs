@@ -28,7 +28,7 @@ struct State {
     drift_ppm: i64,
     /// The sum of all clock steps, in milliseconds.
     offset_ms: i64,
-    /// The number of boots, and the count at the last one.
+    /// The number of boots, and the monotonic count at the last one.
     starts: u128,
     started_ms: u64,
 }

@@ -56,7 +56,7 @@ impl Reserve for SimDiskSpace {
     }
 
     fn hold(&self, _bytes: u64) -> std::io::Result<()> {
-        // There is no reserve, so a full disk has no byte left. This is the harder case.
+        // There is no reserve, so a full disk has no free space at all. This is the harder case.
         Err(std::io::ErrorKind::Unsupported.into())
     }
 

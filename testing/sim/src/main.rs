@@ -1,6 +1,6 @@
 //! Command-line interface of the simulator.
-#![allow(clippy::print_stdout, reason = "printing is what a command does")]
-#![allow(clippy::print_stderr, reason = "so is saying what is wrong with it")]
+#![allow(clippy::print_stdout, reason = "a command prints its results")]
+#![allow(clippy::print_stderr, reason = "a command prints its errors")]
 
 use clap::{Args, Parser, Subcommand};
 use rdb_sim::bugs::Bug;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// As in the store; a seed takes a fifth less time.
+/// The server's allocator. It shortens a run by a fifth.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -300,7 +300,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
 const SEEDS_TO_SHRINK: usize = 3;
 const RUNS_TO_SHRINK: usize = 50;
 
-/// Minimizes the faults of a failing run and prints the rest. Returns whether all invariants held.
+/// Minimizes the faults of a failing run and prints those that remain. Returns whether all invariants held.
 fn print_minimized(failing: &RunOptions, runs: usize, size: &Size) -> std::io::Result<bool> {
     let smallest = shrink(failing, runs)?;
     let report = run(&smallest)?;

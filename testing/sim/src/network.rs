@@ -262,7 +262,7 @@ impl Network {
         let mut state = self.0.state.lock();
         let state = &mut *state;
         let weather = state.weather;
-        // Draw the same random numbers for every message, so that the fate of one does not affect the next.
+        // Draw the same random numbers for every message, so that the outcome of one does not affect the next.
         let (loss, overtakes, repeats) = (
             state.rng.random_range(0..1000),
             state.rng.random_range(0..1000),

@@ -51,11 +51,11 @@ pub struct Observer {
 /// Counts of what the observer checked. A run with no activity proves nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
-    /// Leaders of terms.
+    /// Terms whose leader was observed.
     pub leaders: usize,
     /// Committed entries.
     pub entries: usize,
-    /// Digests at an index.
+    /// Digests compared at an applied index.
     pub digests: usize,
     /// Snapshots that a follower reported as installed.
     pub snapshots: usize,

@@ -28,11 +28,11 @@ use tokio::sync::mpsc;
 
 /// A store of the simulated cluster.
 pub struct SimStore {
-    /// Its id.
+    /// The store's id.
     pub id: StoreId,
-    /// Its disk.
+    /// The store's disk.
     pub disk: Arc<Disk>,
-    /// Its machine's clock.
+    /// The clock of the store's machine.
     pub clock: Arc<MachineClock>,
     /// The contents of its config file.
     config: Arc<Mutex<Config>>,
@@ -82,7 +82,7 @@ impl SimStore {
         }
     }
 
-    /// Configures it to join through any of the stores 1 to `last`.
+    /// Configures the store to join through any of the stores 1 to `last`.
     pub fn joins(&self, last: u64, non_voting: bool, replace: Option<StoreId>) {
         let cluster = &mut self.config.lock().cluster;
         let others = (1..=last).filter(|id| *id != u64::from(self.id.get()));

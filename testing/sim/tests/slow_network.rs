@@ -1,5 +1,5 @@
 //! Tests clusters with default timers on slow and pausing networks, on simulated time.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
+#![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
 use bytes::Bytes;
 use futures::future::join_all;

@@ -1,5 +1,5 @@
 //! Regression tests for defects found by seed searches, each reduced to a minimal fault plan.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
+#![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
 use rdb_sim::plan::{Ask, Driving, Fault, Keep, Planned, Shape, Step};
 use rdb_sim::world::{Layout, Report, RunOptions, run};

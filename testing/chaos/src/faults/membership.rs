@@ -82,7 +82,7 @@ pub(super) struct Change {
 
 impl Change {
     pub(super) fn replace(rng: &mut Rng, longest: Duration) -> Change {
-        // The leaver is dead already.
+        // The leaving store is already down.
         Change::new(true, REPLACE, &VICTIMS[..3], rng, longest)
     }
 

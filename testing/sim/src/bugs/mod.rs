@@ -41,23 +41,23 @@ pub enum Bug {
     ReplaySkipped,
     /// The log is purged before its entries are applied durably.
     LogPurgedEarly,
-    /// A snapshot comes without the table of request ids.
+    /// A snapshot omits the table of request ids.
     RequestIdsNotInSnapshot,
     /// A snapshot lacks some records.
     SnapshotIncomplete,
     /// A follower acknowledges entries that it dropped.
     AcknowledgeWithoutStoring,
-    /// A vote is granted to anybody who asks.
+    /// Every vote request is granted.
     VoteAlwaysGranted,
     /// Entries from a deposed leader are accepted as the current leader's.
     OldTermAccepted,
     /// The leader counts entries as committed as soon as they are sent.
     CommittedTooEarly,
-    /// A forwarded write whose answer was lost is reported as never sent.
+    /// A forwarded write whose response was lost is reported as never sent.
     SentReportedAsUnsent,
     /// A forwarded write loses its request id.
     RequestIdDropped,
-    /// A wiped disk comes back under its old identity, and votes.
+    /// A store with a wiped disk rejoins under its old identity and votes.
     WipedDiskVotes,
     /// Recovery restores a region's old single-member configuration.
     StaleMembership,
@@ -117,19 +117,19 @@ pub enum Bug {
     JoinWithoutTombstones,
     /// The fence of a removal omits the writes that only the leaving store holds.
     DrainSkipped,
-    /// A store that was given up believes that it was drained, and exports nothing.
+    /// A store that was removed without draining is recorded as drained, so it exports no writes.
     AbandonedCountsAsDrained,
-    /// A running store is not told of its removal.
+    /// A running store is not notified of its removal.
     RemovalNotAnnounced,
 }
 
 impl Bug {
-    /// Whether only a run with bank transfers can trigger it.
+    /// Whether the bug needs a run with bank transfers.
     pub fn is_about_transactions(self) -> bool {
         (Bug::TxnComparesDropped..=Bug::TxnAppliedTwice).contains(&self)
     }
 
-    /// Whether only a run with membership changes can trigger it.
+    /// Whether the bug needs a run with membership changes.
     pub fn is_about_members(self) -> bool {
         self >= Bug::PromotedEarly
     }

@@ -40,7 +40,7 @@ impl Committed {
         of_region.last().map(|((_, index), _)| *index)
     }
 
-    /// Entries seen.
+    /// The number of entries recorded.
     pub fn count(&self) -> usize {
         self.0.len()
     }

@@ -42,7 +42,7 @@ impl Entries {
         ))
     }
 
-    /// Entries seen.
+    /// The number of entries recorded.
     pub fn count(&self) -> usize {
         self.0.len()
     }

@@ -135,7 +135,7 @@ impl Writes {
         self.set_aside.insert((at, stamp));
     }
 
-    /// A write is quarantined, or only a removed store holds it. Only the last such write of a key may be listed, so the
+    /// Records that a write is quarantined or only on a removed store. Only a key's last such write may be listed, so the
     /// older ones that it replaced may be gone too.
     pub fn left_out(&mut self, at: &At, stamp: Timestamp) {
         let older = self.of.get(at).into_iter().flatten().filter_map(Write::stamp);

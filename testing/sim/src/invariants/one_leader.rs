@@ -23,7 +23,7 @@ impl Leaders {
         Err(format!("stores {known} and {store} both lead term {term} of region {region}"))
     }
 
-    /// Leaders seen so far, in all terms of all regions.
+    /// The number of leaders recorded, over all terms and regions.
     pub fn count(&self) -> usize {
         self.0.len()
     }

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 pub enum Change {
     /// A new store joins.
     Join {
-        /// Whether it does not vote.
+        /// Whether the store joins as a non-voter.
         non_voting: bool,
     },
     /// A store is removed.

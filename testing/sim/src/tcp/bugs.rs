@@ -34,7 +34,7 @@ pub struct Watched {
     inner: SharedTransport,
     observer: Observer,
     bug: Option<Bug>,
-    /// An answer that waits to be exchanged with another one of its kind.
+    /// A response that waits to be swapped with another of the same type.
     held: Arc<Mutex<Option<Held>>>,
 }
 
@@ -44,7 +44,7 @@ struct Held {
 }
 
 impl Watched {
-    /// Around the transport of `me`.
+    /// Wraps the transport of store `me`.
     pub fn new(
         me: StoreId,
         inner: SharedTransport,
@@ -76,7 +76,7 @@ impl Transport for Watched {
     }
 }
 
-/// Gives an answer away and gets another one of the same kind, when there is one soon.
+/// Swaps a response with another of the same type, if one arrives soon.
 async fn exchange(
     held: &Mutex<Option<Held>>,
     answer: peer_response::Body,

@@ -46,9 +46,9 @@ pub struct Common {
 
 /// A store of the simulated cluster.
 pub struct Host {
-    /// Its id.
+    /// The store's id.
     pub id: StoreId,
-    /// Its disk.
+    /// The store's disk.
     pub disk: Arc<Disk>,
     common: Common,
     engine: Arc<dyn rdb_storage::Engine>,

@@ -71,7 +71,7 @@ impl World {
             }
             Fault::Repair(id) => self.repair(*id).await,
             Fault::ClockJump(id, by_ms) => {
-                // A smaller jump holds no stream. The threshold is twice the allowed skew.
+                // A smaller jump does not make replicas hold back this store's writes. The threshold is twice the allowed skew.
                 if by_ms.unsigned_abs() > 1_000 {
                     self.skewed.insert(*id);
                 }
@@ -127,7 +127,7 @@ impl World {
             }
             Ask::Cancel => set.cancel = true,
         }
-        // The planted bug allows an exclusion that the ledger is not told about.
+        // The planted bug allows an exclusion that the ledger does not record.
         if set.mode == wire(Mode::Strong) && self.bugs.leaves_out_unasked() {
             let other = self.ids.iter().find(|other| **other != id);
             set.accept_missing.extend(other.map(|other| u32::from(other.get())));

@@ -1,4 +1,4 @@
-//! Plays the operator in a run with membership changes, and checks their outcome.
+//! Simulates the operator in a run with membership changes, and checks their outcome.
 
 use super::{OBSERVE_INTERVAL, World};
 use crate::invariants::{kept, members};
@@ -157,7 +157,7 @@ impl World {
     pub(super) async fn settle_members(&mut self) {
         let give_up = Instant::now() + Duration::from_millis(members::WITHIN_MS);
         let mut settled_since = Instant::now();
-        // A request that was in flight at the healing may still take effect.
+        // A request that was in flight when the faults healed may still take effect.
         while settled_since.elapsed() < Duration::from_secs(3) {
             match self.unsettled_member() {
                 Some((invariant, why)) if Instant::now() >= give_up => {
