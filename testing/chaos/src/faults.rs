@@ -77,7 +77,7 @@ pub trait Fault {
     /// Injects the fault.
     fn inject<'a>(&'a mut self, ctx: &'a mut Context<'_>) -> Step<'a, Injected>;
     /// Runs fault-specific checks while it lasts. Returns a line for the report, or an empty string.
-    fn watch<'a>(&'a mut self, _site: &'a mut Context<'_>) -> Step<'a, String> {
+    fn watch<'a>(&'a mut self, _ctx: &'a mut Context<'_>) -> Step<'a, String> {
         Box::pin(async { Ok(String::new()) })
     }
     /// Removes the fault. The runner then waits for the stores.

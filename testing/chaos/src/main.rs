@@ -213,7 +213,7 @@ async fn controls(seed: u64, etcd_if_installed: bool, on: On) -> Result<bool, Er
     let mut held = true;
     println!("a healthy etcd of three nodes must pass");
     match control::healthy_etcd(seed).await {
-        Ok(Some(told)) => println!("passed: {told}"),
+        Ok(Some(summary)) => println!("passed: {summary}"),
         Ok(None) => {
             let why =
                 "etcd is not on the PATH (Debian: etcd-server; scripts/chaos-setup.sh installs it)";
@@ -231,7 +231,7 @@ async fn controls(seed: u64, etcd_if_installed: bool, on: On) -> Result<bool, Er
     }
     println!("FlareDB through clients that treat stale reads as linearizable must be caught");
     let mut report = |outcome: Result<String, Error>| match outcome {
-        Ok(told) => println!("caught: {told}"),
+        Ok(summary) => println!("caught: {summary}"),
         Err(error) => {
             held = false;
             eprintln!("rdb-chaos: control FAILED: {error}");

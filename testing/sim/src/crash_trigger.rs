@@ -36,7 +36,7 @@ impl CrashTrigger {
     }
 
     /// Cancels all pending crashes.
-    pub fn lower(&self) {
+    pub fn cancel_all(&self) {
         self.at.lock().clear();
         self.steps.lock().clear();
     }
@@ -68,14 +68,15 @@ impl Tap for CrashTrigger {
         None
     }
 
-    fn answer(&self, letter: &Envelope, answer: &mut Answer) {
+    fn answer(&self, envelope: &Envelope, answer: &mut Answer) {
         let Ok(peer_response::Body::Vote(reply)) = answer else {
             return;
         };
-        if !reply.granted || !matches!(letter.body, rdb_proto::raft::peer_request::Body::Vote(_)) {
+        if !reply.granted || !matches!(envelope.body, rdb_proto::raft::peer_request::Body::Vote(_))
+        {
             return;
         }
-        let voter = letter.to;
+        let voter = envelope.to;
         let mut at = self.at.lock();
         match at.get_mut(&voter) {
             None => return,

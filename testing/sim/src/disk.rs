@@ -100,7 +100,7 @@ impl Disk {
     }
 
     /// Changes the disk's settings.
-    pub fn order(&self, change: impl FnOnce(&mut DiskSettings)) {
+    pub fn configure(&self, change: impl FnOnce(&mut DiskSettings)) {
         change(&mut self.disk_settings.lock());
     }
 

@@ -78,7 +78,7 @@ impl EventualObserver {
     }
 
     /// Returns counts of what has been checked.
-    pub fn looked(&self) -> EventualCoverage {
+    pub fn coverage(&self) -> EventualCoverage {
         let seen = self.seen.lock();
         EventualCoverage {
             entries: seen.entries.count(),
@@ -96,15 +96,15 @@ impl EventualObserver {
     }
 
     /// Checks a store's durable state. `sane` means that a majority of the clocks was never wrong.
-    pub fn look(&self, store: StoreId, process: &Process, sane: bool) {
+    pub fn observe(&self, store: StoreId, process: &Process, sane: bool) {
         let Some(disk) = self.durable(store) else {
             return;
         };
         for peer in process.core.manager().data_peers() {
             // During a snapshot resync some rows are the source's. Nothing relies on them, because a restart would
             // finish the resync first.
-            let copying = disk.get(Family::Region, &store_keys::installing(peer.id()));
-            if matches!(copying, Ok(Some(_))) {
+            let resyncing = disk.get(Family::Region, &store_keys::installing(peer.id()));
+            if matches!(resyncing, Ok(Some(_))) {
                 continue;
             }
             for namespace in eventual_of(&peer) {
@@ -340,8 +340,8 @@ impl EventualObserver {
         Ok(rows)
     }
 
-    fn sent(&self, letter: &Envelope, push: &raft::PushOrigins) {
-        let Some(disk) = self.durable(letter.from) else {
+    fn sent(&self, envelope: &Envelope, push: &raft::PushOrigins) {
+        let Some(disk) = self.durable(envelope.from) else {
             return;
         };
         let mut seen = self.seen.lock();
@@ -350,8 +350,8 @@ impl EventualObserver {
                 continue;
             };
             let namespace = NamespaceId(run.namespace_id);
-            let place = (letter.region, namespace);
-            let Some(state) = self.synced(letter.from, place, disk.as_ref()) else {
+            let place = (envelope.region, namespace);
+            let Some(state) = self.synced(envelope.from, place, disk.as_ref()) else {
                 continue;
             };
             // The run was built before a seal and sent after it. It belongs to the old epoch, so the receiver rejects
@@ -359,16 +359,16 @@ impl EventualObserver {
             if run.epoch <= state.last_seal.0 {
                 continue;
             }
-            let log = (letter.region, namespace, origin, state.last_seal.0);
+            let log = (envelope.region, namespace, origin, state.last_seal.0);
             for bytes in &run.entries {
                 let Ok(entry) = decode(bytes) else { continue };
-                let place = format!("as store {} sends it", letter.from);
+                let place = format!("as store {} sends it", envelope.from);
                 let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(bytes), &place);
                 self.findings.check(entries_fixed::NAME, verdict);
                 let is_truncated = entry.sequence <= state.truncated.get(origin);
                 let on_disk = is_truncated || state.vector.get(origin) >= entry.sequence;
-                let place = (letter.region, namespace, origin);
-                let verdict = synced_first::entry(letter.from, place, entry.sequence, on_disk);
+                let place = (envelope.region, namespace, origin);
+                let verdict = synced_first::entry(envelope.from, place, entry.sequence, on_disk);
                 self.findings.check(synced_first::NAME, verdict);
             }
         }
@@ -393,12 +393,12 @@ impl EventualObserver {
         (state.last_seal == written.last_seal).then_some(state)
     }
 
-    fn reported(&self, letter: &Envelope, namespace: u32, reported: &[raft::VectorPart]) {
-        let (store, namespace) = (letter.to, NamespaceId(namespace));
+    fn reported(&self, envelope: &Envelope, namespace: u32, reported: &[raft::VectorPart]) {
+        let (store, namespace) = (envelope.to, NamespaceId(namespace));
         let (Some(disk), Some(reported)) = (self.durable(store), vector(reported)) else {
             return;
         };
-        let place = (letter.region, namespace);
+        let place = (envelope.region, namespace);
         if let Some(state) = self.synced(store, place, disk.as_ref()) {
             let verdict = synced_first::vector(store, place, &reported, &state.vector);
             self.findings.check(synced_first::NAME, verdict);
@@ -406,12 +406,13 @@ impl EventualObserver {
     }
 
     /// Checks that a store that answers a seal request has synced the record that it stopped accepting writes.
-    fn check_seal_synced(&self, letter: &Envelope, namespace: u32, epoch: u64) {
-        let (Some(durable), Some(written)) = (self.durable(letter.to), self.disks.get(&letter.to))
+    fn check_seal_synced(&self, envelope: &Envelope, namespace: u32, epoch: u64) {
+        let (Some(durable), Some(written)) =
+            (self.durable(envelope.to), self.disks.get(&envelope.to))
         else {
             return;
         };
-        let key = region_namespace(letter.region, NamespaceId(namespace));
+        let key = region_namespace(envelope.region, NamespaceId(namespace));
         let row = |disk: &dyn View| {
             let row = disk.get(Family::Region, &key).ok()??;
             raft::RegionNamespaceRow::decode(row).ok()
@@ -421,17 +422,17 @@ impl EventualObserver {
             return;
         }
         let durable = row(durable.as_ref()).map_or(0, |row| row.epoch);
-        let verdict = synced_first::epoch(letter.to, letter.region, epoch, durable);
+        let verdict = synced_first::epoch(envelope.to, envelope.region, epoch, durable);
         self.findings.check(synced_first::NAME, verdict);
     }
 
-    fn copied(&self, letter: &Envelope, namespace: u32, reply: &raft::CompareRangeReply) {
-        self.reported(letter, namespace, &reply.vector);
-        let Some(disk) = self.durable(letter.to) else {
+    fn copied(&self, envelope: &Envelope, namespace: u32, reply: &raft::CompareRangeReply) {
+        self.reported(envelope, namespace, &reply.vector);
+        let Some(disk) = self.durable(envelope.to) else {
             return;
         };
-        let place = (letter.region, NamespaceId(namespace));
-        if self.synced(letter.to, place, disk.as_ref()).is_none() {
+        let place = (envelope.region, NamespaceId(namespace));
+        if self.synced(envelope.to, place, disk.as_ref()).is_none() {
             return;
         }
         for stored in &reply.records {
@@ -446,7 +447,7 @@ impl EventualObserver {
             if newest.is_none_or(|newest| newest.stamp < record.stamp) && !dead {
                 let why = format!(
                     "store {} sent an unsynced record of namespace {namespace} during anti-entropy",
-                    letter.to
+                    envelope.to
                 );
                 self.findings.report(synced_first::NAME, why);
             }
@@ -482,9 +483,9 @@ fn different(
 
 impl Tap for EventualObserver {
     // Check on send, not on arrival: a sync is faster than the network.
-    fn leaves(&self, letter: &Envelope) {
-        if let peer_request::Body::PushOrigins(push) = &letter.body {
-            self.sent(letter, push);
+    fn leaves(&self, envelope: &Envelope) {
+        if let peer_request::Body::PushOrigins(push) = &envelope.body {
+            self.sent(envelope, push);
         }
     }
 
@@ -492,16 +493,16 @@ impl Tap for EventualObserver {
         None
     }
 
-    fn answer(&self, letter: &Envelope, answer: &mut Answer) {
+    fn answer(&self, envelope: &Envelope, answer: &mut Answer) {
         match answer {
             Ok(peer_response::Body::PushOrigins(reply)) => {
                 for part in &reply.vectors {
-                    self.reported(letter, part.namespace_id, &part.vector);
+                    self.reported(envelope, part.namespace_id, &part.vector);
                 }
             }
             Ok(peer_response::Body::Reports(reply)) => {
                 for report in &reply.reports {
-                    self.reported(letter, report.namespace_id, &report.vector);
+                    self.reported(envelope, report.namespace_id, &report.vector);
                     let (Some(vector), Some(digest)) =
                         (vector(&report.vector), Digest::from_bytes(&report.digest))
                     else {
@@ -511,26 +512,26 @@ impl Tap for EventualObserver {
                         continue;
                     }
                     let namespace = NamespaceId(report.namespace_id);
-                    let place = (letter.region, namespace, report.epoch);
+                    let place = (envelope.region, namespace, report.epoch);
                     let verdict = self.seen.lock().reported.seen(
                         place,
                         &vector,
                         report.expired_through_ms,
                         digest,
-                        letter.to,
+                        envelope.to,
                     );
                     self.findings.check(convergence::NAME, verdict);
                 }
             }
             Ok(peer_response::Body::Sealing(reply)) => {
-                if let peer_request::Body::AskSealing(request) = &letter.body {
-                    self.reported(letter, request.namespace_id, &reply.vector);
-                    self.check_seal_synced(letter, request.namespace_id, reply.epoch);
+                if let peer_request::Body::AskSealing(request) = &envelope.body {
+                    self.reported(envelope, request.namespace_id, &reply.vector);
+                    self.check_seal_synced(envelope, request.namespace_id, reply.epoch);
                 }
             }
             Ok(peer_response::Body::CompareRange(reply)) => {
-                if let peer_request::Body::CompareRange(request) = &letter.body {
-                    self.copied(letter, request.namespace_id, reply);
+                if let peer_request::Body::CompareRange(request) = &envelope.body {
+                    self.copied(envelope, request.namespace_id, reply);
                 }
             }
             _ => {}

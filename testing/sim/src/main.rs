@@ -340,7 +340,7 @@ fn tonic(seeds: u64, base: &tcp::Options) -> bool {
             report.tally.acknowledged,
             report.tally.unknown,
             report.tally.read,
-            report.looked.entries,
+            report.coverage.entries,
             report.simulated_ms as f64 / 1_000.0 / began.elapsed().as_secs_f64().max(0.001),
             report.trace.0,
             report.trace.1
@@ -571,7 +571,7 @@ fn print(report: &Report, took: Duration) {
     );
     println!(
         "checked: {} leader terms, {} committed entries, {} digests",
-        report.looked.leaders, report.looked.entries, report.looked.digests
+        report.coverage.leaders, report.coverage.entries, report.coverage.digests
     );
     let eventual = &report.eventual;
     println!(

@@ -68,7 +68,7 @@ impl Observer {
     }
 
     /// Returns counts of what has been checked.
-    pub fn looked(&self) -> Coverage {
+    pub fn coverage(&self) -> Coverage {
         let seen = self.seen.lock();
         Coverage {
             leaders: seen.leaders.count(),
@@ -103,7 +103,7 @@ impl Observer {
     }
 
     /// Checks a running store. `disk` includes its unsynced writes.
-    pub fn look(&self, store: StoreId, core: &StoreCore, disk: &dyn View) {
+    pub fn observe(&self, store: StoreId, core: &StoreCore, disk: &dyn View) {
         let verdict = nothing_to_repair::check(store, core.metrics().repairs());
         self.findings.check(nothing_to_repair::NAME, verdict);
         for peer in core.manager().peers() {
@@ -251,11 +251,11 @@ fn count(
 }
 
 impl Tap for Observer {
-    fn request(&self, letter: &mut Envelope) -> Option<Answer> {
-        if let peer_request::Body::Append(append) = &letter.body
+    fn request(&self, envelope: &mut Envelope) -> Option<Answer> {
+        if let peer_request::Body::Append(append) = &envelope.body
             && let Some(vote) = &append.vote
         {
-            let verdict = self.seen.lock().leaders.seen(letter.region, vote.term, letter.from);
+            let verdict = self.seen.lock().leaders.seen(envelope.region, vote.term, envelope.from);
             self.findings.check(one_leader::NAME, verdict);
         }
         None

@@ -56,7 +56,7 @@ pub fn search(
         let changes = report.switches.opened + report.switches.sealed;
         searched.switches += changes / Layout::of(report.seed).regions();
         searched.aborted += report.switches.aborted;
-        searched.snapshots += report.looked.snapshots;
+        searched.snapshots += report.coverage.snapshots;
         let members = [report.members.0, report.members.1, report.switches.fenced];
         searched.members = std::array::from_fn(|at| searched.members[at] + members[at]);
         let proceed = each(&report);

@@ -233,7 +233,7 @@ impl SimStore {
             self.id, keep
         ));
         self.disk.engine.crash(keep);
-        self.disk.order(|orders| orders.stop_at = None);
+        self.disk.configure(|settings| settings.stop_at = None);
         keep
     }
 }

@@ -86,7 +86,7 @@ impl SwitchObserver {
     }
 
     /// Records the descriptors of a store's regions.
-    pub fn look(&self, process: &Process) {
+    pub fn observe(&self, process: &Process) {
         let mut seen = self.seen.lock();
         for peer in process.core.manager().data_peers() {
             let regions = &mut seen.regions;

@@ -93,7 +93,7 @@ pub struct Report {
     /// Counts of client outcomes.
     pub tally: Tally,
     /// Counts of what the observer checked.
-    pub looked: Coverage,
+    pub coverage: Coverage,
 }
 
 /// Runs one simulation.
@@ -119,7 +119,7 @@ pub fn run(options: &Options) -> Report {
         simulated_ms: trace.now_ms(),
         restarts,
         tally: ledger.tally(),
-        looked: observer.looked(),
+        coverage: observer.coverage(),
     }
 }
 
@@ -190,7 +190,7 @@ impl World {
             {
                 let fault = &planned.fault;
                 self.common.trace.note(format_args!("fault {number}: {fault:?}"));
-                self.inflict(&mut sim, fault, now_ms);
+                self.inject(&mut sim, fault, now_ms);
             }
             if now_ms >= until_ms && !healed {
                 healed = true;
@@ -302,7 +302,7 @@ impl World {
         Dialer { trace: self.common.trace.clone() }
     }
 
-    fn inflict(&mut self, sim: &mut Sim, fault: &Fault, now_ms: u64) {
+    fn inject(&mut self, sim: &mut Sim, fault: &Fault, now_ms: u64) {
         match fault {
             Fault::Partition(links) => {
                 links.iter().for_each(|(a, b)| sim.partition(a.as_str(), b.as_str()))

@@ -105,7 +105,7 @@ impl VoteObserver {
     }
 
     /// Checks a store's cluster tables for a new switch attempt.
-    pub fn look(&self, core: &StoreCore) {
+    pub fn observe(&self, core: &StoreCore) {
         let tables = core.namespaces().tables();
         let Some(row) = tables.namespace(SWITCHED) else {
             return;

@@ -140,7 +140,7 @@ pub struct Report {
     /// Counts of client outcomes.
     pub tally: Tally,
     /// Counts of the Raft state that was checked.
-    pub looked: Coverage,
+    pub coverage: Coverage,
     /// Counts of what was checked in eventual namespaces.
     pub eventual: EventualCoverage,
     /// Counts of what was checked in switches.
@@ -180,13 +180,13 @@ struct World {
     ids: Vec<StoreId>,
     stores: BTreeMap<StoreId, SimStore>,
     network: Network,
-    door: ClientNetwork,
+    client_net: ClientNetwork,
     bugs: Bugs,
-    aim: Arc<CrashTrigger>,
+    crash_trigger: Arc<CrashTrigger>,
     observer: Observer,
     eventual: EventualObserver,
     switches: SwitchObserver,
-    ballot: VoteObserver,
+    vote_observer: VoteObserver,
     ledger: Ledger,
     eventual_ledger: EventualLedger,
     switched_ledger: SwitchedLedger,
@@ -218,8 +218,8 @@ impl World {
         let findings = Findings::default();
         let observer = Observer::new(findings.clone(), trace.clone());
         let bugs = Bugs::new(options.bug);
-        let door = ClientNetwork::new(seed ^ 0xd00);
-        let aim = Arc::new(CrashTrigger::new(door.clone()));
+        let client_net = ClientNetwork::new(seed ^ 0xd00);
+        let crash_trigger = Arc::new(CrashTrigger::new(client_net.clone()));
         let peers: BTreeMap<u16, String> =
             ids.iter().map(|id| (id.get(), format!("store-{id}"))).collect();
         let (ended_tx, ended_rx) = mpsc::channel(64);
@@ -239,23 +239,23 @@ impl World {
         let mut taps: Vec<Arc<dyn Tap>> =
             vec![Arc::new(observer.clone()), Arc::new(eventual.clone())];
         taps.extend(bugs.taps());
-        taps.push(aim.clone());
+        taps.push(crash_trigger.clone());
         let network = Network::new(seed ^ 0x2e7, trace.clone(), taps);
         let mut operator = members::Operator::default();
         operator.spares.extend(all[ids.len()..].iter().rev().filter_map(|id| stores.remove(id)));
-        door.set_stores(ids.clone());
+        client_net.set_stores(ids.clone());
         World {
             operator,
             options: options.clone(),
             stores,
             network,
-            door,
+            client_net,
             bugs,
             observer,
             eventual,
-            aim: aim.clone(),
-            switches: SwitchObserver::new(findings.clone(), trace.clone(), aim.clone()),
-            ballot: VoteObserver::new(findings.clone(), trace.clone(), &ids),
+            crash_trigger: crash_trigger.clone(),
+            switches: SwitchObserver::new(findings.clone(), trace.clone(), crash_trigger.clone()),
+            vote_observer: VoteObserver::new(findings.clone(), trace.clone(), &ids),
             ledger: Ledger::new(findings.clone(), trace.clone()),
             eventual_ledger: EventualLedger::new(findings.clone(), trace.clone()),
             switched_ledger: SwitchedLedger::new(findings.clone(), trace.clone()),
@@ -292,7 +292,7 @@ impl World {
         let mut clients = self.spawn_clients(until_ms);
         for (number, planned) in plan.iter().enumerate() {
             let at = self.began + Duration::from_millis(planned.at_ms);
-            self.live(at, Findings::any).await;
+            self.advance(at, Findings::any).await;
             if self.findings.any() {
                 break;
             }
@@ -303,10 +303,10 @@ impl World {
                 };
                 let fault = planned.fault.for_stores(at);
                 self.trace.note(format_args!("fault {number}: {fault:?}"));
-                self.inflict(&fault).await;
+                self.inject(&fault).await;
             }
         }
-        self.live(until, Findings::any).await;
+        self.advance(until, Findings::any).await;
         // Skip the final checks after a violation. They would add no information.
         let eventual = if self.findings.any() {
             EventualCoverage::default()
@@ -317,7 +317,7 @@ impl World {
         network.abort();
         // Break the reference cycle (network, tap, stores, network), or every run would leak its memory.
         for id in &self.ids {
-            self.door.close(*id);
+            self.client_net.close(*id);
             self.network.unplug(*id);
         }
         self.stores.clear();
@@ -331,10 +331,10 @@ impl World {
             restarts: self.restarts,
             members: (self.ids.len() as u64 + departed - self.options.stores, departed),
             tally: self.ledger.tally(),
-            looked: self.observer.looked(),
+            coverage: self.observer.coverage(),
             eventual,
             switches: self.switches.switches(),
-            voted: self.ballot.voted(),
+            voted: self.vote_observer.voted(),
             switched_acknowledged: self.switched_ledger.acknowledged(),
             switched_regions: self.switched_ledger.with(|acked, _, _| {
                 let regions: BTreeSet<_> = acked.iter().map(|write| write.region).collect();
@@ -348,7 +348,7 @@ impl World {
     fn spawn_clients(&self, until_ms: u64) -> JoinSet<()> {
         let RunOptions { seed, clients: count, rate, .. } = self.options;
         let (findings, trace) = (self.findings.clone(), self.trace.clone());
-        let env = Environment { seed, until_ms, net: self.door.clone(), findings, trace };
+        let env = Environment { seed, until_ms, net: self.client_net.clone(), findings, trace };
         let clients = |profile: &'static Profile, (count, rate): (u64, u64)| {
             let env = &env;
             (0..count).map(move |number| env.client(profile, number, pace(count, rate)))
@@ -381,12 +381,12 @@ impl World {
 
     /// Advances time, regardless of violations.
     async fn advance_until(&mut self, until: Instant) {
-        self.live(until, |_| false).await;
+        self.advance(until, |_| false).await;
     }
 
     /// Advances time until `until` or until `enough` holds. Meanwhile it restarts stores that are due, cleans up those
     /// that stopped, and runs the observers.
-    async fn live(&mut self, until: Instant, enough: impl Fn(&Findings) -> bool) {
+    async fn advance(&mut self, until: Instant, enough: impl Fn(&Findings) -> bool) {
         let mut next_check = Instant::now();
         loop {
             let now = Instant::now();
@@ -394,7 +394,7 @@ impl World {
                 return;
             }
             if now >= next_check {
-                self.look();
+                self.observe();
                 if self.options.members {
                     self.check_members();
                 }
@@ -438,7 +438,7 @@ impl World {
         false
     }
 
-    fn look(&self) {
+    fn observe(&self) {
         for (id, store) in &self.stores {
             if let Some(process) = store.process() {
                 self.observer.clock(*id, &process.core, self.trace.now_ms());
@@ -450,10 +450,10 @@ impl World {
             if let Some(process) = store.process()
                 && !self.damaged.contains(id)
             {
-                self.observer.look(*id, &process.core, store.disk.engine.as_ref());
-                self.eventual.look(*id, process, self.far_ahead.len() < 2);
-                self.switches.look(process);
-                self.ballot.look(&process.core);
+                self.observer.observe(*id, &process.core, store.disk.engine.as_ref());
+                self.eventual.observe(*id, process, self.far_ahead.len() < 2);
+                self.switches.observe(process);
+                self.vote_observer.observe(&process.core);
             }
         }
     }
@@ -469,7 +469,7 @@ impl World {
         match store.start(&self.network, &self.bugs, &self.switches, &self.trace, &self.ended_tx) {
             Ok(()) => {
                 if let Some(process) = store.process() {
-                    self.door.open(id, process.clone());
+                    self.client_net.open(id, process.clone());
                 }
             }
             Err(error) => {
@@ -493,7 +493,7 @@ impl World {
     }
 
     async fn crash(&mut self, id: StoreId, keep: Keep, down: Duration) {
-        self.door.close(id);
+        self.client_net.close(id);
         let Some(store) = self.stores.get_mut(&id) else {
             return;
         };

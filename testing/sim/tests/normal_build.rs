@@ -91,5 +91,5 @@ fn shipped_code_has_no_name_of_a_planted_bug() {
             assert!(!text.contains(name), "{} names {name}", path.display());
         }
     }
-    assert!(read > 100, "only {read} files were looked at");
+    assert!(read > 100, "only {read} files were read");
 }

@@ -19,9 +19,9 @@ fn assert_invariants_held(report: &Report) {
     // A run in which nothing happened proves nothing.
     assert!(report.tally.acknowledged > 100, "{:?}", report.tally);
     assert!(report.tally.read > 100, "{:?}", report.tally);
-    assert!(report.looked.leaders >= 3, "{:?}", report.looked);
-    assert!(report.looked.entries > 100, "{:?}", report.looked);
-    assert!(report.looked.digests > 100, "{:?}", report.looked);
+    assert!(report.coverage.leaders >= 3, "{:?}", report.coverage);
+    assert!(report.coverage.entries > 100, "{:?}", report.coverage);
+    assert!(report.coverage.digests > 100, "{:?}", report.coverage);
     assert!(report.eventual.acknowledged > 100, "{:?}", report.eventual);
     assert!(report.eventual.entries > 100, "{:?}", report.eventual);
     assert!(report.eventual.digests > 20, "{:?}", report.eventual);

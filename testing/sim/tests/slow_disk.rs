@@ -120,7 +120,7 @@ async fn written_not_synced(store: &SimStore, key: &str) {
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_push_is_acknowledged_after_the_sync() {
     let (store, now) = serving(1).await;
-    store.disk.order(|orders| orders.sync_us = SLOW_US);
+    store.disk.configure(|settings| settings.sync_us = SLOW_US);
     let first = push(&store, now, 1);
     written_not_synced(&store, "pushed").await;
     assert_eq!(push(&store, now, 1).await.unwrap(), 1);
@@ -131,7 +131,7 @@ async fn a_duplicate_push_is_acknowledged_after_the_sync() {
 #[tokio::test(start_paused = true)]
 async fn a_repeated_write_is_not_acknowledged_before_the_first_is_synced() {
     let (store, _) = serving(2).await;
-    store.disk.order(|orders| orders.sync_us = SLOW_US);
+    store.disk.configure(|settings| settings.sync_us = SLOW_US);
     let first = put(&store, "twice");
     written_not_synced(&store, "twice").await;
     let repeated = put(&store, "twice").await.unwrap();
@@ -147,7 +147,7 @@ async fn a_watch_delivers_a_write_only_after_its_sync() {
     let api = &store.process().unwrap().api;
     let mut watch = api.watch(&context, request).await.unwrap();
     watch.next().await.unwrap().unwrap();
-    store.disk.order(|orders| orders.sync_us = SLOW_US);
+    store.disk.configure(|settings| settings.sync_us = SLOW_US);
     let (own, pushed) = (put(&store, "own"), push(&store, now, 1));
     let mut delivered = Vec::new();
     for _ in 0..10 {

@@ -150,7 +150,7 @@ async fn a_distant_cluster_keeps_its_leaders_and_fails_no_request() {
     for (size, round_trip_ms) in [(3, 70), (3, 200), (5, 200)] {
         let cluster = Cluster::start(round_trip_ms, size, round_trip_ms).await;
         for store in &cluster.stores {
-            store.disk.order(|orders| orders.sync_us = 20_000);
+            store.disk.configure(|settings| settings.sync_us = 20_000);
         }
         let terms = cluster.terms();
         cluster.work(5).await;

@@ -62,7 +62,7 @@ fn snapshot_lost_in_a_partition_is_resent() {
             (27_000, Fault::Cuts(Shape::Whole, BTreeSet::new())),
         ],
     );
-    assert!(report.looked.snapshots > 0);
+    assert!(report.coverage.snapshots > 0);
 }
 
 /// A push arrived while a snapshot was written but not yet synced, and the response carried the snapshot's vector. The
@@ -72,7 +72,7 @@ fn push_during_a_snapshot_acknowledges_nothing_unsynced() {
     let options = RunOptions { fault_s: 15, ..RunOptions::new(3839) };
     let report = run(&options).unwrap();
     assert!(report.violations.is_empty(), "{:?}", report.violations);
-    assert!(report.looked.snapshots > 0);
+    assert!(report.coverage.snapshots > 0);
 }
 
 /// Under any partition in which some store reaches a majority in both directions, a stable leader is elected within ten
@@ -80,7 +80,7 @@ fn push_during_a_snapshot_acknowledges_nothing_unsynced() {
 #[test]
 fn a_leader_is_found_and_kept_under_every_partition() {
     let all = [1, 2, 3];
-    let mut standing = Vec::new();
+    let mut stalled = Vec::new();
     let others = |one: u64| all.into_iter().filter(move |other| *other != one);
     for one in all {
         let both: BTreeSet<_> = others(one)
@@ -112,13 +112,13 @@ fn a_leader_is_found_and_kept_under_every_partition() {
             // Clients of a store whose messages are dropped wait for their deadlines, so single seconds may have no
             // writes.
             let written: Vec<u64> = report.tally.by_second.range(15..22).map(|(_, n)| *n).collect();
-            println!("{name}: {written:?}, {} leaders", report.looked.leaders);
+            println!("{name}: {written:?}, {} leaders", report.coverage.leaders);
             if written.len() < 3 {
-                standing.push(name);
+                stalled.push(name);
             }
         }
     }
-    assert!(standing.is_empty(), "nothing goes on under {standing:?}");
+    assert!(stalled.is_empty(), "no progress under {stalled:?}");
 }
 
 /// An isolated store keeps accepting eventual writes, and the replicas converge soon after the partition heals. This

@@ -17,7 +17,7 @@ fn assert_invariants_held(report: &Report) {
     // A run in which nothing happened proves nothing.
     assert!(report.tally.acknowledged > 100, "{:?}", report.tally);
     assert!(report.tally.read > 100, "{:?}", report.tally);
-    assert!(report.looked.leaders >= 2 && report.looked.entries > 100);
+    assert!(report.coverage.leaders >= 2 && report.coverage.entries > 100);
     assert!(!report.plan.is_empty());
 }
 

@@ -9,7 +9,7 @@ use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View, WriteBatch};
 use rdb_types::StoreId;
 
 /// Corrupts a disk after a crash. `next` is the first batch that the crash lost.
-pub(super) fn spoil(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<&WriteBatch>) {
+pub(super) fn corrupt(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Option<&WriteBatch>) {
     let mut batch = WriteBatch::new();
     match bug {
         Bug::TornBatch => {

@@ -181,7 +181,7 @@ impl Bugs {
     pub fn crashed(&self, store: StoreId, disk: &MemoryEngine, kept: usize) {
         let unsynced = self.unsynced.lock().remove(&store).unwrap_or_default();
         if let Some(bug) = self.bug {
-            crash::spoil(bug, store, disk, unsynced.get(kept));
+            crash::corrupt(bug, store, disk, unsynced.get(kept));
         }
     }
 }

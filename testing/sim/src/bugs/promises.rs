@@ -54,10 +54,10 @@ impl Promises {
     }
 
     /// Alters a request, or answers it in place of the receiver.
-    pub(super) fn request(&self, bug: Bug, letter: &mut Envelope) -> Option<Answer> {
-        let (region, from, to) = (letter.region, letter.from, letter.to);
+    pub(super) fn request(&self, bug: Bug, envelope: &mut Envelope) -> Option<Answer> {
+        let (region, from, to) = (envelope.region, envelope.from, envelope.to);
         let mut heard = self.heard.lock();
-        match &mut letter.body {
+        match &mut envelope.body {
             peer_request::Body::AskSealing(ask) if ask.promise => {
                 let seal = (region, ask.namespace_id, ask.epoch);
                 heard.asked.insert((seal, to), ask.fence.clone());
@@ -95,14 +95,14 @@ impl Promises {
     }
 
     /// Alters a response.
-    pub(super) fn answer(&self, bug: Bug, letter: &Envelope, answer: &mut Answer) {
-        let peer_request::Body::AskSealing(ask) = &letter.body else {
+    pub(super) fn answer(&self, bug: Bug, envelope: &Envelope, answer: &mut Answer) {
+        let peer_request::Body::AskSealing(ask) = &envelope.body else {
             return;
         };
         let Ok(peer_response::Body::Sealing(reply)) = answer else {
             return;
         };
-        let (seal, to) = ((letter.region, ask.namespace_id, ask.epoch), letter.to);
+        let (seal, to) = ((envelope.region, ask.namespace_id, ask.epoch), envelope.to);
         let mut heard = self.heard.lock();
         if !ask.promise {
             heard.reported.insert((seal, to), reply.vector.clone());

@@ -97,8 +97,8 @@ pub(super) fn read(bug: Bug, family: Family, key: &[u8], value: Bytes) -> Bytes 
 type SealRequestKey = (RegionId, u32, u64, bool);
 
 /// Identifies the seal request in this message, if `bug` affects it.
-fn affected_request(bug: Bug, letter: &Envelope) -> Option<SealRequestKey> {
-    let peer_request::Body::AskSealing(ask) = &letter.body else {
+fn affected_request(bug: Bug, envelope: &Envelope) -> Option<SealRequestKey> {
+    let peer_request::Body::AskSealing(ask) = &envelope.body else {
         return None;
     };
     let counts = match bug {
@@ -107,7 +107,7 @@ fn affected_request(bug: Bug, letter: &Envelope) -> Option<SealRequestKey> {
         Bug::PromiseCountedTwice => ask.promise,
         _ => false,
     };
-    counts.then_some((letter.region, ask.namespace_id, ask.epoch, ask.promise))
+    counts.then_some((envelope.region, ask.namespace_id, ask.epoch, ask.promise))
 }
 
 /// The seal replies and epochs that stores have reported.
@@ -119,22 +119,22 @@ pub(super) struct Reported {
 
 impl Reported {
     /// Returns another store's earlier reply, to be counted for this receiver as well.
-    pub(super) fn earlier_reply(&self, bug: Bug, letter: &Envelope) -> Option<SealingReply> {
-        let place = affected_request(bug, letter)?;
+    pub(super) fn earlier_reply(&self, bug: Bug, envelope: &Envelope) -> Option<SealingReply> {
+        let place = affected_request(bug, envelope)?;
         let answers = self.answers.lock();
         let (first, reply) = answers.get(&place)?;
-        (*first != letter.to).then(|| reply.clone())
+        (*first != envelope.to).then(|| reply.clone())
     }
 
     /// Replaces every store's reply with that of the first store.
-    pub(super) fn count_twice(&self, bug: Bug, letter: &Envelope, answer: &mut Answer) {
-        let Some(place) = affected_request(bug, letter) else {
+    pub(super) fn count_twice(&self, bug: Bug, envelope: &Envelope, answer: &mut Answer) {
+        let Some(place) = affected_request(bug, envelope) else {
             return;
         };
         let mut answers = self.answers.lock();
         match answer {
             Ok(peer_response::Body::Sealing(reply)) => {
-                let first = answers.entry(place).or_insert_with(|| (letter.to, reply.clone()));
+                let first = answers.entry(place).or_insert_with(|| (envelope.to, reply.clone()));
                 reply.clone_from(&first.1);
             }
             answer => {
@@ -146,12 +146,12 @@ impl Reported {
     }
 
     /// Records the epoch that a store reports, and replaces it with the requester's own.
-    pub(super) fn tells(&self, letter: &Envelope, namespace: u32, epoch: &mut u64) {
+    pub(super) fn replace_epoch(&self, envelope: &Envelope, namespace: u32, epoch: &mut u64) {
         let mut epochs = self.epochs.lock();
         if *epoch > 0 {
-            epochs.insert((letter.to, letter.region, namespace), *epoch);
+            epochs.insert((envelope.to, envelope.region, namespace), *epoch);
         }
-        if let Some(own) = epochs.get(&(letter.from, letter.region, namespace)) {
+        if let Some(own) = epochs.get(&(envelope.from, envelope.region, namespace)) {
             *epoch = *own;
         }
     }

@@ -18,8 +18,8 @@ struct Intercepted {
     forged: BTreeSet<u32>,
 }
 
-fn registration(letter: &Envelope) -> Option<RegisterStore> {
-    let peer_request::Body::Propose(propose) = &letter.body else {
+fn registration(envelope: &Envelope) -> Option<RegisterStore> {
+    let peer_request::Body::Propose(propose) = &envelope.body else {
         return None;
     };
     match Command::decode(propose.command.clone()).ok()?.kind? {
@@ -30,8 +30,8 @@ fn registration(letter: &Envelope) -> Option<RegisterStore> {
 
 impl Reported {
     /// Attributes a changed mode declaration to another store first.
-    pub(super) fn request(&self, letter: &mut Envelope) -> Option<()> {
-        let register = registration(letter)?;
+    pub(super) fn request(&self, envelope: &mut Envelope) -> Option<()> {
+        let register = registration(envelope)?;
         let id = register.member.as_ref()?.store_id;
         let mut heard = self.0.lock();
         let heard = &mut *heard;
@@ -43,18 +43,18 @@ impl Reported {
         let other = others.find(|other| other.declared != register.declared)?;
         let forged = RegisterStore { declared: register.declared, ..other.clone() };
         let command = Command { kind: Some(command::Kind::RegisterStore(forged)) };
-        if let peer_request::Body::Propose(propose) = &mut letter.body {
+        if let peer_request::Body::Propose(propose) = &mut envelope.body {
             propose.command = command.encode_to_vec().into();
         }
-        heard.forged.insert(u32::from(letter.from.get()));
+        heard.forged.insert(u32::from(envelope.from.get()));
         Some(())
     }
 
-    pub(super) fn answer(&self, letter: &Envelope, answer: &mut Answer) {
-        let from = u32::from(letter.from.get());
-        if registration(letter).is_some() && self.0.lock().forged.remove(&from) {
+    pub(super) fn answer(&self, envelope: &Envelope, answer: &mut Answer) {
+        let from = u32::from(envelope.from.get());
+        if registration(envelope).is_some() && self.0.lock().forged.remove(&from) {
             *answer = Err(TransportError::Unreachable {
-                to: letter.to,
+                to: envelope.to,
                 why: "it was counted for another store".to_owned(),
             });
         }

@@ -56,12 +56,12 @@ impl Forger {
 }
 
 impl Tap for Forger {
-    fn request(&self, letter: &mut Envelope) -> Option<Answer> {
+    fn request(&self, envelope: &mut Envelope) -> Option<Answer> {
         if matches!(self.bug, Bug::FenceSkipped | Bug::PromiseNotBinding) {
-            return self.promises.request(self.bug, letter);
+            return self.promises.request(self.bug, envelope);
         }
-        let region = letter.region;
-        match (self.bug, &mut letter.body) {
+        let region = envelope.region;
+        match (self.bug, &mut envelope.body) {
             (Bug::ReadIndexSkipped, peer_request::Body::ReadIndex(_)) => {
                 let reply = raft::ReadIndexReply { index: 0 };
                 Some(Ok(peer_response::Body::ReadIndex(reply)))
@@ -104,56 +104,56 @@ impl Tap for Forger {
             }
             (Bug::RestampOnRelay | Bug::GapAccepted, peer_request::Body::PushOrigins(push)) => {
                 let now = self.now_and_then();
-                super::eventual::forge_push(self.bug, letter.from, push, now);
+                super::eventual::forge_push(self.bug, envelope.from, push, now);
                 None
             }
             (Bug::EpochUnchecked, peer_request::Body::PushOrigins(push)) => {
-                self.seals.forge_epoch(letter.to, region, push);
+                self.seals.forge_epoch(envelope.to, region, push);
                 None
             }
             (Bug::VotesCountedTwice, _) => {
-                self.votes.request(letter);
+                self.votes.request(envelope);
                 None
             }
             (Bug::DrainOneShort | Bug::PromiseCountedTwice, _) => {
-                let counts = self.seals.earlier_reply(self.bug, letter)?;
+                let counts = self.seals.earlier_reply(self.bug, envelope)?;
                 Some(Ok(peer_response::Body::Sealing(counts)))
             }
             _ => None,
         }
     }
 
-    fn answer(&self, letter: &Envelope, answer: &mut Answer) {
+    fn answer(&self, envelope: &Envelope, answer: &mut Answer) {
         match (self.bug, answer) {
             (Bug::NaiveTombstoneRule, Ok(peer_response::Body::Reports(reply))) => {
                 for report in &mut reply.reports {
                     let namespace = NamespaceId(report.namespace_id);
-                    let between = (letter.to, letter.from);
-                    self.reported.trim(letter.region, namespace, between, report);
+                    let between = (envelope.to, envelope.from);
+                    self.reported.trim(envelope.region, namespace, between, report);
                 }
             }
-            (Bug::VotesCountedTwice, answer) => self.votes.answer(letter, answer),
+            (Bug::VotesCountedTwice, answer) => self.votes.answer(envelope, answer),
             (Bug::FenceSkipped | Bug::PromiseNotBinding, answer) => {
-                self.promises.answer(self.bug, letter, answer);
+                self.promises.answer(self.bug, envelope, answer);
             }
             (Bug::DrainOneShort | Bug::PromiseCountedTwice, answer) => {
-                self.seals.count_twice(self.bug, letter, answer);
+                self.seals.count_twice(self.bug, envelope, answer);
             }
             (Bug::EpochUnchecked, Ok(peer_response::Body::Reports(reply))) => {
                 for report in &mut reply.reports {
                     let (namespace, epoch) = (report.namespace_id, &mut report.epoch);
-                    self.seals.tells(letter, namespace, epoch);
+                    self.seals.replace_epoch(envelope, namespace, epoch);
                 }
             }
             (Bug::EpochUnchecked, Ok(peer_response::Body::PushOrigins(reply))) => {
                 for part in &mut reply.vectors {
                     let (namespace, epoch) = (part.namespace_id, &mut part.epoch);
-                    self.seals.tells(letter, namespace, epoch);
+                    self.seals.replace_epoch(envelope, namespace, epoch);
                 }
             }
             (Bug::VoteAlwaysGranted, Ok(peer_response::Body::Vote(reply))) => {
                 if let peer_request::Body::Vote(request) | peer_request::Body::PreVote(request) =
-                    &letter.body
+                    &envelope.body
                 {
                     reply.granted = true;
                     reply.vote = request.vote;
@@ -164,7 +164,7 @@ impl Tap for Forger {
                 if self.now_and_then() =>
             {
                 *answer = Err(TransportError::Unreachable {
-                    to: letter.to,
+                    to: envelope.to,
                     why: "it was sent, and this says it was not".to_owned(),
                 });
             }

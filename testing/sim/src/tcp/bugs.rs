@@ -64,9 +64,9 @@ impl Transport for Watched {
         body: peer_request::Body,
         timeout: Duration,
     ) -> BoxFuture<'static, Answer> {
-        let mut letter = Envelope { from: self.me, to, lane, region, body };
-        self.observer.request(&mut letter);
-        let call = self.inner.call(to, lane, region, letter.body, timeout);
+        let mut envelope = Envelope { from: self.me, to, lane, region, body };
+        self.observer.request(&mut envelope);
+        let call = self.inner.call(to, lane, region, envelope.body, timeout);
         // Affect only forwarded writes, whose responses reach clients.
         if self.bug != Some(Bug::AnswerToWrongCall) || lane != Lane::Forward {
             return call;

@@ -193,7 +193,7 @@ impl Host {
             sleep(OBSERVE_INTERVAL).await;
             let disk = self.disk.engine.as_ref();
             observer.clock(self.id, core, trace.now_ms());
-            observer.look(self.id, core, disk);
+            observer.observe(self.id, core, disk);
             if self.recount.swap(false, Ordering::Relaxed) {
                 observer.recount(self.id, core, disk);
             }

@@ -9,8 +9,8 @@ use rdb_server::api::{Caller, RequestContext};
 /// Returns the key with this number. Even and odd numbers get different prefixes, so they are in different regions if the
 /// namespace is split.
 pub(crate) fn key(number: u64) -> Bytes {
-    let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
-    format!("{letter}{number}").into()
+    let prefix = if number.is_multiple_of(2) { 'b' } else { 'y' };
+    format!("{prefix}{number}").into()
 }
 
 pub(crate) fn number(value: u64) -> Bytes {

@@ -504,7 +504,7 @@ fn write(value: Option<u64>, ttl_ms: u64) -> Write {
 /// Picks a key. Writes with a TTL use separate keys, because only keys without one are checked for linearizability.
 fn pick_key(client: &mut Client, expires: bool) -> Bytes {
     let number = client.pick_key();
-    let letter = if number.is_multiple_of(2) { 'b' } else { 'y' };
+    let prefix = if number.is_multiple_of(2) { 'b' } else { 'y' };
     let kind = if expires { "t" } else { "" };
-    format!("{letter}{kind}{number}").into()
+    format!("{prefix}{kind}{number}").into()
 }

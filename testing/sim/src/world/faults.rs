@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl World {
-    pub(super) async fn inflict(&mut self, fault: &Fault) {
+    pub(super) async fn inject(&mut self, fault: &Fault) {
         if matches!(fault, Fault::ClockJump(..) | Fault::ClockDrift(..)) {
             self.eventual_ledger.clock_goes_wrong();
             self.switched_ledger.clock_goes_wrong();
@@ -35,13 +35,13 @@ impl World {
             }
             Fault::CrashAfterVote { store, after, down_ms } => {
                 self.down.insert(*store, Duration::from_millis(*down_ms));
-                self.aim.at(*store, *after);
+                self.crash_trigger.at(*store, *after);
                 // Votes are rare, so crash the leader to force an election.
                 self.depose().await;
             }
             Fault::CrashAtStep { step, whom, down_ms } => {
                 self.at_step_ms = *down_ms;
-                self.aim.at_step(*step, *whom);
+                self.crash_trigger.at_step(*step, *whom);
             }
             Fault::FailSync(id) => {
                 if let Some(store) = self.stores.get(id) {
@@ -89,7 +89,7 @@ impl World {
             Fault::Switch(id, ask) => self.switch(*id, *ask),
             Fault::Members(id, change) => self.change_members(*id, *change).await,
             Fault::Declare(id, mode) => {
-                self.ballot.declares(*id, *mode);
+                self.vote_observer.declares(*id, *mode);
                 if let Some(store) = self.stores.get(id) {
                     store.declare(SWITCHED, *mode);
                 }
@@ -132,8 +132,8 @@ impl World {
             let other = self.ids.iter().find(|other| **other != id);
             set.accept_missing.extend(other.map(|other| u32::from(other.get())));
         }
-        let asking = self.ballot.asks(convert::mode(set.mode).filter(|_| !set.cancel));
-        let (trace, aim) = (self.trace.clone(), self.aim.clone());
+        let asking = self.vote_observer.asks(convert::mode(set.mode).filter(|_| !set.cancel));
+        let (trace, crash_trigger) = (self.trace.clone(), self.crash_trigger.clone());
         process.tasks.spawn(async move {
             let deadline = Instant::now() + Duration::from_secs(3);
             match core.namespaces().set_target(set, deadline).await {
@@ -143,7 +143,7 @@ impl World {
                         "switch at store {id}: attempt {} to {}",
                         row.attempt, row.target
                     ));
-                    aim.stepped(Step::Asked, RegionId::META);
+                    crash_trigger.stepped(Step::Asked, RegionId::META);
                 }
                 Err(error) => {
                     if error.metadata.get("outcome").is_some_and(|of| of == "not_applied") {
@@ -181,7 +181,7 @@ impl World {
 
     fn on_disk(&self, id: StoreId, change: impl FnOnce(&mut DiskSettings)) {
         if let Some(store) = self.stores.get(&id) {
-            store.disk.order(change);
+            store.disk.configure(change);
         }
     }
 
@@ -191,12 +191,12 @@ impl World {
         self.network.set_cuts(BTreeSet::new());
         self.network.set_weather(Weather::HEALTHY);
         self.network.unclog();
-        self.aim.lower();
+        self.crash_trigger.cancel_all();
         let mut with_failed_sync = Vec::new();
         for (id, store) in &self.stores {
             store.disk.engine.set_full(false);
             self.eventual_ledger.set_full(*id, false);
-            store.disk.order(|settings| *settings = DiskSettings::HEALTHY);
+            store.disk.configure(|settings| *settings = DiskSettings::HEALTHY);
             if store.disk.engine.is_failing() {
                 with_failed_sync.push(*id);
             }

@@ -107,7 +107,7 @@ impl World {
         store.joins(self.options.stores + SPARES, non_voting, replace);
         self.stores.insert(id, store);
         self.ids.push(id);
-        self.door.set_stores(self.ids.clone());
+        self.client_net.set_stores(self.ids.clone());
         self.start(id).await;
     }
 
@@ -121,7 +121,7 @@ impl World {
         self.crash(id, Keep::Everything, Duration::ZERO).await;
         self.due.remove(&id);
         self.ids.retain(|other| *other != id);
-        self.door.set_stores(self.ids.clone());
+        self.client_net.set_stores(self.ids.clone());
         self.operator.former.extend(self.stores.remove(&id));
         true
     }

@@ -36,19 +36,19 @@ impl World {
         {}
         // Probe first. A stalled store also blocks a switch, which has a longer time limit.
         self.probe(healed).await;
-        self.follow(healed).await;
+        self.wait_for_switches(healed).await;
         let mut eventual = self.converge().await;
         while clients.join_next().await.is_some() {}
         if eventual.held == 0 {
             // The writes of the last calls may be held too.
             eventual.held = self.converge().await.held;
         }
-        self.tell().await;
+        self.wait_for_quarantine_reports().await;
         if self.options.members {
             self.account_for_left_out_writes();
         }
-        self.settle(eventual.held == 0).await;
-        let (running, sane) = (self.door.running(), self.far_ahead.len() < 2);
+        self.compare_data(eventual.held == 0).await;
+        let (running, sane) = (self.client_net.running(), self.far_ahead.len() < 2);
         let disks = self.stores.iter();
         let disks = disks.map(|(id, store)| (*id, store.disk.clone()));
         let checked_calls = (sane, eventual.held == 0);
@@ -58,9 +58,9 @@ impl World {
             &self.switched_ledger,
             checked_calls,
         );
-        let looked = self.eventual.looked();
-        eventual.entries = looked.entries;
-        eventual.digests = looked.digests;
+        let coverage = self.eventual.coverage();
+        eventual.entries = coverage.entries;
+        eventual.digests = coverage.digests;
         eventual.acknowledged = self.eventual_ledger.with_writes(|writes| writes.acknowledged());
         let verdict = linearizable::check(&self.ledger.calls());
         self.findings.check(linearizable::NAME, verdict);
@@ -72,7 +72,7 @@ impl World {
     }
 
     /// Waits until every store has reported its quarantined writes to the others.
-    async fn tell(&mut self) {
+    async fn wait_for_quarantine_reports(&mut self) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
         while self.stores.values().any(has_unreported_quarantine) && Instant::now() < give_up {
             self.advance_until(Instant::now() + OBSERVE_INTERVAL).await;
@@ -86,7 +86,7 @@ impl World {
         let namespaces = [(RELAXED, eventual), (SYNCED, eventual), (SWITCHED, switched)];
         for (namespace, _) in namespaces.into_iter().filter(|(_, clients)| *clients > 0) {
             for id in &self.ids {
-                let taken = audit::accepts_writes(&self.door, *id, namespace, give_up).await;
+                let taken = audit::accepts_writes(&self.client_net, *id, namespace, give_up).await;
                 let verdict = taken.map_err(|CallError { reason, message, .. }| {
                     format!("write to {namespace} failed at store {id}: {reason}: {message}")
                 });
@@ -96,12 +96,12 @@ impl World {
     }
 
     /// Waits until the last switch has ended.
-    async fn follow(&mut self, healed: Instant) {
+    async fn wait_for_switches(&mut self, healed: Instant) {
         if self.options.switched.0 == 0 {
             return;
         }
         loop {
-            let running = self.door.running();
+            let running = self.client_net.running();
             let why = self.switches.unsettled(&running, self.ids.len());
             let took_ms = healed.elapsed().as_millis() as u64;
             if why.is_none() || took_ms >= done_or_undone::WITHIN_MS {
@@ -119,7 +119,7 @@ impl World {
     async fn converge(&mut self) -> EventualCoverage {
         let began = Instant::now();
         loop {
-            let running = self.door.running();
+            let running = self.client_net.running();
             let (differs, held) =
                 self.eventual.differing(&running, self.ids.len(), !self.skewed.is_empty());
             let took_ms = began.elapsed().as_millis() as u64;
@@ -146,8 +146,9 @@ impl World {
         for id in self.ids.clone() {
             let (mut took_ms, mut refused) = (None, String::new());
             while Instant::now() < limit {
-                let (door, ledger) = (self.door.clone(), self.ledger.clone());
-                let mut probe = tokio::spawn(async move { audit::probe(&door, &ledger, id).await });
+                let (client_net, ledger) = (self.client_net.clone(), self.ledger.clone());
+                let mut probe =
+                    tokio::spawn(async move { audit::probe(&client_net, &ledger, id).await });
                 // Meanwhile, keep restarting stores that stop or are due.
                 while !probe.is_finished() {
                     self.advance_until(Instant::now() + Duration::from_millis(10)).await;
@@ -165,7 +166,7 @@ impl World {
                 self.advance_until(Instant::now() + Duration::from_millis(50)).await;
             }
             if took_ms.is_none() {
-                refused.push_str(&self.standing());
+                refused.push_str(&self.describe_raft_state());
             }
             let verdict = liveness::check(&format!("serving at store {id}{refused}"), took_ms);
             self.findings.check(liveness::NAME, verdict);
@@ -173,7 +174,7 @@ impl World {
     }
 
     /// Describes each region's Raft state on each store, to help diagnose a stuck run.
-    fn standing(&self) -> String {
+    fn describe_raft_state(&self) -> String {
         let mut text = String::new();
         for (id, store) in &self.stores {
             let Some(process) = store.process() else {
@@ -196,11 +197,11 @@ impl World {
     }
 
     /// Waits until the cluster is idle, then reads and compares all data on every store.
-    async fn settle(&mut self, converged: bool) {
+    async fn compare_data(&mut self, converged: bool) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
         self.advance_until(Instant::now() + Duration::from_secs(1)).await;
         for id in self.ids.clone() {
-            let read = audit::read_all(&self.door, &self.ledger, id, give_up).await;
+            let read = audit::read_all(&self.client_net, &self.ledger, id, give_up).await;
             if let Err(error) = read {
                 let CallError { reason, message, .. } = error;
                 let what = format!("read failed at store {id}: {reason}: {message}");
@@ -208,7 +209,7 @@ impl World {
             }
         }
         sleep(Duration::from_secs(1)).await;
-        self.look();
+        self.observe();
         for (id, store) in &self.stores {
             if let Some(process) = store.process() {
                 let disk = store.disk.engine.as_ref();
@@ -217,7 +218,7 @@ impl World {
         }
         if converged {
             let sane = self.far_ahead.len() < 2;
-            self.eventual.compare(&self.door.running(), &self.eventual_ledger, sane);
+            self.eventual.compare(&self.client_net.running(), &self.eventual_ledger, sane);
         }
     }
 }
