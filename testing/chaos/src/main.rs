@@ -85,8 +85,8 @@ struct Run {
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
     longest: u32,
     /// Timeouts as a multiple of the recovery targets; raise it on a slow machine
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
-    patience: u32,
+    #[arg(long, alias = "patience", value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    timeout_factor: u32,
     #[command(flatten)]
     on: On,
 }
@@ -150,7 +150,7 @@ async fn chaos(args: Run) -> Result<bool, Error> {
         longest: Duration::from_secs(args.longest.into()),
         time: minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
         rounds: args.rounds,
-        timeout_factor: args.patience,
+        timeout_factor: args.timeout_factor,
         cluster: args.on.options()?,
     };
     println!("seed {seed}: repeat this schedule with --seed {seed}");
