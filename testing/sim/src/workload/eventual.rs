@@ -216,7 +216,7 @@ impl Eventual {
         (at, write): (&At, Write),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
-        seen: impl Fn(T) -> (u64, Option<kv::Receipt>),
+        version_and_receipt: impl Fn(T) -> (u64, Option<kv::Receipt>),
     ) {
         let (store, what) =
             (client.pick_store(), if write.value.is_some() { "put" } else { "delete" });
@@ -236,7 +236,7 @@ impl Eventual {
         };
         // The history uses the send time, because a crash before the response arrives can already lose the write.
         let (sent_ms, at_ms) = (written.sent_ms, client.now_ms());
-        let (version, receipt) = seen(answer);
+        let (version, receipt) = version_and_receipt(answer);
         let stamp = Timestamp(version);
         let verdict = sessions::wrote(stamp, Timestamp(self.after()));
         self.ledger.findings.check(sessions::NAME, verdict);
@@ -251,7 +251,15 @@ impl Eventual {
         self.session.knows(at.clone(), stamp, is_deletion, at_ms);
         self.merge_token(at, receipt);
         if client.should_repeat(id) {
-            self.repeat(client, (at, again), (store, sent_ms, version), id, operation, seen).await;
+            self.repeat(
+                client,
+                (at, again),
+                (store, sent_ms, version),
+                id,
+                operation,
+                version_and_receipt,
+            )
+            .await;
         }
     }
 
@@ -263,7 +271,7 @@ impl Eventual {
         (store, at_ms, version): (StoreId, u64, u64),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
-        seen: impl Fn(T) -> (u64, Option<kv::Receipt>),
+        version_and_receipt: impl Fn(T) -> (u64, Option<kv::Receipt>),
     ) {
         client.sleep_ms(1..800).await;
         let again = self.call(client, store, "write again", operation()).await;
@@ -275,7 +283,7 @@ impl Eventual {
             return;
         }
         let Ok(again) = again else { return };
-        for version in [version, seen(again).0] {
+        for version in [version, version_and_receipt(again).0] {
             let verdict = shared.answers.seen(id, format!("version {version}"));
             self.ledger.findings.check(answered_once::NAME, verdict);
         }

@@ -201,11 +201,32 @@ pub(crate) struct Switched {
 }
 
 /// A store's response to a write.
-struct Answered {
+struct WriteResponse {
     version: u64,
     /// Whether the write was a compare-and-swap that lost.
     lost: bool,
     receipt: kv::Receipt,
+}
+
+impl From<kv::PutResponse> for WriteResponse {
+    fn from(response: kv::PutResponse) -> WriteResponse {
+        let receipt = response.receipt.unwrap_or_default();
+        WriteResponse { version: response.version, lost: false, receipt }
+    }
+}
+
+impl From<kv::DeleteResponse> for WriteResponse {
+    fn from(response: kv::DeleteResponse) -> WriteResponse {
+        let receipt = response.receipt.unwrap_or_default();
+        WriteResponse { version: response.version, lost: false, receipt }
+    }
+}
+
+impl From<kv::CompareAndSwapResponse> for WriteResponse {
+    fn from(response: kv::CompareAndSwapResponse) -> WriteResponse {
+        let receipt = response.receipt.unwrap_or_default();
+        WriteResponse { version: response.new_version, lost: !response.success, receipt }
+    }
 }
 
 impl Workload for Switched {
@@ -306,17 +327,7 @@ impl Switched {
         };
         let write = write(Some(value), ttl_ms);
         let version = self
-            .send_write(
-                client,
-                (&key, write, Op::Write(value)),
-                &id,
-                || put(message.clone()),
-                |answer| Answered {
-                    version: answer.version,
-                    lost: false,
-                    receipt: answer.receipt.unwrap_or_default(),
-                },
-            )
+            .send_write(client, (&key, write, Op::Write(value)), &id, || put(message.clone()))
             .await;
         if let Some(version) = version {
             self.known.insert(key, (version, Some(value)));
@@ -334,17 +345,7 @@ impl Switched {
             after_version: 0,
         };
         let deleted = self
-            .send_write(
-                client,
-                (&key, write(None, 0), Op::Delete),
-                &id,
-                || delete(message.clone()),
-                |answer| Answered {
-                    version: answer.version,
-                    lost: false,
-                    receipt: answer.receipt.unwrap_or_default(),
-                },
-            )
+            .send_write(client, (&key, write(None, 0), Op::Delete), &id, || delete(message.clone()))
             .await;
         if deleted.is_some() {
             self.known.insert(key, (0, None));
@@ -365,17 +366,7 @@ impl Switched {
         };
         let op = Op::Cas { from, to: value };
         let version = self
-            .send_write(
-                client,
-                (&key, write(Some(value), 0), op),
-                &id,
-                || swap(message.clone()),
-                |answer| Answered {
-                    version: answer.new_version,
-                    lost: !answer.success,
-                    receipt: answer.receipt.unwrap_or_default(),
-                },
-            )
+            .send_write(client, (&key, write(Some(value), 0), op), &id, || swap(message.clone()))
             .await;
         match version {
             Some(version) => drop(self.known.insert(key, (version, Some(value)))),
@@ -384,13 +375,12 @@ impl Switched {
     }
 
     /// Sends a write to one store, with retries, and records the outcome. Returns its version.
-    async fn send_write<T: Send + 'static>(
+    async fn send_write<T: Into<WriteResponse> + Send + 'static>(
         &mut self,
         client: &mut Client,
         (key, write, op): (&Bytes, Write, Op),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
-        seen: impl Fn(T) -> Answered,
     ) -> Option<u64> {
         let store = client.pick_store();
         let what = match op {
@@ -408,7 +398,7 @@ impl Switched {
             false => ControlFlow::Continue(()),
         };
         let written = client.write(Target::Store(store), what, id, &operation, on_error).await;
-        let (answer, maybe_applied) = (written.response.map(&seen), written.maybe_applied);
+        let (answer, maybe_applied) = (written.response.map(T::into), written.maybe_applied);
         let call = |outcome| Call {
             process: client.number,
             key: 0,
@@ -458,7 +448,7 @@ impl Switched {
             }
         }
         if client.should_repeat(id) {
-            self.repeat(client, (&at.1, op), (store, answer.version), id, operation, seen).await;
+            self.repeat(client, (&at.1, op), (store, answer.version), id, operation).await;
         }
         (!answer.lost).then_some(answer.version)
     }
@@ -467,14 +457,13 @@ impl Switched {
     /// in any mode.
     ///
     /// A quarantined write loses its stored response, so its repeat is a new write.
-    async fn repeat<T: Send + 'static>(
+    async fn repeat<T: Into<WriteResponse> + Send + 'static>(
         &mut self,
         client: &mut Client,
         (key, op): (&Bytes, Op),
         (store, version): (StoreId, u64),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
-        seen: impl Fn(T) -> Answered,
     ) {
         client.sleep_ms(1..1_500).await;
         let invoked_ns = self.now_ns();
@@ -488,7 +477,7 @@ impl Switched {
             }
         }
         let Ok(again) = answer else { return };
-        let again = seen(again).version;
+        let again = again.into().version;
         let mut shared = self.ledger.shared.lock();
         for version in [version, again] {
             let verdict = shared.answers.seen(id, format!("version {version}"));
