@@ -18,7 +18,7 @@ retired=(
   'judg(e|es|ed|ing):check, evaluate'
 )
 # Names in released interfaces, protos and flags.
-kept='fresh_copy_needed|region::fresh_copy|mode_switch_under_way|donor = |eventual::keeper|faults\.mend\(|fn mend\(&self, a|Faults::mend|\.judged|judged[:"]|(args|self)\.patience|patience: u32'
+kept='fresh_copy_needed|region::fresh_copy|mode_switch_under_way|donor = |eventual::keeper|faults\.mend\(|fn mend\(&self, a|Faults::mend|\.judged|judged[:"]|(args|self)\.patience|patience: u32|alias = "patience"'
 
 status=0
 for entry in "${retired[@]}"; do
