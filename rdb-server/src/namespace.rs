@@ -529,7 +529,7 @@ mod tests {
         for (error, created) in
             [(refused(Outcome::Unknown), true), (refused(Outcome::NotApplied), false)]
         {
-            assert_eq!(error.metadata["outcome"], "not_applied");
+            assert_eq!(error.released_metadata()["outcome"], "not_applied");
             let says = |part: &str| error.message.contains(part);
             assert!(says("; the write was not applied"), "{error}");
             assert!(!says("whether"), "{error}");

@@ -197,7 +197,7 @@ impl Router {
         let row = match row {
             Ok(row) => row,
             Err(error) => {
-                let error = without_outcome(error);
+                let error = Error::without_outcome(error);
                 return reads.iter().map(|_| Err(error.clone())).collect();
             }
         };
@@ -217,7 +217,7 @@ impl Router {
             }
             answers.push(answer);
         }
-        self.map_recreated_errors(&row, answers, without_outcome, deadline).await
+        self.map_recreated_errors(&row, answers, Error::without_outcome, deadline).await
     }
 
     /// The retryable error that replaces "namespace deleted" if the namespace was recreated without this store's
@@ -253,7 +253,7 @@ impl Router {
         waits: &mut Waits,
     ) -> Result<Found, Error> {
         let namespace = NamespaceId(row.id);
-        let peer = self.peer_of(row, &read.key).map_err(without_outcome)?;
+        let peer = self.peer_of(row, &read.key).map_err(Error::without_outcome)?;
         let (place, settled) = self.settled(peer, row, &read.options, waits).await?;
         let global = GlobalKey::new(namespace, &read.key);
         let peer = &place.peer;
@@ -312,7 +312,7 @@ impl Router {
         deadline: Instant,
     ) -> Error {
         let again = self.recreated_error(row, is_gone(&error), deadline).await;
-        again.map_or(error, without_outcome)
+        again.map_or(error, Error::without_outcome)
     }
 
     /// Waits until the region can serve the read locally. Starts over if the mode changes meanwhile.
@@ -325,11 +325,11 @@ impl Router {
     ) -> Result<(Route, ReadBarrier), Error> {
         reach(&peer, NamespaceId(row.id), options.seen_epoch, waits.reach).await;
         let placed = placed(peer, row, options.seen_epoch, waits.deadline).await;
-        let mut place = placed.map_err(without_outcome)?;
+        let mut place = placed.map_err(Error::without_outcome)?;
         for _ in 0..MAX_SWITCHES_PER_READ {
             let settled = self.settle(&place, row, options, waits).await;
             let now = resolve_route(place.peer.clone(), row, options.seen_epoch)
-                .map_err(without_outcome)?;
+                .map_err(Error::without_outcome)?;
             if (now.mode, now.epoch) == (place.mode, place.epoch) {
                 return Ok((now, settled?));
             }
@@ -521,9 +521,4 @@ fn here<'h>(
 
 fn is_stale(options: &kv::ReadOptions) -> bool {
     options.consistency == Consistency::Stale as i32
-}
-
-fn without_outcome(mut error: Error) -> Error {
-    error.metadata.remove("outcome");
-    error
 }

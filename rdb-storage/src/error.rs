@@ -85,12 +85,14 @@ impl StorageError {
         }
     }
 
-    /// Classifies a RocksDB error by its message. `at` is the database's directory.
+    /// Classifies a RocksDB error by its message, because the C API returns neither the subcode nor `errno`. `at` is
+    /// the database's directory.
     pub(crate) fn from_rocks(doing: &'static str, at: &Path, error: &rocksdb::Error) -> Self {
         Self::from_rocks_text(doing, at, error.kind(), error.as_ref())
     }
 
-    /// Whether a read found corrupt data or failed with an I/O error from the disk (`EIO`).
+    /// Whether a read found corrupt data or failed with an I/O error from the disk (`EIO`). RocksDB reports `EIO`
+    /// only as text, and embedding programs can match on this enum, so it cannot gain a field for it.
     pub fn is_bad_read(&self) -> bool {
         let refused = |detail: &str| detail.contains("Input/output error");
         self.is_corruption() || matches!(self, StorageError::Io { detail, .. } if refused(detail))

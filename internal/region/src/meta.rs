@@ -572,7 +572,7 @@ mod tests {
             let error = state.all_know(1, "delete a namespace").unwrap_err();
             assert_eq!(error.reason, Reason::Unimplemented);
             assert_eq!(error.metadata["stores"], "1");
-            assert_eq!(error.metadata["outcome"], "not_applied");
+            assert_eq!(error.released_metadata()["outcome"], "not_applied");
         };
         refused(&state);
         runs(&mut state, 0);
@@ -650,7 +650,7 @@ mod tests {
             let delete = raft::DeleteNamespaceCommand { name: name.into() };
             let error = state.delete_namespace(&delete).unwrap_err();
             assert_eq!(error.reason, reason);
-            assert_eq!(error.metadata["outcome"], "not_applied");
+            assert_eq!(error.released_metadata()["outcome"], "not_applied");
         }
         assert_eq!(state, before);
     }

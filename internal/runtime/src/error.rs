@@ -1,11 +1,16 @@
 //! The server's error type, and the mapping from each [`Reason`] to a gRPC code and metadata.
 //!
-//! A store that forwards a request passes any error back to the client unchanged.
+//! Code decides by an error's fields, never by its message. [`Kind`] and [`Outcome`] become metadata only when the
+//! error leaves the store. A store that forwards a request passes any error back to the client unchanged.
 //!
 //! # Invariants
 //!
 //! - Every write error states its outcome: `not_applied` or `unknown`.
 //! - `RetryInfo` is attached only if a retry is safe.
+
+mod kind;
+
+pub use kind::Kind;
 
 use rdb_proto::{kv, raft};
 use rdb_types::Reason;
@@ -17,14 +22,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// The domain of every ErrorInfo.
 pub const DOMAIN: &str = "flaredb";
 
-/// The metadata key that marks a `Refused` error as `UNAUTHENTICATED` or `PERMISSION_DENIED`. [`Reason`] is a released
-/// enum and cannot grow.
-const ACCESS: &str = "access";
-const UNAUTHENTICATED: &str = "UNAUTHENTICATED";
-const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
-
-/// The metadata key that gives an `InvalidArgument` error the code `NOT_FOUND`.
-const NOT_FOUND: &str = "not_found";
+/// The metadata key under which an [`Outcome`] leaves the store.
+const OUTCOME: &str = "outcome";
 
 /// Whether a failed write may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,9 +58,13 @@ impl Outcome {
 pub struct Error {
     /// The machine-readable cause.
     pub reason: Reason,
+    /// The specific cause, if the reason is too general. [`Reason`] is a released enum and cannot grow.
+    pub kind: Option<Kind>,
+    /// Whether the write may have been applied. `None` for a read.
+    pub outcome: Option<Outcome>,
     /// The failure, its cause and the remedy.
     pub message: String,
-    /// The details documented for this reason.
+    /// The details documented for this reason. Front ends send [`Error::released_metadata`].
     pub metadata: BTreeMap<String, String>,
 }
 
@@ -88,47 +91,62 @@ impl Error {
 
     /// Creates an error without metadata.
     pub fn new(reason: Reason, message: impl Into<String>) -> Error {
-        Error { reason, message: message.into(), metadata: BTreeMap::new() }
+        let message = message.into();
+        Error { reason, kind: None, outcome: None, message, metadata: BTreeMap::new() }
     }
 
     /// A well-formed argument names something that does not exist.
     pub fn not_found(field: &str, message: impl Into<String>) -> Error {
-        let error = Error::new(Reason::InvalidArgument, message);
-        error.with("field", field).with(NOT_FOUND, true)
+        Error::invalid(field, message).kind(Kind::NotFound)
     }
 
     /// The caller has no valid token.
     pub fn unauthenticated(message: impl Into<String>) -> Error {
         Error::new(Reason::Refused, message)
-            .with(ACCESS, UNAUTHENTICATED)
+            .kind(Kind::Unauthenticated)
             .outcome(Outcome::NotApplied)
     }
 
     /// The caller lacks the required grant.
     pub fn permission_denied(message: impl Into<String>) -> Error {
         Error::new(Reason::Refused, message)
-            .with(ACCESS, PERMISSION_DENIED)
+            .kind(Kind::PermissionDenied)
             .outcome(Outcome::NotApplied)
     }
 
     /// Whether this is an authentication or permission error.
     pub fn is_denial(&self) -> bool {
-        self.metadata.contains_key(ACCESS)
+        matches!(
+            self.kind,
+            Some(Kind::Unauthenticated | Kind::NoCredentials | Kind::PermissionDenied)
+        )
     }
 
     /// The reason as clients see it.
     pub fn reason_name(&self) -> &str {
-        self.metadata.get(ACCESS).map_or(self.reason.as_str(), String::as_str)
+        self.kind.and_then(|kind| kind.form()?.name).unwrap_or(self.reason.as_str())
     }
 
     /// The gRPC code.
     pub fn code(&self) -> Code {
-        match self.reason_name() {
-            UNAUTHENTICATED => Code::Unauthenticated,
-            PERMISSION_DENIED => Code::PermissionDenied,
-            _ if self.metadata.contains_key(NOT_FOUND) => Code::NotFound,
-            _ => code(self.reason),
+        self.kind.and_then(Kind::form).map_or(code(self.reason), |form| form.code)
+    }
+
+    /// The metadata as clients and other stores see it, with the kind and the outcome.
+    pub fn released_metadata(&self) -> BTreeMap<String, String> {
+        let kind = self.kind.and_then(Kind::form).map(|form| form.marker);
+        let outcome = self.outcome.map(|outcome| (OUTCOME, outcome.as_str()));
+        let mut metadata = self.metadata.clone();
+        for (key, value) in kind.into_iter().chain(outcome) {
+            metadata.insert(key.to_owned(), value.to_owned());
         }
+        metadata
+    }
+
+    /// Sets the specific cause.
+    #[must_use]
+    pub fn kind(self, kind: Kind) -> Error {
+        Error { kind: Some(kind), ..self }
     }
 
     /// Adds metadata.
@@ -141,7 +159,13 @@ impl Error {
     /// Sets the outcome of the write.
     #[must_use]
     pub fn outcome(self, outcome: Outcome) -> Error {
-        self.with("outcome", outcome.as_str())
+        Error { outcome: Some(outcome), ..self }
+    }
+
+    /// Clears the outcome, for a request that writes nothing.
+    #[must_use]
+    pub fn without_outcome(self) -> Error {
+        Error { outcome: None, ..self }
     }
 
     /// Replaces the namespace id in the metadata with its name. Regions know only ids.
@@ -155,7 +179,7 @@ impl Error {
 
     /// Whether the write may have been applied.
     pub fn is_unknown(&self) -> bool {
-        self.metadata.get("outcome").is_some_and(|outcome| outcome == Outcome::Unknown.as_str())
+        self.outcome == Some(Outcome::Unknown)
     }
 
     /// Whether the error is transient, so that a retry can succeed.
@@ -228,7 +252,7 @@ impl Error {
         details.set_error_info(
             self.reason_name(),
             DOMAIN,
-            self.metadata.clone().into_iter().collect::<std::collections::HashMap<_, _>>(),
+            self.released_metadata().into_iter().collect::<std::collections::HashMap<_, _>>(),
         );
         if let Some(delay) = self.retry_after(has_request_id) {
             details.set_retry_info(Some(delay));
@@ -242,7 +266,7 @@ impl Error {
             code: self.code() as i32,
             reason: self.reason_name().to_owned(),
             message: self.message.clone(),
-            metadata: self.metadata.clone(),
+            metadata: self.released_metadata(),
             retry_after_ms: self
                 .retry_after(has_request_id)
                 .map_or(0, |delay| delay.as_millis() as u64),
@@ -254,7 +278,7 @@ impl Error {
         raft::PeerError {
             reason: self.reason.as_str().to_owned(),
             message: self.message.clone(),
-            metadata: self.metadata.clone(),
+            metadata: self.released_metadata(),
         }
     }
 
@@ -266,12 +290,19 @@ impl Error {
     /// Decodes another store's error. An unknown reason from a newer build becomes `NOT_READY`, with its message
     /// intact.
     pub fn from_wire(wire: raft::PeerError) -> Error {
-        Error {
-            reason: wire.reason.parse().unwrap_or(Reason::NotReady),
-            message: wire.message,
-            metadata: wire.metadata,
-        }
+        let raft::PeerError { reason, message, mut metadata } = wire;
+        let reason = reason.parse().unwrap_or(Reason::NotReady);
+        let kind = Kind::take_from(&mut metadata);
+        let outcome = [Outcome::NotApplied, Outcome::Unknown]
+            .into_iter()
+            .find(|outcome| take(&mut metadata, (OUTCOME, outcome.as_str())));
+        Error { reason, kind, outcome, message, metadata }
     }
+}
+
+/// Removes the entry from `metadata`, and returns whether it was there.
+fn take(metadata: &mut BTreeMap<String, String>, (key, value): (&str, &str)) -> bool {
+    metadata.get(key).is_some_and(|found| found == value) && metadata.remove(key).is_some()
 }
 
 impl From<rdb_storage::StorageError> for Error {
@@ -323,6 +354,56 @@ mod tests {
             .with("region", 2)
             .outcome(Outcome::Unknown);
         assert_eq!(Error::from_wire(error.to_wire()), error);
+    }
+
+    #[test]
+    fn kinds_keep_their_released_forms() {
+        let denial = |name| [("access", name), ("outcome", "not_applied")];
+        let missing = [("field", "name"), ("not_found", "true")];
+        for (error, code, name, reason, metadata) in [
+            (
+                Error::not_found("name", "x"),
+                Code::NotFound,
+                "INVALID_ARGUMENT",
+                "INVALID_ARGUMENT",
+                missing,
+            ),
+            (
+                Error::unauthenticated("x"),
+                Code::Unauthenticated,
+                "UNAUTHENTICATED",
+                "REFUSED",
+                denial("UNAUTHENTICATED"),
+            ),
+            (
+                Error::permission_denied("x"),
+                Code::PermissionDenied,
+                "PERMISSION_DENIED",
+                "REFUSED",
+                denial("PERMISSION_DENIED"),
+            ),
+        ] {
+            let metadata =
+                BTreeMap::from(metadata.map(|(key, value)| (key.to_owned(), value.to_owned())));
+            let (failure, wire) = (error.to_failure(false), error.to_wire());
+            assert_eq!(
+                (failure.code, &*failure.reason, &failure.metadata),
+                (code as i32, name, &metadata)
+            );
+            assert_eq!((&*wire.reason, &wire.metadata), (reason, &metadata));
+            assert_eq!(Error::from_wire(wire), error);
+        }
+        let invalid = Error::unauthenticated("x");
+        assert_eq!(
+            invalid.clone().kind(Kind::NoCredentials).to_failure(false),
+            invalid.to_failure(false)
+        );
+    }
+
+    #[test]
+    fn markers_of_a_newer_build_are_forwarded() {
+        let wire = Error::new(Reason::Refused, "x").with("access", "LOCKED_OUT").to_wire();
+        assert_eq!(Error::from_wire(wire.clone()).to_wire(), wire);
     }
 
     #[test]

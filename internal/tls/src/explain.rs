@@ -26,7 +26,19 @@ pub(crate) fn of_peer(error: &Error) -> io::Error {
 }
 
 pub(crate) fn tls_error(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("TLS: {why}"))
+    io::Error::new(io::ErrorKind::InvalidData, ConnectionError(why.to_owned()))
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("TLS: {0}")]
+struct ConnectionError(String);
+
+/// Whether `error` or one of its sources is the TLS failure of a [`crate::Stream`].
+pub fn is_tls_failure(error: &(dyn std::error::Error + 'static)) -> bool {
+    // `io::Error::source` skips the error that it wraps.
+    std::iter::successors(Some(error), |error| error.source())
+        .filter_map(|error| error.downcast_ref::<io::Error>()?.get_ref())
+        .any(|inner| inner.is::<ConnectionError>())
 }
 
 /// `subject` names the certificate that this side checked.

@@ -17,6 +17,7 @@ mod material;
 mod stream;
 mod trust;
 
+pub use explain::is_tls_failure;
 pub use identity::Identity;
 pub use material::{Expiry, Files};
 pub use stream::{Origin, Protocol, Stream};

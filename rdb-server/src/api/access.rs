@@ -17,7 +17,7 @@ use crate::peer_manager::PeerManager;
 use crate::store::StoreCore;
 use futures::{Stream, StreamExt};
 use rdb_region::meta::auth::{AuthState, Token};
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_tls::Identity;
 use rdb_types::{Grant, Keys, Level, NamespaceName, Reason, RegionId};
 use std::sync::Arc;
@@ -282,9 +282,10 @@ fn find_token(
             .named(name)
             .filter(|token| token.row.client_certificate)
             .ok_or("no token was sent, and no token allows login with this client certificate"),
-        (None, _) => Err(
-            "this cluster requires a token: send `Authorization: Bearer SECRET`, or give flaredb --token-file",
-        ),
+        (None, _) => {
+            let text = "this cluster requires a token: send `Authorization: Bearer SECRET`, or give flaredb --token-file";
+            return Err(Error::unauthenticated(text).kind(Kind::NoCredentials));
+        }
     };
     let token = token.map_err(Error::unauthenticated)?;
     match token.has_expired(now_ms) {

@@ -230,11 +230,7 @@ impl Api {
         name: &str,
         deadline: Instant,
     ) -> Result<NamespaceRow, Error> {
-        let found = self.namespaces.find(name, deadline).await;
-        found.map_err(|mut error| {
-            error.metadata.remove("outcome");
-            error
-        })
+        self.namespaces.find(name, deadline).await.map_err(Error::without_outcome)
     }
 }
 
@@ -242,11 +238,7 @@ impl Api {
 pub(super) fn find_row<'t>(tables: &'t MetaState, name: &str) -> Result<&'t NamespaceRow, Error> {
     let name = NamespaceName::of_request(name)
         .map_err(|error| Error::invalid("namespace", error.to_string()))?;
-    tables.namespace(name.as_str()).ok_or_else(|| {
-        let mut error = meta::not_found(name.as_str());
-        error.metadata.remove("outcome");
-        error
-    })
+    tables.namespace(name.as_str()).ok_or_else(|| meta::not_found(name.as_str()).without_outcome())
 }
 
 /// Parses a name that must be spelled out: the empty name does not mean `default` here.

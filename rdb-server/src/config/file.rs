@@ -29,7 +29,8 @@ pub(crate) fn read(path: &Path, text: &str) -> Layer {
     for complaint in &complaints {
         let span = complaint.span().unwrap_or(0..0);
         let line = reader.line(&span);
-        let duplicate = complaint.message().starts_with("duplicate key");
+        let mistake = Mistake::of(complaint);
+        let duplicate = mistake == Mistake::DuplicateKey;
         // The parser's span is a key only for a duplicate-key error.
         let token = text.get(span).filter(|_| duplicate).unwrap_or_default();
         let place = outline.place(line, token);
@@ -49,7 +50,8 @@ pub(crate) fn read(path: &Path, text: &str) -> Layer {
         } else {
             let lookalike = text.lines().nth(line - 1).and_then(lookalike);
             Problem::Syntax(
-                lookalike.unwrap_or_else(|| syntax(complaint.message(), outline.value(line))),
+                lookalike
+                    .unwrap_or_else(|| syntax(mistake, complaint.message(), outline.value(line))),
             )
         };
         reader.layer.error(reader.at(line), place.path, problem);
@@ -102,15 +104,34 @@ fn lookalike(line: &str) -> Option<String> {
     })
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mistake {
+    DuplicateKey,
+    BadValue,
+    Other,
+}
+
+impl Mistake {
+    /// Classifies an error by its message, because the `toml` crate has no error kinds.
+    fn of(error: &toml::de::Error) -> Mistake {
+        let starts_with = |prefix: &str| error.message().starts_with(prefix);
+        if starts_with("duplicate key") {
+            Mistake::DuplicateKey
+        } else if starts_with("invalid ") || starts_with("string values must be quoted") {
+            // The parser takes `heartbeat = 50ms` and `addr = 127.0.0.1:50051` for malformed numbers.
+            Mistake::BadValue
+        } else {
+            Mistake::Other
+        }
+    }
+}
+
 /// Returns the parser's message, or a clearer one if the mistake is recognizable.
-fn syntax(complaint: &str, value: Option<&str>) -> String {
-    // The parser takes `heartbeat = 50ms` and `addr = 127.0.0.1:50051` for malformed numbers.
-    let about_a_value =
-        complaint.starts_with("invalid ") || complaint.starts_with("string values must be quoted");
+fn syntax(mistake: Mistake, complaint: &str, value: Option<&str>) -> String {
     match value {
         Some("") => "the value is missing".to_owned(),
         Some(value)
-            if about_a_value
+            if mistake == Mistake::BadValue
                 && !value.starts_with(['"', '\'', '[', '{'])
                 && value.contains(|c: char| c.is_alphabetic() || matches!(c, '.' | ':' | '/')) =>
         {

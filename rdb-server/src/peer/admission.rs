@@ -119,6 +119,6 @@ mod tests {
         let _reads = load.take_reads(3, 10).unwrap();
         let refused = load.take_reads(1, 10).err().unwrap();
         assert_eq!(refused.reason, Reason::Overloaded);
-        assert!(!refused.metadata.contains_key("outcome"), "nothing was to be applied");
+        assert_eq!(refused.outcome, None, "nothing was to be applied");
     }
 }

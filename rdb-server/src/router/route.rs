@@ -9,7 +9,7 @@ use rdb_proto::convert;
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op};
 use rdb_region::apply::restore;
 use rdb_region::session::SessionToken;
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Epoch, Mode, NamespaceId, Reason, Timestamp, VersionVector};
 use std::sync::Arc;
 use std::time::Duration;
@@ -173,26 +173,25 @@ pub(super) fn strong_only(op: &WriteOp) -> Option<&'static str> {
 
 /// The error for an operation that needs a strong namespace. It is retryable while the namespace is being sealed.
 pub(super) fn not_strong(place: &Route, row: &NamespaceRow, what: &str, hint: &str) -> Error {
-    if place.sealing {
-        return Error::new(
-            Reason::ModeSwitching,
-            format!(
-                "{what} needs a strong namespace, and {:?} is being switched to strong; retry shortly",
-                row.name
-            ),
-        )
-        .with("namespace", &row.name)
-        .with("region", place.peer.id())
-        .with("epoch", place.epoch)
-        .with("state", "sealing");
-    }
-    Error::new(
-        Reason::WrongMode,
-        format!("{what} needs a strong namespace, and {:?} is eventual: {hint}", row.name),
-    )
-    .with("namespace", &row.name)
-    .with("mode", Mode::Eventual)
-    .with("hint", hint)
+    let error = match place.sealing {
+        true => Error::new(Reason::ModeSwitching, "")
+            .with("region", place.peer.id())
+            .with("epoch", place.epoch)
+            .with("state", "sealing"),
+        false => Error::new(Reason::WrongMode, "").with("mode", Mode::Eventual).with("hint", hint),
+    };
+    let error = error.kind(Kind::NeedsStrong).with("namespace", &row.name);
+    Error { message: needs_strong_text(&error, what, hint), ..error }
+}
+
+/// The message of a [`Kind::NeedsStrong`] error, for the operation `what`.
+pub(super) fn needs_strong_text(error: &Error, what: &str, hint: &str) -> String {
+    let name = error.metadata.get("namespace").map_or("", String::as_str);
+    let state = match error.reason {
+        Reason::ModeSwitching => "being switched to strong; retry shortly".to_owned(),
+        _ => format!("eventual: {hint}"),
+    };
+    format!("{what} needs a strong namespace, and {name:?} is {state}")
 }
 
 /// Waits briefly for a region to reach an epoch of a namespace.

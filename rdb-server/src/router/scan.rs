@@ -10,7 +10,7 @@
 
 use super::pages::{PageTimeout, Pages};
 use super::route::{look, time_of};
-use super::{Router, ScanSpec, Waits, is_stale, without_outcome};
+use super::{Router, ScanSpec, Waits, is_stale};
 use crate::peer::Peer;
 use crate::peer::corruption::ReadKind;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -49,7 +49,7 @@ impl Router {
         } else {
             self.namespaces.find(namespace, deadline).await
         };
-        let row = row.map_err(without_outcome)?;
+        let row = row.map_err(Error::without_outcome)?;
         let mut parts = self.parts(&row, &spec, &mut Waits::until(deadline)).await?;
         let permit = self.scan_permit()?;
         let view = freeze(parts.iter_mut())?;

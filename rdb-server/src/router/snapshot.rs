@@ -2,8 +2,9 @@
 //!
 //! Invariant: in a strong namespace, a snapshot holds every write that was acknowledged before it was requested.
 
+use super::route::needs_strong_text;
 use super::scan::{Part, freeze};
-use super::{Router, ScanSpec, Waits, without_outcome};
+use super::{Router, ScanSpec, Waits};
 use crate::peer::corruption::ReadKind;
 use bytes::Bytes;
 use rdb_proto::convert;
@@ -12,9 +13,9 @@ use rdb_region::history::Begin;
 use rdb_region::history::ring::Keys;
 use rdb_region::layout::global_range;
 use rdb_region::txn::{self, Commit, Entries, Records};
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::{Family, KeyRange, View};
-use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record};
+use rdb_types::{GlobalKey, Mode, NamespaceId, Record};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -44,7 +45,8 @@ impl Router {
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let _permit = self.reads.take_reads(1, 0)?;
-        let row = self.namespaces.find(namespace, deadline).await.map_err(without_outcome)?;
+        let row =
+            self.namespaces.find(namespace, deadline).await.map_err(Error::without_outcome)?;
         let mut spec = ScanSpec { start: keys.start, end: keys.end, ..ScanSpec::default() };
         if needs_strong {
             spec.options.set_consistency(kv::Consistency::Linearizable);
@@ -63,11 +65,9 @@ impl Router {
         let (start, end) = request.bounds();
         let snapshot = self.snapshot(&request.namespace, KeyRange { start, end }, true, deadline);
         let snapshot = snapshot.await.map_err(|mut error| {
-            if matches!(error.reason, Reason::WrongMode | Reason::ModeSwitching) {
-                error.message = error
-                    .message
-                    .replace("a linearizable read", "a transaction")
-                    .replace("read with the default consistency, or ", "");
+            if error.kind == Some(Kind::NeedsStrong) {
+                error.message =
+                    needs_strong_text(&error, "a transaction", "use a strong namespace");
             }
             error.outcome(Outcome::NotApplied)
         })?;

@@ -15,7 +15,7 @@
 //! - The number of watches on a store is limited (`peer_manager::watches`).
 
 use super::route::{Route as Served, deleted, reach, resolve_route};
-use super::{CATCH_UP_TIMEOUT, Router, without_outcome};
+use super::{CATCH_UP_TIMEOUT, Router};
 use crate::peer::Peer;
 use crate::peer_manager::watches::{Watches, leaving};
 use base64::Engine;
@@ -89,7 +89,7 @@ impl Router {
         until: Option<Instant>,
     ) -> Result<ActiveWatch, Error> {
         let row = self.namespaces.find(namespace, deadline).await;
-        let row = row.map_err(without_outcome)?;
+        let row = row.map_err(Error::without_outcome)?;
         let namespace = NamespaceId(row.id);
         let watches = self.manager.watches().clone();
         let permit = watches.enter()?;
@@ -160,7 +160,7 @@ impl Router {
         let namespace = NamespaceId(row.id);
         let epoch = from.session().map_or(0, |token| token.epoch().0);
         reach(peer, namespace, epoch, deadline).await;
-        let served = resolve_route(peer.clone(), row, epoch).map_err(without_outcome)?;
+        let served = resolve_route(peer.clone(), row, epoch).map_err(Error::without_outcome)?;
         if let From::Revision(..) = from
             && served.mode == Mode::Eventual
         {
@@ -204,7 +204,7 @@ impl Router {
         // watch.
         if peer.cell().with(|summary| summary.dropped.contains_key(&namespace)) {
             history.forget(std::iter::once(&namespace));
-            return Err(without_outcome(deleted(&row.name)));
+            return Err(deleted(&row.name).without_outcome());
         }
         begun.map_err(|gone| compacted(peer, row, Some(gone.oldest)))
     }
@@ -241,7 +241,7 @@ async fn check_revision_not_ahead(
         return Ok(());
     }
     // This replica may be behind, so check again after a read barrier.
-    peer.barrier(deadline).await.map_err(without_outcome)?;
+    peer.barrier(deadline).await.map_err(Error::without_outcome)?;
     let revision = revision();
     if first - 1 <= revision {
         return Ok(());
@@ -421,7 +421,7 @@ impl ActiveWatch {
             Ended::Replaced => {
                 gone(peer, self.namespace, &self.name, peer.cell().history().oldest(self.namespace))
             }
-            Ended::Deleted => without_outcome(deleted(&self.name)),
+            Ended::Deleted => deleted(&self.name).without_outcome(),
             Ended::Overrun => {
                 self.watches.count_overrun();
                 Error::new(

@@ -268,7 +268,7 @@ fn another_epoch_mode_range_or_namespace_is_refused_and_leaves_no_trace() {
     let mut region = Region::new();
     let reason = |result: Result<Applied, Error>| {
         let error = result.unwrap_err();
-        assert_eq!(error.metadata.get("outcome").map(String::as_str), Some("not_applied"));
+        assert_eq!(error.released_metadata()["outcome"], "not_applied");
         error.reason
     };
     assert_eq!(

@@ -133,7 +133,7 @@ async fn skewed_clock_rejects_eventual_writes_and_stays_out_of_strong_timestamps
     let said = |key: &str| refusal.metadata.get(key).map(String::as_str);
     assert_eq!(said("store"), Some("1"));
     assert_eq!(said("skew_ms"), Some("3600000"));
-    assert_eq!(said("outcome"), Some("not_applied"));
+    assert_eq!(refusal.released_metadata()["outcome"], "not_applied");
     assert!(refusal.message.contains("NTP"), "{}", refusal.message);
 
     // A region's last timestamp, issued by a store with a correct clock.

@@ -545,7 +545,7 @@ mod tests {
         assert!(validate(&request(0, true)).is_ok());
         let field = |request: UpdateNamespaceModeRequest| {
             let error = validate(&request).unwrap_err();
-            assert_eq!(error.metadata["outcome"], "not_applied");
+            assert_eq!(error.released_metadata()["outcome"], "not_applied");
             error.metadata["field"].clone()
         };
         assert_eq!(field(request(0, false)), "mode");

@@ -279,7 +279,7 @@ impl From<ApiError> for Problem {
         if http == StatusCode::UNAUTHORIZED {
             problem = problem.header(header::WWW_AUTHENTICATE, "Bearer realm=\"flaredb\"");
         }
-        problem.0.metadata = error.metadata;
+        problem.0.metadata = error.released_metadata();
         problem.0.retry_after = retry_after;
         problem
     }

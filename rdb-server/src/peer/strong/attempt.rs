@@ -174,7 +174,7 @@ impl StrongCore {
             {
                 return self.after_unknown(batch, &error.message);
             }
-            Err(TransportError::Refused(error)) if error.metadata.contains_key("outcome") => {
+            Err(TransportError::Refused(error)) if error.outcome.is_some() => {
                 reject_all(batch, &error)
             }
             // The request was too large or not understood, so it never reached the region.

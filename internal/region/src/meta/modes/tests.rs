@@ -134,7 +134,7 @@ fn the_same_request_joins_and_the_opposite_one_is_refused() {
     assert_eq!(error.reason, Reason::SwitchInProgress);
     let from_to = (&error.metadata["from"], &error.metadata["to"]);
     assert_eq!(from_to, (&"strong".to_owned(), &"eventual".to_owned()));
-    assert_eq!(error.metadata["outcome"], "not_applied");
+    assert_eq!(error.released_metadata()["outcome"], "not_applied");
     assert!(error.message.contains("--cancel"), "{error}");
     assert_eq!(row(&state), asked);
 }
@@ -182,7 +182,7 @@ fn accept_missing_needs_members_a_majority_and_a_strong_target() {
         let error = state.set_target(&ask(mode, missing)).unwrap_err();
         assert_eq!(error.reason, Reason::InvalidArgument, "{missing:?}");
         assert_eq!(error.metadata["field"], "accept_missing");
-        assert_eq!(error.metadata["outcome"], "not_applied");
+        assert_eq!(error.released_metadata()["outcome"], "not_applied");
     }
     assert_eq!(row(&state), before);
     assert!(state.set_target(&ask(STRONG, &[2])).is_ok());

@@ -1,0 +1,56 @@
+//! Errors that the released [`Reason`](rdb_types::Reason) cannot name, and their released forms.
+//!
+//! To add one, add a variant to [`Kind`] and a row to `FORMS`.
+
+use std::collections::BTreeMap;
+use tonic::Code;
+
+/// A cause that is more specific than the error's reason.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A well-formed argument names something that does not exist.
+    NotFound,
+    /// The caller's credentials are invalid.
+    Unauthenticated,
+    /// The caller presented no credentials.
+    NoCredentials,
+    /// The caller lacks the required grant.
+    PermissionDenied,
+    /// The operation needs a strong namespace.
+    NeedsStrong,
+}
+
+/// How a kind appears to clients and to other stores.
+pub(super) struct Form {
+    pub(super) kind: Kind,
+    /// The metadata key and value that identify the kind.
+    pub(super) marker: (&'static str, &'static str),
+    /// Replaces the gRPC code of the reason.
+    pub(super) code: Code,
+    /// Replaces the name of the reason for clients.
+    pub(super) name: Option<&'static str>,
+}
+
+/// A kind without a row leaves this store as its plain reason. If rows share a marker, it decodes as the first.
+static FORMS: &[Form] = &[
+    Form { kind: Kind::NotFound, marker: ("not_found", "true"), code: Code::NotFound, name: None },
+    denial(Kind::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),
+    denial(Kind::NoCredentials, Code::Unauthenticated, "UNAUTHENTICATED"),
+    denial(Kind::PermissionDenied, Code::PermissionDenied, "PERMISSION_DENIED"),
+];
+
+const fn denial(kind: Kind, code: Code, name: &'static str) -> Form {
+    Form { kind, marker: ("access", name), code, name: Some(name) }
+}
+
+impl Kind {
+    pub(super) fn form(self) -> Option<&'static Form> {
+        FORMS.iter().find(|form| form.kind == self)
+    }
+
+    /// Removes a kind's marker from `metadata`. The marker of a newer build stays, and so reaches the client.
+    pub(super) fn take_from(metadata: &mut BTreeMap<String, String>) -> Option<Kind> {
+        let form = FORMS.iter().find(|form| super::take(metadata, form.marker))?;
+        Some(form.kind)
+    }
+}
