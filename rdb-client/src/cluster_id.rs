@@ -3,35 +3,21 @@
 //! The first response that names a cluster sets the pin. Every later request carries it, and a store
 //! of another cluster rejects the request unread.
 //!
-//! Until then, the first endpoint decides. If it is down, the client falls back on the others only
-//! if they agree, so that callers with the same endpoint list do not choose different clusters.
-//!
 //! Invariant: no response from another cluster reaches the caller. Stores of release 0.1.0 do not
 //! name their cluster, and are not checked.
 
-use crate::client::Client;
 use crate::credentials::{Token, TokenFile};
-use crate::failure::Failure;
-use crate::node::Node;
 use futures::TryFutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use rdb_proto::CLUSTER_ID_HEADER;
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::transport::{Channel, Error};
-use tonic_health::pb::HealthCheckRequest;
-use tonic_health::pb::health_client::HealthClient;
 use tower::Service;
-
-/// How long the other endpoints get to name their clusters before a fallback.
-const AGREEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The cluster id that all connections of a client share.
 #[derive(Clone, Debug, Default)]
@@ -66,56 +52,18 @@ impl ClusterPin {
         self.0.id.get_or_init(|| id.clone()) == id
     }
 
+    /// Whether the pin is set, or the endpoints were found to agree.
+    pub(crate) fn accepts_any_endpoint(&self) -> bool {
+        self.0.id.get().is_some() || self.0.may_fall_back.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn allow_fallback(&self) {
+        self.0.may_fall_back.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn wrap(&self, channel: Channel) -> PinnedChannel {
         PinnedChannel { channel, pin: self.clone() }
     }
-}
-
-impl Client {
-    /// Whether a response from any endpoint may set the pin.
-    pub(crate) fn may_use_any_endpoint(&self) -> bool {
-        let pin = self.cluster_pin();
-        pin.0.id.get().is_some()
-            || self.is_pinned()
-            || self.options().endpoints.len() < 3
-            || pin.0.may_fall_back.load(Ordering::Relaxed)
-    }
-
-    /// Fails if a call to `node` would choose among endpoints that belong to different clusters.
-    pub(crate) fn check_fallback<'a>(
-        &'a self,
-        node: &'a Node,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
-        Box::pin(async move {
-            let nodes = self.endpoints().all();
-            let Some((first, others)) =
-                nodes.split_first().filter(|(first, _)| first.address() != node.address())
-            else {
-                return Ok(());
-            };
-            let deadline = deadline.min(Instant::now() + AGREEMENT_TIMEOUT);
-            let responses = join_all(others.iter().map(|other| cluster_of(other, deadline))).await;
-            let responses: Vec<_> = responses.into_iter().flatten().collect();
-            if responses.iter().flatten().collect::<BTreeSet<_>>().len() > 1 {
-                return Err(Failure::foreign(format!(
-                    "{} is unavailable, and the other endpoints belong to different clusters",
-                    first.address()
-                )));
-            }
-            self.cluster_pin().0.may_fall_back.fetch_or(!responses.is_empty(), Ordering::Relaxed);
-            Ok(())
-        })
-    }
-}
-
-/// Asks a store for its cluster without setting the pin. The outer `None` means no response.
-async fn cluster_of(node: &Node, deadline: Instant) -> Option<Option<String>> {
-    let mut health = HealthClient::new(node.connection(deadline).await.ok()?.channel.channel);
-    let response = timeout_at(deadline, health.check(HealthCheckRequest::default()));
-    let response = response.await.ok()?.ok()?;
-    let id = response.metadata().get(CLUSTER_ID_HEADER);
-    Some(id.and_then(|id| id.to_str().ok()).map(str::to_owned))
 }
 
 /// A channel that sends the token, and sends and checks the cluster id.
@@ -123,6 +71,13 @@ async fn cluster_of(node: &Node, deadline: Instant) -> Option<Option<String>> {
 pub(crate) struct PinnedChannel {
     channel: Channel,
     pin: ClusterPin,
+}
+
+impl PinnedChannel {
+    /// The underlying channel, which sends no token and does not set the pin.
+    pub(crate) fn into_inner(self) -> Channel {
+        self.channel
+    }
 }
 
 impl Service<Request<Body>> for PinnedChannel {

@@ -87,7 +87,7 @@ impl Credentials {
                 Ok(ip) => format!("[{ip}]:443"),
                 Err(_) => format!("{name}:443"),
             };
-            let is_host = crate::endpoints::parse(&address).is_ok_and(|parsed| parsed == address);
+            let is_host = crate::address::parse(&address).is_ok_and(|parsed| parsed == address);
             match (is_host, self.has_tls()) {
                 (true, true) => Ok(address),
                 (true, false) => {

@@ -4,6 +4,8 @@
 //! store is never added or preferred if the client cannot connect to it (another network, a mapped
 //! port) or if its address leads to a different cluster.
 
+mod follower;
+
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::client::{Client, with_deadline};
 use crate::error::ErrorKind;
@@ -18,59 +20,12 @@ use rdb_proto::kv::{self, kv_client::KvClient};
 use rdb_proto::raft::MemberState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The minimum interval between discoveries. They run only while calls are made.
-const INTERVAL: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for probing a namespace's mode.
 const MODE_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-
-pub(crate) struct Discovery {
-    enabled: AtomicBool,
-    /// Whether the task that follows the members has yet to be started.
-    must_follow: AtomicBool,
-    began: Instant,
-    /// The time of the next discovery, in milliseconds after `began`.
-    next_ms: AtomicU64,
-}
-
-impl Discovery {
-    /// With a single endpoint, discovery starts only once that store leaves the cluster.
-    pub(crate) fn new(wanted: bool, endpoints: usize) -> Discovery {
-        Discovery {
-            enabled: AtomicBool::new(wanted && endpoints > 1),
-            must_follow: AtomicBool::new(wanted),
-            began: Instant::now(),
-            next_ms: AtomicU64::new(0),
-        }
-    }
-
-    pub(crate) fn is_enabled(&self) -> bool {
-        self.enabled.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn enable(&self) {
-        self.enabled.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether a discovery is due. Returns `true` to only one caller per interval.
-    fn is_due(&self) -> bool {
-        if !self.is_enabled() {
-            return false;
-        }
-        let now_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let next_ms = self.next_ms.load(Ordering::Relaxed);
-        let later_ms = now_ms.saturating_add(INTERVAL.as_millis() as u64);
-        now_ms >= next_ms
-            && self
-                .next_ms
-                .compare_exchange(next_ms, later_ms, Ordering::Relaxed, Ordering::Relaxed)
-                .is_ok()
-    }
-}
 
 impl Client {
     /// Starts a background discovery through `node`, which has just responded, if one is due.
@@ -78,9 +33,8 @@ impl Client {
         if self.is_pinned() {
             return;
         }
-        let must_follow = &self.discovery().must_follow;
-        if must_follow.load(Ordering::Relaxed) && must_follow.swap(false, Ordering::Relaxed) {
-            tokio::spawn(crate::members::follow(self.downgrade()));
+        if self.discovery().start_following() {
+            tokio::spawn(follower::follow(self.downgrade()));
         }
         if !self.discovery().is_due() {
             return;
@@ -160,7 +114,7 @@ impl Client {
             node.connection(deadline).await.ok()?;
             return self.endpoints().learn(node);
         }
-        let address = crate::endpoints::parse(address).ok()?;
+        let address = crate::address::parse(address).ok()?;
         let node = Arc::new(self.new_node(address).ok()?);
         let theirs = status_of(&node, deadline).await?.cluster_id;
         if theirs != cluster {

@@ -1,13 +1,12 @@
 //! [`ClientError`] and its messages.
 
-use crate::failure::Failure;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use rdb_types::Reason;
 use std::collections::BTreeMap;
 use std::fmt;
-use tonic::{Code, Status};
+use tonic::Code;
 
 /// Whether a failed request took effect, considering all its attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,26 +70,6 @@ impl ClientError {
             outcome: Outcome::NotAWrite,
             attempts: 0,
             kind: ErrorKind::Usage,
-            operation,
-            request_id: None,
-        }
-    }
-
-    /// The error of a stream that started and then ended with `status`.
-    pub(crate) fn of_stream(operation: &'static str, status: &Status) -> ClientError {
-        ClientError::of_stream_failure(operation, Failure::from_status("the store", status))
-    }
-
-    /// The error of a read stream that is not resumed after this failure.
-    pub(crate) fn of_stream_failure(operation: &'static str, failure: Failure) -> ClientError {
-        ClientError {
-            reason: failure.reason,
-            code: failure.code,
-            message: failure.message,
-            metadata: failure.metadata,
-            outcome: Outcome::NotAWrite,
-            attempts: 1,
-            kind: failure.kind,
             operation,
             request_id: None,
         }

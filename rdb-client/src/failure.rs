@@ -4,7 +4,7 @@
 //! Invariants: `may_be_applied` is false only if nothing was sent, the store says so, or the store
 //! rejected the request outright. Only the codes that `retry` treats as transient are retried.
 
-use crate::error::{ErrorKind, MODE};
+use crate::error::{ClientError, ErrorKind, MODE, Outcome};
 use rdb_proto::kv;
 use rdb_types::{Mode, Reason};
 use std::collections::BTreeMap;
@@ -274,6 +274,28 @@ impl Failure {
             .filter_map(|key| self.metadata.get(*key))
             .map(String::as_str)
             .find(|value| value.contains(':'))
+    }
+}
+
+impl ClientError {
+    /// The error of a stream that started and then ended with `status`.
+    pub(crate) fn of_stream(operation: &'static str, status: &Status) -> ClientError {
+        ClientError::of_stream_failure(operation, Failure::from_status("the store", status))
+    }
+
+    /// The error of a read stream that is not resumed after this failure.
+    pub(crate) fn of_stream_failure(operation: &'static str, failure: Failure) -> ClientError {
+        ClientError {
+            reason: failure.reason,
+            code: failure.code,
+            message: failure.message,
+            metadata: failure.metadata,
+            outcome: Outcome::NotAWrite,
+            attempts: 1,
+            kind: failure.kind,
+            operation,
+            request_id: None,
+        }
     }
 }
 

@@ -21,9 +21,10 @@
 //! 5. Every queue is bounded, and a cancelled call leaks nothing.
 //! 6. A client uses one cluster: the first that responds, or the one given to [`Client::pin_cluster`].
 //!
-//! To read the source, start at [`Client`], then `call` (the retry loop), `retry` (the pure retry
-//! policy), `endpoints` (routing) and `batch` (the shared stream).
+//! To read the source, start at [`Client`], then `kv` (single-key operations), `call` (the retry loop), `retry` (the
+//! pure retry policy), `endpoints` (routing) and `batch` (the shared stream).
 
+mod address;
 mod backup;
 mod batch;
 mod cache;
@@ -34,9 +35,12 @@ mod conflicts;
 mod credentials;
 mod dial;
 mod discovery;
+mod discovery_schedule;
 mod endpoints;
 mod error;
 mod failure;
+mod fallback;
+mod kv;
 mod lock;
 mod members;
 mod namespaces;

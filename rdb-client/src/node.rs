@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::{Endpoint, Uri};
+use tonic::{Response, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
@@ -317,6 +318,32 @@ impl Node {
         }
     }
 
+    /// Makes one unary call on this endpoint's connection.
+    pub(crate) async fn unary<T>(
+        &self,
+        deadline: Instant,
+        call: impl AsyncFnOnce(PinnedChannel) -> Result<Response<T>, Status>,
+    ) -> Result<T, Failure> {
+        let connection = self.connection(deadline).await?;
+        match timeout_at(deadline, call(connection.channel.clone())).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => {
+                let failure = Failure::from_status(self.address(), &status);
+                self.record_failure(&connection, &failure);
+                Err(failure)
+            }
+            Err(_) => Err(Failure::deadline(self.address(), true)),
+        }
+    }
+
+    /// Records the failure of a call or stream on `connection`.
+    fn record_failure(&self, connection: &Connection, failure: &Failure) {
+        self.learn(failure);
+        if failure.is_network() {
+            self.forget(connection);
+        }
+    }
+
     /// Drops a broken connection, unless it has already been replaced.
     pub(crate) fn forget(&self, broken: &Connection) {
         let mut channel = self.channel.lock();
@@ -351,12 +378,18 @@ impl Node {
         if let Some(session) = slot.as_ref().filter(|session| session.is_open()) {
             return Ok(session.clone());
         }
+        let (node, channel) = (Arc::downgrade(self), connection.channel.clone());
+        let on_end = move |failure: &Failure| {
+            if let Some(node) = node.upgrade() {
+                node.record_failure(&connection, failure);
+            }
+        };
         let session = Arc::new(Session::open(
-            Arc::downgrade(self),
             &self.address,
-            connection,
+            channel,
             options,
             self.max_batch_bytes(options),
+            on_end,
         ));
         *slot = Some(session.clone());
         Ok(session)

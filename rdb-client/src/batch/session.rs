@@ -5,13 +5,13 @@
 use super::batcher::Batcher;
 use super::outstanding::Outstanding;
 use super::{Answer, Submission};
+use crate::cluster_id::PinnedChannel;
 use crate::failure::Failure;
-use crate::node::{Connection, Node};
 use crate::options::ClientOptions;
 use prost::Message;
 use rdb_proto::kv::{self, kv_client::KvClient};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -27,14 +27,14 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Opens a stream on `connection`. If the stream ends with a network error, `node` drops the connection.
+    /// Opens a stream on `channel`. When it ends, `on_end` runs before the waiting callers fail.
     /// Messages are at most `max_message_bytes`, unless a single operation is larger.
     pub(crate) fn open(
-        node: Weak<Node>,
         address: &str,
-        connection: Connection,
+        channel: PinnedChannel,
         options: &ClientOptions,
         max_message_bytes: usize,
+        on_end: impl FnOnce(&Failure) + Send + 'static,
     ) -> Session {
         let (session, batcher, end) = Session::parts(address, options, max_message_bytes);
         // Fails all waiting callers however the task ends, including by runtime shutdown.
@@ -44,7 +44,7 @@ impl Session {
             _end: end,
         };
         tokio::spawn(async move {
-            let status = read(&closer.address, &connection, batcher, &closer.outstanding).await;
+            let status = read(&closer.address, &channel, batcher, &closer.outstanding).await;
             let failure = match &status {
                 Ok(()) => Failure::stream_ended(&closer.address),
                 Err(status) => Failure::from_stream_end(&closer.address, status),
@@ -54,12 +54,7 @@ impl Session {
                 error = failure.message,
                 "batch stream ended"
             );
-            if let Some(node) = node.upgrade() {
-                node.learn(&failure);
-                if failure.is_network() {
-                    node.forget(&connection);
-                }
-            }
+            on_end(&failure);
             closer.outstanding.close(&failure);
         });
         session
@@ -167,12 +162,11 @@ fn body_bytes(op: &kv::batch_request::Op) -> usize {
 /// Delivers responses until the stream ends. Returns `Ok` if the store ended it cleanly.
 async fn read(
     address: &str,
-    connection: &Connection,
+    channel: &PinnedChannel,
     batcher: Batcher,
     outstanding: &Outstanding,
 ) -> Result<(), tonic::Status> {
-    let mut client =
-        KvClient::new(connection.channel.clone()).max_decoding_message_size(MAX_ANSWER_BYTES);
+    let mut client = KvClient::new(channel.clone()).max_decoding_message_size(MAX_ANSWER_BYTES);
     let mut answers = client.batch(batcher).await?.into_inner();
     while let Some(mut message) = answers.message().await? {
         let also = std::mem::take(&mut message.also);

@@ -1,0 +1,344 @@
+//! The single-key operations of [`Client`].
+//!
+//! This module builds requests and decodes responses. The retry loop is in `call`.
+
+use crate::batch::{MAX_ANSWER_BYTES, encoded_bytes};
+use crate::call::{AttemptParams, Call};
+use crate::client::{Client, with_deadline};
+use crate::error::ClientError;
+use crate::failure::Failure;
+use crate::node::Node;
+use crate::options::{Change, PutOptions, ReadOptions, WriteOptions};
+use crate::retry::Idempotency;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use rdb_proto::kv::{
+    self, batch_request::Op, batch_response::Result as Answer, kv_client::KvClient,
+};
+use rdb_types::{Reason, SessionToken};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+impl Client {
+    /// Reads a key. A missing key is not an error: `found` is false.
+    pub async fn get(
+        &self,
+        namespace: &str,
+        key: impl Into<Bytes>,
+        read: ReadOptions,
+    ) -> Result<kv::GetResponse, ClientError> {
+        let key = key.into();
+        let mut options = self.in_session(namespace, &read, None);
+        loop {
+            let request = kv::GetRequest {
+                namespace: namespace.to_owned(),
+                key: key.clone(),
+                read: Some(options.clone()),
+            };
+            let call = Call::read("get", namespace, read.timeout);
+            let answer = self.operation(call, Op::Get(request), |answer| match answer {
+                Answer::Get(response) => Some(response),
+                _ => None,
+            });
+            let answer = answer.await;
+            let answer = self.handle_session_lost(namespace, &options, answer)?;
+            // Only the response reveals the key's region. The session may have seen more of that region than the
+            // response reflects.
+            let region = answer.receipt.as_ref().map(|receipt| receipt.region_id);
+            let wanted = self.in_session(namespace, &read, region);
+            if self.satisfies_session(answer.receipt.as_ref(), &options, &wanted) {
+                self.note_read(namespace, answer.receipt.as_ref(), &options);
+                self.saw(namespace, answer.version);
+                return Ok(answer);
+            }
+            options = wanted;
+        }
+    }
+
+    /// Whether the read was served with the session's token for its region.
+    fn satisfies_session(
+        &self,
+        receipt: Option<&kv::Receipt>,
+        asked: &kv::ReadOptions,
+        wanted: &kv::ReadOptions,
+    ) -> bool {
+        let region = |token: &[u8]| SessionToken::decode(token).map(|token| token.region().0);
+        // Any token for the responding region is enough.
+        wanted.session.is_empty()
+            || wanted.session == asked.session
+            || receipt.is_none_or(|receipt| region(&asked.session) == Some(receipt.region_id))
+    }
+
+    /// Writes a key.
+    pub async fn put(
+        &self,
+        namespace: &str,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        options: PutOptions,
+    ) -> Result<kv::PutResponse, ClientError> {
+        let call = self.identified("put", namespace, options.write_options());
+        let request = kv::PutRequest {
+            namespace: namespace.to_owned(),
+            key: key.into(),
+            value: value.into(),
+            ttl_ms: ttl_ms("put", options.ttl)?,
+            after_version: self.newest(namespace),
+            // Each attempt fills in the latest known epoch.
+            ..Default::default()
+        };
+        let answer = self.operation(call, Op::Put(request), |answer| match answer {
+            Answer::Put(response) => Some(response),
+            _ => None,
+        });
+        let answer = answer.await?;
+        self.note(namespace, answer.receipt.as_ref());
+        self.saw(namespace, answer.version);
+        Ok(answer)
+    }
+
+    /// Deletes a key. A missing key is not an error: `existed` is false.
+    pub async fn delete(
+        &self,
+        namespace: &str,
+        key: impl Into<Bytes>,
+        options: WriteOptions,
+    ) -> Result<kv::DeleteResponse, ClientError> {
+        let call = self.identified("delete", namespace, options);
+        let request = kv::DeleteRequest {
+            namespace: namespace.to_owned(),
+            key: key.into(),
+            after_version: self.newest(namespace),
+            // Each attempt fills in the latest known epoch.
+            ..Default::default()
+        };
+        let answer = self.operation(call, Op::Delete(request), |answer| match answer {
+            Answer::Delete(response) => Some(response),
+            _ => None,
+        });
+        let answer = answer.await?;
+        self.note(namespace, answer.receipt.as_ref());
+        self.saw(namespace, answer.version);
+        Ok(answer)
+    }
+
+    /// Changes a key only if its version is `expected_version`, where 0 means that it must not
+    /// exist. A mismatch is not an error: `success` is false.
+    pub async fn compare_and_swap(
+        &self,
+        namespace: &str,
+        key: impl Into<Bytes>,
+        expected_version: u64,
+        change: Change,
+        options: PutOptions,
+    ) -> Result<kv::CompareAndSwapResponse, ClientError> {
+        let call = self.identified("compare-and-swap", namespace, options.write_options());
+        let request = kv::CompareAndSwapRequest {
+            namespace: namespace.to_owned(),
+            key: key.into(),
+            expected_version,
+            change: Some(match change {
+                Change::Put(value) => kv::compare_and_swap_request::Change::Value(value),
+                Change::Delete => kv::compare_and_swap_request::Change::Delete(true),
+            }),
+            ttl_ms: ttl_ms("compare-and-swap", options.ttl)?,
+            // Each attempt fills in the latest known epoch.
+            ..Default::default()
+        };
+        let answer = self.operation(call, Op::CompareAndSwap(request), |answer| match answer {
+            Answer::CompareAndSwap(response) => Some(response),
+            _ => None,
+        });
+        let answer = answer.await?;
+        self.note(namespace, answer.receipt.as_ref());
+        Ok(answer)
+    }
+
+    /// Describes a write with the caller's request id, a generated one, or none if the options say so.
+    pub(crate) fn identified<'a>(
+        &self,
+        operation: &'static str,
+        namespace: &'a str,
+        options: WriteOptions,
+    ) -> Call<'a> {
+        let given = options.request_id.filter(|id| !id.is_empty());
+        let may_be_repeat = given.is_some() && !options.request_id_is_new;
+        let aged = !self.untimestamped_ids().load(Ordering::Relaxed);
+        let request_id =
+            (!options.no_request_id).then(|| given.unwrap_or_else(|| fresh_id(aged, false)));
+        Call {
+            idempotency: match request_id {
+                Some(_) => Idempotency::Identified,
+                None => Idempotency::Anonymous,
+            },
+            request_id,
+            may_be_repeat,
+            timeout: options.timeout,
+            ..Call::anonymous(operation, namespace)
+        }
+    }
+
+    async fn operation<T: Send>(
+        &self,
+        call: Call<'_>,
+        op: Op,
+        read: fn(Answer) -> Option<T>,
+    ) -> Result<T, ClientError> {
+        let call = Call { short: true, ..call };
+        self.with_usable_id(call, |call| {
+            let mut op = op.clone();
+            name(&mut op, &call.request_id.clone().unwrap_or_default());
+            async move { self.operate(call, &op, read).await }
+        })
+        .await
+    }
+
+    /// Makes a call, and retries it with an untimestamped id if the cluster rejects its new id as expired.
+    pub(crate) async fn with_usable_id<'a, T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        mut call: Call<'a>,
+        make: impl Fn(Call<'a>) -> F,
+    ) -> Result<T, ClientError> {
+        let began = Instant::now();
+        let answer = make(call.clone()).await;
+        let (Err(error), Some(id)) = (&answer, &call.request_id) else {
+            return answer;
+        };
+        // A new id can be expired only if the client's or the store's clock is wrong. After a single attempt, the write
+        // is known not to be applied.
+        if call.may_be_repeat
+            || error.attempts > 1
+            || error.reason != Some(Reason::RequestIdExpired)
+        {
+            return answer;
+        }
+        self.untimestamped_ids().store(true, Ordering::Relaxed);
+        call.request_id = Some(fresh_id(false, id.len() != 16));
+        let timeout = call.timeout.unwrap_or(self.options().request_timeout);
+        call.timeout = Some(timeout.saturating_sub(began.elapsed()));
+        make(call).await
+    }
+
+    /// Runs an operation through the retry loop, batched if possible.
+    async fn operate<T: Send>(
+        &self,
+        call: Call<'_>,
+        op: &Op,
+        read: fn(Answer) -> Option<T>,
+    ) -> Result<T, ClientError> {
+        let options = self.options();
+        let encoded_bytes = encoded_bytes(op);
+        let namespace = call.namespace;
+        // Also set when a message is rejected as too large, because this operation may be the cause.
+        let alone = &AtomicBool::new(!options.batch);
+        self.run(call, |node, deadline, params| {
+            let mut op = op.clone();
+            self.set_epoch(namespace, &mut op, params);
+            // An operation too large for a batch is sent alone, so that its rejection affects no other.
+            let batched =
+                !alone.load(Ordering::Relaxed) && encoded_bytes <= node.max_batch_bytes(options);
+            let waits = self.may_wait_for_others(namespace, &op);
+            async move {
+                let answer = if batched {
+                    let session = node.session(options, waits, deadline).await?;
+                    session.call(op, deadline).await.inspect_err(|failure| {
+                        alone.fetch_or(failure.oversized.is_some(), Ordering::Relaxed);
+                    })?
+                } else {
+                    unary(&node, op, deadline).await?
+                };
+                read(answer).ok_or_else(|| {
+                    Failure::bad_response(node.address(), "with the wrong response type")
+                })
+            }
+        })
+        .await
+    }
+
+    /// Whether the store may have to wait for its peers before it responds.
+    fn may_wait_for_others(&self, namespace: &str, op: &Op) -> bool {
+        let is_stale = |read: &kv::ReadOptions| read.consistency == kv::Consistency::Stale as i32;
+        match op {
+            Op::Get(get) if get.read.as_ref().is_some_and(is_stale) => false,
+            Op::CompareAndSwap(_) => true,
+            _ => !self.cache().is_eventual(namespace),
+        }
+    }
+
+    /// Fills in the latest known epoch of the namespace.
+    fn set_epoch(&self, namespace: &str, op: &mut Op, params: AttemptParams) {
+        let cache = self.cache();
+        let seen = match op {
+            Op::Get(get) => &mut get.read.get_or_insert_default().seen_epoch,
+            Op::Put(put) => {
+                put.only_epoch = params.only_epoch;
+                &mut put.seen_epoch
+            }
+            Op::Delete(delete) => {
+                delete.only_epoch = params.only_epoch;
+                &mut delete.seen_epoch
+            }
+            Op::CompareAndSwap(swap) => &mut swap.seen_epoch,
+        };
+        *seen = cache.seen_epoch(namespace).max(*seen);
+    }
+}
+
+/// Generates a request id, as raw bytes or as text. With `aged`, it contains its creation time.
+fn fresh_id(aged: bool, as_text: bool) -> Bytes {
+    let id = if aged { Uuid::now_v7() } else { Uuid::new_v4() };
+    match as_text {
+        true => id.to_string().into(),
+        false => Bytes::copy_from_slice(id.as_bytes()),
+    }
+}
+
+/// Sets the request id of a write.
+fn name(op: &mut Op, id: &Bytes) {
+    match op {
+        Op::Get(_) => {}
+        Op::Put(put) => put.request_id = id.clone(),
+        Op::Delete(delete) => delete.request_id = id.clone(),
+        Op::CompareAndSwap(swap) => swap.request_id = id.clone(),
+    }
+}
+
+/// Converts a TTL to milliseconds. Less than a millisecond rounds up to 1.
+fn ttl_ms(operation: &'static str, ttl: Option<Duration>) -> Result<i64, ClientError> {
+    let Some(ttl) = ttl else { return Ok(0) };
+    if ttl.is_zero() {
+        return Err(ClientError::usage(
+            operation,
+            "the time to live must be more than 0; omit it, or delete the key",
+        ));
+    }
+    i64::try_from(ttl.as_millis().max(1)).map_err(|_| {
+        ClientError::usage(operation, format!("a time to live of {ttl:?} is too long"))
+    })
+}
+
+/// Sends an operation as a unary call. See [`crate::call`] for why the future is boxed.
+fn unary(node: &Arc<Node>, op: Op, deadline: Instant) -> BoxFuture<'_, Result<Answer, Failure>> {
+    let answer = node.unary(deadline, async move |channel| {
+        let mut client = KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+        Ok(match op {
+            Op::Get(request) => {
+                client.get(with_deadline(request, deadline)).await?.map(Answer::Get)
+            }
+            Op::Put(request) => {
+                client.put(with_deadline(request, deadline)).await?.map(Answer::Put)
+            }
+            Op::Delete(request) => {
+                client.delete(with_deadline(request, deadline)).await?.map(Answer::Delete)
+            }
+            Op::CompareAndSwap(request) => client
+                .compare_and_swap(with_deadline(request, deadline))
+                .await?
+                .map(Answer::CompareAndSwap),
+        })
+    });
+    Box::pin(answer)
+}
