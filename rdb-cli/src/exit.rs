@@ -69,8 +69,7 @@ impl fmt::Display for Error {
             Error::Client(error) if error.is_denied() && error.outcome != Outcome::Unknown => {
                 error.fmt(f)
             }
-            // The gRPC library reports this error for an HTTP/1 response.
-            Error::Client(error) if error.message.contains("compression flag") => write!(
+            Error::Client(error) if error.is_not_grpc() => write!(
                 f,
                 "{error}\n  The endpoint does not speak gRPC. If it is a store's HTTP port (50061 \
                  by default), use the gRPC port (50051)"
@@ -101,7 +100,8 @@ impl fmt::Display for Error {
     }
 }
 
-/// Describes the outcome of a write, if the store reported one and `message` does not mention it.
+/// Describes the outcome of a write, if the store reported one and `message` does not mention it. The text is
+/// searched only to avoid a repetition: released stores word some messages with the outcome, and some without.
 fn outcome_hint(message: &str, metadata: &BTreeMap<String, String>) -> Option<&'static str> {
     let outcome = metadata.get("outcome")?;
     if message.contains("applied") {

@@ -429,7 +429,8 @@ impl CallState {
     }
 }
 
-/// Removes the clauses in which a store says that its own attempt was not applied.
+/// Removes the clauses in which a store says that its own attempt was not applied. This only edits the text for
+/// display: released stores put the clause in the message, and the outcome comes from the metadata.
 fn strip_not_applied(message: &str) -> String {
     ["; ", " and ", ". "]
         .iter()

@@ -60,6 +60,11 @@ pub struct ClientError {
 /// The metadata key that marks a write of unknown outcome as belonging to an eventual namespace.
 pub(crate) const MODE: &str = "mode";
 
+/// The metadata keys with which the client marks a transport failure. [`ClientError`] is released and cannot gain a
+/// field.
+pub(crate) const TLS_FAILURE: &str = "tls_failure";
+pub(crate) const NOT_GRPC: &str = "not_grpc";
+
 impl ClientError {
     pub(crate) fn usage(operation: &'static str, message: impl Into<String>) -> ClientError {
         ClientError {
@@ -87,7 +92,12 @@ impl ClientError {
 
     /// Whether TLS failed, which retrying will not change.
     pub fn is_tls_failure(&self) -> bool {
-        self.kind == ErrorKind::Connect && self.message.contains(": TLS: ")
+        self.kind == ErrorKind::Connect && self.metadata.contains_key(TLS_FAILURE)
+    }
+
+    /// Whether the endpoint's response was not gRPC, as from an HTTP port.
+    pub fn is_not_grpc(&self) -> bool {
+        self.metadata.contains_key(NOT_GRPC)
     }
 
     /// Whether the error is transient, so that the same call may succeed later.

@@ -4,11 +4,11 @@
 //! Invariants: `may_be_applied` is false only if nothing was sent, the store says so, or the store
 //! rejected the request outright. Only the codes that `retry` treats as transient are retried.
 
-use crate::error::{ClientError, ErrorKind, MODE, Outcome};
+use crate::error::{ClientError, ErrorKind, MODE, NOT_GRPC, Outcome, TLS_FAILURE};
 use rdb_proto::kv;
 use rdb_types::{Mode, Reason};
 use std::collections::BTreeMap;
-use std::error::Error as _;
+use std::error::Error;
 use std::time::Duration;
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
 use tonic_types::StatusExt;
@@ -54,6 +54,21 @@ impl Failure {
     pub(crate) fn connect(address: &str, why: &dyn std::fmt::Display) -> Failure {
         let message = format!("cannot connect to {address}: {why}");
         Failure::local(ErrorKind::Connect, Code::Unavailable, message, false)
+    }
+
+    /// Like [`Failure::connect`], and records whether TLS is among the causes of `error`.
+    pub(crate) fn connect_with_source(
+        address: &str,
+        why: &str,
+        error: &(dyn Error + 'static),
+    ) -> Failure {
+        let failure = Failure::connect(address, &why);
+        if rdb_tls::is_tls_failure(error) { failure.marked(TLS_FAILURE) } else { failure }
+    }
+
+    fn marked(mut self, key: &str) -> Failure {
+        self.metadata.insert(key.to_owned(), true.to_string());
+        self
     }
 
     /// An endpoint of another cluster is treated like one that is down.
@@ -153,55 +168,35 @@ impl Failure {
 
     /// Classifies a call's status, which comes either from the store or from the local transport.
     pub(crate) fn from_status(address: &str, status: &Status) -> Failure {
-        match transport_error(status) {
-            Some(Transport::Connect) => Failure::connect(address, &status.message()),
+        match transport_error(status).or_else(|| tonic_error(status)) {
+            Some(Transport::Connect) => {
+                Failure::connect_with_source(address, status.message(), status)
+            }
             Some(Transport::Timeout) => Failure::deadline(address, true),
             Some(Transport::Broken) => {
                 let message = format!("the connection to {address} broke: {}", status.message());
                 Failure::local(ErrorKind::Broken, Code::Unavailable, message, true)
             }
-            // tonic reports this for a connection whose runtime has shut down. Nothing was sent.
-            None if status.code() == Code::Unknown
-                && status.message().starts_with("Service was not ready") =>
-            {
-                Failure::connect(address, &status.message())
+            Some(Transport::TooLarge { limit_bytes }) => {
+                Failure::too_large(address, Some(limit_bytes))
             }
-            // tonic's server also enforces the deadline, and reports its expiry this way.
-            None if status.code() == Code::Cancelled
-                && status.message() == TimeoutExpired(()).to_string() =>
-            {
-                Failure::deadline(address, true)
-            }
-            // tonic's server rejects an oversized message this way, without a reason or details.
-            None if status.code() == Code::OutOfRange && status.details().is_empty() => {
-                match limit_of(status.message()) {
-                    Some(limit_bytes) => Failure::too_large(address, Some(limit_bytes)),
-                    None => Failure::answered(
-                        status.code(),
-                        None,
-                        status.message().to_owned(),
-                        BTreeMap::new(),
-                        None,
-                    ),
-                }
-            }
-            None => {
-                let details = status.get_error_details();
-                let (reason, metadata) = match details.error_info() {
-                    Some(info) => {
-                        (info.reason.parse().ok(), info.metadata.clone().into_iter().collect())
-                    }
-                    None => (None, BTreeMap::new()),
-                };
-                let retry_after = details.retry_info().and_then(|info| info.retry_delay);
-                if BTreeMap::contains_key(&metadata, "expected_cluster_id") {
-                    let message = format!("cannot use {address}: {}", status.message());
-                    return Failure { metadata, ..Failure::foreign(message) };
-                }
-                let code = status.code();
-                Failure::answered(code, reason, status.message().to_owned(), metadata, retry_after)
-            }
+            Some(Transport::NotGrpc) => Failure::from_details(address, status).marked(NOT_GRPC),
+            None => Failure::from_details(address, status),
         }
+    }
+
+    fn from_details(address: &str, status: &Status) -> Failure {
+        let details = status.get_error_details();
+        let (reason, metadata) = match details.error_info() {
+            Some(info) => (info.reason.parse().ok(), info.metadata.clone().into_iter().collect()),
+            None => (None, BTreeMap::new()),
+        };
+        let retry_after = details.retry_info().and_then(|info| info.retry_delay);
+        if BTreeMap::contains_key(&metadata, "expected_cluster_id") {
+            let message = format!("cannot use {address}: {}", status.message());
+            return Failure { metadata, ..Failure::foreign(message) };
+        }
+        Failure::answered(status.code(), reason, status.message().to_owned(), metadata, retry_after)
     }
 
     /// Classifies a failure in a Batch response.
@@ -322,17 +317,34 @@ fn rejects_stream(code: Code) -> bool {
     matches!(code, Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied)
 }
 
-/// The limit in "decoded message length too large: found 5 bytes, the limit is: 4 bytes".
-fn limit_of(text: &str) -> Option<usize> {
-    let (_, limit) =
-        text.contains("message length too large").then(|| text.split_once("the limit is: "))??;
-    limit.split(' ').next()?.parse().ok()
-}
-
 enum Transport {
     Connect,
     Timeout,
     Broken,
+    TooLarge { limit_bytes: usize },
+    NotGrpc,
+}
+
+/// Classifies a status that tonic builds from a code and a message alone. These have neither a source nor details, so
+/// only the text identifies them.
+fn tonic_error(status: &Status) -> Option<Transport> {
+    let text = status.message();
+    match status.code() {
+        // The connection's runtime has shut down. Nothing was sent.
+        Code::Unknown if text.starts_with("Service was not ready") => Some(Transport::Connect),
+        // tonic's server also enforces the deadline.
+        Code::Cancelled if text == TimeoutExpired(()).to_string() => Some(Transport::Timeout),
+        // "decoded message length too large: found 5 bytes, the limit is: 4 bytes"
+        Code::OutOfRange
+            if status.details().is_empty() && text.contains("message length too large") =>
+        {
+            let (_, limit) = text.split_once("the limit is: ")?;
+            Some(Transport::TooLarge { limit_bytes: limit.split(' ').next()?.parse().ok()? })
+        }
+        // The body of a plain HTTP response does not start with a valid gRPC frame.
+        Code::Internal if text.contains("compression flag") => Some(Transport::NotGrpc),
+        _ => None,
+    }
 }
 
 /// Classifies a status that the local transport generated. Only such a status has a source error.
@@ -373,6 +385,16 @@ mod tests {
         assert_eq!(failure.retry_after, Some(Duration::from_millis(200)));
         assert!(!failure.may_be_applied);
         assert_eq!(failure.kind, ErrorKind::Refused);
+    }
+
+    #[test]
+    fn http_response_is_marked_as_not_grpc() {
+        let error = |text: &str| ClientError::of_stream("get", &Status::internal(text));
+        assert!(
+            error("protocol error: received message with invalid compression flag: 123")
+                .is_not_grpc()
+        );
+        assert!(!error("unexpected EOF").is_not_grpc());
     }
 
     #[test]

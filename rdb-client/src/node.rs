@@ -258,7 +258,7 @@ impl Node {
     }
 
     /// Records the message size limit that a rejection reports.
-    pub(crate) fn learn(&self, failure: &Failure) {
+    fn learn(&self, failure: &Failure) {
         if let Some(limit) = failure.oversized.and_then(|it| it.limit_bytes) {
             self.max_message_bytes.store(limit, Ordering::Relaxed);
         }
@@ -310,7 +310,8 @@ impl Node {
                 Ok(connection)
             }
             Err(error) => {
-                let failure = Failure::connect(&self.address, &root_cause(&error));
+                let failure =
+                    Failure::connect_with_source(&self.address, &root_cause(&error), &error);
                 tracing::debug!(endpoint = self.address, error = failure.message, "cannot connect");
                 *last_failure = Some((Instant::now(), failure.clone()));
                 Err(failure)
@@ -345,7 +346,7 @@ impl Node {
     }
 
     /// Drops a broken connection, unless it has already been replaced.
-    pub(crate) fn forget(&self, broken: &Connection) {
+    fn forget(&self, broken: &Connection) {
         let mut channel = self.channel.lock();
         if channel.as_ref().is_some_and(|current| current.number == broken.number) {
             *channel = None;

@@ -277,8 +277,8 @@ fn progress_line(change: &ModeChange) -> String {
         return change.why.clone();
     }
     let mut line = change.step.clone();
-    // The region count is meaningless for an aborted switch.
-    if !line.starts_with("aborted") {
+    // The region count is meaningless for an aborted switch. The released form of that step is `aborted: REASON`.
+    if !change.step.starts_with("aborted") {
         line.push_str(&format!(
             ", {} of {} regions done",
             change.regions_done, change.regions_total
