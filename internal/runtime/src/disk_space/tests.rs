@@ -110,7 +110,7 @@ fn mixed_request_rejects_only_writes_that_add_data() {
             panic!("it grows: {refused:?}");
         };
         assert_eq!(error.reason, "NO_SPACE");
-        assert_eq!(error.released_metadata()["outcome"], "not_applied");
+        assert_eq!(error.metadata["outcome"], "not_applied");
         assert_eq!(error.metadata["stores"], "3");
     }
     let (_, taken) = WriteFilter::new(ops, NoSpace::stalled(StoreId::new(1).unwrap(), RegionId(2)));
