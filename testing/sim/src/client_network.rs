@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use rdb_runtime::error::Outcome;
 use rdb_server::api::{Api, ApiError, ApiResult};
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
@@ -128,11 +129,10 @@ impl ClientNetwork {
 }
 
 fn call_error(ApiError { error, .. }: ApiError) -> CallError {
-    let outcome = error.metadata.get("outcome");
     CallError {
         reason: error.reason.as_str().to_owned(),
         message: error.message,
-        maybe_applied: outcome.is_none_or(|outcome| outcome != "not_applied"),
+        maybe_applied: error.outcome != Some(Outcome::NotApplied),
         disconnected: false,
     }
 }

@@ -9,6 +9,7 @@ use crate::workload::switched::SWITCHED;
 use rdb_proto::convert;
 use rdb_proto::raft::SetTarget;
 use rdb_raft::transport::Lane;
+use rdb_runtime::error::Outcome;
 use rdb_storage::Family;
 use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::BTreeSet;
@@ -146,7 +147,7 @@ impl World {
                     crash_trigger.stepped(Step::Asked, RegionId::META);
                 }
                 Err(error) => {
-                    if error.metadata.get("outcome").is_some_and(|of| of == "not_applied") {
+                    if error.outcome == Some(Outcome::NotApplied) {
                         asking.refused();
                     }
                     trace.note(format_args!("switch at store {id}: {}", error.reason));
