@@ -39,7 +39,7 @@ mod restore;
 mod scrub;
 mod tokens;
 
-pub(crate) use crate::router::KeyMark;
+pub(crate) use crate::region::KeyMark;
 pub use context::{Caller, RequestContext};
 pub(crate) use context::{Credentials, MAX_TIMEOUT, require_tls};
 pub use error::{ApiError, ApiResult, ApiStream};
@@ -49,9 +49,10 @@ pub(crate) use kv::{Snapshot, Write};
 use crate::client_buffers::{ClientBuffers, budget_for};
 use crate::config::{Config, LiveConfig};
 use crate::namespace::Namespaces;
-use crate::peer_manager::PeerManager;
+use crate::region::Regions;
 use crate::router::Router;
 use crate::store::StoreCore;
+use crate::store::local::LocalStore;
 use crate::store::reload::Reloader;
 use crate::stores::Stores;
 use crate::telemetry::metrics::{Metrics, Timed};
@@ -68,7 +69,8 @@ pub struct Api {
     store_id: StoreId,
     config: LiveConfig,
     router: Router,
-    manager: Arc<PeerManager>,
+    regions: Regions,
+    store: LocalStore,
     namespaces: Namespaces,
     stores: Stores,
     reloader: Arc<Reloader>,
@@ -97,7 +99,8 @@ impl Api {
             store_id: core.me(),
             config: core.config().clone(),
             router: core.router(),
-            manager: core.manager().clone(),
+            regions: core.regions(),
+            store: LocalStore::new(core),
             namespaces: core.namespaces().clone(),
             stores: Stores::new(core.me(), core.manager().clone(), core.transport().clone()),
             reloader: core.reloader().clone(),

@@ -3,8 +3,8 @@
 //! To embed one, build a [`config::Config`] and start a [`server::Store`]. The hidden modules are public only for
 //! the simulator and the tests, and may change in any release.
 //!
-//! A request passes through `frontend`, `api`, `router` and `peer` to `rdb-raft` and `rdb-region`. Each module
-//! imports only from those below it in this table.
+//! A request passes through `frontend`, `api`, `router`, `region` and `peer` to `rdb-raft` and `rdb-region`. Each
+//! module imports only from those below it in this table.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -13,7 +13,8 @@
 //! | `api` | every operation once, with validation, admission and request metrics |
 //! | `store` | assembles a store without its listeners and runs its background tasks |
 //! | `telemetry` | metrics and logs |
-//! | `router`, `namespace` | from a namespace and key to a replica |
+//! | `router`, `namespace` | from a namespace and key to a region |
+//! | `region` | the interface to a region, which hides its peer from the modules above |
 //! | `scrub` | background and on-demand checks of the data on disk |
 //! | `stores` | collects the status of the other stores |
 //! | `peer_manager`, `peer` | this store's replicas |
@@ -33,6 +34,7 @@ mod frontend;
 mod namespace;
 mod peer_manager;
 mod raft_service;
+mod region;
 mod router;
 mod scrub;
 mod security;

@@ -3,9 +3,9 @@
 //!
 //! Invariant: a name is reported as unknown only after a linearizable read of the meta region.
 
-use crate::peer::Peer;
 use crate::peer::desired_state::DesiredMode;
 use crate::peer_manager::PeerManager;
+use crate::region::{Region, Regions};
 use rdb_proto::convert;
 use rdb_proto::raft::{
     self, CreateNamespaceCommand, MemberState, NamespaceRow, command, command_outcome,
@@ -36,17 +36,17 @@ pub(crate) enum Lookup {
 /// Finds, creates and installs namespaces.
 #[derive(Clone)]
 pub struct Namespaces {
-    manager: Arc<PeerManager>,
+    regions: Regions,
 }
 
 impl Namespaces {
     /// Creates the resolver over this store's peers.
     pub fn new(manager: Arc<PeerManager>) -> Namespaces {
-        Namespaces { manager }
+        Namespaces { regions: Regions::new(manager) }
     }
 
-    fn meta_peer(&self) -> Result<Arc<Peer>, Error> {
-        let meta = self.manager.peer(RegionId::META);
+    fn meta_region(&self) -> Result<Region, Error> {
+        let meta = self.regions.get(RegionId::META);
         meta.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
     }
 
@@ -55,15 +55,13 @@ impl Namespaces {
     fn known(&self, name: &NamespaceName) -> Option<NamespaceRow> {
         let tables = self.tables();
         let row = tables.namespace(name.as_str())?;
-        (!self.manager.has_dropped(NamespaceId(row.id))).then(|| row.clone())
+        (!self.regions.has_dropped(NamespaceId(row.id))).then(|| row.clone())
     }
 
     /// The cluster metadata as applied on this store.
     pub fn tables(&self) -> Arc<MetaState> {
-        self.manager
-            .peer(RegionId::META)
-            .and_then(|peer| peer.cell().with(|summary| summary.meta.clone()))
-            .unwrap_or_default()
+        let metadata = self.regions.get(RegionId::META).and_then(|meta| meta.metadata());
+        metadata.map(|(tables, _)| tables).unwrap_or_default()
     }
 
     /// Whether any store is being removed.
@@ -76,10 +74,10 @@ impl Namespaces {
     ///
     /// A store that was never `UP` has therefore accepted no writes, and can be removed without a fence.
     pub(crate) fn check_serving(&self) -> Result<(), Error> {
-        let (tables, me) = (self.tables(), self.manager.context().me);
+        let (tables, me) = (self.tables(), self.regions.context().me);
         let row = tables.stores.get(&me).or_else(|| tables.removed.get(&me));
         match row.map(raft::StoreRow::state) {
-            None | Some(MemberState::Up) => self.manager.context().cluster.check_serving(),
+            None | Some(MemberState::Up) => self.regions.context().cluster.check_serving(),
             Some(MemberState::Joining) => Err(Error::joining().outcome(Outcome::NotApplied)),
             Some(MemberState::Leaving | MemberState::Removed) => Err(Error::leaving(me)),
         }
@@ -114,25 +112,24 @@ impl Namespaces {
 
     /// The applied index of the metadata, for [`Namespaces::changed`].
     pub fn applied_index(&self) -> u64 {
-        let peer = self.manager.peer(RegionId::META);
-        peer.map_or(0, |peer| peer.cell().applied_index())
+        self.regions.get(RegionId::META).map_or(0, |meta| meta.applied_index())
     }
 
     /// Waits until the metadata is applied past index `seen`, for at most `limit`.
     pub async fn changed(&self, seen: u64, limit: Duration) {
-        let Some(peer) = self.manager.peer(RegionId::META) else {
+        let Some(meta) = self.regions.get(RegionId::META) else {
             return tokio::time::sleep(limit).await;
         };
         tokio::select! {
             biased;
-            () = peer.cell().wait_applied(seen + 1) => {}
+            () = meta.wait_applied(seen + 1) => {}
             () = tokio::time::sleep(limit) => {}
         }
     }
 
     /// Waits until the local metadata includes everything committed, and returns it.
     pub(crate) async fn refresh(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
-        self.meta_peer()?.barrier(deadline).await?;
+        self.meta_region()?.barrier(deadline).await?;
         Ok(self.tables())
     }
 
@@ -202,7 +199,7 @@ impl Namespaces {
             return Ok(row);
         }
         // If the local metadata has not been confirmed since the start, the namespace may still exist.
-        match self.meta_peer()?.staleness() {
+        match self.meta_region()?.staleness() {
             Some(_) => Err(meta::not_found(name.as_str())),
             None => Err(Error::new(
                 Reason::NotReady,
@@ -226,7 +223,7 @@ impl Namespaces {
         }
         // `default` is created with the cluster.
         if parsed.as_str() == NamespaceName::DEFAULT
-            || !self.manager.context().config.load().consistency.auto_create
+            || !self.regions.context().config.load().consistency.auto_create
         {
             return self.find(name, deadline).await.map(Lookup::Found);
         }
@@ -261,12 +258,11 @@ impl Namespaces {
     /// Proposes a change to the namespace table and waits for it to apply locally, so that the caller's next write sees
     /// it.
     async fn change(&self, kind: command::Kind, deadline: Instant) -> Result<NamespaceRow, Error> {
-        let command = raft::Command { kind: Some(kind) };
-        let peer = self.meta_peer()?;
-        let outcome = peer.command(command, deadline).await?;
+        let region = self.meta_region()?;
+        let outcome = region.command(kind, deadline).await?;
         // The leader has applied the change, but this store may lag. The change has succeeded even if this store cannot
         // catch up now.
-        let _ = peer.barrier(deadline).await;
+        let _ = region.barrier(deadline).await;
         match outcome {
             command_outcome::Outcome::Namespace(row) => Ok(row),
             command_outcome::Outcome::Error(error) => Err(Error::from_wire(error)),
@@ -367,33 +363,14 @@ impl Namespaces {
             .await
             .map_err(may_exist)?;
         tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), from_default = row.from_default, "namespace created or already present");
-        for peer in self.manager.data_peers() {
+        for region in self.regions.data() {
             // The namespace now exists. If a region is unavailable, the first write to it or the reconciler installs it
             // there.
-            if let Err(error) = self.install(&peer, &row, deadline).await {
-                tracing::warn!(namespace = %row.name, region = peer.id().0, %error, "could not install the namespace in the region yet");
+            if let Err(error) = region.install(&row, deadline).await {
+                tracing::warn!(namespace = %row.name, region = region.id().0, %error, "could not install the namespace in the region yet");
             }
         }
         Ok(row)
-    }
-
-    /// Installs a namespace in a region. Idempotent.
-    pub async fn install(
-        &self,
-        peer: &Arc<Peer>,
-        row: &NamespaceRow,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let install = raft::InstallNamespace {
-            namespace_id: row.id,
-            mode: row.mode,
-            first_epoch: row.first_epoch,
-        };
-        let command = raft::Command { kind: Some(command::Kind::InstallNamespace(install)) };
-        match peer.command(command, deadline).await? {
-            command_outcome::Outcome::Error(error) => Err(Error::from_wire(error).named(&row.name)),
-            _ => Ok(()),
-        }
     }
 
     /// Deletes a namespace. Its name no longer resolves once this returns. Its regions drop its data, immediately if
@@ -434,23 +411,24 @@ impl Namespaces {
         let namespace = NamespaceId(row.id);
         // A region that never installed the namespace has no epoch for it.
         let mut last_epoch = row.first_epoch;
-        for region in data_regions(self.tables().cluster.as_ref()) {
-            let peer = self.manager.peer(region).ok_or_else(|| {
-                Error::new(Reason::NotReady, format!("region {region} is not here"))
-            })?;
-            let dropped = || peer.cell().with(|summary| summary.dropped.get(&namespace).copied());
+        for id in data_regions(self.tables().cluster.as_ref()) {
+            let region = self
+                .regions
+                .get(id)
+                .ok_or_else(|| Error::new(Reason::NotReady, format!("region {id} is not here")))?;
+            let dropped = || region.dropped_in(namespace);
             if dropped().is_none() {
                 let drop = raft::DropNamespace { namespace_id: row.id };
-                let command = raft::Command { kind: Some(command::Kind::DropNamespace(drop)) };
+                let command = command::Kind::DropNamespace(drop);
                 if let command_outcome::Outcome::Error(error) =
-                    peer.command(command, deadline).await?
+                    region.command(command, deadline).await?
                 {
                     return Err(Error::from_wire(error));
                 }
-                peer.barrier(deadline).await?;
+                region.barrier(deadline).await?;
             }
             let epoch = dropped().ok_or_else(|| {
-                let text = format!("region {region} has not dropped it on this store");
+                let text = format!("region {id} has not dropped it on this store");
                 Error::new(Reason::NotReady, text)
             })?;
             last_epoch = epoch.0.max(last_epoch);
@@ -468,10 +446,10 @@ impl Namespaces {
                 self.finish_deletion(row, deadline).await?;
             }
         }
-        for peer in self.manager.data_peers() {
+        for region in self.regions.data() {
             for (id, row) in tables.namespaces.iter().filter(|(_, row)| !row.deleted) {
-                if peer.namespace(*id).is_none() {
-                    self.install(&peer, row, deadline).await?;
+                if region.mode(*id).is_none() {
+                    region.install(row, deadline).await?;
                 }
             }
         }

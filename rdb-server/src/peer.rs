@@ -271,6 +271,11 @@ impl Peer {
         RegionId(self.descriptor().id)
     }
 
+    /// The store that holds this replica.
+    pub(crate) fn store_id(&self) -> StoreId {
+        self.me
+    }
+
     /// The tag that binds tokens to this cluster.
     pub fn cluster(&self) -> ClusterTag {
         self.cluster

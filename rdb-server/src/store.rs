@@ -9,6 +9,7 @@ pub(crate) mod clocks;
 pub mod disk_monitor;
 mod incarnations;
 pub mod joining;
+pub(crate) mod local;
 mod membership;
 mod mismatches;
 mod neighbours;
@@ -25,6 +26,7 @@ use crate::peer::PeerContext;
 use crate::peer::desired_state::DesiredState;
 use crate::peer::eventual::PolicyTable;
 use crate::peer_manager::{PeerManager, StoreFacts};
+use crate::region::Regions;
 use crate::router::Router;
 use crate::telemetry::metrics::Metrics;
 use arc_swap::ArcSwap;
@@ -349,9 +351,14 @@ impl StoreCore {
         &self.tasks
     }
 
+    /// The route table.
+    pub(crate) fn regions(&self) -> Regions {
+        Regions::new(self.manager.clone())
+    }
+
     /// Creates the request router. Create only one per store, because it enforces the scan limit.
     pub fn router(&self) -> Router {
-        Router::new(self.me, self.manager.clone(), self.namespaces.clone())
+        Router::new(self.me, self.regions(), self.namespaces.clone())
     }
 
     /// Receives the fatal error, if the store hits one.

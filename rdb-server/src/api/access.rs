@@ -13,8 +13,9 @@ use super::audit::AuditLog;
 use super::operation::{Call, Need, Operation};
 use super::{ApiError, Caller, RequestContext};
 use crate::namespace::Namespaces;
-use crate::peer_manager::PeerManager;
+use crate::region::Regions;
 use crate::store::StoreCore;
+use crate::store::local::LocalStore;
 use futures::{Stream, StreamExt};
 use rdb_region::meta::auth::{AuthState, Token};
 use rdb_runtime::error::{Error, Kind, Outcome};
@@ -68,7 +69,8 @@ impl Principal {
 
 pub(super) struct Access {
     namespaces: Namespaces,
-    manager: Arc<PeerManager>,
+    regions: Regions,
+    store: LocalStore,
     pub(super) audit: AuditLog,
 }
 
@@ -76,13 +78,14 @@ impl Access {
     pub(super) fn new(core: &StoreCore) -> Access {
         Access {
             namespaces: core.namespaces().clone(),
-            manager: core.manager().clone(),
+            regions: core.regions(),
+            store: LocalStore::new(core),
             audit: AuditLog::new(&core.config().load(), core.has_data_dir()),
         }
     }
 
     pub(super) fn has_tls(&self) -> bool {
-        self.manager.security().tls.get().is_some()
+        self.store.security().tls.get().is_some()
     }
 
     /// Authenticates the caller and checks the call. Denials are audited.
@@ -157,7 +160,7 @@ impl Access {
     /// Whether auth is on, or is about to be.
     pub(super) fn is_required(&self) -> bool {
         self.namespaces.tables().auth.row.enabled
-            || self.manager.context().config.load().auth.root_token_file.is_some()
+            || self.store.context().config.load().auth.root_token_file.is_some()
     }
 
     /// Identifies the caller.
@@ -169,7 +172,7 @@ impl Access {
         if context.caller == Caller::Local {
             return Ok(Principal::Unrestricted);
         }
-        let (tables, config) = (self.namespaces.tables(), self.manager.context().config.load());
+        let (tables, config) = (self.namespaces.tables(), self.store.context().config.load());
         if !tables.auth.row.enabled {
             if self.has_tls() && (tables.cluster.is_none() || config.auth.root_token_file.is_some())
             {
@@ -177,10 +180,10 @@ impl Access {
             }
             return Ok(Principal::Unrestricted);
         }
-        let token = find_token(&tables.auth, context, self.manager.context().clock.unix_ms())?;
+        let token = find_token(&tables.auth, context, self.store.context().clock.unix_ms())?;
         // Monitoring must work in an outage.
         if operation.need() != Need::Monitor && !config.auth.max_grant_age.is_zero() {
-            let age = self.manager.peer(RegionId::META).and_then(|meta| meta.staleness());
+            let age = self.regions.get(RegionId::META).and_then(|meta| meta.staleness());
             if age.is_none_or(|age| age > config.auth.max_grant_age) {
                 let text = "this store has not confirmed its tokens with a quorum within auth.max_grant_age; use another store";
                 return Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
@@ -209,8 +212,8 @@ impl Access {
     /// Keeps the tokens confirmed on an idle store, for `auth.max_grant_age`.
     pub(super) async fn confirm_tokens(self: Arc<Self>) {
         loop {
-            let max_age = self.manager.context().config.load().auth.max_grant_age;
-            if let Some(meta) = self.manager.peer(RegionId::META).filter(|_| !max_age.is_zero()) {
+            let max_age = self.store.context().config.load().auth.max_grant_age;
+            if let Some(meta) = self.regions.get(RegionId::META).filter(|_| !max_age.is_zero()) {
                 meta.staleness();
             }
             tokio::time::sleep(RECHECK_INTERVAL / 2).await;

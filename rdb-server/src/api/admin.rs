@@ -2,7 +2,6 @@
 
 use super::{Api, ApiResult, Call, Operation, RequestContext};
 use crate::config::KeyChange;
-use crate::store::clocks;
 use rdb_proto::{admin, raft};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_runtime::error::Error;
@@ -80,20 +79,20 @@ impl Api {
                     Error::invalid("to_store", format!("{id} is not a store id"))
                 })?),
             };
-            let peers = match request.region_id {
-                0 => self.manager.peers(),
-                id => vec![self.manager.peer(RegionId(id)).ok_or_else(|| {
+            let targets = match request.region_id {
+                0 => self.regions.all(),
+                id => vec![self.regions.get(RegionId(id)).ok_or_else(|| {
                     Error::invalid("region_id", format!("there is no region {id} here"))
                 })?],
             };
             let mut regions = Vec::new();
-            for peer in &peers {
-                if peer.transfer_leader(to).await? {
-                    regions.push(peer.id().0);
+            for region in &targets {
+                if region.transfer_leader(to).await? {
+                    regions.push(region.id().0);
                 }
             }
             if regions.is_empty() {
-                let elsewhere = peers.iter().find_map(|peer| peer.not_leader_error());
+                let elsewhere = targets.iter().find_map(|region| region.not_leader_error());
                 let nobody =
                     || Error::invalid("to_store", "no other store could lead these regions");
                 return Err(elsewhere.unwrap_or_else(nobody));
@@ -158,7 +157,7 @@ impl Api {
         self.namespaces.tables().member(store)?;
         let level = level.to_owned();
         let request = raft::peer_request::Body::LogLevel(raft::LogLevelRequest { level });
-        let transport = &self.manager.context().transport;
+        let transport = &self.store.context().transport;
         match transport.call(store, Lane::Control, RegionId(0), request, RELAY_TIMEOUT).await {
             Ok(raft::peer_response::Body::LogLevel(reply)) => match reply.error {
                 Some(error) => Err(Error::from_wire(error)),
@@ -180,9 +179,8 @@ impl Api {
         context: &RequestContext,
         request: &admin::AdvanceClockRequest,
     ) -> ApiResult<()> {
-        let work = |deadline| async move {
-            clocks::advance(&self.manager, request.to_unix_ms, deadline).await
-        };
+        let work =
+            |deadline| async move { self.store.advance_clock(request.to_unix_ms, deadline).await };
         let call = Call::from(Operation::AdvanceClock)
             .detail(format!("to_unix_ms={}", request.to_unix_ms));
         self.run(context, call, work).await

@@ -10,16 +10,16 @@
 use super::conflicts::ConflictLogs;
 use super::namespaces::find_row;
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
-use crate::peer::Peer;
+use crate::region::Region;
 use crate::router::{PageTimeout, Pages};
 use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use rdb_proto::backup::{self, Block, block::Kind};
-use rdb_proto::raft::{self, NamespaceReport, StoreStatus, command};
-use rdb_proto::{WIRE_MINOR_BACKUPS, convert, kv};
-use rdb_runtime::error::{Error, Outcome};
+use rdb_proto::raft::{self, StoreStatus, command};
+use rdb_proto::{WIRE_MINOR_BACKUPS, kv};
+use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
-use rdb_types::{Mode, NamespaceId, Reason, RegionId, StoreId};
+use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -47,13 +47,13 @@ impl Api {
             } else {
                 let tables = self.namespaces.refresh(deadline).await?;
                 let statuses = self.stores.statuses(&tables).await;
-                for peer in self.manager.data_peers() {
-                    peer.barrier(deadline).await?;
+                for region in self.regions.data() {
+                    region.barrier(deadline).await?;
                 }
                 (tables, statuses, kv::Consistency::default())
             };
             let cluster = tables.cluster.as_ref().ok_or_else(Error::joining)?;
-            let peers = self.manager.data_peers();
+            let regions = self.regions.data();
             let (rows, skipped): (Vec<_>, Vec<_>) = if names.is_empty() {
                 let rows = tables.namespaces.values().filter(|row| !row.deleted);
                 rows.cloned().partition(|row| !self.is_restoring(row))
@@ -69,8 +69,8 @@ impl Api {
                 return Err(Error::new(Reason::Refused, text));
             }
             let ids = rows.iter().map(|row| row.id).collect();
-            for peer in &peers {
-                catch_up(peer, &ids, &statuses, deadline).await?;
+            for region in &regions {
+                catch_up(region, &ids, &statuses, deadline).await?;
             }
             let pages = self.router.scan_all(&rows, consistency, READER_TIMEOUT, deadline).await?;
             let is_missed = |store: &StoreId| match statuses.get(store) {
@@ -93,7 +93,7 @@ impl Api {
                 skipped_namespaces: skipped.into_iter().map(|row| row.name).collect(),
                 stale_store: if stale { self.store_id.get().into() } else { 0 },
             };
-            let revisions = peers.iter().map(|peer| peer.cell().with(|summary| summary.revision));
+            let revisions = regions.iter().map(Region::revision);
             let revision = revisions.max().unwrap_or(0);
             let namespaces = rows.into_iter().map(|row| {
                 let namespace = backup::Namespace {
@@ -134,65 +134,36 @@ impl Api {
             // A time in the future would silence the alert.
             let created_at_ms = created_at_ms.min(self.router.unix_ms());
             let confirm = command::Kind::ConfirmBackup(raft::ConfirmBackup { created_at_ms });
-            propose(&*self.router.peer(RegionId::META)?, confirm, deadline).await
+            self.regions.require(RegionId::META)?.propose(confirm, deadline).await
         };
         self.run(context, Operation::ConfirmBackup, work).await
     }
 }
 
-/// Commits a command and waits until this replica has applied it.
-pub(super) async fn propose(
-    peer: &Peer,
-    kind: command::Kind,
-    deadline: Instant,
-) -> Result<(), Error> {
-    match peer.command(raft::Command { kind: Some(kind) }, deadline).await? {
-        raft::command_outcome::Outcome::Error(error) => Err(Error::from_wire(error)),
-        _ => {
-            peer.barrier(deadline).await.map(drop).map_err(|error| error.outcome(Outcome::Unknown))
-        }
-    }
-}
-
 /// Waits until this replica has the eventual writes that the stores reported for these namespaces.
 async fn catch_up(
-    peer: &Peer,
+    region: &Region,
     namespaces: &BTreeSet<u32>,
     statuses: &BTreeMap<StoreId, Result<StoreStatus, String>>,
     deadline: Instant,
 ) -> Result<(), Error> {
     for (store, status) in statuses {
-        let regions = status.iter().flat_map(|status| &status.regions);
-        let regions = regions.filter(|region| region.region_id == peer.id().0);
-        let reports = regions.flat_map(|region| &region.namespaces);
+        let replicas = status.iter().flat_map(|status| &status.regions);
+        let replicas = replicas.filter(|replica| replica.region_id == region.id().0);
+        let reports = replicas.flat_map(|replica| &replica.namespaces);
         for report in reports.filter(|report| namespaces.contains(&report.namespace_id)) {
-            while lacks_writes_of(peer, report) {
+            while region.lacks_writes_of(report) {
                 if Instant::now() + POLL_INTERVAL >= deadline {
                     let text = format!(
                         "this store has not received all eventual writes of store {store} yet; check the lag with `flaredb status`, or allow a longer timeout"
                     );
-                    return Err(Error::new(Reason::StaleReplica, text).with("region", peer.id()));
+                    return Err(Error::new(Reason::StaleReplica, text).with("region", region.id()));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
     Ok(())
-}
-
-fn lacks_writes_of(peer: &Peer, report: &NamespaceReport) -> bool {
-    let namespace = NamespaceId(report.namespace_id);
-    // A seal settles the writes of all earlier epochs.
-    let same_period = peer.cell().with(|summary| {
-        let state = summary.namespaces.get(&namespace);
-        state.is_some_and(|state| {
-            state.mode == Mode::Eventual && report.epoch >= state.last_seal().0
-        })
-    });
-    let (synced, skipped) = convert::known([report]);
-    let mut wanted = skipped.trimmed(&synced);
-    wanted.join(&convert::vector(&report.written).unwrap_or_default());
-    same_period && !peer.eventual().vector(namespace).covers(&wanted)
 }
 
 /// Sends the blocks of one backup.

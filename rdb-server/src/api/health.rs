@@ -7,8 +7,9 @@
 use super::{Api, ApiResult, Operation, RequestContext};
 use crate::cluster::{Cluster, Step};
 use crate::namespace::Namespaces;
-use crate::peer_manager::PeerManager;
+use crate::region::Regions;
 use crate::store::StoreCore;
+use crate::store::local::LocalStore;
 use rdb_proto::convert;
 use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::disk_space::{Level, kept_bytes};
@@ -75,7 +76,8 @@ impl Api {
 #[derive(Clone)]
 pub(crate) struct Health {
     cluster: Arc<Cluster>,
-    manager: Arc<PeerManager>,
+    regions: Regions,
+    store: LocalStore,
     namespaces: Namespaces,
     leaving: Arc<AtomicBool>,
 }
@@ -132,7 +134,8 @@ impl Health {
     pub(super) fn new(core: &StoreCore) -> Health {
         Health {
             cluster: core.cluster().clone(),
-            manager: core.manager().clone(),
+            regions: core.regions(),
+            store: LocalStore::new(core),
             namespaces: core.namespaces().clone(),
             leaving: Arc::default(),
         }
@@ -146,8 +149,8 @@ impl Health {
     /// Whether this store can serve each namespace. `None` marks a deleted namespace whose name
     /// has not been reused.
     pub(crate) fn namespaces(&self) -> Vec<(String, Option<bool>)> {
-        let peers = self.manager.data_peers();
-        let strong = self.ready() && peers.iter().all(|peer| peer.quorum().available());
+        let regions = self.regions.data();
+        let strong = self.ready() && regions.iter().all(|region| region.has_quorum());
         let eventual = self.serves_eventual();
         let tables = self.namespaces.tables();
         let rows = tables.namespaces.values();
@@ -178,24 +181,18 @@ impl Health {
         ));
         // Regions open one at a time when the store joins. It is ready only when all are open.
         let planned = self.cluster.plan().map_or(0, |plan| plan.regions.len());
-        let open = self.manager.peers().len();
+        let open = self.regions.all().len();
         checks.push(Check::new(
             "regions",
             (open < planned).then(|| format!("{open} of {planned} regions are open")),
         ));
-        for peer in self.manager.peers() {
-            let damage = peer.damage().first();
-            let eventual = damage.is_some();
-            let problem = if let Some(damage) = damage {
-                Some(format!("its data on this disk is corrupt: {damage}"))
-            } else if !peer.quorum().available() {
-                Some(peer.quorum().lost(None).message)
-            } else if !peer.quorum().confirmed() {
-                Some("no contact with a leader that has a quorum since startup".into())
-            } else {
-                peer.behind()
-            };
-            checks.push(Check { name: format!("region {}", peer.id()), problem, eventual });
+        for region in self.regions.all() {
+            let problem = region.problem();
+            checks.push(Check {
+                name: format!("region {}", region.id()),
+                eventual: problem.as_ref().is_some_and(|problem| problem.affects_eventual),
+                problem: problem.map(|problem| problem.text),
+            });
         }
         checks
     }
@@ -239,7 +236,7 @@ fn readable(bytes: u64) -> String {
 impl Health {
     /// The notes that need no disk I/O.
     fn warnings(&self) -> Vec<Note> {
-        let clock = match clock_warning(&self.manager.context().clock) {
+        let clock = match clock_warning(&self.store.context().clock) {
             None => Ok(String::new()),
             Some(warning) => Err(warning),
         };
@@ -249,7 +246,7 @@ impl Health {
     /// Reports the stores that disagree with the cluster about modes, among those that this store monitors.
     fn mismatches(&self) -> Result<String, String> {
         let tables = self.namespaces.tables();
-        let known = self.manager.mismatches().to_wire();
+        let known = self.store.mismatches();
         let disagree: Vec<String> = known
             .iter()
             .map(|mismatch| {
@@ -269,7 +266,7 @@ impl Health {
 
     /// The storage engine's status. Blocks on disk I/O.
     fn storage(&self) -> Vec<Note> {
-        let stats = self.manager.context().engine.stats();
+        let stats = self.store.context().engine.stats();
         let storage = match stats.background_errors {
             0 => Ok(format!("{} on disk", readable(stats.disk_bytes))),
             errors => Err(format!(
@@ -281,7 +278,7 @@ impl Health {
 
     /// The free disk space. Blocks on disk I/O.
     fn disk_space(&self) -> Note {
-        let context = self.manager.context();
+        let context = self.store.context();
         let text = match context.reserve.space() {
             None => {
                 Ok("no known limit: the data is in memory, or the file system reports none"

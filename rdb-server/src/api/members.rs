@@ -51,12 +51,11 @@ impl Api {
                 let change = Change::Add(Add { request, replaced });
                 self.change_member(&view.tables, member.store_id, change, Some(deadline)).await?;
             }
-            let meta = self.router.peer(RegionId::META)?;
+            let meta = self.regions.require(RegionId::META)?;
             meta.barrier(deadline).await?;
-            let (tables, revision) = meta.cell().with(|it| (it.meta.clone(), it.revision));
             Ok(raft::JoinReply {
-                plan: self.manager.context().cluster.plan(),
-                roster: tables.map(|tables| tables.roster(revision)),
+                plan: self.store.context().cluster.plan(),
+                roster: meta.metadata().map(|(tables, revision)| tables.roster(revision)),
                 error: None,
             })
         };
@@ -86,7 +85,7 @@ impl Api {
             // A store leaves the meta region before its removal is recorded there, and learns of it from the roster.
             let me = u32::from(self.store_id.get());
             let own = members.iter_mut().find(|member| member.store_id == me);
-            if let Some(own) = own.filter(|_| self.manager.context().cluster.has_left()) {
+            if let Some(own) = own.filter(|_| self.store.context().cluster.has_left()) {
                 own.set_state(MemberState::Removed);
                 own.pending.clear();
                 own.reachable = false;
@@ -201,11 +200,9 @@ impl Api {
         let Some(deadline) = commit else {
             return Ok(after);
         };
-        let meta = self.router.peer(RegionId::META)?;
-        let kind = Some(command::Kind::ChangeMember(change));
-        if let command_outcome::Outcome::Error(error) =
-            meta.command(raft::Command { kind }, deadline).await?
-        {
+        let meta = self.regions.require(RegionId::META)?;
+        let kind = command::Kind::ChangeMember(change);
+        if let command_outcome::Outcome::Error(error) = meta.command(kind, deadline).await? {
             return Err(Error::from_wire(error));
         }
         // So that the caller's next listing shows it. The change is committed either way.

@@ -34,9 +34,9 @@ impl Api {
                 from_default: false,
             };
             let row = self.namespaces.create(command, deadline).await?;
-            for peer in self.manager.data_peers() {
+            for region in self.regions.data() {
                 // Lets the response count the local regions. The namespace exists either way.
-                let _ = peer.barrier(deadline).await;
+                let _ = region.barrier(deadline).await;
             }
             Ok(self.describe(&row))
         };
@@ -87,7 +87,7 @@ impl Api {
             let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
             tables.all_know(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
             let command = raft::command::Kind::SetQuota(request.clone());
-            super::backup::propose(&*self.router.peer(RegionId::META)?, command, deadline).await?;
+            self.regions.require(RegionId::META)?.propose(command, deadline).await?;
             Ok(self.describe(find_row(&self.namespaces.tables(), name)?))
         };
         self.run(
@@ -161,21 +161,9 @@ impl Api {
     /// The keys, bytes and regions of a namespace on this store.
     pub(super) fn count(&self, row: &NamespaceRow) -> (u64, u64, u32) {
         let (mut keys, mut bytes, mut regions) = (0, 0, 0);
-        for peer in self.manager.data_peers() {
-            let namespace = NamespaceId(row.id);
-            let counted = peer.cell().with(|summary| {
-                let state = summary.namespaces.get(&namespace)?;
-                Some((state.mode, state.keys, state.bytes))
-            });
-            let Some((mode, strong_keys, strong_bytes)) = counted else {
+        for region in self.regions.data() {
+            let Some((its_keys, its_bytes)) = region.usage(NamespaceId(row.id)) else {
                 continue;
-            };
-            let (its_keys, its_bytes) = match mode {
-                Mode::Strong => (strong_keys, strong_bytes),
-                Mode::Eventual => {
-                    let state = peer.eventual().state(namespace);
-                    (state.keys, state.bytes)
-                }
             };
             keys += its_keys;
             bytes += its_bytes;
@@ -192,7 +180,7 @@ impl Api {
             id: row.id,
             name: row.name.clone(),
             mode: row.mode,
-            state: modes::state(is_switching(row), &self.regions(row)) as i32,
+            state: modes::state(is_switching(row), &self.region_views(row)) as i32,
             // The round trip fills in defaults that an older row omits.
             policies: Some(
                 convert::policies(row.policies.as_ref())
@@ -208,19 +196,16 @@ impl Api {
 
     /// Whether any region of this store is in the middle of restoring the namespace.
     pub(super) fn is_restoring(&self, row: &NamespaceRow) -> bool {
-        self.manager.data_peers().iter().any(|peer| {
-            peer.cell().with(|summary| {
-                let state = summary.namespaces.get(&NamespaceId(row.id));
-                state.is_some_and(|state| state.is_restoring())
-            })
+        self.regions.data().iter().any(|region| {
+            region.namespace(NamespaceId(row.id)).is_some_and(|state| state.is_restoring())
         })
     }
 
     /// The regions of a namespace as this store has them.
-    fn regions(&self, row: &NamespaceRow) -> BTreeMap<RegionId, modes::RegionView> {
-        let peers = self.manager.data_peers();
-        let ids: Vec<_> = peers.iter().map(|peer| peer.id()).collect();
-        let own: Vec<_> = peers.iter().map(|peer| peer.report()).collect();
+    fn region_views(&self, row: &NamespaceRow) -> BTreeMap<RegionId, modes::RegionView> {
+        let regions = self.regions.data();
+        let ids: Vec<_> = regions.iter().map(|region| region.id()).collect();
+        let own: Vec<_> = regions.iter().map(|region| region.report()).collect();
         modes::regions(NamespaceId(row.id), &ids, &own)
     }
 

@@ -3,11 +3,9 @@
 //! The client drives the steps, and any store can run each one. [`rdb_region::apply::restore`] has
 //! the rules that make them safe to repeat.
 
-use super::backup::propose;
 use super::namespaces::{explicit_name, find_row};
 use super::{Api, ApiResult, Operation, RequestContext};
-use crate::peer::Peer;
-use crate::peer::strong::result_of;
+use crate::region::Region;
 use rdb_proto::WIRE_MINOR_BACKUPS;
 use rdb_proto::backup::{self, RestoreResponse, restore_request::Step};
 use rdb_proto::raft::{self, NamespaceRow, WriteOp, command};
@@ -16,7 +14,6 @@ use rdb_region::state::NamespaceState;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{GlobalKey, NamespaceId, RegionId};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -41,8 +38,8 @@ impl Api {
             if !names.is_empty() {
                 let tables = self.namespaces.refresh_versions(deadline).await?;
                 tables.all_know(WIRE_MINOR_BACKUPS, "restore a backup")?;
-                for peer in self.manager.data_peers() {
-                    peer.barrier(deadline).await?;
+                for region in self.regions.data() {
+                    region.barrier(deadline).await?;
                 }
                 for name in names {
                     let row = tables.namespace(explicit_name(name)?.as_str());
@@ -64,8 +61,8 @@ impl Api {
 
     fn target(&self, row: &NamespaceRow) -> backup::Target {
         let namespace = self.describe(row);
-        let peers = self.manager.data_peers();
-        let restore = peers.iter().find_map(|peer| state_in(peer, row)?.restore);
+        let regions = self.regions.data();
+        let restore = regions.iter().find_map(|region| state_in(region, row)?.restore);
         backup::Target {
             mode: namespace.mode,
             keys: namespace.keys,
@@ -128,9 +125,9 @@ impl RestoreStep<'_> {
             return Err(invalid("revision", "the revision is too large"));
         }
         let mut leftover = 0;
-        for peer in self.api.manager.data_peers() {
-            if state_in(&peer, self.row).is_none() {
-                self.api.namespaces.install(&peer, self.row, self.deadline).await?;
+        for region in self.api.regions.data() {
+            if state_in(&region, self.row).is_none() {
+                region.install(self.row, self.deadline).await?;
             }
             let command = command::Kind::BeginRestore(raft::BeginRestore {
                 namespace_id: self.row.id,
@@ -138,8 +135,8 @@ impl RestoreStep<'_> {
                 source: begin.source,
                 min_revision: begin.revision + REVISION_GAP,
             });
-            propose(&peer, command, self.deadline).await?;
-            let state = state_in(&peer, self.row);
+            region.propose(command, self.deadline).await?;
+            let state = state_in(&region, self.row);
             let clearing = state
                 .filter(|state| state.is_restoring() && restore::admit(state, self.id).is_err());
             leftover += clearing.map_or(0, |state| state.keys.max(1));
@@ -152,10 +149,10 @@ impl RestoreStep<'_> {
         let (given, now_ms) = (records.len(), self.api.router.unix_ms());
         records.retain(|record| record.expires_at_ms == 0 || record.expires_at_ms > now_ms);
         let expired = (given - records.len()) as u64;
-        let context = self.api.manager.context();
+        let context = self.api.store.context();
         let per_entry = context.max_batch.min(context.max_inflight).max(1);
-        for (peer, records) in self.by_region(records, |record| (&record.key, &record.value))? {
-            let epoch = self.loading(&peer).await?.epoch.0;
+        for (region, records) in self.by_region(records, |record| (&record.key, &record.value))? {
+            let epoch = self.loading(&region).await?.epoch.0;
             let ops = records.into_iter().map(|record| WriteOp {
                 namespace_id: self.row.id,
                 epoch,
@@ -167,21 +164,19 @@ impl RestoreStep<'_> {
             });
             let mut ops = ops.peekable();
             while ops.peek().is_some() {
-                for result in
-                    peer.write(ops.by_ref().take(per_entry).collect(), self.deadline).await?
-                {
-                    result_of(result).map_err(|error| error.named(&self.row.name))?;
-                }
+                region
+                    .load(self.row, ops.by_ref().take(per_entry).collect(), self.deadline)
+                    .await?;
             }
         }
         Ok(expired)
     }
 
     async fn load_conflicts(&self, conflicts: Vec<backup::Conflict>) -> Result<(), Error> {
-        for (peer, conflicts) in
+        for (region, conflicts) in
             self.by_region(conflicts, |conflict| (&conflict.key, &conflict.value))?
         {
-            self.loading(&peer).await?;
+            self.loading(&region).await?;
             let rows = conflicts.into_iter().map(|conflict| raft::ConflictRow {
                 key: conflict.key,
                 value: conflict.value,
@@ -199,18 +194,18 @@ impl RestoreStep<'_> {
                 rows: rows.collect(),
                 bound_bytes: self.row.policies.as_ref().map_or(0, |it| it.conflict_log_bytes),
             });
-            propose(&peer, command, self.deadline).await?;
+            region.propose(command, self.deadline).await?;
         }
         Ok(())
     }
 
     async fn finish(&self) -> Result<(), Error> {
-        for peer in self.api.manager.data_peers() {
+        for region in self.api.regions.data() {
             let command = command::Kind::FinishRestore(raft::FinishRestore {
                 namespace_id: self.row.id,
                 restore_id: self.id,
             });
-            propose(&peer, command, self.deadline).await?;
+            region.propose(command, self.deadline).await?;
         }
         // The restore is complete. Waiting only spares the first readers a retry.
         let opened = async {
@@ -231,9 +226,9 @@ impl RestoreStep<'_> {
     }
 
     /// The namespace's current state, if this restore may load data into it.
-    async fn loading(&self, peer: &Peer) -> Result<NamespaceState, Error> {
-        peer.barrier(self.deadline).await?;
-        let state = state_in(peer, self.row);
+    async fn loading(&self, region: &Region) -> Result<NamespaceState, Error> {
+        region.barrier(self.deadline).await?;
+        let state = state_in(region, self.row);
         let state = state.ok_or_else(|| invalid("step", "a restore starts with Begin"))?;
         restore::admit(&state, self.id)?;
         Ok(state)
@@ -244,22 +239,22 @@ impl RestoreStep<'_> {
         &self,
         items: Vec<T>,
         pair: impl Fn(&T) -> (&[u8], &[u8]),
-    ) -> Result<impl Iterator<Item = (Arc<Peer>, Vec<T>)>, Error> {
+    ) -> Result<impl Iterator<Item = (Region, Vec<T>)>, Error> {
         let mut regions = BTreeMap::<RegionId, _>::new();
         for item in items {
             let (key, value) = pair(&item);
             self.api.check_new_record(key, value)?;
             let global = GlobalKey::new(NamespaceId(self.row.id), key);
-            let peer = self.api.manager.peer_of_key(global.as_bytes());
-            let peer = peer.ok_or_else(Error::joining)?;
-            regions.entry(peer.id()).or_insert((peer, Vec::new())).1.push(item);
+            let region = self.api.regions.of_key(global.as_bytes());
+            let region = region.ok_or_else(Error::joining)?;
+            regions.entry(region.id()).or_insert((region, Vec::new())).1.push(item);
         }
         Ok(regions.into_values())
     }
 }
 
-fn state_in(peer: &Peer, row: &NamespaceRow) -> Option<NamespaceState> {
-    peer.cell().with(|summary| summary.namespaces.get(&NamespaceId(row.id)).cloned())
+fn state_in(region: &Region, row: &NamespaceRow) -> Option<NamespaceState> {
+    region.namespace(NamespaceId(row.id))
 }
 
 fn invalid(field: &str, text: &str) -> Error {

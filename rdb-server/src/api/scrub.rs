@@ -4,7 +4,7 @@ use super::{Api, ApiResult, Operation, RequestContext};
 use futures::future::join_all;
 use rdb_proto::raft::{PollScrub, peer_request, peer_response};
 use rdb_proto::scrub::{PollRequest, PollResponse, StoreScrub};
-use rdb_raft::transport::{Lane, PeerHandler, TransportError};
+use rdb_raft::transport::{Lane, TransportError};
 use rdb_types::{Reason, RegionId, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -37,10 +37,10 @@ impl Api {
     async fn poll_store(&self, store: StoreId, poll: PollScrub, timeout: Duration) -> StoreScrub {
         let (request, region) = (peer_request::Body::Scrub(poll), RegionId(0));
         let response = if store == self.store_id {
-            let response = self.manager.handle(store, region, request, timeout);
+            let response = self.store.handler().handle(store, region, request, timeout);
             response.await.map_err(TransportError::Refused)
         } else {
-            let transport = &self.manager.context().transport;
+            let transport = &self.store.context().transport;
             let response = transport.call(store, Lane::Control, region, request, timeout);
             response.await
         };

@@ -2,7 +2,6 @@
 //!
 //! Invariant: a secret is hashed before it reaches the Raft log, and appears only in the response.
 
-use super::backup::propose;
 use super::operation::Call;
 use super::{Api, ApiResult, Caller, Operation, RequestContext};
 use crate::security::{hash_chosen, read_root_token};
@@ -223,7 +222,9 @@ impl Api {
         let change = ChangeAuth { now_ms: self.router.unix_ms(), change: Some(change) };
         // Keeps an invalid or oversized change out of the log.
         (*tables).clone().change_auth(&change)?;
-        propose(&*self.router.peer(RegionId::META)?, command::Kind::ChangeAuth(change), deadline)
+        self.regions
+            .require(RegionId::META)?
+            .propose(command::Kind::ChangeAuth(change), deadline)
             .await
     }
 

@@ -3,8 +3,7 @@
 //! Invariant: the result is the one that a new, empty namespace would give. No region served the
 //! write, so its receipt names only the store.
 
-use super::Written;
-use super::route::strong_only;
+use crate::region::{Written, strong_only};
 use prost::Message;
 use rdb_proto::kv::{Receipt, TxnResponse};
 use rdb_proto::raft::{WriteOp, write_op::Kind, write_result::Applied};

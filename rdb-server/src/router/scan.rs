@@ -1,38 +1,21 @@
 //! Paged scans over one snapshot of all regions that hold a range.
 //!
-//! The router checks consistency and freshness, and [`super::pages`] delivers the pages.
+//! The regions check consistency and read the pages, and [`super::pages`] delivers them.
 //!
-//! # Invariants
-//!
-//! - A page holds at most [`PAGE_BYTES`], or a single entry.
-//! - At most [`MAX_SCANS`] scans run at once.
-//! - At least one page is sent, so an empty result also has a receipt.
+//! Invariant: at most [`MAX_SCANS`] scans run at once.
 
 use super::pages::{PageTimeout, Pages};
-use super::route::{look, time_of};
-use super::{Router, ScanSpec, Waits, is_stale};
-use crate::peer::Peer;
-use crate::peer::corruption::ReadKind;
-use bytes::{BufMut, Bytes, BytesMut};
-use rdb_proto::convert;
-use rdb_proto::kv::{self, KeyValue, Receipt};
+use super::{Router, ScanSpec};
+use crate::region::{Part, ScanCursor, ScanShape, Waits, is_stale};
+use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
-use rdb_region::session::SessionToken;
-use rdb_region::state::time_and_revision;
 use rdb_runtime::error::Error;
-use rdb_storage::{Family, KeyRange, View};
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp, VersionVector};
+use rdb_storage::KeyRange;
+use rdb_types::{NamespaceId, Reason};
 use std::collections::VecDeque;
-use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-/// Maximum entry bytes in a page. With its receipt, the page fits a 1 MiB message.
-const PAGE_BYTES: usize = (1 << 20) - 1024;
-/// Maximum bytes read for one page, including omitted values and deleted or expired records.
-const READ_BYTES: usize = 16 << 20;
-/// The size of an entry in addition to its key and value.
-const ENTRY_BYTES: usize = 48;
 /// Maximum concurrent scans. Each pins a snapshot until its reader finishes.
 pub(super) const MAX_SCANS: usize = 64;
 
@@ -50,10 +33,9 @@ impl Router {
             self.namespaces.find(namespace, deadline).await
         };
         let row = row.map_err(Error::without_outcome)?;
-        let mut parts = self.parts(&row, &spec, &mut Waits::until(deadline)).await?;
+        let parts = self.parts(&row, &spec, &mut Waits::until(deadline), deadline).await?;
         let permit = self.scan_permit()?;
-        let view = freeze(parts.iter_mut())?;
-        let mut reading = ScanCursor::new(view, parts, &spec);
+        let mut reading = ScanCursor::open_one(parts, spec.shape())?;
         Ok(Pages::send(move || reading.next(), permit, spec.reader_timeout))
     }
 
@@ -69,12 +51,10 @@ impl Router {
         spec.options.set_consistency(consistency);
         let mut namespaces = Vec::with_capacity(rows.len());
         for row in rows {
-            namespaces.push(self.parts(row, &spec, &mut waits).await?);
+            namespaces.push(self.parts(row, &spec, &mut waits, deadline).await?);
         }
         let permit = self.scan_permit()?;
-        let view = freeze(namespaces.iter_mut().flatten())?;
-        let readings =
-            namespaces.into_iter().map(|parts| ScanCursor::new(view.clone(), parts, &spec));
+        let readings = ScanCursor::open(namespaces, spec.shape())?.into_iter();
         let mut readings: VecDeque<_> = readings.enumerate().collect();
         let next = move || {
             while let Some((position, reading)) = readings.front_mut() {
@@ -94,6 +74,7 @@ impl Router {
         row: &NamespaceRow,
         spec: &ScanSpec,
         waits: &mut Waits,
+        deadline: Instant,
     ) -> Result<Vec<Part>, Error> {
         let namespace = NamespaceId(row.id);
         let keys = KeyRange { start: spec.start.clone(), end: spec.end.clone() };
@@ -104,35 +85,15 @@ impl Router {
         }
         // An empty range has no entries, but the response still needs a receipt.
         let held = match empty {
-            true => self.manager.peer_of_key(&range.start).map(|peer| vec![(peer, range)]),
-            false => self.manager.peers_of_range(&range),
+            true => self.regions.of_key(&range.start).map(|region| vec![(region, range)]),
+            false => self.regions.of_range(&range),
         };
         let mut parts = Vec::new();
-        for (peer, part) in held.ok_or_else(Error::joining)? {
-            let settled = self.settled(peer, row, &spec.options, waits).await;
-            let (place, settled) = match settled {
-                Ok(settled) => settled,
-                Err(error) => {
-                    return Err(self.map_recreated_error(row, error, waits.deadline).await);
-                }
-            };
-            let installs = match place.mode {
-                Mode::Strong => place.peer.settled()?,
-                Mode::Eventual => place.peer.own_settled(namespace)?,
-            };
-            let look = look(&place, namespace, settled.token.as_ref());
-            parts.push(Part {
-                range: part,
-                installs,
-                revision: 0,
-                now: time_of(&place, namespace),
-                receipt: self.receipt(&place, &look.token, settled.staleness_ms),
-                token: look.token,
-                since: look.since,
-                whole: look.whole,
-                taken: Instant::now(),
-                peer: place.peer,
-            });
+        for (region, range) in held.ok_or_else(Error::joining)? {
+            match region.scan(row, range, &spec.options, waits).await {
+                Ok(part) => parts.push(part),
+                Err(error) => return Err(self.map_recreated_error(row, error, deadline).await),
+            }
         }
         if spec.reverse {
             parts.reverse();
@@ -148,193 +109,8 @@ impl Router {
     }
 }
 
-/// Takes the snapshot that all of `parts` are read from.
-pub(super) fn freeze<'p>(
-    parts: impl Iterator<Item = &'p mut Part>,
-) -> Result<Arc<dyn View>, Error> {
-    let mut parts = parts.peekable();
-    let view = parts.peek().ok_or_else(Error::joining)?.peer.snapshot();
-    for part in parts {
-        part.peer.still(part.installs)?;
-        // Check expiry against the snapshot's own time.
-        if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
-            (part.now, part.revision) = time_and_revision(part.peer.id(), view.as_ref())?;
-        }
-    }
-    Ok(view)
-}
-
-/// The piece of a scan that lies in one region.
-pub(super) struct Part {
-    /// The region.
-    pub(super) peer: Arc<Peer>,
-    /// Global keys that are still to be read.
-    pub(super) range: KeyRange,
-    /// See [`Peer::settled`] and [`Peer::own_settled`].
-    installs: u64,
-    /// The region's time. Records that have expired by then are hidden.
-    pub(super) now: Timestamp,
-    /// The region's revision in the snapshot; 0 in an eventual namespace.
-    pub(super) revision: u64,
-    /// The response metadata for this region.
-    pub(super) receipt: Receipt,
-    /// The session token for a reader of this part.
-    pub(super) token: SessionToken,
-    /// See [`super::route::Visibility`].
-    since: Option<Epoch>,
-    /// See `Visibility::whole`.
-    whole: Option<VersionVector>,
-    /// The time at which the receipt's staleness bound was computed.
-    taken: Instant,
-}
-
-impl Part {
-    /// Whether the session token may cover this record. It must not if the record came from an unfinished anti-entropy
-    /// sync. The token would then cover all earlier writes of that origin, and a watch from it would miss those that
-    /// the sync delivers later.
-    fn tells(&self, record: &Record) -> bool {
-        let Some(whole) = &self.whole else {
-            return true;
-        };
-        let origin = record.stamp.store();
-        origin.is_none_or(|origin| record.origin_sequence <= whole.get(origin))
-    }
-}
-
-/// A scan in progress.
-struct ScanCursor {
-    view: Arc<dyn View>,
-    parts: VecDeque<Part>,
-    /// Entries that may still be sent.
-    left: usize,
-    reverse: bool,
-    keys_only: bool,
-}
-
-struct Page {
-    entries: Vec<KeyValue>,
-    receipt: Receipt,
-    /// The remaining range of the part, or `None` if it is exhausted.
-    rest: Option<KeyRange>,
-}
-
-impl ScanCursor {
-    /// Reads `parts`, in their order, from `view`.
-    fn new(view: Arc<dyn View>, parts: Vec<Part>, spec: &ScanSpec) -> ScanCursor {
-        ScanCursor {
-            view,
-            parts: parts.into(),
-            left: if spec.limit == 0 { usize::MAX } else { spec.limit },
-            reverse: spec.reverse,
-            keys_only: spec.keys_only,
-        }
-    }
-
-    /// The next page; `None` after the last.
-    fn next(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
-        while let Some(part) = self.parts.pop_front() {
-            let Page { entries, receipt, rest } = self.read(&part)?;
-            self.left -= entries.len();
-            let has_rest = rest.is_some();
-            if self.left == 0 {
-                self.parts.clear();
-            } else if let Some(range) = rest {
-                self.parts.push_front(Part { range, ..part });
-            }
-            // Send an empty page too: the reader learns that the scan is alive, and the sender learns whether the
-            // reader is.
-            let has_seen = !entries.is_empty() || receipt.hidden_version > 0;
-            if has_seen || self.parts.is_empty() || has_rest {
-                return Ok(Some(kv::ScanResponse { entries, receipt: Some(receipt) }));
-            }
-        }
-        Ok(None)
-    }
-
-    fn read(&self, part: &Part) -> Result<Page, Error> {
-        let mut token = part.token.clone();
-        let mut page = self.read_entries(part, &mut token)?;
-        if page.receipt.mode == convert::mode_to_wire(Mode::Strong) {
-            page.receipt.revision = token.revision();
-        }
-        page.receipt.session = token.encode();
-        Ok(page)
-    }
-
-    fn read_entries(&self, part: &Part, token: &mut SessionToken) -> Result<Page, Error> {
-        let mut page = Page { entries: Vec::new(), receipt: part.receipt.clone(), rest: None };
-        // A linearizable scan keeps a bound of 0: it is defined as of its start.
-        let bound_ms = &mut page.receipt.staleness_bound_ms;
-        if *bound_ms > 0 {
-            *bound_ms = bound_ms.saturating_add(part.taken.elapsed().as_millis() as u64);
-        }
-        let (mut bytes, mut read) = (0, 0);
-        let damage = part.peer.damage();
-        for item in self.view.scan(Family::Data, &part.range, self.reverse) {
-            let (key, value) = damage.check(ReadKind::Scan, item)?;
-            if read >= READ_BYTES {
-                page.rest = Some(from(&part.range, key, self.reverse));
-                return Ok(page);
-            }
-            read += key.len() + value.len();
-            let record =
-                Record::decode(value).map_err(|error| damage.record(ReadKind::Scan, &error))?;
-            let is_there = !record.tombstone && !record.is_expired(part.now);
-            let value_bytes = if self.keys_only { 0 } else { record.value.len() };
-            let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
-            if is_there && !page.entries.is_empty() && bytes + entry_bytes > PAGE_BYTES {
-                page.rest = Some(from(&part.range, key, self.reverse));
-                return Ok(page);
-            }
-            // The region's summary lags its data, so the record may be newer than the token. Observing a deletion also
-            // counts as a read.
-            token.saw(&record, part.since.filter(|_| part.tells(&record)));
-            if !is_there {
-                page.receipt.hidden_version = page.receipt.hidden_version.max(record.stamp.0);
-                continue;
-            }
-            let Some(global) = GlobalKey::from_bytes(key.clone()) else {
-                continue;
-            };
-            let entry = KeyValue {
-                key: global.user_key(),
-                value: if self.keys_only { Bytes::new() } else { record.value },
-                version: record.stamp.0,
-                revision: record.revision,
-                create_revision: record.create_revision,
-                expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),
-            };
-            bytes += entry_bytes;
-            page.entries.push(entry);
-            if page.entries.len() == self.left {
-                return Ok(page);
-            }
-        }
-        Ok(page)
-    }
-}
-
-/// The remainder of `range` when `key` is the next key to read.
-fn from(range: &KeyRange, key: Bytes, reverse: bool) -> KeyRange {
-    if !reverse {
-        return KeyRange { start: key, end: range.end.clone() };
-    }
-    let mut end = BytesMut::with_capacity(key.len() + 1);
-    end.put_slice(&key);
-    end.put_u8(0);
-    KeyRange { start: range.start.clone(), end: Some(end.freeze()) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn scan_resumes_at_first_key_that_did_not_fit() {
-        let range = KeyRange::new("a", "d");
-        let rest = from(&range, Bytes::from_static(b"b"), false);
-        assert!(!rest.contains(b"a\xff") && rest.contains(b"b") && rest.contains(b"c"));
-        let rest = from(&range, Bytes::from_static(b"b"), true);
-        assert!(rest.contains(b"a") && rest.contains(b"b") && !rest.contains(b"b\0"));
+impl ScanSpec {
+    fn shape(&self) -> ScanShape {
+        ScanShape { limit: self.limit, reverse: self.reverse, keys_only: self.keys_only }
     }
 }

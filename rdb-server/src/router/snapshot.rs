@@ -2,38 +2,13 @@
 //!
 //! Invariant: in a strong namespace, a snapshot holds every write that was acknowledged before it was requested.
 
-use super::route::needs_strong_text;
-use super::scan::{Part, freeze};
-use super::{Router, ScanSpec, Waits};
-use crate::peer::corruption::ReadKind;
-use bytes::Bytes;
-use rdb_proto::convert;
-use rdb_proto::kv::{self, Receipt};
-use rdb_region::history::Begin;
-use rdb_region::history::ring::Keys;
-use rdb_region::layout::global_range;
-use rdb_region::txn::{self, Commit, Entries, Records};
+use super::{Router, ScanSpec};
+use crate::region::{Snapshot, Waits, needs_strong_text};
+use rdb_proto::kv;
 use rdb_runtime::error::{Error, Kind, Outcome};
-use rdb_storage::{Family, KeyRange, View};
-use rdb_types::{GlobalKey, Mode, NamespaceId, Record};
-use std::sync::Arc;
+use rdb_storage::KeyRange;
+use rdb_types::NamespaceId;
 use tokio::time::Instant;
-
-/// An immutable view of a range of a namespace.
-pub(crate) struct Snapshot {
-    namespace: NamespaceId,
-    view: Arc<dyn View>,
-    /// In key order, and never empty.
-    parts: Vec<Part>,
-}
-
-/// The state of a key in a strong namespace, from which later changes can be detected.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct KeyMark {
-    namespace: NamespaceId,
-    revision: u64,
-    version: u64,
-}
 
 impl Router {
     /// Takes a snapshot of a range. With `needs_strong`, an eventual namespace is an error.
@@ -51,9 +26,8 @@ impl Router {
         if needs_strong {
             spec.options.set_consistency(kv::Consistency::Linearizable);
         }
-        let mut parts = self.parts(&row, &spec, &mut Waits::until(deadline)).await?;
-        let view = freeze(parts.iter_mut())?;
-        Ok(Snapshot { namespace: NamespaceId(row.id), view, parts })
+        let parts = self.parts(&row, &spec, &mut Waits::until(deadline), deadline).await?;
+        Snapshot::take(NamespaceId(row.id), parts)
     }
 
     /// Evaluates a transaction that writes nothing. It does not enter the log.
@@ -71,105 +45,6 @@ impl Router {
             }
             error.outcome(Outcome::NotApplied)
         })?;
-        let [part] = &snapshot.parts[..] else {
-            return Err(txn::spans_regions());
-        };
-        let (response, _) = txn::evaluate(&snapshot, request, Commit::default())?;
-        let receipt = Receipt {
-            revision: part.revision,
-            session: part.token.clone().at_revision(part.revision).encode(),
-            ..part.receipt.clone()
-        };
-        Ok(kv::TxnResponse { receipt: Some(receipt), ..response })
-    }
-}
-
-impl Snapshot {
-    /// Whether every region of the range is strong.
-    pub(crate) fn is_strong(&self) -> bool {
-        self.parts.iter().all(|part| convert::mode(part.receipt.mode) == Some(Mode::Strong))
-    }
-
-    /// The epoch of the region that holds a key.
-    pub(crate) fn epoch(&self, key: &[u8]) -> u64 {
-        self.part(key).1.receipt.epoch
-    }
-
-    fn part(&self, key: &[u8]) -> (GlobalKey, &Part) {
-        let global = GlobalKey::new(self.namespace, key);
-        let after = self.parts.partition_point(|part| part.range.start <= global.as_bytes());
-        (global, &self.parts[after.saturating_sub(1)])
-    }
-
-    pub(crate) fn mark(&self, key: &[u8]) -> Result<KeyMark, Error> {
-        Ok(KeyMark {
-            namespace: self.namespace,
-            revision: self.part(key).1.revision,
-            version: self.get(key)?.map_or(0, |record| record.stamp.0),
-        })
-    }
-
-    /// Whether a key has changed since it was marked, or may have.
-    pub(crate) fn has_changed(&self, key: &Bytes, before: KeyMark) -> Result<bool, Error> {
-        let now = self.mark(key)?;
-        if (now.namespace, now.version) != (before.namespace, before.version) {
-            return Ok(true);
-        }
-        if now.version != 0 {
-            return Ok(false);
-        }
-        // Only the history shows that a missing key was created and deleted again.
-        let history = self.part(key).1.peer.cell().history();
-        let Ok(mut cursor) =
-            history.watch(self.namespace, Mode::Strong, Begin::BehindRevision(before.revision))
-        else {
-            return Ok(true);
-        };
-        loop {
-            match history.look(self.namespace, &mut cursor, &Keys::One(key.clone())) {
-                Ok(batch)
-                    if batch.changes.iter().any(|it| it.kind == rdb_region::change::Kind::Put) =>
-                {
-                    return Ok(true);
-                }
-                Ok(batch) if batch.more => {}
-                Ok(_) => return Ok(false),
-                Err(_) => return Ok(true),
-            }
-        }
-    }
-}
-
-impl Part {
-    fn live(&self, kind: ReadKind, stored: Bytes) -> Result<Option<Record>, Error> {
-        let record =
-            Record::decode(stored).map_err(|error| self.peer.damage().record(kind, &error))?;
-        Ok(Some(record).filter(|record| !record.tombstone && !record.is_expired(self.now)))
-    }
-}
-
-impl Records for Snapshot {
-    type Error = Error;
-
-    fn get(&self, key: &[u8]) -> Result<Option<Record>, Error> {
-        let (global, part) = self.part(key);
-        let stored = self.view.get(Family::Data, global.as_bytes());
-        match part.peer.damage().check(ReadKind::Record, stored)? {
-            Some(stored) => part.live(ReadKind::Record, stored),
-            None => Ok(None),
-        }
-    }
-
-    fn scan(&self, range: &KeyRange) -> Entries<'_, Error> {
-        let rows = self.view.scan(Family::Data, &global_range(self.namespace, range), false);
-        Box::new(rows.filter_map(|row| {
-            let entry =
-                self.parts[0].peer.damage().check(ReadKind::Scan, row).and_then(|(key, value)| {
-                    let key =
-                        GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
-                    Ok(self.part(&key).1.live(ReadKind::Scan, value)?.map(|record| (key, record)))
-                });
-            entry.transpose()
-        }))
+        snapshot.evaluate(request)
     }
 }

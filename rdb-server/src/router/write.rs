@@ -2,20 +2,13 @@
 //!
 //! Invariant: the writes of one request to one region are routed under one mode and epoch, and applied in order.
 
-use super::route::{Route, fits, look, not_installed, placed, reach};
-use super::{Router, Written, absent};
+use super::{Router, absent};
 use crate::namespace::Lookup;
-use crate::peer::Peer;
-use crate::peer::strong::result_of;
-use rdb_proto::convert;
-use rdb_proto::kv::Receipt;
-use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind, write_result::Applied};
-use rdb_region::session::SessionToken;
+use crate::region::{Region, Written};
+use rdb_proto::raft::{NamespaceRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Epoch, Mode, NamespaceId, Reason};
+use rdb_types::{GlobalKey, NamespaceId, Reason};
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,18 +16,11 @@ use tokio::time::Instant;
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 const FENCE_RETRY: Duration = Duration::from_millis(5);
 
-/// A request's operations for one region, with their positions in the response.
-struct RegionWrites {
-    place: Route,
-    places: Vec<usize>,
-    ops: Vec<WriteOp>,
-}
-
 impl Router {
     /// Writes to one namespace, in one batch per region. Results are in request order.
     ///
-    /// `ops` carry no namespace id, and carry an epoch only if they must be written in that epoch. Both are filled in
-    /// here.
+    /// `ops` carry no namespace id, and carry an epoch only if they must be written in that epoch. The region fills
+    /// in both.
     pub async fn write(
         &self,
         namespace: &str,
@@ -86,167 +72,47 @@ impl Router {
             // The namespace lookup failed, so nothing was written.
             Err(error) => return all(error.outcome(Outcome::NotApplied)),
         };
-        let id = NamespaceId(row.id);
-        let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
-        let mut answers: Vec<Option<Result<Written, Error>>> = (0..count).map(|_| None).collect();
-        let mut by_region: BTreeMap<u64, RegionWrites> = BTreeMap::new();
-        let mut routes = BTreeMap::new();
-        for (at, (mut op, seen_epoch)) in ops.into_iter().enumerate() {
-            op.namespace_id = id.0;
-            if op.ttl_ms == 0 {
-                op.ttl_ms = default_ttl_ms;
-            }
-            let placed = match self.peer_of(&row, &op.key) {
-                Err(error) => Err(error),
-                Ok(peer) => match routes.entry((peer.id(), seen_epoch)) {
-                    Entry::Occupied(route) => Result::clone(route.get()),
-                    Entry::Vacant(route) => {
-                        reach(&peer, id, seen_epoch, deadline).await;
-                        route.insert(placed(peer, &row, seen_epoch, deadline).await).clone()
-                    }
-                },
-            };
-            let place = match placed {
-                Ok(place) => place,
-                Err(error) => {
-                    answers[at] = Some(Err(error));
-                    continue;
-                }
-            };
-            match fits(&place, &row, &op) {
-                Err(error) => answers[at] = Some(self.replay(&place, &op, error)),
-                Ok(()) => {
-                    op.epoch = place.epoch;
-                    let group = by_region.entry(place.peer.id().0).or_insert_with(|| {
-                        RegionWrites { place, places: Vec::new(), ops: Vec::new() }
-                    });
-                    group.places.push(at);
-                    group.ops.push(op);
-                }
-            }
-        }
-        let groups = by_region.into_values().map(|region| {
-            let row = &row;
-            async move {
-                let RegionWrites { place, places, ops } = region;
-                let results = self.write_region(&place, row, ops, deadline).await;
-                (place, places, results)
-            }
-        });
-        for (place, places, results) in futures::future::join_all(groups).await {
-            let written_in = SessionToken::new(place.peer.id(), id, Epoch(place.epoch));
-            let written_in = written_in.issued_by(place.peer.cluster());
-            let seen = (place.mode == Mode::Eventual).then(|| look(&place, id, None).token);
-            // Writes of one eventual batch share a receipt.
-            let mut last: Option<(u64, Receipt)> = None;
-            let mut receipt_of = |revision| match &last {
-                Some((of, receipt)) if *of == revision => receipt.clone(),
-                _ => {
-                    let mut token = written_in.clone().at_revision(revision);
-                    if let Some(seen) = &seen {
-                        token.join(seen);
-                    }
-                    let receipt = self.receipt(&place, &token, 0);
-                    last = Some((revision, receipt.clone()));
-                    receipt
-                }
-            };
-            for (at, result) in places.into_iter().zip(results) {
-                answers[at] = Some(
-                    result
-                        .map(|applied| Written { receipt: receipt_of(applied.revision), applied }),
-                );
-            }
-        }
-        let forgotten = || {
-            Error::new(Reason::OutcomeUnknown, "the region did not answer this write")
-                .outcome(Outcome::Unknown)
+        let answers = match self.sole_region(&row, &ops) {
+            Some(region) => region.write(&row, ops, deadline).await,
+            None => self.write_split(&row, ops, deadline).await,
         };
-        let answers: Vec<_> =
-            answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(forgotten()))).collect();
         self.map_recreated_errors(&row, answers, |error| error, deadline).await
     }
 
-    /// Answers the retry of a transaction that was applied before its namespace became eventual. Otherwise returns `error`.
-    fn replay(&self, place: &Route, op: &WriteOp, error: Error) -> Result<Written, Error> {
-        if op.kind() != Kind::Txn || error.reason != Reason::WrongMode {
-            return Err(error);
-        }
-        let applied = place.peer.logged_response(op)?.ok_or(error)?;
-        let place = Route { mode: Mode::Strong, epoch: applied.epoch, ..place.clone() };
-        let token =
-            SessionToken::new(place.peer.id(), NamespaceId(op.namespace_id), Epoch(applied.epoch));
-        let token = token.issued_by(place.peer.cluster()).at_revision(applied.revision);
-        Ok(Written { receipt: self.receipt(&place, &token, 0), applied })
+    /// The region that holds all of the keys, if one does.
+    fn sole_region(&self, row: &NamespaceRow, ops: &[(WriteOp, u64)]) -> Option<Region> {
+        let mut keys = ops.iter().map(|(op, _)| GlobalKey::new(NamespaceId(row.id), &op.key));
+        let region = self.regions.of_key(keys.next()?.as_bytes())?;
+        keys.all(|key| region.covers(&key)).then_some(region)
     }
 
-    async fn write_region(
+    /// Groups the operations by region, and writes the groups concurrently.
+    async fn write_split(
         &self,
-        place: &Route,
         row: &NamespaceRow,
-        ops: Vec<WriteOp>,
+        ops: Vec<(WriteOp, u64)>,
         deadline: Instant,
-    ) -> Vec<Result<Applied, Error>> {
-        let (count, peer) = (ops.len(), &place.peer);
-        if let Err(error) = self.installed(peer, row, deadline).await {
-            let error = error.outcome(Outcome::NotApplied);
-            return (0..count).map(|_| Err(error.clone())).collect();
-        }
-        let written = match place.mode {
-            Mode::Strong => peer.write(ops, deadline).await,
-            Mode::Eventual => peer.write_eventual(ops, deadline).await,
-        };
-        match written {
-            Ok(results) => {
-                let results = results.into_iter().map(result_of);
-                let results: Vec<_> =
-                    results.map(|result| result.map_err(|error| error.named(&row.name))).collect();
-                // Wait for the new epoch, so that a client's retry finds the mode change applied here.
-                let changed_to = results.iter().filter_map(|result| changed_to(result.as_ref()));
-                if let Some(epoch) = changed_to.max() {
-                    reach(peer, NamespaceId(row.id), epoch, deadline).await;
+    ) -> Vec<Result<Written, Error>> {
+        let mut answers = Vec::with_capacity(ops.len());
+        let mut groups = BTreeMap::new();
+        for (at, op) in ops.into_iter().enumerate() {
+            match self.region_of(row, &op.0.key) {
+                Ok(region) => {
+                    let (_, positions, ops) =
+                        groups.entry(region.id()).or_insert((region, Vec::new(), Vec::new()));
+                    positions.push(at);
+                    ops.push(op);
                 }
-                results
-            }
-            Err(error) => {
-                let error = error.named(&row.name);
-                (0..count).map(|_| Err(error.clone())).collect()
+                Err(error) => answers.push((at, Err(error))),
             }
         }
+        let writes = groups.into_values().map(|(region, positions, ops)| async move {
+            (positions, region.write(row, ops, deadline).await)
+        });
+        for (positions, results) in futures::future::join_all(writes).await {
+            answers.extend(positions.into_iter().zip(results));
+        }
+        answers.sort_unstable_by_key(|(at, _)| *at);
+        answers.into_iter().map(|(_, answer)| answer).collect()
     }
-
-    /// Ensures that a region knows a namespace. For a strong one, the install entry only has to be in the log, because
-    /// the writes follow it. An eventual one is written by this replica, which must have applied the entry.
-    async fn installed(
-        &self,
-        peer: &Arc<Peer>,
-        row: &NamespaceRow,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let namespace = NamespaceId(row.id);
-        if peer.namespace(namespace).is_some() {
-            return Ok(());
-        }
-        self.namespaces.install(peer, row, deadline).await?;
-        if convert::mode(row.mode) == Some(Mode::Strong) {
-            return Ok(());
-        }
-        let applied = async {
-            let is_gone = || peer.cell().with(|summary| summary.dropped.contains_key(&namespace));
-            while peer.namespace(namespace).is_none() && !is_gone() {
-                let index = peer.cell().applied_index();
-                if peer.namespace(namespace).is_none() {
-                    peer.cell().wait_applied(index + 1).await;
-                }
-            }
-        };
-        tokio::time::timeout_at(deadline, applied).await.map_err(|_| not_installed(peer, row))
-    }
-}
-
-/// The current epoch, if the write was rejected because it was sent for another one.
-fn changed_to<T>(result: Result<T, &Error>) -> Option<u64> {
-    let refusal = result.err()?;
-    let epoch = refusal.metadata.get("epoch")?;
-    (refusal.reason == Reason::ModeChanged).then(|| epoch.parse().ok())?
 }

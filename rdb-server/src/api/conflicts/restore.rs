@@ -10,12 +10,13 @@ use super::id::ConflictId;
 use super::merge::MergedRow;
 use super::remove::{NotRemoved, unreachable};
 use super::selection::Selection;
-use crate::router::{Router, Written};
+use crate::region::Written;
+use crate::router::Router;
 use bytes::Bytes;
 use rdb_proto::raft::{ConflictPlace, ConflictRow, RestoreConflictResponse, WriteOp, write_op};
 use rdb_region::eventual::conflicts;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, Timestamp};
+use rdb_types::{Mode, NamespaceId, Record, RegionId, Timestamp};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -217,16 +218,12 @@ impl Restore<'_> {
         if id.is_empty() {
             return Ok(None);
         }
-        let applied = self.router.peer(row.region)?.applied_at(self.of.id(), id)?;
+        let applied = self.router.regions().require(row.region)?.applied_at(self.of.id(), id)?;
         Ok(applied.filter(|stamp| stamp.0 != row.row.stamp))
     }
 
     fn is_strong(&self, region: RegionId) -> Result<bool, Error> {
-        let peer = self.router.peer(region)?;
-        Ok(peer.cell().with(|summary| {
-            let state = summary.namespaces.get(&self.of.id());
-            state.is_some_and(|state| state.mode == Mode::Strong)
-        }))
+        Ok(self.router.regions().require(region)?.mode(self.of.id()) == Some(Mode::Strong))
     }
 
     /// Reads the current state of a row's key, if `if_untouched` needs it. With `compares`, any other write to the key
@@ -236,9 +233,7 @@ impl Restore<'_> {
             return Ok(KeyState::default());
         }
         let (key, namespace) = (&row.row.key, self.of.id());
-        let global = GlobalKey::new(namespace, key);
-        let peer = self.router.peer(row.region)?;
-        let standing = peer.standing(namespace, global.as_bytes())?;
+        let standing = self.router.regions().require(row.region)?.current_record(namespace, key)?;
         let own = self.own.get(&(row.region, key.clone()));
         // This replica may not have applied the restore's writes yet. A record that is no newer than them is not a
         // foreign write.
@@ -323,7 +318,7 @@ impl Restore<'_> {
                 "it comes from a backup, so later writes to the key are unknown: to restore it anyway, select it by id without if_untouched",
             ));
         }
-        let peer = self.router.peer(region)?;
+        let region = self.router.regions().require(region)?;
         let why = match standing {
             Some(_) => "the key was written since",
             None => {
@@ -333,18 +328,7 @@ impl Restore<'_> {
         // Other stores may learn of a quarantined write long after the seal, when a newer record has replaced it. Rows
         // from an earlier build have no epoch.
         if row.set_aside && row.epoch > 0 {
-            let own = peer.eventual().state(namespace);
-            let removed = match standing {
-                Some(_) => None,
-                None => peer.removed_in(&GlobalKey::new(namespace, &row.key))?,
-            };
-            let is_touched = peer.cell().with(|summary| {
-                summary.namespaces.get(&namespace).is_none_or(|state| {
-                    let left_out = (Epoch(row.epoch), Timestamp(row.stamp));
-                    state.is_touched_since(left_out, standing, removed, &own.floor)
-                })
-            });
-            return Ok(is_touched.then_some(why));
+            return Ok(region.is_touched_since(namespace, row, standing)?.then_some(why));
         }
         let version = standing.map_or(Timestamp::ZERO, |record| record.stamp);
         Ok((version != Timestamp(row.winner_stamp)).then_some(why))

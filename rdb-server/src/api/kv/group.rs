@@ -1,7 +1,8 @@
 //! Groups single-key operations by namespace and kind, and executes a group in one router call.
 
 use crate::api::{ApiError, ApiResult, Call, Operation};
-use crate::router::{Found, Read, Router, Written};
+use crate::region::{Found, Read, Written};
+use crate::router::Router;
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
 use std::collections::BTreeMap;

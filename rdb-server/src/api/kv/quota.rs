@@ -9,7 +9,7 @@
 use super::group::{Group, OpResult};
 use crate::api::rate::Bucket;
 use crate::api::{Api, ApiError};
-use crate::router::Read;
+use crate::region::Read;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::txn_op::Op;

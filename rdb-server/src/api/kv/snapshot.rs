@@ -4,7 +4,7 @@ use super::retrying::{Backoff, Write};
 use super::validate::check_key;
 use crate::api::{Api, Operation, Principal, RequestContext};
 use crate::config::LARGEST_KEY;
-use crate::router::{self, KeyMark};
+use crate::region::{self, KeyMark};
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
 use rdb_proto::kv::TxnResponse;
@@ -20,7 +20,7 @@ pub(crate) struct Snapshot {
     caller: Principal,
     namespace: String,
     /// `None` if the namespace does not exist.
-    records: Option<router::Snapshot>,
+    records: Option<region::Snapshot>,
 }
 
 impl Api {
@@ -88,7 +88,7 @@ impl Snapshot {
         &self,
         operation: Operation,
         prefix: &[u8],
-    ) -> Result<Option<&router::Snapshot>, Error> {
+    ) -> Result<Option<&region::Snapshot>, Error> {
         let call = operation.on(&self.namespace).prefix(prefix);
         self.api.access.check(&self.context, &self.caller, &call)?;
         Ok(self.records.as_ref())

@@ -6,7 +6,7 @@ use super::group::{Done, Group};
 use super::validate::{check_key, check_len, check_range, check_ttl};
 use crate::api::{Api, ApiError, ApiResult, Call, Operation, Principal, RequestContext};
 use crate::config::LARGEST_KEY;
-use crate::router::Written;
+use crate::region::Written;
 use crate::telemetry::metrics::Timed;
 use prost::Message;
 use rdb_proto::WIRE_MINOR_TRANSACTIONS;

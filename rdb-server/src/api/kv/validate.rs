@@ -6,8 +6,8 @@
 use super::group::Validated;
 use crate::api::Api;
 use crate::config::LARGEST_KEY;
-use crate::router::watch::WatchSpec;
-use crate::router::{PageTimeout, Read, ScanSpec};
+use crate::region::{Read, WatchSpec};
+use crate::router::{PageTimeout, ScanSpec};
 use bytes::Bytes;
 use rdb_proto::kv::{self, batch_request, compare_and_swap_request};
 use rdb_proto::raft::{WriteOp, write_op::Kind};

@@ -11,7 +11,7 @@ use super::dry_run::{self, DryRun};
 use crate::api::namespaces::find_row;
 use crate::api::{Api, ApiError, ApiResult, ApiStream};
 use crate::namespace::Namespaces;
-use crate::peer_manager::PeerManager;
+use crate::region::Regions;
 use crate::stores::Stores;
 use futures::FutureExt;
 use futures::StreamExt;
@@ -28,7 +28,6 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{NamespaceId, NamespaceName, Reason, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -49,7 +48,7 @@ const CHANNEL_CAPACITY: usize = 16;
 /// Requests switches and watches them.
 #[derive(Clone)]
 pub(super) struct Switching {
-    manager: Arc<PeerManager>,
+    regions: Regions,
     namespaces: Namespaces,
     stores: Stores,
 }
@@ -57,7 +56,7 @@ pub(super) struct Switching {
 impl Switching {
     pub(super) fn new(api: &Api) -> Switching {
         Switching {
-            manager: api.manager.clone(),
+            regions: api.regions.clone(),
             namespaces: api.namespaces.clone(),
             stores: api.stores.clone(),
         }
@@ -116,7 +115,7 @@ impl Switching {
             target,
             accept_missing: &accept_missing,
             meta_quorum,
-            timeout: self.manager.context().config.load().consistency.switch_timeout,
+            timeout: self.regions.context().config.load().consistency.switch_timeout,
         };
         let plan = asked.plan(&answers);
         tracing::info!(plan = %dry_run::line(row, target, &plan), "a switch was planned");
@@ -139,7 +138,7 @@ impl Switching {
         tables: &MetaState,
         others: &[RegionReport],
     ) -> BTreeMap<RegionId, RegionView> {
-        let own = self.manager.data_reports();
+        let own = self.regions.data_reports();
         let expected = data_regions(tables.cluster.as_ref());
         regions(NamespaceId(row.id), &expected, own.iter().chain(others))
     }
@@ -300,7 +299,7 @@ struct Watcher {
 impl Watcher {
     async fn run(mut self, asked: NamespaceRow) {
         let timeout = {
-            let config = self.switching.manager.context().config.load();
+            let config = self.switching.regions.context().config.load();
             config.consistency.switch_timeout
         };
         let until = Instant::now() + timeout * 2 + WATCH_GRACE;

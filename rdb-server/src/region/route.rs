@@ -6,6 +6,7 @@
 
 use crate::peer::Peer;
 use rdb_proto::convert;
+use rdb_proto::kv::Receipt;
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op};
 use rdb_region::apply::restore;
 use rdb_region::session::SessionToken;
@@ -38,6 +39,24 @@ impl Route {
         match self.sealing {
             true => "sealing",
             false => self.mode.as_str(),
+        }
+    }
+
+    /// The metadata of a response that was served on this route.
+    pub(super) fn receipt(&self, token: &SessionToken, staleness_bound_ms: u64) -> Receipt {
+        let revision = match self.mode {
+            Mode::Strong => token.revision(),
+            Mode::Eventual => 0,
+        };
+        Receipt {
+            mode: convert::mode_to_wire(self.mode),
+            epoch: self.epoch,
+            store_id: u32::from(self.peer.store_id().get()),
+            region_id: self.peer.id().0,
+            revision,
+            staleness_bound_ms,
+            session: token.encode(),
+            hidden_version: 0,
         }
     }
 }
@@ -163,7 +182,7 @@ pub(super) fn fits(place: &Route, row: &NamespaceRow, op: &WriteOp) -> Result<()
 }
 
 /// The name of a write that needs a strong namespace.
-pub(super) fn strong_only(op: &WriteOp) -> Option<&'static str> {
+pub(crate) fn strong_only(op: &WriteOp) -> Option<&'static str> {
     match op.kind() {
         write_op::Kind::CasPut | write_op::Kind::CasDelete => Some("compare-and-swap"),
         write_op::Kind::Txn => Some("a transaction"),
@@ -185,7 +204,7 @@ pub(super) fn not_strong(place: &Route, row: &NamespaceRow, what: &str, hint: &s
 }
 
 /// The message of a [`Kind::NeedsStrong`] error, for the operation `what`.
-pub(super) fn needs_strong_text(error: &Error, what: &str, hint: &str) -> String {
+pub(crate) fn needs_strong_text(error: &Error, what: &str, hint: &str) -> String {
     let name = error.metadata.get("namespace").map_or("", String::as_str);
     let state = match error.reason {
         Reason::ModeSwitching => "being switched to strong; retry shortly".to_owned(),

@@ -1,0 +1,55 @@
+//! The interface to a region. `router`, `namespace` and `api` reach a replica only through it.
+//!
+//! | Operation | Entry point |
+//! |---|---|
+//! | read | [`Region::read`] |
+//! | scan | [`Region::scan`], then a [`ScanCursor`] |
+//! | write | [`Region::write`] |
+//! | transaction | [`Region::write`], or [`Snapshot::evaluate`] if it only reads |
+//! | watch | [`Region::watch`] |
+//! | report | [`Region::report`] and the narrower queries of [`mod@report`] |
+//! | administration | [`control`] |
+//!
+//! Requests and results are plain data. A scan or a watch returns an opaque cursor, which yields plain data.
+//! A call runs on the caller's task, and is neither encoded nor queued on its way to the peer.
+//!
+//! Invariant: no `Peer`, and no reference into one, leaves this module.
+
+mod control;
+mod read;
+mod report;
+mod route;
+mod scan;
+mod snapshot;
+mod table;
+mod watch;
+mod write;
+
+pub(crate) use read::{Found, Read, Waits, is_stale};
+pub(crate) use route::{needs_strong_text, strong_only};
+pub(crate) use scan::{Part, ScanCursor, ScanShape};
+pub(crate) use snapshot::{KeyMark, Snapshot};
+pub(crate) use table::Regions;
+pub(crate) use watch::{RegionWatch, WatchSpec};
+pub(crate) use write::Written;
+
+use crate::peer::Peer;
+use rdb_types::{GlobalKey, RegionId};
+use std::sync::Arc;
+
+/// A handle to a region, served by this store's replica.
+#[derive(Clone)]
+pub(crate) struct Region {
+    peer: Arc<Peer>,
+}
+
+impl Region {
+    pub(crate) fn id(&self) -> RegionId {
+        self.peer.id()
+    }
+
+    /// Whether the key is in the region's range.
+    pub(crate) fn covers(&self, key: &GlobalKey) -> bool {
+        self.peer.covers(key.as_bytes())
+    }
+}

@@ -1,0 +1,282 @@
+//! Reads one key, after waiting until the replica satisfies the read's consistency level and session.
+
+use super::Region;
+use super::route::{EPOCH_WAIT, Route, look, not_strong, placed, reach, resolve_route, time_of};
+use crate::peer::Peer;
+use bytes::Bytes;
+use rdb_proto::kv::{self, Consistency, Receipt};
+use rdb_proto::raft::NamespaceRow;
+use rdb_region::session::{self, LocalState, SessionToken, Verdict};
+use rdb_region::state::Summary;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, VersionVector};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum attempts of a read whose namespace switches mode while it waits.
+const MAX_SWITCHES_PER_READ: usize = 8;
+/// Maximum re-reads of a record when other writes become visible during the read.
+const MAX_REREADS: usize = 3;
+/// The longest that a read waits for this replica to catch up with its session.
+pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The staleness bound when it is unknown: no leader has been heard from since startup.
+const STALENESS_UNKNOWN_MS: u64 = u64::MAX;
+
+/// One read.
+#[derive(Clone, Debug)]
+pub struct Read {
+    /// The user's key.
+    pub key: Bytes,
+    /// Consistency and session options.
+    pub options: kv::ReadOptions,
+}
+
+/// The result of a read.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// The record, unless absent or expired.
+    pub record: Option<Record>,
+    /// The response metadata.
+    pub receipt: Receipt,
+}
+
+impl Region {
+    /// Reads one key of the namespace in `row`.
+    pub(crate) async fn read(
+        &self,
+        row: &NamespaceRow,
+        read: Read,
+        waits: &mut Waits,
+    ) -> Result<Found, Error> {
+        let namespace = NamespaceId(row.id);
+        let (place, settled) = self.settled(row, &read.options, waits).await?;
+        let global = GlobalKey::new(namespace, &read.key);
+        let peer = &place.peer;
+        let now = time_of(&place, namespace);
+        let seen = || look(&place, namespace, settled.token.as_ref());
+        let mut before = seen();
+        let mut again = MAX_REREADS;
+        let (stored, mut look) = loop {
+            let stored = match place.mode {
+                Mode::Strong => peer.stored(global.as_bytes())?,
+                Mode::Eventual => peer.own(namespace, global.as_bytes())?,
+            };
+            // The token and the record must be from the same moment. The token must cover a deletion that was observed,
+            // but no later write, which a watch from this token has to deliver.
+            let after = seen();
+            if after.token == before.token || again == 0 {
+                break (stored, after);
+            }
+            (before, again) = (after, again - 1);
+        };
+        // The region's summary lags its data, so the record may be newer than the token.
+        if let Some(record) = &stored {
+            look.token.saw(record, look.since);
+        }
+        let mut record = stored;
+        let hidden = record.take_if(|record| record.tombstone || record.is_expired(now));
+        let receipt = Receipt {
+            hidden_version: hidden.map_or(0, |hidden| hidden.stamp.0),
+            ..place.receipt(&look.token, settled.staleness_ms)
+        };
+        Ok(Found { record, receipt })
+    }
+
+    /// Waits until the region can serve the read locally. Starts over if the mode changes meanwhile.
+    pub(super) async fn settled(
+        &self,
+        row: &NamespaceRow,
+        options: &kv::ReadOptions,
+        waits: &mut Waits,
+    ) -> Result<(Route, ReadBarrier), Error> {
+        reach(&self.peer, NamespaceId(row.id), options.seen_epoch, waits.reach).await;
+        let placed = placed(self.peer.clone(), row, options.seen_epoch, waits.deadline).await;
+        let mut place = placed.map_err(Error::without_outcome)?;
+        for _ in 0..MAX_SWITCHES_PER_READ {
+            let settled = self.settle(&place, row, options, waits).await;
+            let now = resolve_route(place.peer.clone(), row, options.seen_epoch)
+                .map_err(Error::without_outcome)?;
+            if (now.mode, now.epoch) == (place.mode, place.epoch) {
+                return Ok((now, settled?));
+            }
+            // The namespace switched mode during the wait. An earlier barrier still holds in the new mode: this store
+            // has applied everything that was committed when the read began.
+            place = now;
+        }
+        Err(Error::new(
+            Reason::ModeSwitching,
+            "the namespace was switched repeatedly while this read waited; retry it",
+        )
+        .with("namespace", &row.name)
+        .with("region", place.peer.id())
+        .with("epoch", place.epoch)
+        .with("state", place.state()))
+    }
+
+    /// Waits until the region can serve the read locally in its current mode.
+    async fn settle(
+        &self,
+        place: &Route,
+        row: &NamespaceRow,
+        options: &kv::ReadOptions,
+        waits: &mut Waits,
+    ) -> Result<ReadBarrier, Error> {
+        let (peer, namespace) = (&place.peer, NamespaceId(row.id));
+        let linearizable = !is_stale(options) && (place.mode == Mode::Strong || place.sealing);
+        if linearizable {
+            let region = peer.id().0;
+            if let std::collections::btree_map::Entry::Vacant(entry) = waits.barriers.entry(region)
+            {
+                entry.insert(peer.barrier(waits.deadline).await);
+            }
+            if let Err(error) = &waits.barriers[&region] {
+                return Err(error.clone());
+            }
+        }
+        if options.consistency == Consistency::Linearizable as i32 && place.mode == Mode::Eventual {
+            return Err(not_strong(
+                place,
+                row,
+                "a linearizable read",
+                "read with the default consistency, or use a strong namespace",
+            ));
+        }
+        let token = session::decode_for(peer.cluster(), peer.id(), &options.session)?;
+        if let Some(token) = &token {
+            let until = waits.deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
+            let until = *waits.catch_up.get_or_insert(until);
+            self.caught_up(row, token, until).await?;
+        }
+        // Computed before the data is read: the bound may be too large, but never too small.
+        let staleness_ms = match place.mode {
+            Mode::Strong if linearizable => 0,
+            Mode::Strong => bound_ms(peer.staleness()),
+            Mode::Eventual => bound_ms(peer.eventual().staleness(namespace)),
+        };
+        Ok(ReadBarrier { staleness_ms, token })
+    }
+
+    /// Waits, for a bounded time, until a local write would be newer than everything that the session has seen.
+    pub(crate) async fn order_after_session(
+        &self,
+        row: &NamespaceRow,
+        session: &[u8],
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let place = resolve_route(self.peer.clone(), row, 0)?;
+        let token = session::decode_for(place.peer.cluster(), place.peer.id(), session)?;
+        let (Mode::Eventual, Some(token)) = (place.mode, token) else {
+            return Ok(());
+        };
+        let until = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
+        match self.caught_up(row, &token, until).await {
+            Err(error) if error.reason != Reason::SessionLost => {
+                Err(error.outcome(Outcome::NotApplied))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until this replica has caught up with a session.
+    pub(super) async fn caught_up(
+        &self,
+        row: &NamespaceRow,
+        token: &SessionToken,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let (peer, namespace) = (&*self.peer, NamespaceId(row.id));
+        let mut applied = peer.cell().subscribe();
+        let mut batches = peer.eventual().subscribe();
+        loop {
+            // Read the vector before the log's state: it may be older than that state, but never newer.
+            let vector = match peer.cell().with(|summary| {
+                let state = summary.namespaces.get(&namespace);
+                state.is_some_and(|state| state.mode == Mode::Eventual)
+            }) {
+                true => peer.eventual().vector(namespace),
+                false => VersionVector::new(),
+            };
+            let refusal = |missing| {
+                peer.cell().with(|summary| {
+                    let here = here(peer, summary, namespace, &vector);
+                    session::not_seen(peer.store_id(), here, missing)
+                })
+            };
+            let verdict = peer
+                .cell()
+                .with(|summary| session::evaluate(token, here(peer, summary, namespace, &vector)));
+            let missing = match verdict {
+                Verdict::Ready => return Ok(()),
+                Verdict::Lost { fresh, writes } => {
+                    let fresh = fresh.issued_by(peer.cluster());
+                    return Err(session::lost(peer.id(), &row.name, &fresh, writes));
+                }
+                Verdict::Wait(missing) => missing,
+            };
+            let changed = async {
+                tokio::select! {
+                    biased;
+                    changed = applied.changed() => changed.is_ok(),
+                    changed = batches.changed() => changed.is_ok(),
+                }
+            };
+            if !timeout_at(deadline, changed).await.unwrap_or(false) {
+                return Err(refusal(&missing));
+            }
+        }
+    }
+}
+
+/// Barriers and deadlines shared by the reads of one request, so that together they wait no longer than one read.
+pub(crate) struct Waits {
+    /// The barrier result of each region, filled on first use.
+    barriers: BTreeMap<u64, Result<u64, Error>>,
+    /// The deadline for this replica to learn of a mode change.
+    reach: Instant,
+    /// The deadline for catching up with sessions, set on first use.
+    catch_up: Option<Instant>,
+    deadline: Instant,
+}
+
+impl Waits {
+    pub(crate) fn until(deadline: Instant) -> Waits {
+        Waits {
+            barriers: BTreeMap::new(),
+            reach: deadline.min(Instant::now() + EPOCH_WAIT),
+            catch_up: None,
+            deadline,
+        }
+    }
+}
+
+/// The result of waiting until a read can be served.
+pub(super) struct ReadBarrier {
+    pub(super) staleness_ms: u64,
+    /// The session's token. Everything that it covers is readable here.
+    pub(super) token: Option<SessionToken>,
+}
+
+fn bound_ms(age: Option<Duration>) -> u64 {
+    age.map_or(STALENESS_UNKNOWN_MS, |age| age.as_millis() as u64 + 1)
+}
+
+fn here<'h>(
+    peer: &Peer,
+    summary: &'h Summary,
+    namespace: NamespaceId,
+    vector: &'h VersionVector,
+) -> LocalState<'h> {
+    LocalState {
+        region: peer.id(),
+        namespace,
+        state: summary.namespaces.get(&namespace),
+        revision: summary.revision,
+        vector,
+    }
+}
+
+/// Whether the read accepts stale data, and so needs no quorum.
+pub(crate) fn is_stale(options: &kv::ReadOptions) -> bool {
+    options.consistency == Consistency::Stale as i32
+}

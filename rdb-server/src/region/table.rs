@@ -1,0 +1,76 @@
+//! The route table: finds a region by id, key or range.
+
+use super::Region;
+use crate::peer::PeerContext;
+use crate::peer_manager::PeerManager;
+use crate::peer_manager::watches::Watches;
+use rdb_proto::raft::RegionReport;
+use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
+use rdb_types::{NamespaceId, Reason, RegionId};
+use std::sync::Arc;
+
+/// The regions that are open on this store.
+#[derive(Clone)]
+pub(crate) struct Regions {
+    manager: Arc<PeerManager>,
+}
+
+impl Regions {
+    pub(crate) fn new(manager: Arc<PeerManager>) -> Regions {
+        Regions { manager }
+    }
+
+    pub(crate) fn get(&self, id: RegionId) -> Option<Region> {
+        self.manager.peer(id).map(|peer| Region { peer })
+    }
+
+    /// Like [`Regions::get`], but fails with `NOT_READY` if the region is not open yet.
+    pub(crate) fn require(&self, id: RegionId) -> Result<Region, Error> {
+        self.get(id).ok_or_else(|| {
+            Error::new(Reason::NotReady, format!("region {id} is not open here yet; try again"))
+        })
+    }
+
+    /// All regions, in the order of their ids.
+    pub(crate) fn all(&self) -> Vec<Region> {
+        self.manager.peers().into_iter().map(|peer| Region { peer }).collect()
+    }
+
+    /// The data regions, in key order.
+    pub(crate) fn data(&self) -> Vec<Region> {
+        self.manager.data_peers().into_iter().map(|peer| Region { peer }).collect()
+    }
+
+    /// The reports of the data regions, in key order.
+    pub(crate) fn data_reports(&self) -> Vec<RegionReport> {
+        self.manager.data_reports()
+    }
+
+    /// The region that holds a global key.
+    pub(crate) fn of_key(&self, global: &[u8]) -> Option<Region> {
+        self.manager.peer_of_key(global).map(|peer| Region { peer })
+    }
+
+    /// The regions that hold a range of global keys, in key order, each with its part of the range. Returns `None` if
+    /// some are not open yet.
+    pub(crate) fn of_range(&self, range: &KeyRange) -> Option<Vec<(Region, KeyRange)>> {
+        let parts = self.manager.peers_of_range(range)?;
+        Some(parts.into_iter().map(|(peer, part)| (Region { peer }, part)).collect())
+    }
+
+    /// Whether any region has dropped this deleted namespace.
+    pub(crate) fn has_dropped(&self, namespace: NamespaceId) -> bool {
+        self.manager.has_dropped(namespace)
+    }
+
+    /// The store-wide services: clock, configuration, engine and transport.
+    pub(crate) fn context(&self) -> &PeerContext {
+        self.manager.context()
+    }
+
+    /// The limit and counters that all watches of the store share.
+    pub(crate) fn watches(&self) -> &Watches {
+        self.manager.watches()
+    }
+}

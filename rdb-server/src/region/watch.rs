@@ -1,0 +1,369 @@
+//! Follows the changes of a namespace in one region: resolves the start position, and reads from
+//! [`rdb_region::history`].
+
+use super::Region;
+use super::read::CATCH_UP_TIMEOUT;
+use super::route::{Route as Served, deleted, reach, resolve_route};
+use crate::peer::Peer;
+use crate::peer_manager::watches::leaving;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use rdb_proto::kv::{KeyValue, watch_response};
+use rdb_proto::raft::NamespaceRow;
+use rdb_region::change::{Change, Kind};
+use rdb_region::history::Begin;
+use rdb_region::history::position::Position;
+use rdb_region::history::ring::{Cursor, Ended, Keys};
+use rdb_region::session::{self, SessionToken, Token};
+use rdb_runtime::error::Error;
+use rdb_runtime::watch;
+use rdb_types::{Epoch, Mode, NamespaceId, Reason, RegionId, WatchCursor, WatchToken};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The parameters of a watch.
+#[derive(Clone, Debug)]
+pub struct WatchSpec {
+    /// The keys to watch.
+    pub keys: Keys,
+    /// The first revision to deliver, or 0 if unspecified.
+    pub from_revision: u64,
+    /// The session token of a response or a watch message, or empty.
+    pub session: Bytes,
+}
+
+/// The position of a watch in one region.
+pub(crate) struct RegionWatch {
+    peer: Arc<Peer>,
+    namespace: NamespaceId,
+    name: String,
+    cursor: Cursor,
+    grown: watch::Receiver<u64>,
+}
+
+impl RegionWatch {
+    /// Returns the next events for `keys`, and whether the history has more changes to examine.
+    ///
+    /// # Errors
+    /// The watch has ended. The reason is `OVERLOADED` only if it was read too slowly.
+    pub(crate) fn poll(
+        &mut self,
+        keys: &Keys,
+    ) -> Result<(Vec<watch_response::Event>, bool), Error> {
+        match self.peer.cell().history().look(self.namespace, &mut self.cursor, keys) {
+            Ok(batch) => Ok((batch.changes.into_iter().map(event).collect(), batch.more)),
+            Err(ended) => Err(self.ended_by(&ended)),
+        }
+    }
+
+    /// Resolves when the history has grown.
+    pub(crate) async fn changed(&mut self) -> Result<(), Error> {
+        self.grown.changed().await.map_err(|_| leaving())
+    }
+
+    /// Fails if the watch is strong and the replica may be missing writes.
+    pub(crate) fn check_current(&self) -> Result<(), Error> {
+        match self.cursor.place.time.eventual {
+            true => Ok(()),
+            false => check_current(&self.peer),
+        }
+    }
+
+    /// The position from which the watch can resume.
+    pub(crate) fn token(&self) -> WatchCursor {
+        token_at(&self.peer, self.namespace, &self.cursor.place)
+    }
+
+    /// The revision that the watch has reached, or 0 in an eventual namespace.
+    pub(crate) fn revision(&self) -> u64 {
+        match self.cursor.place.time.eventual {
+            true => 0,
+            false => self.cursor.place.revision,
+        }
+    }
+
+    fn ended_by(&self, ended: &Ended) -> Error {
+        let peer = &self.peer;
+        match ended {
+            Ended::Turned { time, epoch } => {
+                let mode = if time.eventual { Mode::Eventual } else { Mode::Strong };
+                Error::new(
+                    Reason::ModeChanged,
+                    format!(
+                        "namespace {:?} is {mode} now: watch again from the session token of the last message",
+                        self.name
+                    ),
+                )
+                .with("namespace", &self.name)
+                .with("region", peer.id())
+                .with("epoch", epoch)
+                .with("state", mode)
+            }
+            Ended::Replaced => {
+                gone(peer, self.namespace, &self.name, peer.cell().history().oldest(self.namespace))
+            }
+            Ended::Deleted => deleted(&self.name).without_outcome(),
+            Ended::Overrun => {
+                Error::new(
+                    Reason::Overloaded,
+                    format!(
+                        "this watch was read too slowly: its next changes were evicted. Watch again from the session token of the last message; if that returns COMPACTED, scan region {} and watch from the scan's token",
+                        peer.id()
+                    ),
+                )
+                .with("region", peer.id())
+                .with("limit", "limits.watch_history")
+            }
+        }
+    }
+}
+
+impl Region {
+    /// Starts a watch of the namespace in `row`.
+    pub(crate) async fn watch(
+        &self,
+        row: &NamespaceRow,
+        spec: &WatchSpec,
+        deadline: Instant,
+    ) -> Result<RegionWatch, Error> {
+        let (peer, namespace) = (self.peer.clone(), NamespaceId(row.id));
+        let token = session::decode_in(peer.cluster(), &spec.session)?;
+        let from = begin(&token, spec.from_revision, peer.id(), namespace)?;
+        // Subscribe before reading the history, so that no change is missed.
+        let grown = peer.cell().history().subscribe();
+        let cursor = self.cursor(row, from, deadline).await?;
+        Ok(RegionWatch { peer, namespace, name: row.name.clone(), cursor, grown })
+    }
+
+    async fn cursor(
+        &self,
+        row: &NamespaceRow,
+        from: From,
+        deadline: Instant,
+    ) -> Result<Cursor, Error> {
+        let (peer, namespace) = (&self.peer, NamespaceId(row.id));
+        let epoch = from.session().map_or(0, |token| token.epoch().0);
+        reach(peer, namespace, epoch, deadline).await;
+        let served = resolve_route(peer.clone(), row, epoch).map_err(Error::without_outcome)?;
+        if let From::Revision(..) = from
+            && served.mode == Mode::Eventual
+        {
+            return Err(no_revisions(&served, row));
+        }
+        if served.mode == Mode::Strong {
+            check_current(peer)?;
+        }
+        if let From::Revision(first, _) = from {
+            check_revision_not_ahead(peer, &row.name, first, deadline).await?;
+        }
+        if let Some(token) = from.session() {
+            let until = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
+            match self.caught_up(row, &token, until).await {
+                Ok(()) => {}
+                Err(error) if error.reason == Reason::SessionLost => {
+                    return Err(compacted(peer, row, None));
+                }
+                // An eventual watch need not wait for writes that only another store has. They are delivered when they
+                // arrive.
+                Err(error) if error.metadata.contains_key("missing") => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let history = peer.cell().history();
+        // Read the state last: everything that the token covers has been applied by now.
+        let state = peer.cell().with(|summary| summary.namespaces.get(&namespace).cloned());
+        let state = state.unwrap_or_else(|| rdb_region::state::NamespaceState::new(served.mode));
+        let first = Epoch(row.first_epoch).max(Epoch::FIRST);
+        let begin = match &from {
+            From::Now => Some(Begin::Now),
+            From::Session(token) => Position::of_session(token, &state, first).map(Begin::Behind),
+            From::Watch(token) => Position::of_watch(token, &state, first).map(Begin::Behind),
+            From::Revision(first, _) => Some(Begin::BehindRevision(first - 1)),
+        };
+        let Some(begin) = begin else {
+            return Err(compacted(peer, row, history.oldest(namespace)));
+        };
+        let begun = history.watch(namespace, served.mode, begin);
+        // The namespace was deleted during the wait. The history has already dropped it, so nothing would end this
+        // watch.
+        if peer.cell().with(|summary| summary.dropped.contains_key(&namespace)) {
+            history.forget(std::iter::once(&namespace));
+            return Err(deleted(&row.name).without_outcome());
+        }
+        begun.map_err(|gone| compacted(peer, row, Some(gone.oldest)))
+    }
+}
+
+/// Fails if the region may be taking strong writes that this replica does not receive.
+fn check_current(peer: &Peer) -> Result<(), Error> {
+    if !peer.quorum().available() {
+        return Err(peer.quorum().lost(None));
+    }
+    // Starts a read round, which is how a replica learns that it is behind.
+    let has_caught_up_once = peer.staleness().is_some();
+    match peer.behind().filter(|_| has_caught_up_once) {
+        None => Ok(()),
+        Some(why) => {
+            let text = format!(
+                "{why}; watch at another store, from the session token of the last message"
+            );
+            Err(Error::new(Reason::StaleReplica, text).with("region", peer.id()))
+        }
+    }
+}
+
+/// Rejects a revision beyond the next one. It is a caller's mistake, such as a version or a revision of another region
+/// or cluster. Waiting for it would look like watching an idle namespace.
+async fn check_revision_not_ahead(
+    peer: &Peer,
+    name: &str,
+    first: u64,
+    deadline: Instant,
+) -> Result<(), Error> {
+    let revision = || peer.cell().with(|summary| summary.revision);
+    if first - 1 <= revision() {
+        return Ok(());
+    }
+    // This replica may be behind, so check again after a read barrier.
+    peer.barrier(deadline).await.map_err(Error::without_outcome)?;
+    let revision = revision();
+    if first - 1 <= revision {
+        return Ok(());
+    }
+    Err(Error::invalid(
+        "from_revision",
+        format!(
+            "revision {first} is ahead of namespace {name:?}, whose region is at {revision}: watch from {} at most, or without a revision from now on",
+            revision + 1
+        ),
+    )
+    .with("namespace", name)
+    .with("region", peer.id())
+    .with("revision", revision))
+}
+
+/// Where a watch begins in a region.
+enum From {
+    Now,
+    /// The first revision to deliver, and a token for everything before it.
+    Revision(u64, SessionToken),
+    Session(SessionToken),
+    Watch(WatchCursor),
+}
+
+impl From {
+    /// The token that this replica must catch up with.
+    fn session(&self) -> Option<SessionToken> {
+        match self {
+            From::Now => None,
+            From::Revision(_, token) | From::Session(token) => Some(token.clone()),
+            From::Watch(place) => Some(place.seen.clone()),
+        }
+    }
+}
+
+fn begin(
+    token: &Option<Token>,
+    from_revision: u64,
+    region: RegionId,
+    namespace: NamespaceId,
+) -> Result<From, Error> {
+    let from = match token {
+        None if from_revision > 0 => {
+            let seen = SessionToken::new(region, namespace, Epoch(0));
+            From::Revision(from_revision, seen.at_revision(from_revision - 1))
+        }
+        None => From::Now,
+        Some(_) if from_revision > 0 => {
+            return Err(Error::invalid(
+                "from_revision",
+                "give a revision or a session token to resume from, not both",
+            ));
+        }
+        Some(Token::Session(token)) if token.region() == region => From::Session(token.clone()),
+        Some(Token::Watch(token)) if token.place(region).is_some() => {
+            token.place(region).cloned().map_or(From::Now, From::Watch)
+        }
+        Some(_) => {
+            return Err(Error::invalid(
+                "session",
+                format!(
+                    "this token does not cover region {region}, which holds keys of this watch: resume from a token of a watch of the same keys"
+                ),
+            ));
+        }
+    };
+    match from.session() {
+        Some(token) if token.namespace() != namespace => {
+            Err(Error::invalid("session", "this token belongs to another namespace"))
+        }
+        _ => Ok(from),
+    }
+}
+
+/// The part of a watch token that covers one region.
+fn token_at(peer: &Peer, namespace: NamespaceId, position: &Position) -> WatchCursor {
+    let place = position.token(peer.id(), namespace);
+    WatchCursor { seen: place.seen.issued_by(peer.cluster()), ..place }
+}
+
+fn event(change: Change) -> watch_response::Event {
+    use watch_response::event::Type;
+    let kind = match change.kind {
+        Kind::Put => Type::Put,
+        Kind::Delete => Type::Delete,
+        Kind::Expire => Type::Expire,
+    };
+    let (key, value) = change.pair.split();
+    watch_response::Event {
+        r#type: kind as i32,
+        kv: Some(KeyValue {
+            key,
+            value,
+            version: change.version,
+            revision: change.revision,
+            create_revision: change.create_revision,
+            expires_at_ms: i64::try_from(change.expires_at_ms).unwrap_or(i64::MAX),
+        }),
+    }
+}
+
+fn no_revisions(served: &Served, row: &NamespaceRow) -> Error {
+    let hint = "resume from a session token";
+    Error::new(
+        Reason::WrongMode,
+        format!(
+            "only a strong namespace has revisions to watch from, and {:?} is eventual: {hint}",
+            row.name
+        ),
+    )
+    .with("namespace", &row.name)
+    .with("region", served.peer.id())
+    .with("mode", Mode::Eventual)
+    .with("hint", hint)
+}
+
+fn compacted(peer: &Peer, row: &NamespaceRow, oldest: Option<Position>) -> Error {
+    gone(peer, NamespaceId(row.id), &row.name, oldest)
+}
+
+/// The `COMPACTED` error for a position whose later changes are not all retained. `oldest` is the earliest position to
+/// resume from.
+fn gone(peer: &Peer, namespace: NamespaceId, name: &str, oldest: Option<Position>) -> Error {
+    let error = Error::new(
+        Reason::Compacted,
+        format!(
+            "this store does not retain all changes to namespace {name:?} since that position (limits.watch_history): ask another store, or scan again and watch from the scan's session token"
+        ),
+    )
+    .with("namespace", name)
+    .with("region", peer.id());
+    let Some(oldest) = oldest else { return error };
+    let token = WatchToken(vec![token_at(peer, namespace, &oldest)]).encode();
+    let error = error.with("oldest_session", BASE64_STANDARD.encode(token));
+    match oldest.time.eventual {
+        true => error,
+        false => error.with("oldest_revision", oldest.revision + 1),
+    }
+}

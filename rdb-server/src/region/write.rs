@@ -1,0 +1,204 @@
+//! Writes a batch of operations, through Raft or the eventual writer.
+//!
+//! Invariant: the operations of one call are written under one mode and epoch, and applied in order.
+
+use super::Region;
+use super::route::{Route, fits, look, not_installed, placed, reach};
+use crate::peer::strong::result_of;
+use rdb_proto::convert;
+use rdb_proto::kv::Receipt;
+use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind, write_result::Applied};
+use rdb_region::session::SessionToken;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Epoch, Mode, NamespaceId, Reason};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use tokio::time::Instant;
+
+/// The result of a write.
+#[derive(Clone, Debug)]
+pub struct Written {
+    /// The result from the state machine.
+    pub applied: Applied,
+    /// The response metadata.
+    pub receipt: Receipt,
+}
+
+/// The operations that passed the mode and epoch checks, with their positions in the response.
+struct Accepted {
+    place: Route,
+    positions: Vec<usize>,
+    ops: Vec<WriteOp>,
+}
+
+impl Region {
+    /// Writes to the namespace in `row`. Each operation comes with the latest epoch that its client has seen. Returns one
+    /// result per operation, in order.
+    pub(crate) async fn write(
+        &self,
+        row: &NamespaceRow,
+        ops: Vec<(WriteOp, u64)>,
+        deadline: Instant,
+    ) -> Vec<Result<Written, Error>> {
+        let id = NamespaceId(row.id);
+        let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
+        let mut answers: Vec<Option<Result<Written, Error>>> = ops.iter().map(|_| None).collect();
+        let mut accepted = None;
+        let mut routes = BTreeMap::new();
+        for (at, (mut op, seen_epoch)) in ops.into_iter().enumerate() {
+            op.namespace_id = id.0;
+            if op.ttl_ms == 0 {
+                op.ttl_ms = default_ttl_ms;
+            }
+            let placed = match routes.entry(seen_epoch) {
+                Entry::Occupied(route) => Result::clone(route.get()),
+                Entry::Vacant(route) => {
+                    reach(&self.peer, id, seen_epoch, deadline).await;
+                    route.insert(placed(self.peer.clone(), row, seen_epoch, deadline).await).clone()
+                }
+            };
+            let place = match placed {
+                Ok(place) => place,
+                Err(error) => {
+                    answers[at] = Some(Err(error));
+                    continue;
+                }
+            };
+            match fits(&place, row, &op) {
+                Err(error) => answers[at] = Some(replay(&place, &op, error)),
+                Ok(()) => {
+                    op.epoch = place.epoch;
+                    let batch = accepted.get_or_insert_with(|| Accepted {
+                        place,
+                        positions: Vec::new(),
+                        ops: Vec::new(),
+                    });
+                    batch.positions.push(at);
+                    batch.ops.push(op);
+                }
+            }
+        }
+        if let Some(Accepted { place, positions, ops }) = accepted {
+            let results = self.submit(&place, row, ops, deadline).await;
+            let written_in = SessionToken::new(place.peer.id(), id, Epoch(place.epoch));
+            let written_in = written_in.issued_by(place.peer.cluster());
+            let seen = (place.mode == Mode::Eventual).then(|| look(&place, id, None).token);
+            // Writes of one eventual batch share a receipt.
+            let mut last: Option<(u64, Receipt)> = None;
+            let mut receipt_of = |revision| match &last {
+                Some((of, receipt)) if *of == revision => receipt.clone(),
+                _ => {
+                    let mut token = written_in.clone().at_revision(revision);
+                    if let Some(seen) = &seen {
+                        token.join(seen);
+                    }
+                    let receipt = place.receipt(&token, 0);
+                    last = Some((revision, receipt.clone()));
+                    receipt
+                }
+            };
+            for (at, result) in positions.into_iter().zip(results) {
+                answers[at] = Some(
+                    result
+                        .map(|applied| Written { receipt: receipt_of(applied.revision), applied }),
+                );
+            }
+        }
+        let forgotten = || {
+            Error::new(Reason::OutcomeUnknown, "the region did not answer this write")
+                .outcome(Outcome::Unknown)
+        };
+        answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(forgotten()))).collect()
+    }
+
+    /// Writes records of a restore through Raft. They already carry their namespace, epoch and expiry.
+    pub(crate) async fn load(
+        &self,
+        row: &NamespaceRow,
+        ops: Vec<WriteOp>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        for result in self.peer.write(ops, deadline).await? {
+            result_of(result).map_err(|error| error.named(&row.name))?;
+        }
+        Ok(())
+    }
+
+    async fn submit(
+        &self,
+        place: &Route,
+        row: &NamespaceRow,
+        ops: Vec<WriteOp>,
+        deadline: Instant,
+    ) -> Vec<Result<Applied, Error>> {
+        let (count, peer) = (ops.len(), &place.peer);
+        if let Err(error) = self.installed(row, deadline).await {
+            let error = error.outcome(Outcome::NotApplied);
+            return (0..count).map(|_| Err(error.clone())).collect();
+        }
+        let written = match place.mode {
+            Mode::Strong => peer.write(ops, deadline).await,
+            Mode::Eventual => peer.write_eventual(ops, deadline).await,
+        };
+        match written {
+            Ok(results) => {
+                let results = results.into_iter().map(result_of);
+                let results: Vec<_> =
+                    results.map(|result| result.map_err(|error| error.named(&row.name))).collect();
+                // Wait for the new epoch, so that a client's retry finds the mode change applied here.
+                let changed_to = results.iter().filter_map(|result| changed_to(result.as_ref()));
+                if let Some(epoch) = changed_to.max() {
+                    reach(peer, NamespaceId(row.id), epoch, deadline).await;
+                }
+                results
+            }
+            Err(error) => {
+                let error = error.named(&row.name);
+                (0..count).map(|_| Err(error.clone())).collect()
+            }
+        }
+    }
+
+    /// Ensures that the region knows a namespace. For a strong one, the install entry only has to be in the log, because
+    /// the writes follow it. An eventual one is written by this replica, which must have applied the entry.
+    async fn installed(&self, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
+        let (peer, namespace) = (&self.peer, NamespaceId(row.id));
+        if peer.namespace(namespace).is_some() {
+            return Ok(());
+        }
+        self.install(row, deadline).await?;
+        if convert::mode(row.mode) == Some(Mode::Strong) {
+            return Ok(());
+        }
+        let applied = async {
+            let is_gone = || peer.cell().with(|summary| summary.dropped.contains_key(&namespace));
+            while peer.namespace(namespace).is_none() && !is_gone() {
+                let index = peer.cell().applied_index();
+                if peer.namespace(namespace).is_none() {
+                    peer.cell().wait_applied(index + 1).await;
+                }
+            }
+        };
+        tokio::time::timeout_at(deadline, applied).await.map_err(|_| not_installed(peer, row))
+    }
+}
+
+/// The current epoch, if the write was rejected because it was sent for another one.
+fn changed_to<T>(result: Result<T, &Error>) -> Option<u64> {
+    let refusal = result.err()?;
+    let epoch = refusal.metadata.get("epoch")?;
+    (refusal.reason == Reason::ModeChanged).then(|| epoch.parse().ok())?
+}
+
+/// Answers the retry of a transaction that was applied before its namespace became eventual. Otherwise returns `error`.
+fn replay(place: &Route, op: &WriteOp, error: Error) -> Result<Written, Error> {
+    if op.kind() != Kind::Txn || error.reason != Reason::WrongMode {
+        return Err(error);
+    }
+    let applied = place.peer.logged_response(op)?.ok_or(error)?;
+    let place = Route { mode: Mode::Strong, epoch: applied.epoch, ..place.clone() };
+    let token =
+        SessionToken::new(place.peer.id(), NamespaceId(op.namespace_id), Epoch(applied.epoch));
+    let token = token.issued_by(place.peer.cluster()).at_revision(applied.revision);
+    Ok(Written { receipt: place.receipt(&token, 0), applied })
+}
