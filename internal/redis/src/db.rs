@@ -2,9 +2,8 @@
 //!
 //! Invariant: if [`Changes::reads`] and [`Changes::counts`] still hold, every read would give the same result.
 
-use crate::reply::{Abort, Failure, Reply, err};
+use crate::reply::Abort;
 use crate::storage::{Budget, MAX_BYTES, MAX_KEYS, Server, Storage, Value};
-use crate::table::{Command, Handler};
 use bytes::Bytes;
 use rdb_types::{Expiry, Record};
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,19 +51,6 @@ impl<'a> Db<'a> {
     /// Ends the transaction, and returns what the caller must commit.
     pub fn into_changes(self) -> Changes {
         self.changes
-    }
-
-    /// Runs a command. Its own errors become replies.
-    pub fn run(&mut self, command: &Command, args: &[Bytes]) -> Result<Reply, Abort> {
-        let outcome = match command.handler {
-            Handler::Data(run) | Handler::Whole(run) => run(self, args),
-            Handler::Plain(run) => run(self.server, args),
-            _ => err("This Redis command is not allowed from script"),
-        };
-        match outcome {
-            Err(Failure::Abort(error)) => Err(error),
-            outcome => Ok(outcome.into()),
-        }
     }
 
     /// Counts memory against the limit.

@@ -9,7 +9,7 @@
 //! | [`table`] | each command's arity, keys and handler |
 //! | [`args`], [`glob`] | arguments and patterns |
 //! | [`commands`] | the data commands |
-//! | [`script`] | Lua |
+//! | [`script`], [`script_cache`] | Lua |
 //! | [`storage`], [`db`] | the traits that a store implements, and the state of a running transaction |
 //! | [`memory`] | those traits over a map, for tests |
 
@@ -22,5 +22,6 @@ pub mod output;
 pub mod parse;
 pub mod reply;
 pub mod script;
+pub mod script_cache;
 pub mod storage;
 pub mod table;

@@ -2,7 +2,7 @@
 
 use crate::db::Db;
 use crate::reply::{Abort, Failure, Reply};
-use crate::script::Scripts;
+use crate::script_cache::Scripts;
 use crate::storage::{Budget, MAX_BYTES, Records, Server, Storage, Value};
 use crate::table;
 use bytes::Bytes;
@@ -24,7 +24,8 @@ impl Memory {
     /// Runs a command and commits its writes.
     pub fn execute(&mut self, args: &[Bytes]) -> Reply {
         let mut db = Db::new(self, self, self);
-        let outcome = table::find(args).and_then(|it| db.run(it, args).map_err(Failure::Abort));
+        let outcome =
+            table::find(args).and_then(|it| it.run(&mut db, args).map_err(Failure::Abort));
         let writes = db.into_changes().writes;
         if outcome.is_ok() {
             self.version += 1;

@@ -1,7 +1,7 @@
 //! The traits through which commands reach a store.
 
 use crate::reply::Abort;
-use crate::script::Scripts;
+use crate::script_cache::Scripts;
 use bytes::Bytes;
 use rdb_types::{Expiry, Record};
 use std::time::Duration;

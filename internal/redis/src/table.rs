@@ -3,7 +3,7 @@
 use crate::args::word;
 use crate::commands::{expiry, keys, keyspace, server, strings};
 use crate::db::Db;
-use crate::reply::{Outcome, Reply, err, quoted, wrong_arity};
+use crate::reply::{Abort, Failure, Outcome, Reply, err, quoted, wrong_arity};
 use crate::script;
 use crate::storage::Server;
 use bytes::Bytes;
@@ -102,8 +102,8 @@ pub static COMMANDS: &[Command] = &[
     other("keys", 2, Handler::Whole(keyspace::keys)),
     other("dbsize", 1, Handler::Whole(keyspace::dbsize)),
     Command { writes: true, ..other("flushdb", -1, Handler::Whole(keyspace::flushdb)) },
-    write("eval", -3, NONE, script::eval),
-    write("evalsha", -3, NONE, script::eval),
+    write("eval", -3, NONE, eval),
+    write("evalsha", -3, NONE, eval),
     other("script", -2, Handler::Session),
     other("multi", 1, Handler::Control),
     other("exec", 1, Handler::Control),
@@ -181,7 +181,37 @@ pub fn find(args: &[Bytes]) -> Outcome<&'static Command> {
     }
 }
 
+/// Runs the command of a `redis.call`.
+fn call_from_script(db: &mut Db, args: &[Bytes]) -> Result<Reply, Abort> {
+    match find(args) {
+        Ok(command) if command.is_script() => Ok(not_from_script().into()),
+        Ok(command) => command.run(db, args),
+        Err(failure) => Ok(Err(failure).into()),
+    }
+}
+
+fn not_from_script() -> Outcome {
+    err("This Redis command is not allowed from script")
+}
+
+fn eval(db: &mut Db, args: &[Bytes]) -> Outcome {
+    script::eval(db, args, call_from_script)
+}
+
 impl Command {
+    /// Runs the command in a transaction. Its own errors become replies.
+    pub fn run(&self, db: &mut Db, args: &[Bytes]) -> Result<Reply, Abort> {
+        let outcome = match self.handler {
+            Handler::Data(run) | Handler::Whole(run) => run(db, args),
+            Handler::Plain(run) => run(db.server, args),
+            _ => not_from_script(),
+        };
+        match outcome {
+            Err(Failure::Abort(abort)) => Err(abort),
+            outcome => Ok(outcome.into()),
+        }
+    }
+
     /// Whether it runs a script.
     pub fn is_script(&self) -> bool {
         self.name.starts_with("eval")

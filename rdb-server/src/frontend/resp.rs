@@ -25,7 +25,7 @@ mod session;
 mod storage;
 
 use crate::api::Api;
-use rdb_redis::script::Scripts;
+use rdb_redis::script_cache::Scripts;
 use rdb_redis::storage::Server;
 use rdb_runtime::permits::Permits;
 use rdb_runtime::tasks;

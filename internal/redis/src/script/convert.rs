@@ -1,11 +1,16 @@
 //! Converts between replies and Lua values, by the rules of Redis for RESP2.
 
-use super::sandbox::{MAX_MEMORY_BYTES, needs_memory};
 use crate::reply::Reply;
 use bytes::Bytes;
 use mlua::{Lua, Value};
 
+pub(super) const MAX_MEMORY_BYTES: usize = 32 << 20;
 const MAX_DEPTH: usize = 64;
+
+/// The error of host code that would exceed the script's memory limit.
+pub(super) fn needs_memory() -> mlua::Error {
+    mlua::Error::MemoryError("not enough memory".to_owned())
+}
 
 /// Bounds a walk over Lua tables, which may contain each other many times, or themselves.
 pub(super) struct Budget {

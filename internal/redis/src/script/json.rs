@@ -1,7 +1,6 @@
 //! `cjson.encode` and `cjson.decode`.
 
-use super::convert::{Budget, argument};
-use super::sandbox::{MAX_MEMORY_BYTES, needs_memory};
+use super::convert::{Budget, MAX_MEMORY_BYTES, argument, needs_memory};
 use mlua::{Lua, Table, Value};
 use serde_json::Value as Json;
 

@@ -7,12 +7,12 @@
 //! - A script reaches nothing but its [`Db`]: no files, modules, bytecode or other scripts' state.
 //! - A script that exceeds a limit, or whose command the API rejects, applies nothing. `pcall` does not change that.
 
-use super::convert::{argument, to_lua, to_reply};
-use super::{json, pattern, sha1_hex};
+use super::convert::{MAX_MEMORY_BYTES, argument, to_lua, to_reply};
+use super::{json, pattern};
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err};
+use crate::script_cache::sha1_hex;
 use crate::storage::MAX_BYTES;
-use crate::table;
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{
@@ -22,7 +22,6 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-pub(super) const MAX_MEMORY_BYTES: usize = 32 << 20;
 /// The memory limit of a script's first run.
 const UNRESERVED_BYTES: usize = 4 << 20;
 /// Instructions between checks of the time limit. One of them may be a library call on megabytes.
@@ -62,11 +61,6 @@ impl Limits {
     }
 }
 
-/// The error of host code that would exceed the script's memory limit.
-pub(super) fn needs_memory() -> mlua::Error {
-    mlua::Error::MemoryError("not enough memory".to_owned())
-}
-
 fn compile(source: &[u8], memory_bytes: usize) -> mlua::Result<(Lua, Function)> {
     let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
     lua.set_memory_limit(memory_bytes)?;
@@ -88,7 +82,16 @@ pub(super) fn check(source: &[u8]) -> Outcome<()> {
     }
 }
 
-pub(super) fn run(db: &mut Db, source: &[u8], keys: &[Bytes], arguments: &[Bytes]) -> Outcome {
+/// Runs the command of a `redis.call`.
+pub(crate) type Dispatch = fn(&mut Db, &[Bytes]) -> Result<Reply, Abort>;
+
+pub(super) fn run(
+    db: &mut Db,
+    dispatch: Dispatch,
+    source: &[u8],
+    keys: &[Bytes],
+    arguments: &[Bytes],
+) -> Outcome {
     let timeout = db.server.script_timeout();
     // The reservation covers the Lua state and the reply that is copied from it.
     let is_reserved = db.budget.reserved_bytes() >= MAX_BYTES;
@@ -99,7 +102,7 @@ pub(super) fn run(db: &mut Db, source: &[u8], keys: &[Bytes], arguments: &[Bytes
         failure: OnceCell::new(),
         is_out_of_memory: Cell::new(false),
     });
-    let result = execute(db, &limits, source, [("KEYS", keys), ("ARGV", arguments)]);
+    let result = execute(db, dispatch, &limits, source, [("KEYS", keys), ("ARGV", arguments)]);
     if result.as_ref().is_err_and(is_out_of_memory) {
         let _ = limits.out_of_memory::<()>(); // recorded in `limits`
     }
@@ -118,6 +121,7 @@ pub(super) fn run(db: &mut Db, source: &[u8], keys: &[Bytes], arguments: &[Bytes
 
 fn execute(
     db: &mut Db,
+    dispatch: Dispatch,
     limits: &Rc<Limits>,
     source: &[u8],
     inputs: [(&str, &[Bytes]); 2],
@@ -137,7 +141,7 @@ fn execute(
             "command",
             scope.create_function_mut(|lua, args: MultiValue| {
                 limits.check()?;
-                call(db, &args)
+                call(db, dispatch, &args)
                     .or_else(|error| limits.fail(error))
                     .and_then(|reply| to_lua(lua, reply))
             })?,
@@ -145,6 +149,7 @@ fn execute(
         host.set(
             "caught",
             scope.create_function(|_, error: Value| match error {
+                // `pcall` in Lua 5.1 reports a failed allocation only as this text.
                 Value::String(text) if text == "not enough memory" => limits.out_of_memory(),
                 Value::Error(error) if is_out_of_memory(&error) => limits.out_of_memory(),
                 _ => limits.check(),
@@ -191,8 +196,7 @@ fn is_out_of_memory(error: &mlua::Error) -> bool {
     }
 }
 
-/// Runs the command of a `redis.call`.
-fn call(db: &mut Db, args: &MultiValue) -> Result<Reply, Abort> {
+fn call(db: &mut Db, dispatch: Dispatch, args: &MultiValue) -> Result<Reply, Abort> {
     let mut command = Vec::with_capacity(args.len());
     let mut bytes = 0;
     for value in args {
@@ -206,11 +210,5 @@ fn call(db: &mut Db, args: &MultiValue) -> Result<Reply, Abort> {
     if command.is_empty() {
         return Ok(err("Please specify at least one argument for this call").into());
     }
-    match table::find(&command) {
-        Ok(found) if found.is_script() => {
-            Ok(err("This Redis command is not allowed from script").into())
-        }
-        Ok(found) => db.run(found, &command),
-        Err(failure) => Ok(Err(failure).into()),
-    }
+    dispatch(db, &command)
 }

@@ -97,7 +97,7 @@ impl Job {
                 let text = "the transaction ran past the request timeout; nothing was applied";
                 return Err(Error::new(Reason::DeadlineExceeded, text));
             }
-            let reply = db.run(command, args).map_err(from_abort)?;
+            let reply = command.run(&mut db, args).map_err(from_abort)?;
             db.hold(reply.size()).map(|()| reply).map_err(from_abort)
         });
         let replies = replies.collect::<Result<_, _>>()?;

@@ -1,7 +1,7 @@
 //! Errors of the Redis front end, and their replies.
 
 use rdb_redis::reply::{self, Abort, Reply};
-use rdb_runtime::error::Error;
+use rdb_runtime::error::{Error, Kind};
 use rdb_types::Reason;
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ fn describe(error: &Error) -> String {
         _ if error.is_unknown() => {
             format!("OUTCOMEUNKNOWN the write may have been applied: {error}")
         }
-        (tonic::Code::Unauthenticated, _) if text.contains("Bearer") => {
+        _ if error.kind == Some(Kind::NoCredentials) => {
             "NOAUTH Authentication required. Send AUTH with a token's secret.".to_owned()
         }
         (tonic::Code::Unauthenticated, _) => format!("NOAUTH {text}"),
