@@ -193,8 +193,8 @@ impl Node {
     /// The store is unreachable, or does not respond by `until`. Nothing that could be applied was sent.
     pub(crate) async fn ensure_alive(&self, now: Instant, until: Instant) -> Result<(), Failure> {
         let heard = self.health.lock().answered;
-        let lately = heard.is_some_and(|heard| now.duration_since(heard) < LIVENESS_WINDOW);
-        if lately && self.channel.lock().is_some() {
+        let is_recent = heard.is_some_and(|heard| now.duration_since(heard) < LIVENESS_WINDOW);
+        if is_recent && self.channel.lock().is_some() {
             return Ok(());
         }
         match timeout_at(until, self.check_health()).await {
@@ -212,7 +212,7 @@ impl Node {
             let answer = HealthClient::new(connection.channel.clone()).check(request).await;
             match answer.map_err(|status| Failure::from_status(&self.address, &status)) {
                 Err(failure) if failure.is_network() => {
-                    self.forget(&connection);
+                    self.drop_connection(&connection);
                     Err(match failure.kind {
                         ErrorKind::Connect => failure,
                         _ => Failure::connect(&self.address, &failure.message),
@@ -341,12 +341,12 @@ impl Node {
     fn record_failure(&self, connection: &Connection, failure: &Failure) {
         self.learn(failure);
         if failure.is_network() {
-            self.forget(connection);
+            self.drop_connection(connection);
         }
     }
 
     /// Drops a broken connection, unless it has already been replaced.
-    fn forget(&self, broken: &Connection) {
+    fn drop_connection(&self, broken: &Connection) {
         let mut channel = self.channel.lock();
         if channel.as_ref().is_some_and(|current| current.number == broken.number) {
             *channel = None;

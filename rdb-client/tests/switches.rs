@@ -37,7 +37,7 @@ fn all_at(net: &Net, stage: Stage) {
 }
 
 /// Returns stores at `stage`, and a client that has learned the namespace's mode.
-async fn told(stage: Stage) -> (Net, Client) {
+async fn finding(stage: Stage) -> (Net, Client) {
     let (net, client) = Net::with(&STORES, options(None));
     all_at(&net, stage);
     put(&client).await.unwrap();
@@ -112,9 +112,9 @@ async fn retries_hide_a_round_trip_switch_from_callers() {
         assert_eq!(modes.len(), 2, "each was served in both");
     }
     // The callers share a client, so all of them send an epoch that any of them has learned.
-    let told: Vec<u64> = net.seen().iter().map(epoch_sent).collect();
-    assert!(told.is_sorted(), "{told:?}");
-    assert_eq!(told.last(), Some(&STRONG_AGAIN.epoch));
+    let finding: Vec<u64> = net.seen().iter().map(epoch_sent).collect();
+    assert!(finding.is_sorted(), "{finding:?}");
+    assert_eq!(finding.last(), Some(&STRONG_AGAIN.epoch));
     let with_id = net.state().applied.clone().into_iter().filter(|id| !id.is_empty());
     let times = with_id.fold(BTreeMap::<Bytes, usize>::new(), |mut times, id| {
         *times.entry(id).or_default() += 1;
@@ -139,7 +139,7 @@ async fn from_strong_to_eventual_one_retry_is_enough() {
 
 #[tokio::test(start_paused = true)]
 async fn uncertain_eventual_write_is_retried_anywhere_after_the_seal() {
-    let (net, client) = told(EVENTUAL).await;
+    let (net, client) = finding(EVENTUAL).await;
     net.script("a", [Act::ApplyAndDisconnect]);
     let writer = tokio::spawn({
         let client = client.clone();
@@ -158,7 +158,7 @@ async fn uncertain_eventual_write_is_retried_anywhere_after_the_seal() {
 
 #[tokio::test(start_paused = true)]
 async fn uncertain_eventual_write_stays_at_its_store_before_the_seal() {
-    let (net, client) = told(EVENTUAL).await;
+    let (net, client) = finding(EVENTUAL).await;
     net.script("a", [Act::ApplyAndReportUnknown]);
     put(&client).await.unwrap();
     assert_eq!(net.asked(), ["a", "a", "a"]);
@@ -173,7 +173,7 @@ async fn uncertain_eventual_write_stays_at_its_store_before_the_seal() {
 #[tokio::test(start_paused = true)]
 async fn uncertain_strong_write_is_not_reapplied_after_a_switch_to_eventual() {
     for first in [Act::ApplyAndReportUnknown, Act::ApplyAndDisconnect] {
-        let (net, client) = told(STRONG).await;
+        let (net, client) = finding(STRONG).await;
         all_at(&net, EVENTUAL);
         net.script("a", [first.clone()]);
         let written = put(&client).await;
@@ -199,7 +199,7 @@ async fn uncertain_strong_write_is_not_reapplied_after_a_switch_to_eventual() {
 
 #[tokio::test(start_paused = true)]
 async fn uncertain_strong_write_is_retried_anywhere() {
-    let (net, client) = told(STRONG).await;
+    let (net, client) = finding(STRONG).await;
     net.script("a", [Act::ApplyAndDisconnect]);
     put(&client).await.unwrap();
     assert_applied_once(&net);
@@ -217,19 +217,19 @@ async fn a_region_that_is_behind_another_is_asked_with_its_own_epoch() {
     // The next key is in a region that the client does not know yet.
     all_at(&net, STRONG_AGAIN);
     put(&client).await.unwrap();
-    let told: Vec<u64> = net.seen().iter().map(epoch_sent).collect();
-    assert_eq!(told, [0, 9, 4]);
+    let finding: Vec<u64> = net.seen().iter().map(epoch_sent).collect();
+    assert_eq!(finding, [0, 9, 4]);
 }
 
 /// Regression: a cluster restored from a copy taken before a switch permanently rejected clients that had seen the
 /// switch.
 #[tokio::test(start_paused = true)]
 async fn epochs_unknown_to_the_cluster_are_evicted() {
-    let (net, client) = told(STRONG_AGAIN).await;
+    let (net, client) = finding(STRONG_AGAIN).await;
     all_at(&net, STRONG);
     put(&client).await.unwrap();
-    let told: Vec<u64> = net.seen().iter().map(epoch_sent).collect();
-    assert_eq!((told[1], *told.last().unwrap()), (4, 0));
+    let finding: Vec<u64> = net.seen().iter().map(epoch_sent).collect();
+    assert_eq!((finding[1], *finding.last().unwrap()), (4, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Cluster membership and bootstrap.
 //!
-//! Holds a store's identity, its promise, the bootstrap config (`ClusterPlan`) and the current [`roster`], and validates other stores with
+//! Holds a store's identity, its promise, the bootstrap config (`BootstrapConfig`) and the current [`roster`], and validates other stores with
 //! [`handshake`]. This module does no I/O: it returns a [`Step`] for anything that must be persisted first.
 //!
 //! # Bootstrap
@@ -50,7 +50,7 @@ use addresses::Addresses;
 use foreign::ForeignClusters;
 use parking_lot::Mutex;
 use rdb_proto::WIRE_MAJOR;
-use rdb_proto::raft::{ClusterPlan, Member, Roster, Start, Starts};
+use rdb_proto::raft::{BootstrapConfig, IncarnationHistory, Member, Roster, Start};
 use rdb_raft::StoreNode;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
@@ -97,13 +97,13 @@ pub struct Configured {
 #[derive(Default)]
 pub struct StoredMembership {
     /// The cluster's bootstrap config.
-    pub plan: Option<ClusterPlan>,
+    pub bootstrap: Option<BootstrapConfig>,
     /// The members, if they were ever recorded separately from the bootstrap config.
     pub roster: Option<Roster>,
     /// The coordinator's disk to which this store has promised itself.
     pub promised: Option<Member>,
     /// This disk's incarnations, including the current one.
-    pub starts: Starts,
+    pub incarnations: IncarnationHistory,
     /// The last incarnation seen of each other store.
     pub seen: BTreeMap<u32, Start>,
 }
@@ -127,7 +127,7 @@ struct State {
     /// The coordinator's disk, from its handshake. The promise to it is not persisted yet.
     wanted: Option<Member>,
     /// A bootstrap config received from another store, not yet persisted here.
-    offered: Option<(ClusterPlan, Option<Roster>)>,
+    offered: Option<(BootstrapConfig, Option<Roster>)>,
     fatal: Option<Error>,
     /// Stores without a cluster that agreed with this one when they were last dialled.
     agreed: BTreeMap<u32, Member>,
@@ -146,13 +146,13 @@ pub enum Step {
     /// Persist a promise to this disk of the coordinator.
     Promise(Member),
     /// All stores agree: create the bootstrap config with these members.
-    Plan(Vec<Member>),
+    Bootstrap(Vec<Member>),
     /// Ask to be added to the cluster at the `--join` addresses. The text says why that has not succeeded yet.
     Join(String),
     /// Persist this bootstrap config and roster.
-    Adopt(ClusterPlan, Option<Roster>),
+    Adopt(BootstrapConfig, Option<Roster>),
     /// This store belongs to a cluster.
-    Run(ClusterPlan),
+    Run(BootstrapConfig),
 }
 
 impl State {
@@ -160,11 +160,11 @@ impl State {
         if let Some(error) = self.outdated.get() {
             return Err(error.clone());
         }
-        if let Some(plan) = &self.own_handshake.plan {
-            return Ok(Step::Run(plan.clone()));
+        if let Some(bootstrap) = &self.own_handshake.bootstrap {
+            return Ok(Step::Run(bootstrap.clone()));
         }
-        if let Some((plan, roster)) = &self.offered {
-            return Ok(Step::Adopt(plan.clone(), roster.clone()));
+        if let Some((bootstrap, roster)) = &self.offered {
+            return Ok(Step::Adopt(bootstrap.clone(), roster.clone()));
         }
         if let Some(error) = &self.fatal {
             return Err(error.clone());
@@ -187,7 +187,7 @@ impl State {
         if coordinator == me && missing.is_empty() {
             let mut members = self.agreed.clone();
             members.insert(me, self.own_handshake.member.clone());
-            return Ok(Step::Plan(members.into_values().collect()));
+            return Ok(Step::Bootstrap(members.into_values().collect()));
         }
         Ok(Step::Ask { missing, coordinator })
     }
@@ -205,9 +205,9 @@ impl State {
         self.own_handshake.roster = Some(roster);
     }
 
-    fn set_plan(&mut self, plan: ClusterPlan, roster: Option<Roster>) {
-        self.addresses.bootstrapped(&plan);
-        self.own_handshake.plan = Some(plan);
+    fn set_bootstrap_config(&mut self, bootstrap: BootstrapConfig, roster: Option<Roster>) {
+        self.addresses.bootstrapped(&bootstrap);
+        self.own_handshake.bootstrap = Some(bootstrap);
         if let Some(roster) = roster {
             self.set_roster(roster);
         }
@@ -243,17 +243,17 @@ impl State {
                 self.wanted.get_or_insert(coordinator);
                 (Ok(false), news)
             }
-            Verdict::Adopt(plan, roster) => {
+            Verdict::Adopt(bootstrap, roster) => {
                 let news = self.offered.is_none();
-                self.offered.get_or_insert((plan, roster));
+                self.offered.get_or_insert((bootstrap, roster));
                 (Ok(false), news)
             }
-            Verdict::Stranger(error) if end == End::Called => {
+            Verdict::NotMember(error) if end == End::Called => {
                 tracing::warn!(store = them.store_id, %error, "rejected a store that is not a member");
                 (Ok(false), false)
             }
             Verdict::Foreign(_) if end == End::Called => (Ok(false), false),
-            Verdict::Stranger(error) | Verdict::Foreign(error) | Verdict::Refuse(error) => {
+            Verdict::NotMember(error) | Verdict::Foreign(error) | Verdict::Refuse(error) => {
                 (Err(error), false)
             }
             Verdict::SecondCluster(error, first) => {
@@ -283,14 +283,16 @@ impl Cluster {
         kept: StoredMembership,
         persist: Persist,
     ) -> Option<Arc<Cluster>> {
-        let StoredMembership { plan, roster, promised, starts, seen } = kept;
+        let StoredMembership { bootstrap, roster, promised, incarnations, seen } = kept;
         let Configured { peers, mut join, separate_from } = configured;
         join.retain(|address| *address != me.address);
         let id = StoreId::new(u64::from(me.store_id))?;
         let peer_ids: BTreeSet<u32> = first_members(id, &peers);
         let is_coordinator = peer_ids.first() == Some(&me.store_id);
         let known = roster.as_ref().map(|roster| &roster.members);
-        for member in known.or(plan.as_ref().map(|plan| &plan.members)).into_iter().flatten() {
+        for member in
+            known.or(bootstrap.as_ref().map(|bootstrap| &bootstrap.members)).into_iter().flatten()
+        {
             let given = StoreId::new(u64::from(member.store_id)).and_then(|id| peers.get(&id));
             if let Some(given) = given.filter(|given| **given != member.address) {
                 tracing::warn!(store = member.store_id, %given, known = member.address, "a store's --peer address differs from the one that it last advertised; trying the --peer address first");
@@ -301,9 +303,9 @@ impl Cluster {
             peers: peer_ids,
             promised: promised.or_else(|| is_coordinator.then(|| me.clone())),
             member: me,
-            plan: None,
+            bootstrap: None,
             roster: None,
-            starts,
+            incarnations,
             seen: None,
             dialed: String::new(),
         };
@@ -322,8 +324,8 @@ impl Cluster {
             fatal: None,
             agreed: BTreeMap::new(),
         };
-        if let Some(plan) = plan {
-            state.set_plan(plan, roster);
+        if let Some(bootstrap) = bootstrap {
+            state.set_bootstrap_config(bootstrap, roster);
         }
         Some(Arc::new(Cluster {
             me: id,
@@ -336,13 +338,14 @@ impl Cluster {
     }
 
     /// The bootstrap config, once this store belongs to a cluster.
-    pub fn plan(&self) -> Option<ClusterPlan> {
-        self.state.lock().own_handshake.plan.clone()
+    pub fn bootstrap_config(&self) -> Option<BootstrapConfig> {
+        self.state.lock().own_handshake.bootstrap.clone()
     }
 
     /// The initial members, in the form of a region's first Raft membership.
-    pub fn nodes(plan: &ClusterPlan) -> BTreeMap<u64, StoreNode> {
-        plan.members
+    pub fn nodes(bootstrap: &BootstrapConfig) -> BTreeMap<u64, StoreNode> {
+        bootstrap
+            .members
             .iter()
             .map(|member| {
                 (
@@ -359,7 +362,7 @@ impl Cluster {
     /// The other stores that this one knows of: members, else configured peers.
     pub fn others(&self) -> Vec<StoreId> {
         let state = self.state.lock();
-        let ids: BTreeSet<u32> = match &state.own_handshake.plan {
+        let ids: BTreeSet<u32> = match &state.own_handshake.bootstrap {
             Some(_) => state.own_handshake.members().iter().map(|member| member.store_id).collect(),
             None => state.own_handshake.peers.clone(),
         };
@@ -376,8 +379,8 @@ impl Cluster {
     }
 
     /// Records that the bootstrap config is persisted. This store belongs to the cluster from now on.
-    pub fn joined(&self, plan: ClusterPlan, roster: Option<Roster>) {
-        self.state.lock().set_plan(plan, roster);
+    pub fn joined(&self, bootstrap: BootstrapConfig, roster: Option<Roster>) {
+        self.state.lock().set_bootstrap_config(bootstrap, roster);
         self.changed.notify_one();
     }
 
@@ -494,7 +497,7 @@ impl Cluster {
         let mut state = self.state.lock();
         let me = state.handshake_for(them.member.store_id);
         let verdict = state.foreign.review(validate(&me, them, end), &me, them, end);
-        if let (Verdict::Member, Some(start)) = (&verdict, incarnations::latest(&them.starts))
+        if let (Verdict::Member, Some(start)) = (&verdict, incarnations::latest(&them.incarnations))
             && me.seen.is_none_or(|seen| seen.count < start.count)
         {
             // Queue the write under the lock, so that incarnations are persisted in order. Queue it before serving the
@@ -502,7 +505,7 @@ impl Cluster {
             state.seen.insert(them.member.store_id, start);
             (self.persist)(Learned::Start(them.member.store_id, start));
         }
-        let is_same_cluster = me.plan.is_some() && me.cluster_id() == them.cluster_id();
+        let is_same_cluster = me.bootstrap.is_some() && me.cluster_id() == them.cluster_id();
         if let Some(roster) = them.roster.clone().filter(|_| is_same_cluster) {
             self.learn_in(&mut state, roster);
         }

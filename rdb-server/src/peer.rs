@@ -129,7 +129,7 @@ pub struct Peer {
     view: Arc<QuorumView>,
     contacts: Arc<Contacts>,
     commits: Mutex<Commits>,
-    damage: Arc<Corruption>,
+    corruption: Arc<Corruption>,
     /// Snapshots in flight to other replicas. The log is retained for them.
     snapshots_in_flight: InFlightSnapshots,
     progress: Progress,
@@ -148,13 +148,14 @@ impl Peer {
         founders: Vec<StoreId>,
     ) -> Result<Arc<Peer>, Error> {
         let region = RegionId(descriptor.id);
-        let (stop, damage) = (CancellationToken::new(), Arc::new(Corruption::none(region)));
+        let (stop, corruption) = (CancellationToken::new(), Arc::new(Corruption::none(region)));
         let is_founder = founders.contains(&context.me);
-        let mut opened = Consensus::open(context, &descriptor, is_founder, &damage, &stop).await?;
+        let mut opened =
+            Consensus::open(context, &descriptor, is_founder, &corruption, &stop).await?;
         if opened.is_ahead_of_log().await {
             // A snapshot was installed during open, so openraft's last log id is ahead of the log.
             opened.raft.shutdown().await;
-            opened = Consensus::open(context, &descriptor, is_founder, &damage, &stop).await?;
+            opened = Consensus::open(context, &descriptor, is_founder, &corruption, &stop).await?;
         }
         let Consensus { raft, cell, log, snapshots_in_flight, view, network } = opened;
         cell.history().bound(context.config.load().limits.watch_history);
@@ -202,7 +203,7 @@ impl Peer {
                 config: context.config.clone(),
                 policies: context.policies.clone(),
                 counters: context.counters.clone(),
-                damage: damage.clone(),
+                corruption: corruption.clone(),
                 fatal: context.fatal.clone(),
                 max_inflight: context.max_inflight,
                 request_id_retention: context.request_id_retention,
@@ -225,7 +226,7 @@ impl Peer {
             view,
             contacts: context.contacts.clone(),
             commits: Mutex::default(),
-            damage,
+            corruption,
             snapshots_in_flight,
             progress: Progress::default(),
             member_waits: Mutex::default(),
@@ -302,8 +303,8 @@ impl Peer {
     }
 
     /// The corruption found in this replica.
-    pub fn damage(&self) -> &Corruption {
-        &self.damage
+    pub fn corruption(&self) -> &Corruption {
+        &self.corruption
     }
 
     /// A point-in-time view of the store's data.
@@ -425,7 +426,7 @@ impl Peer {
     /// Returns why this replica cannot serve linearizable reads although it hears its leader: it is installing a
     /// snapshot, or has not applied entries committed a while ago. `None` if it is caught up.
     pub fn behind(&self) -> Option<String> {
-        if self.settled().is_err() {
+        if self.begin_read().is_err() {
             return Some("a snapshot is being installed here".to_owned());
         }
         self.reads.behind()
@@ -527,16 +528,18 @@ impl Peer {
         let is_strong = self.is_strong(namespace);
         let mut rows = Vec::new();
         for row in &remove.rows {
-            let lists = [eventual_layout::set_aside, eventual_layout::unreported];
-            let places = lists.map(|list| list(region, namespace, Timestamp(row.stamp), &row.key));
-            let [listed, unreported] = places.map(|key| self.engine.get(Family::Conflicts, &key));
+            let lists = [eventual_layout::quarantined, eventual_layout::unreported];
+            let keys =
+                lists.map(|list| list(region, namespace, Timestamp(row.timestamp), &row.key));
+            let [listed, unreported] = keys.map(|key| self.engine.get(Family::Conflicts, &key));
             if listed?.is_some() || unreported?.is_some() || is_strong {
                 rows.push(row.clone());
             }
         }
         if !rows.is_empty() {
-            let remove = raft::RemoveSetAside { namespace_id: namespace.0, rows };
-            let command = raft::Command { kind: Some(raft::command::Kind::RemoveSetAside(remove)) };
+            let remove = raft::RemoveQuarantined { namespace_id: namespace.0, rows };
+            let command =
+                raft::Command { kind: Some(raft::command::Kind::RemoveQuarantined(remove)) };
             if let command_outcome::Outcome::Error(error) = self.command(command, deadline).await? {
                 return Err(Error::from_wire(error));
             }
@@ -545,7 +548,7 @@ impl Peer {
             return Ok(());
         }
         let rows = remove.rows.into_iter();
-        let rows = rows.map(|row| (row.key, Timestamp(row.stamp))).collect();
+        let rows = rows.map(|row| (row.key, Timestamp(row.timestamp))).collect();
         self.eventual.remove_conflicts(namespace, rows).await
     }
 

@@ -111,10 +111,10 @@ impl PeerManager {
         if let Some(peer) = self.peer(region) {
             return Ok(peer);
         }
-        let plan = self.cluster.plan().ok_or_else(Error::joining)?;
-        let founders = plan.members.iter();
+        let bootstrap = self.cluster.bootstrap_config().ok_or_else(Error::joining)?;
+        let founders = bootstrap.members.iter();
         let founders = founders.filter_map(|member| StoreId::new(u64::from(member.store_id)));
-        let cluster = ClusterTag::of(&plan.cluster_id);
+        let cluster = ClusterTag::of(&bootstrap.cluster_id);
         let peer = Peer::start(&self.context, cluster, descriptor, founders.collect()).await?;
         self.peers.write().insert(region, peer.clone());
         Ok(peer)
@@ -239,10 +239,10 @@ impl PeerManager {
 
     fn clock_status(&self) -> raft::ClockStatus {
         let clock = &self.context.clock;
-        let standing = clock.standing();
+        let skew_state = clock.skew_state();
         raft::ClockStatus {
-            off: matches!(standing, SkewState::Off(_)),
-            unconfirmed: matches!(standing, SkewState::Unconfirmed(_)),
+            off: matches!(skew_state, SkewState::Skewed(_)),
+            unconfirmed: matches!(skew_state, SkewState::Unconfirmed(_)),
             skew_ms: clock.skew().map(|skew| skew.0),
             hybrid_unix_ms: clock.hybrid_ms(),
         }
@@ -320,7 +320,7 @@ impl PeerHandler for PeerManager {
         if let peer_request::Body::ClockReading(asked) = request {
             let reading = peer_response::Body::ClockReading(raft::ClockReading {
                 unix_ms: self.context.clock.unix_ms(),
-                room: self.context.disk_levels.own().to_wire(),
+                disk_level: self.context.disk_levels.own().to_wire(),
                 roster: self.cluster.roster_after(asked.roster_revision),
                 moved: self.cluster.moved(),
             });

@@ -192,11 +192,13 @@ impl Router {
         said: fn(Error) -> Error,
         deadline: Instant,
     ) -> Vec<Result<T, Error>> {
-        let mut refusals = answers.iter().filter_map(|answer| answer.as_ref().err());
-        let gone = refusals.any(is_gone);
+        let mut rejections = answers.iter().filter_map(|answer| answer.as_ref().err());
+        let gone = rejections.any(is_gone);
         if let Some(again) = self.recreated_error(row, gone, deadline).await {
-            let refusals = answers.iter_mut().filter_map(|answer| answer.as_mut().err());
-            refusals.filter(|error| is_gone(error)).for_each(|error| *error = said(again.clone()));
+            let rejections = answers.iter_mut().filter_map(|answer| answer.as_mut().err());
+            rejections
+                .filter(|error| is_gone(error))
+                .for_each(|error| *error = said(again.clone()));
         }
         answers
     }

@@ -120,7 +120,7 @@ async fn run_request(
                 return Err(Error::new(Reason::DeadlineExceeded, "nobody polls the scrub"));
             }
         }
-        if let Some(found) = peer.damage().first() {
+        if let Some(found) = peer.corruption().first() {
             let corruption = &mut request.lock().progress.corruption;
             corruption.insert(peer.id().0, found.to_owned());
         }
@@ -225,7 +225,7 @@ async fn step(
             0
         }
         Err(error) if error.is_bad_read() => {
-            peer.damage().met(ReadKind::Scrub, &error);
+            peer.corruption().met(ReadKind::Scrub, &error);
             0
         }
         Err(error) => return Err(error.into()),

@@ -30,7 +30,7 @@ use crate::region::Regions;
 use crate::router::Router;
 use crate::telemetry::metrics::Metrics;
 use arc_swap::ArcSwap;
-use joining::{SendJoin, same_members, stored_plan, stored_promise, stored_roster};
+use joining::{SendJoin, same_members, stored_bootstrap_config, stored_promise, stored_roster};
 pub(crate) use mismatches::declared_mode;
 use rdb_proto::raft::Member;
 use rdb_raft::contacts::{ContactTracker, Contacts};
@@ -180,9 +180,9 @@ impl StoreCore {
             committer.clone(),
             config.consistency.max_clock_skew,
         )?;
-        let plan = stored_plan(engine.as_ref())?;
+        let bootstrap = stored_bootstrap_config(engine.as_ref())?;
         if let Some(found) = data_dir.as_ref().and_then(|dir| dir.identity().cluster_id)
-            && plan.is_none()
+            && bootstrap.is_none()
         {
             return Err(StartError::Disk(format!(
                 "the data directory belongs to cluster {found}, but its database does not know it: the database was replaced; bring back the one that was used last"
@@ -190,7 +190,7 @@ impl StoreCore {
         }
         let roster = stored_roster(engine.as_ref())?;
         let members = roster.as_ref().map(|roster| &roster.members);
-        let members = members.or(plan.as_ref().map(|plan| &plan.members));
+        let members = members.or(bootstrap.as_ref().map(|bootstrap| &bootstrap.members));
         let member = Member {
             store_id: u32::from(me.get()),
             store_uuid,
@@ -202,11 +202,11 @@ impl StoreCore {
             .iter()
             .filter_map(|(id, address)| Some((StoreId::new(u64::from(*id))?, address.clone())))
             .collect();
-        let list = match &plan {
-            Some(plan) => {
-                joining::check_not_alone(plan, roster.as_ref(), &config, &member)?;
+        let list = match &bootstrap {
+            Some(bootstrap) => {
+                joining::check_not_alone(bootstrap, roster.as_ref(), &config, &member)?;
                 if !peers.is_empty() {
-                    same_members(plan, roster.as_ref(), &first_members(me, &peers))?;
+                    same_members(bootstrap, roster.as_ref(), &first_members(me, &peers))?;
                 }
                 None
             }
@@ -214,10 +214,10 @@ impl StoreCore {
         };
         let kept = StoredMembership {
             promised: stored_promise(engine.as_ref(), &member, list.as_ref())?,
-            plan,
+            bootstrap,
             roster,
             seen: incarnations::seen(engine.as_ref())?,
-            starts: incarnations::count_start(
+            incarnations: incarnations::count_start(
                 engine.as_ref(),
                 incarnation,
                 &config.cluster.separate_from,
@@ -399,25 +399,25 @@ impl StoreCore {
 
     /// Joins the cluster and runs the store's background loops.
     async fn live(&self) -> Result<(), Error> {
-        let plan = self.join().await?;
-        tracing::info!(cluster = %plan.cluster_id, members = self.cluster.others().len() + 1, regions = plan.regions.len(), "member of the cluster");
+        let bootstrap = self.join().await?;
+        tracing::info!(cluster = %bootstrap.cluster_id, members = self.cluster.others().len() + 1, regions = bootstrap.regions.len(), "member of the cluster");
         // Start before the regions open: no timestamp may be issued until the clock knows that there are other stores.
         self.compare_clocks();
         let bootstraps = self.engine.get(Family::Region, &layout::row("bootstraps"))?.is_some();
-        for descriptor in &plan.regions {
+        for descriptor in &bootstrap.regions {
             let peer = self.manager.open(descriptor.clone()).await?;
             if peer.id() == RegionId::META {
                 self.report_replacement();
             }
             if bootstraps {
-                peer.initialize(Cluster::nodes(&plan)).await?;
+                peer.initialize(Cluster::nodes(&bootstrap)).await?;
             }
         }
         self.follow_meta();
         let scrub = self.manager.clone().scrub_in_background();
         self.tasks.spawn(scrub);
         let registered = async {
-            self.register(&plan).await?;
+            self.register(&bootstrap).await?;
             futures::join!(
                 self.declare_changes(),
                 self.install_namespaces(),

@@ -54,10 +54,10 @@ fn assert_invalid<T: std::fmt::Debug>(
     field: &str,
     outcome: &str,
 ) -> CallError {
-    let refusal = refused(answer);
-    refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field).outcome(outcome);
-    assert_eq!(refusal.retry_after, None, "repeating it cannot help: {refusal:?}");
-    refusal
+    let rejection = refused(answer);
+    rejection.is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field).outcome(outcome);
+    assert_eq!(rejection.retry_after, None, "repeating it cannot help: {rejection:?}");
+    rejection
 }
 
 fn put_request() -> kv::PutRequest {

@@ -498,8 +498,8 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
     one.launch(2);
     let store = Plain::on(&one, 0).await;
     eventually(LONG_TIMEOUT, "the refusal is in a log", async || {
-        let refusal = "belongs to cluster";
-        let found = one.log(2).contains(refusal) || other.log(0).contains(refusal);
+        let rejection = "belongs to cluster";
+        let found = one.log(2).contains(rejection) || other.log(0).contains(rejection);
         ensure(found, "nothing in the logs")
     })
     .await;

@@ -81,11 +81,11 @@ async fn put(store: &Plain, number: u64) -> Result<(), CallError> {
 }
 
 #[track_caller]
-fn assert_no_space(refusal: &CallError) {
-    refusal.is(Code::ResourceExhausted, "NO_SPACE").outcome("not_applied");
-    assert!(refusal.retry_after.is_some(), "{refusal:?}");
-    assert_eq!(refusal.meta("limit"), "storage.reserve", "{refusal:?}");
-    assert!(refusal.message.contains("resumes automatically"), "{refusal:?}");
+fn assert_no_space(rejection: &CallError) {
+    rejection.is(Code::ResourceExhausted, "NO_SPACE").outcome("not_applied");
+    assert!(rejection.retry_after.is_some(), "{rejection:?}");
+    assert_eq!(rejection.meta("limit"), "storage.reserve", "{rejection:?}");
+    assert!(rejection.message.contains("resumes automatically"), "{rejection:?}");
 }
 
 /// Puts values until one fails with `NO_SPACE`, and returns the number of that value.
@@ -94,14 +94,14 @@ async fn fill(store: &Plain, from: u64) -> u64 {
     for number in from.. {
         match put(store, number).await {
             Ok(()) => {}
-            Err(refusal) => {
-                assert_no_space(&refusal);
+            Err(rejection) => {
+                assert_no_space(&rejection);
                 println!(
                     "{} values of {} KiB in {:?}, then: {}",
                     number - from,
                     VALUE_BYTES >> 10,
                     began.elapsed(),
-                    refusal.message
+                    rejection.message
                 );
                 return number;
             }
@@ -141,7 +141,7 @@ async fn delete_soon(store: &Plain, number: u64) {
 async fn put_soon(store: &Plain, number: u64) {
     let began = Instant::now();
     eventually(RECOVERY_TIMEOUT, "data is taken again", async || {
-        put(store, number).await.map_err(|refusal| format!("{refusal:?}"))
+        put(store, number).await.map_err(|rejection| format!("{rejection:?}"))
     })
     .await;
     println!("data is taken again after {:?}", began.elapsed());
@@ -284,12 +284,12 @@ fn an_eventual_namespace_accepts_writes_on_stores_with_disk_space() {
         put_soon(&full, 0).await;
         put_soon(&healthy, 1).await;
         let filler = Filler::take_all(&disk);
-        let refusal = eventually(RECOVERY_TIMEOUT, "the full store refuses", async || {
+        let rejection = eventually(RECOVERY_TIMEOUT, "the full store refuses", async || {
             put(&full, 2).await.err().ok_or("it was taken".to_owned())
         })
         .await;
-        assert_no_space(&refusal);
-        assert_eq!(refusal.meta("stores"), "3");
+        assert_no_space(&rejection);
+        assert_eq!(rejection.meta("stores"), "3");
         delete_soon(&full, 0).await;
         for number in 10..60 {
             put(&healthy, number).await.unwrap();

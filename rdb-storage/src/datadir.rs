@@ -344,7 +344,7 @@ fn check(path: &Path, store_id: u32) -> Result<Option<StoreIdentity>, DataDirErr
     let identity = StoreIdentity::parse(&text).map_err(|error| match error {
         ParseError::Older { found } => DataDirError::Older { path: path.to_owned(), found },
         ParseError::Newer { found } => DataDirError::Newer { path: path.to_owned(), found },
-        ParseError::Damaged { line, what } => DataDirError::Damaged { file, line, what },
+        ParseError::Corrupt { line, what } => DataDirError::Damaged { file, line, what },
     })?;
     if identity.store_id != store_id {
         return Err(DataDirError::OtherStore {

@@ -32,12 +32,12 @@ type Map = Arc<BTreeMap<Bytes, Cell>>;
 struct Cell {
     value: Bytes,
     /// Simulates a bad checksum: reads fail until the value is overwritten.
-    damaged: bool,
+    corrupted: bool,
 }
 
 impl Cell {
     fn read(&self, family: Family, key: &[u8]) -> Result<Bytes, StorageError> {
-        if self.damaged {
+        if self.corrupted {
             let at = format!("{} in {}", key.escape_ascii(), family.name());
             return Err(StorageError::corruption(at, "corruption injected into the memory engine"));
         }
@@ -58,8 +58,8 @@ impl Families {
         for op in batch.ops() {
             match op {
                 Op::Put { family, key, value } => {
-                    let (value, damaged) = (Bytes::copy_from_slice(value), false);
-                    let cell = Cell { value, damaged };
+                    let (value, corrupted) = (Bytes::copy_from_slice(value), false);
+                    let cell = Cell { value, corrupted };
                     self.map_mut(family).insert(Bytes::copy_from_slice(key), cell);
                 }
                 Op::Delete { family, key } => {
@@ -232,7 +232,7 @@ impl MemoryEngine {
 
     /// Corrupts the `nth` value of a family, modulo the number of values. Reading it fails, also in later snapshots,
     /// until it is overwritten. Returns false if the family is empty.
-    pub fn damage(&self, family: Family, nth: usize) -> bool {
+    pub fn corrupt(&self, family: Family, nth: usize) -> bool {
         let mut state = self.state.write();
         let count = state.current.map(family).len();
         if count == 0 {
@@ -242,7 +242,7 @@ impl MemoryEngine {
         let State { current, durable, .. } = &mut *state;
         for families in [current, durable] {
             if let Some(cell) = key.as_ref().and_then(|key| families.map_mut(family).get_mut(key)) {
-                cell.damaged = true;
+                cell.corrupted = true;
             }
         }
         true
@@ -255,7 +255,7 @@ impl MemoryEngine {
         for families in [current, durable] {
             for family in Family::ALL {
                 for cell in families.map_mut(family).values_mut() {
-                    cell.damaged = false;
+                    cell.corrupted = false;
                 }
             }
         }
@@ -365,11 +365,11 @@ mod tests {
     #[test]
     fn corrupt_value_fails_until_overwritten_or_repaired() {
         let engine = MemoryEngine::new();
-        assert!(!engine.damage(Family::Data, 0));
+        assert!(!engine.corrupt(Family::Data, 0));
         put(&engine, "a");
         put(&engine, "b");
         engine.sync().expect("not told to fail");
-        assert!(engine.damage(Family::Data, 1));
+        assert!(engine.corrupt(Family::Data, 1));
         assert!(engine.get(Family::Data, b"a").is_ok());
         assert!(engine.get(Family::Data, b"b").is_err());
         let scanned: Vec<_> = engine
@@ -382,7 +382,7 @@ mod tests {
         assert!(engine.get(Family::Data, b"b").is_err());
         put(&engine, "b");
         assert!(engine.get(Family::Data, b"b").is_ok());
-        assert!(engine.damage(Family::Data, 1));
+        assert!(engine.corrupt(Family::Data, 1));
         engine.repair();
         assert!(engine.get(Family::Data, b"b").is_ok());
     }

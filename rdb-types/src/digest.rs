@@ -20,7 +20,7 @@ impl Digest {
         // Prefix the key with its length, so that the boundary between key and value affects the hash.
         hash.update(&(key.len() as u64).to_le_bytes());
         hash.update(key);
-        hash.update(&record.stamp.0.to_le_bytes());
+        hash.update(&record.timestamp.0.to_le_bytes());
         hash.update(&record.expires_at_ms.to_le_bytes());
         hash.update(&record.value);
         hash.digest128()
@@ -75,9 +75,9 @@ mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
 
-    fn record(stamp: u64, value: &[u8]) -> Record {
+    fn record(timestamp: u64, value: &[u8]) -> Record {
         Record {
-            stamp: Timestamp(stamp),
+            timestamp: Timestamp(timestamp),
             value: Bytes::copy_from_slice(value),
             ..Record::default()
         }
@@ -100,10 +100,10 @@ mod tests {
             gone in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..4), any::<u64>()), 0..20),
         ) {
             let (mut forward, mut backward) = (Digest::default(), Digest::default());
-            for (key, stamp) in &records { forward.add(key, &record(*stamp, b"x")); }
-            for (key, stamp) in &gone { backward.add(key, &record(*stamp, b"x")); }
-            for (key, stamp) in records.iter().rev() { backward.add(key, &record(*stamp, b"x")); }
-            for (key, stamp) in &gone { backward.remove(key, &record(*stamp, b"x")); }
+            for (key, timestamp) in &records { forward.add(key, &record(*timestamp, b"x")); }
+            for (key, timestamp) in &gone { backward.add(key, &record(*timestamp, b"x")); }
+            for (key, timestamp) in records.iter().rev() { backward.add(key, &record(*timestamp, b"x")); }
+            for (key, timestamp) in &gone { backward.remove(key, &record(*timestamp, b"x")); }
             prop_assert_eq!(forward, backward);
             prop_assert_eq!(Digest::from_bytes(&forward.to_bytes()), Some(forward));
         }

@@ -17,7 +17,7 @@ pub mod record;
 pub mod request_id;
 pub mod session;
 pub mod skipped;
-pub mod stamp;
+pub mod timestamp;
 pub mod vector;
 pub mod watch_token;
 
@@ -32,6 +32,8 @@ pub use record::Record;
 pub use request_id::RequestId;
 pub use session::{ClusterTag, SessionToken};
 pub use skipped::Skipped;
-pub use stamp::{HybridClock, Stamp, Timestamp};
+/// Another name for [`mod@timestamp`], for compatibility.
+pub use timestamp as stamp;
+pub use timestamp::{HybridClock, Stamp, Timestamp};
 pub use vector::{Dot, VersionVector};
 pub use watch_token::{WatchCursor, WatchToken};

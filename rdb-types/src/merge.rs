@@ -37,7 +37,7 @@ pub fn winner(current: Option<&Record>, incoming: &Record) -> Winner {
 /// The total order of records. The timestamp decides, and the other fields only break ties.
 fn rank(record: &Record) -> (u64, bool, u64, &[u8], u64, u64) {
     (
-        record.stamp.0,
+        record.timestamp.0,
         record.tombstone,
         record.expires_at_ms,
         &record.value,
@@ -62,17 +62,17 @@ mod tests {
 
     /// Few distinct timestamps, so that ties with different contents are common.
     fn records() -> impl Strategy<Value = Record> {
-        (0u64..4, any::<bool>(), 0u64..2, 0u8..3).prop_map(|(stamp, tombstone, expiry, value)| {
-            Record {
+        (0u64..4, any::<bool>(), 0u64..2, 0u8..3).prop_map(
+            |(timestamp, tombstone, expiry, value)| Record {
                 tombstone,
-                stamp: Timestamp(stamp),
-                origin_sequence: stamp,
+                timestamp: Timestamp(timestamp),
+                origin_sequence: timestamp,
                 epoch: Epoch(1),
                 expires_at_ms: expiry,
                 value: vec![value].into(),
                 ..Record::default()
-            }
-        })
+            },
+        )
     }
 
     proptest! {
@@ -96,8 +96,8 @@ mod tests {
 
         #[test]
         fn highest_timestamp_wins_including_tombstones(a in records(), b in records()) {
-            let newest = a.stamp.max(b.stamp);
-            prop_assert_eq!(merged(Some(a), b).unwrap().stamp, newest);
+            let newest = a.timestamp.max(b.timestamp);
+            prop_assert_eq!(merged(Some(a), b).unwrap().timestamp, newest);
         }
     }
 }

@@ -28,7 +28,7 @@ pub struct Record {
     /// Whether this record marks a deletion. Strong namespaces keep no tombstones.
     pub tombstone: bool,
     /// The version.
-    pub stamp: Timestamp,
+    pub timestamp: Timestamp,
     /// The write's sequence number at its origin, or 0 for writes that came through the Raft log.
     pub origin_sequence: u64,
     /// Epoch of the namespace when this was written.
@@ -72,7 +72,7 @@ impl Record {
         out.put_u8(FORMAT);
         let expires = if self.expires_at_ms != 0 { EXPIRES } else { 0 };
         out.put_u8(expires | if self.tombstone { TOMBSTONE } else { 0 });
-        out.put_u64(self.stamp.0);
+        out.put_u64(self.timestamp.0);
         out.put_u64(self.origin_sequence);
         out.put_u64(self.epoch.0);
         out.put_u64(self.revision);
@@ -100,7 +100,7 @@ impl Record {
         }
         let mut record = Record {
             tombstone: flags & TOMBSTONE != 0,
-            stamp: Timestamp(bytes.get_u64()),
+            timestamp: Timestamp(bytes.get_u64()),
             origin_sequence: bytes.get_u64(),
             epoch: Epoch(bytes.get_u64()),
             revision: bytes.get_u64(),
@@ -141,7 +141,7 @@ mod tests {
         ) {
             let record = Record {
                 tombstone,
-                stamp: Timestamp(numbers[0]),
+                timestamp: Timestamp(numbers[0]),
                 origin_sequence: numbers[1],
                 epoch: Epoch(numbers[2]),
                 revision: numbers[3],

@@ -145,7 +145,7 @@ impl SessionToken {
         self.epoch = self.epoch.max(record.epoch);
         self.revision = self.revision.max(record.revision);
         // Sequence 0 means that the write came through the Raft log, which every replica in this epoch has applied.
-        if let (Some(since), Some(origin)) = (since, record.stamp.store())
+        if let (Some(since), Some(origin)) = (since, record.timestamp.store())
             && record.origin_sequence > 0
         {
             self.add(since, &VersionVector::from_iter([(origin, record.origin_sequence)]));
@@ -340,7 +340,7 @@ mod tests {
     #[test]
     fn reading_a_record_adds_its_write_and_epoch() {
         let mut record = Record {
-            stamp: Timestamp::pack(1, 0, store(3)),
+            timestamp: Timestamp::pack(1, 0, store(3)),
             epoch: Epoch(4),
             origin_sequence: 6,
             ..Record::default()

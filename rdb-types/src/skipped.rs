@@ -37,8 +37,8 @@ impl Skipped {
     }
 
     /// Drops the ranges that all replicas have passed.
-    pub fn forget(&mut self, settled: &VersionVector) {
-        self.0.retain(|(origin, _), last| *last > settled.get(*origin));
+    pub fn prune(&mut self, causally_stable: &VersionVector) {
+        self.0.retain(|(origin, _), last| *last > causally_stable.get(*origin));
     }
 
     /// The number of writes after `after` and up to `through`, excluding skipped numbers.
@@ -103,9 +103,9 @@ mod tests {
             let found = skipped.writes(&at(after), &at(through));
             assert_eq!(found, writes, "{after} to {through}");
         }
-        skipped.forget(&at(99));
+        skipped.prune(&at(99));
         assert_eq!(skipped.writes(&at(0), &at(200)), 110);
-        skipped.forget(&at(100));
+        skipped.prune(&at(100));
         assert_eq!(skipped, Skipped::default());
     }
 

@@ -31,18 +31,18 @@ impl VersionVector {
     }
 
     /// The index of an origin's entry, or its insertion point.
-    fn place(&self, origin: StoreId) -> Result<usize, usize> {
+    fn position(&self, origin: StoreId) -> Result<usize, usize> {
         self.0.binary_search_by_key(&origin, |(of, _)| *of)
     }
 
     /// The highest sequence number seen from `origin`, or 0 for none.
     pub fn get(&self, origin: StoreId) -> u64 {
-        self.place(origin).map_or(0, |at| self.0[at].1)
+        self.position(origin).map_or(0, |at| self.0[at].1)
     }
 
     /// Raises an origin's sequence; a lower one changes nothing.
     pub fn raise(&mut self, origin: StoreId, sequence: u64) {
-        match self.place(origin) {
+        match self.position(origin) {
             Ok(at) => self.0[at].1 = self.0[at].1.max(sequence),
             Err(at) if sequence > 0 => self.0.insert(at, (origin, sequence)),
             Err(_) => {}

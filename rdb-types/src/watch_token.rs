@@ -35,8 +35,8 @@ pub struct WatchToken(pub Vec<WatchCursor>);
 
 impl WatchToken {
     /// The cursor in a region.
-    pub fn place(&self, region: RegionId) -> Option<&WatchCursor> {
-        self.0.iter().find(|place| place.seen.region() == region)
+    pub fn cursor(&self, region: RegionId) -> Option<&WatchCursor> {
+        self.0.iter().find(|cursor| cursor.seen.region() == region)
     }
 
     /// Encodes the token for a client.
@@ -45,13 +45,13 @@ impl WatchToken {
         out.put_u8(FORMAT);
         // Neither the number of regions nor the size of a session token can exceed `u16` in practice.
         out.put_u16(u16::try_from(self.0.len()).unwrap_or(u16::MAX));
-        for place in self.0.iter().take(usize::from(u16::MAX)) {
-            let seen = place.seen.encode();
+        for cursor in self.0.iter().take(usize::from(u16::MAX)) {
+            let seen = cursor.seen.encode();
             out.put_u16(u16::try_from(seen.len()).unwrap_or(u16::MAX));
             out.put_slice(&seen);
-            out.put_u64(place.index);
-            out.put_u32(place.nth);
-            out.put_u64(place.expired_through_ms);
+            out.put_u64(cursor.index);
+            out.put_u32(cursor.nth);
+            out.put_u64(cursor.expired_through_ms);
         }
         out.freeze()
     }
@@ -63,7 +63,7 @@ impl WatchToken {
             return None;
         }
         let count = rest.get_u16();
-        let mut places = Vec::new();
+        let mut cursors = Vec::new();
         for _ in 0..count {
             if rest.len() < 2 {
                 return None;
@@ -74,14 +74,14 @@ impl WatchToken {
             if rest.len() < CURSOR_BYTES - 2 {
                 return None;
             }
-            places.push(WatchCursor {
+            cursors.push(WatchCursor {
                 seen,
                 index: rest.get_u64(),
                 nth: rest.get_u32(),
                 expired_through_ms: rest.get_u64(),
             });
         }
-        rest.is_empty().then_some(WatchToken(places))
+        rest.is_empty().then_some(WatchToken(cursors))
     }
 }
 
@@ -91,7 +91,7 @@ mod tests {
     use crate::{Epoch, NamespaceId, StoreId};
     use proptest::prelude::*;
 
-    fn place(region: u64, revision: u64) -> WatchCursor {
+    fn cursor(region: u64, revision: u64) -> WatchCursor {
         let store = StoreId::new(3).unwrap();
         let seen = SessionToken::new(RegionId(region), NamespaceId(5), Epoch(2));
         WatchCursor {
@@ -108,8 +108,8 @@ mod tests {
     fn tokens_round_trip_and_malformed_ones_are_rejected() {
         for token in [
             WatchToken::default(),
-            WatchToken(vec![place(2, 4)]),
-            WatchToken(vec![place(2, 4), place(3, 0)]),
+            WatchToken(vec![cursor(2, 4)]),
+            WatchToken(vec![cursor(2, 4), cursor(3, 0)]),
         ] {
             let bytes = token.encode();
             assert_eq!(WatchToken::decode(&bytes), Some(token.clone()));
@@ -119,7 +119,7 @@ mod tests {
             }
             assert_eq!(WatchToken::decode(&[&bytes[..], &[0]].concat()), None);
         }
-        let session = place(2, 1).seen.encode();
+        let session = cursor(2, 1).seen.encode();
         assert_eq!(WatchToken::decode(&session), None);
     }
 

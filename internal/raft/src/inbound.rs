@@ -348,7 +348,7 @@ where
             installed.map_err(|error| stopped(region, error))?;
             if answer.vote > vote {
                 // The snapshot was not installed, so discard its spooled copy, which is as large as the region.
-                receiver.forget();
+                receiver.discard();
                 return reply(0, answer.vote, false);
             }
             receiver.installed(id);

@@ -36,7 +36,7 @@ pub(crate) struct LogContents {
     /// The sequence number of the last write.
     writes: u64,
     /// Counts truncations and purges, so that a concurrent disk read can detect them.
-    cuts: u64,
+    truncations: u64,
     failed: Option<StorageError>,
     /// The committed log id at the time when a leader contradicted a committed entry.
     contradicted: Option<LogId>,
@@ -49,7 +49,7 @@ pub(crate) struct ReadPlan {
     /// The cached entries that follow `on_disk`.
     pub(crate) in_memory: Vec<Entry>,
     /// The count of truncations and purges. If it has changed after the disk read, the read must be retried.
-    pub(crate) cuts: u64,
+    pub(crate) truncations: u64,
 }
 
 impl LogContents {
@@ -64,7 +64,7 @@ impl LogContents {
             tail: LogTail::new(cache_bytes),
             sizes: stored.sizes,
             writes: 0,
-            cuts: 0,
+            truncations: 0,
             failed: None,
             contradicted: None,
         }
@@ -99,13 +99,13 @@ impl LogContents {
         ReadPlan {
             on_disk: start..split,
             in_memory: self.tail.read(start.max(split), end, limit_bytes),
-            cuts: self.cuts,
+            truncations: self.truncations,
         }
     }
 
-    /// See [`ReadPlan::cuts`].
-    pub(crate) fn cuts(&self) -> u64 {
-        self.cuts
+    /// See [`ReadPlan::truncations`].
+    pub(crate) fn truncations(&self) -> u64 {
+        self.truncations
     }
 
     pub(crate) fn cached_bytes(&self) -> usize {
@@ -172,7 +172,7 @@ impl LogContents {
                 committed.index
             )));
         }
-        self.cuts += 1;
+        self.truncations += 1;
         let from = next_index(last);
         let after_last = next_index(self.last);
         self.tail.truncate_from(from);
@@ -189,7 +189,7 @@ impl LogContents {
     /// A snapshot may cover more than the log ever held, so later appends would then leave a gap.
     pub(crate) fn purge(&mut self, through: LogId) -> io::Result<(u64, Option<u64>)> {
         self.begin_write()?;
-        self.cuts += 1;
+        self.truncations += 1;
         self.tail.purge_through(through.index);
         self.sizes.purge_through(through.index);
         self.purged = Some(through);

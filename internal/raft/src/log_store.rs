@@ -150,7 +150,7 @@ impl RaftLogStore {
     /// Reads the existing entries in `start..end`, stopping at `limit_bytes`.
     async fn read(&self, start: u64, end: u64, limit_bytes: usize) -> io::Result<Vec<Entry>> {
         loop {
-            let ReadPlan { on_disk, in_memory, cuts } =
+            let ReadPlan { on_disk, in_memory, truncations } =
                 self.shared.contents.lock().plan_read(start, end, limit_bytes);
             if on_disk.is_empty() {
                 return Ok(in_memory);
@@ -166,7 +166,7 @@ impl RaftLogStore {
                 (entries, byte_budget)
             });
             let (entries, mut byte_budget) = from_disk.await?;
-            if self.shared.contents.lock().cuts() != cuts {
+            if self.shared.contents.lock().truncations() != truncations {
                 continue; // a concurrent truncation or purge invalidated the read
             }
             let mut entries = entries.map_err(io::Error::other)?;

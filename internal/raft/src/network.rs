@@ -62,12 +62,12 @@ impl QuorumView {
     }
 
     /// Sets whether a quorum has disk space for more data.
-    pub fn set_growing(&self, growing: bool) {
-        self.full.store(!growing, Ordering::Relaxed);
+    pub fn set_accepting_data(&self, accepting_data: bool) {
+        self.full.store(!accepting_data, Ordering::Relaxed);
     }
 
     /// Whether a quorum has disk space for more data.
-    pub fn growing(&self) -> bool {
+    pub fn accepting_data(&self) -> bool {
         !self.full.load(Ordering::Relaxed)
     }
 

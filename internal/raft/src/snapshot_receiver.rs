@@ -43,7 +43,7 @@ pub trait SnapshotSpool: Send + Sync + 'static {
     ///
     /// # Errors
     /// Disk I/O failed.
-    fn forget(&self, region: RegionId) -> io::Result<()>;
+    fn discard(&self, region: RegionId) -> io::Result<()>;
 }
 
 /// The concatenated chunks of a snapshot.
@@ -125,7 +125,7 @@ impl SnapshotSpool for FileSpool {
         }
     }
 
-    fn forget(&self, region: RegionId) -> io::Result<()> {
+    fn discard(&self, region: RegionId) -> io::Result<()> {
         match std::fs::remove_file(self.finished_path(region)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
@@ -183,7 +183,7 @@ impl SnapshotSpool for MemorySpool {
         Ok(pieces.map(|pieces| Box::new(MemoryStream(pieces)) as SnapshotStream))
     }
 
-    fn forget(&self, region: RegionId) -> io::Result<()> {
+    fn discard(&self, region: RegionId) -> io::Result<()> {
         self.finished.lock().remove(&region);
         Ok(())
     }
@@ -325,12 +325,12 @@ impl SnapshotReceiver {
     /// Records that the snapshot `id` is installed, and deletes its spooled copy.
     pub fn installed(&mut self, id: String) {
         self.installed = Some(id);
-        self.forget();
+        self.discard();
     }
 
     /// Deletes the spooled copy of a complete snapshot.
-    pub fn forget(&mut self) {
-        if let Err(error) = self.spool.forget(self.region) {
+    pub fn discard(&mut self) {
+        if let Err(error) = self.spool.discard(self.region) {
             tracing::warn!(region = self.region.0, %error, "could not remove a received snapshot; the next one will replace it");
         }
     }
@@ -469,7 +469,7 @@ mod tests {
             fn finished(&self, _: RegionId) -> io::Result<Option<SnapshotStream>> {
                 Ok(None)
             }
-            fn forget(&self, _: RegionId) -> io::Result<()> {
+            fn discard(&self, _: RegionId) -> io::Result<()> {
                 Ok(())
             }
         }
@@ -512,7 +512,7 @@ mod tests {
             assert!(reopened.finished(RegionId(3)).unwrap().is_none());
             receiver.installed("a".to_owned());
             assert_eq!(read(), None);
-            reopened.forget(RegionId(2)).unwrap();
+            reopened.discard(RegionId(2)).unwrap();
         }
     }
 

@@ -190,7 +190,7 @@ pub(crate) fn append_to_wire(
         entries: request.entries.iter().map(entry_to_wire).collect(),
         committed: request.leader_commit.as_ref().map(log_id_to_wire),
         quorum_age_ms: view.quorum_age_ms(),
-        growing: view.growing(),
+        accepting_data: view.accepting_data(),
     }
 }
 

@@ -97,7 +97,11 @@ impl<'a> Db<'a> {
     /// Reads the stored value, ignoring this transaction's writes.
     pub fn read(&mut self, key: &Bytes) -> Result<Option<Value>, Abort> {
         let record = self.storage.get(key)?;
-        self.note(key, record.as_ref(), Read::Version(record.as_ref().map_or(0, |it| it.stamp.0)))?;
+        self.note(
+            key,
+            record.as_ref(),
+            Read::Version(record.as_ref().map_or(0, |it| it.timestamp.0)),
+        )?;
         Ok(record.map(|record| Value {
             bytes: record.value,
             expiry: match record.expires_at_ms {

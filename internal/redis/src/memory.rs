@@ -46,7 +46,7 @@ impl Memory {
             Expiry::At(at_ms) => at_ms,
         };
         Record {
-            stamp: Timestamp(self.version),
+            timestamp: Timestamp(self.version),
             expires_at_ms: at_ms.unsigned_abs(),
             value: value.bytes,
             ..Record::default()

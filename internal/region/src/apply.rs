@@ -9,7 +9,7 @@
 //! - A rejected entry changes nothing but the region's time.
 //! - An entry sees the effects of earlier entries in the same batch.
 
-use crate::change::{At, Change, Kind as Happened};
+use crate::change::{At, Change, Kind as ChangeKind};
 use crate::dropping;
 use crate::eventual::EventualState;
 use crate::eventual::conflicts::ConflictChanges;
@@ -111,7 +111,7 @@ impl<'a> Applier<'a> {
     }
 
     /// Records a reader-visible change to a strong namespace.
-    fn changed(&mut self, happened: Happened, global: &GlobalKey, record: &Record) {
+    fn changed(&mut self, kind: ChangeKind, global: &GlobalKey, record: &Record) {
         let namespace = global.namespace();
         let index = self.state.applied.map_or(0, |id| id.index);
         let mut state = self.state.namespaces.get_mut(&namespace);
@@ -126,7 +126,7 @@ impl<'a> Applier<'a> {
         let change = Change {
             revision: self.state.revision,
             epoch,
-            ..Change::new(happened, &global.user_key(), record, since, at)
+            ..Change::new(kind, &global.user_key(), record, since, at)
         };
         self.changes.push((namespace, change));
     }
@@ -140,8 +140,8 @@ impl<'a> Applier<'a> {
                 command::Kind::Tick(_)
                     | command::Kind::DropNamespace(_)
                     | command::Kind::SwitchStep(_)
-                    | command::Kind::SetAside(_)
-                    | command::Kind::RemoveSetAside(_)
+                    | command::Kind::QuarantineWrites(_)
+                    | command::Kind::RemoveQuarantined(_)
                     | command::Kind::BeginRestore(_)
             )
         )
@@ -165,14 +165,14 @@ impl<'a> Applier<'a> {
 
     /// Applies one command. `Err` means a disk failure or a bug, never a bad request.
     pub fn command(&mut self, command: &raft::Command) -> Result<CommandOutcome, StorageError> {
-        let before = self.state.last_stamp;
+        let before = self.state.last_timestamp;
         let answer = match &command.kind {
             Some(command::Kind::Writes(writes)) => Answer::Writes(self.writes(writes)?),
-            Some(command::Kind::Tick(tick)) => self.tick(Timestamp(tick.stamp))?,
+            Some(command::Kind::Tick(tick)) => self.tick(Timestamp(tick.timestamp))?,
             Some(command::Kind::InstallNamespace(install)) => self.install_namespace(install),
             Some(command::Kind::InitCluster(init)) => {
-                let plan = init.plan.clone().unwrap_or_default();
-                self.meta(|meta| Ok((done(), meta.init_cluster(&plan))))?
+                let bootstrap = init.bootstrap.clone().unwrap_or_default();
+                self.meta(|meta| Ok((done(), meta.init_cluster(&bootstrap))))?
             }
             Some(command::Kind::CreateNamespace(create)) => self.meta(|meta| {
                 meta.create_namespace(create).map(|(row, rows)| (Answer::Namespace(row), rows))
@@ -199,8 +199,8 @@ impl<'a> Applier<'a> {
                 meta.settle_target(settle).map(|(row, rows)| (Answer::Namespace(row), rows))
             })?,
             Some(command::Kind::SwitchStep(step)) => self.switch(step)?,
-            Some(command::Kind::SetAside(told)) => self.set_aside(told)?,
-            Some(command::Kind::RemoveSetAside(remove)) => self.remove_set_aside(remove)?,
+            Some(command::Kind::QuarantineWrites(report)) => self.quarantine_writes(report)?,
+            Some(command::Kind::RemoveQuarantined(remove)) => self.remove_quarantined(remove)?,
             Some(command::Kind::BeginRestore(begin)) => self.begin_restore(begin)?,
             Some(command::Kind::FinishRestore(finish)) => self.finish_restore(finish),
             Some(command::Kind::ConfirmBackup(backup)) => {
@@ -235,10 +235,10 @@ impl<'a> Applier<'a> {
         &mut self,
         writes: &raft::WriteBatch,
     ) -> Result<raft::WriteForwardReply, StorageError> {
-        let mut reserved = Timestamp(writes.stamp);
+        let mut reserved = Timestamp(writes.timestamp);
         let retention_ms = writes.request_id_retention_ms;
         let region = self.state.id();
-        let now = reserved.at_least_after(self.state.last_stamp);
+        let now = reserved.at_least_after(self.state.last_timestamp);
         self.state.ids.rotate_generation(&mut self.batch, region, now, retention_ms);
         self.vacant = self.vacant_range(&writes.ops);
         let row_bytes = |op: &WriteOp| op.key.len() + op.value.len() + ROW_OVERHEAD_BYTES;
@@ -248,12 +248,12 @@ impl<'a> Applier<'a> {
         self.changes.reserve(count);
         let mut results = Vec::with_capacity(writes.ops.len());
         for op in &writes.ops {
-            let stamp = reserved.at_least_after(self.state.last_stamp);
+            let timestamp = reserved.at_least_after(self.state.last_timestamp);
             reserved = reserved.next();
             // The region's time after this batch if no further write takes effect. A record expired at this time is
             // also expired for later reads.
-            let time = self.state.last_stamp.max(Timestamp(writes.stamp));
-            let outcome = match self.write(op, (stamp, time), retention_ms)? {
+            let time = self.state.last_timestamp.max(Timestamp(writes.timestamp));
+            let outcome = match self.write(op, (timestamp, time), retention_ms)? {
                 Ok(applied) => write_result::Outcome::Applied(applied),
                 Err(error) => write_result::Outcome::Error(error.to_wire()),
             };
@@ -261,14 +261,14 @@ impl<'a> Applier<'a> {
         }
         self.vacant = None;
         // Time advances even if no write took effect.
-        self.state.last_stamp = self.state.last_stamp.max(Timestamp(writes.stamp));
+        self.state.last_timestamp = self.state.last_timestamp.max(Timestamp(writes.timestamp));
         Ok(raft::WriteForwardReply { results })
     }
 
     fn write(
         &mut self,
         op: &WriteOp,
-        (stamp, time): (Timestamp, Timestamp),
+        (timestamp, time): (Timestamp, Timestamp),
         retention_ms: u64,
     ) -> Result<Result<Applied, Error>, StorageError> {
         let global = GlobalKey::new(NamespaceId(op.namespace_id), &op.key);
@@ -279,7 +279,7 @@ impl<'a> Applier<'a> {
             namespace: NamespaceId(op.namespace_id),
             fingerprint: fingerprint(op),
             id,
-            now: stamp,
+            now: timestamp,
         });
         if let Some(asked) = asked {
             match self.state.ids.look_up(self.view, &self.fresh_ids, asked, retention_ms)? {
@@ -299,8 +299,8 @@ impl<'a> Applier<'a> {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
         let applied = match Kind::try_from(op.kind).map_err(|_| newer("write"))? {
-            Kind::Txn => self.txn(op, (stamp, time))?,
-            _ => Ok(self.write_key(op, global, (stamp, time))?),
+            Kind::Txn => self.txn(op, (timestamp, time))?,
+            _ => Ok(self.write_key(op, global, (timestamp, time))?),
         };
         if let (Some(asked), Ok(applied)) = (asked, &applied) {
             let ids = &mut self.state.ids;
@@ -313,13 +313,13 @@ impl<'a> Applier<'a> {
         &mut self,
         op: &WriteOp,
         global: GlobalKey,
-        (stamp, time): (Timestamp, Timestamp),
+        (timestamp, time): (Timestamp, Timestamp),
     ) -> Result<Applied, StorageError> {
         let (kind, epoch) = (op.kind(), op.epoch);
         let stored = self.record(&global)?;
         let current = stored.as_ref().filter(|record| !record.is_expired(time));
         let existed = current.is_some();
-        let current_version = current.map_or(0, |record| record.stamp.0);
+        let current_version = current.map_or(0, |record| record.timestamp.0);
         let create_revision = current.map(|record| record.create_revision);
         let compares = matches!(kind, Kind::CasPut | Kind::CasDelete);
         let mut applied = Applied { epoch, existed, ..Applied::default() };
@@ -329,15 +329,15 @@ impl<'a> Applier<'a> {
             applied.revision = self.state.revision;
         } else if matches!(kind, Kind::Put | Kind::CasPut) {
             self.state.revision += 1;
-            self.state.last_stamp = stamp;
+            self.state.last_timestamp = timestamp;
             let revision = self.state.revision;
             let expires_at_ms = match u64::try_from(op.ttl_ms) {
-                Ok(ttl_ms) if ttl_ms > 0 => stamp.unix_ms().saturating_add(ttl_ms),
+                Ok(ttl_ms) if ttl_ms > 0 => timestamp.unix_ms().saturating_add(ttl_ms),
                 _ => op.expires_at_ms,
             };
             let record = Record {
                 tombstone: false,
-                stamp,
+                timestamp,
                 origin_sequence: 0,
                 epoch: rdb_types::Epoch(epoch),
                 revision,
@@ -345,19 +345,19 @@ impl<'a> Applier<'a> {
                 expires_at_ms,
                 value: op.value.clone(),
             };
-            self.changed(Happened::Put, &global, &record);
+            self.changed(ChangeKind::Put, &global, &record);
             self.replace(&global, stored, Some(record));
-            applied = Applied { version: stamp.0, revision, swapped: compares, ..applied };
+            applied = Applied { version: timestamp.0, revision, swapped: compares, ..applied };
         } else {
             if existed {
                 self.state.revision += 1;
-                self.state.last_stamp = stamp;
-                applied.version = stamp.0;
-                let deletion = Record { tombstone: true, stamp, ..Record::default() };
-                self.changed(Happened::Delete, &global, &deletion);
+                self.state.last_timestamp = timestamp;
+                applied.version = timestamp.0;
+                let deletion = Record { tombstone: true, timestamp, ..Record::default() };
+                self.changed(ChangeKind::Delete, &global, &deletion);
             } else if let Some(expired) = &stored {
                 // The record expired, but no tick has removed it yet.
-                self.changed(Happened::Expire, &global, expired);
+                self.changed(ChangeKind::Expire, &global, expired);
             }
             self.replace(&global, stored, None);
             applied = Applied { revision: self.state.revision, swapped: compares, ..applied };
@@ -407,12 +407,15 @@ impl<'a> Applier<'a> {
     /// been swept here.
     fn record(&self, global: &GlobalKey) -> Result<Option<Record>, StorageError> {
         let state = self.state.namespaces.get(&global.namespace());
-        let found = self.standing(global)?;
+        let found = self.current_record(global)?;
         Ok(found.filter(|record| state.is_none_or(|state| state.counts(record))))
     }
 
     /// The record stored under a key on this replica, dead or alive.
-    pub(crate) fn standing(&self, global: &GlobalKey) -> Result<Option<Record>, StorageError> {
+    pub(crate) fn current_record(
+        &self,
+        global: &GlobalKey,
+    ) -> Result<Option<Record>, StorageError> {
         if let Some(fresh) = self.fresh.get(global) {
             return Ok(fresh.clone());
         }
@@ -452,7 +455,7 @@ impl<'a> Applier<'a> {
             self.touched.insert(namespace);
             // Record the removal even of an absent key, because a quarantined write may exist for it.
             if new.is_none() && (old.is_some() || state.removals_noted.is_some()) {
-                let at = (state.epoch, self.state.last_stamp);
+                let at = (state.epoch, self.state.last_timestamp);
                 self.note_removal(global, at);
             }
         }
@@ -482,9 +485,9 @@ impl<'a> Applier<'a> {
         self.fresh.insert(global.clone(), new);
     }
 
-    fn tick(&mut self, stamp: Timestamp) -> Result<Answer, StorageError> {
-        let now = stamp.at_least_after(self.state.last_stamp);
-        self.state.last_stamp = now;
+    fn tick(&mut self, timestamp: Timestamp) -> Result<Answer, StorageError> {
+        let now = timestamp.at_least_after(self.state.last_timestamp);
+        self.state.last_timestamp = now;
         let region = self.state.id();
         debug_assert!(self.fresh.is_empty(), "a tick starts its batch");
         let mut due = Vec::new();
@@ -494,8 +497,8 @@ impl<'a> Applier<'a> {
                 continue;
             }
             let range = layout::expiring_through(region, namespace, now.unix_ms());
-            let room = EXPIRED_PER_TICK - due.len();
-            for item in self.view.scan(Family::Expiry, &range, false).take(room) {
+            let remaining = EXPIRED_PER_TICK - due.len();
+            for item in self.view.scan(Family::Expiry, &range, false).take(remaining) {
                 due.push(item?.0);
             }
         }
@@ -514,7 +517,7 @@ impl<'a> Applier<'a> {
             match self.record(&global)? {
                 Some(record) if record.expires_at_ms == expires_at_ms && record.is_expired(now) => {
                     bytes += record.value.len();
-                    self.changed(Happened::Expire, &global, &record);
+                    self.changed(ChangeKind::Expire, &global, &record);
                     self.replace(&global, Some(record), None);
                 }
                 // The index row has no matching record, so delete only the row.
@@ -583,7 +586,7 @@ impl<'a> Applier<'a> {
                     self.state.revision += 1;
                     let revision = self.state.revision;
                     let record = Record {
-                        stamp: Timestamp(revision),
+                        timestamp: Timestamp(revision),
                         revision,
                         create_revision: old.as_ref().map_or(revision, |old| old.create_revision),
                         value,

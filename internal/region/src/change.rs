@@ -118,7 +118,7 @@ impl Change {
         Change {
             kind,
             pair: Pair::new(key, value),
-            version: record.stamp.0,
+            version: record.timestamp.0,
             revision: record.revision,
             create_revision: record.create_revision,
             expires_at_ms: record.expires_at_ms,

@@ -24,8 +24,8 @@ pub(crate) fn ranges(
     ranges.push((Family::Data, data(&state.descriptor, namespace)));
     let index = layout::region_namespace(region, namespace);
     ranges.push((Family::Expiry, KeyRange::prefix(&index)));
-    let set_aside = own::all_quarantined(region, namespace);
-    ranges.push((Family::Conflicts, set_aside));
+    let quarantined = own::all_quarantined(region, namespace);
+    ranges.push((Family::Conflicts, quarantined));
     for generation in state.ids.remembered() {
         let prefix = layout::request_id(region, generation, namespace, &[]);
         ranges.push((Family::RequestIds, KeyRange::prefix(&prefix)));

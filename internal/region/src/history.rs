@@ -82,7 +82,7 @@ fn opened(state: &NamespaceState) -> Own {
     let fence = state.fences.last();
     Own {
         vector: fence.map(|fence| fence.vector.clone()).unwrap_or_default(),
-        expired_through_ms: state.buried_through_ms,
+        expired_through_ms: state.expired_through_ms,
     }
 }
 
@@ -154,7 +154,7 @@ impl History {
         self.grown.subscribe()
     }
 
-    fn tell(&self) {
+    fn notify(&self) {
         self.grown.send_if_modified(|turn| {
             *turn += 1;
             true
@@ -184,7 +184,7 @@ impl History {
             inner.push(changes, self.changes.load(Ordering::Relaxed));
         }
         if grew || turned {
-            self.tell();
+            self.notify();
         }
     }
 
@@ -202,20 +202,20 @@ impl History {
                 );
             }
         }
-        self.tell();
+        self.notify();
     }
 
     /// Drops the changes of deleted namespaces and ends their watches.
-    pub fn forget<'n>(&self, gone: impl Iterator<Item = &'n NamespaceId>) {
-        let mut told = false;
+    pub fn drop_namespaces<'n>(&self, gone: impl Iterator<Item = &'n NamespaceId>) {
+        let mut dropped = false;
         {
             let inner = &mut *self.inner.write();
             for namespace in gone {
-                told |= inner.forget(*namespace);
+                dropped |= inner.drop_namespace(*namespace);
             }
         }
-        if told {
-            self.tell();
+        if dropped {
+            self.notify();
         }
     }
 
@@ -239,7 +239,7 @@ impl History {
             }
         }
         if !hold.namespaces.is_empty() {
-            self.tell();
+            self.notify();
         }
     }
 
@@ -261,7 +261,7 @@ impl History {
             }
         }
         if !changed.is_empty() {
-            self.tell();
+            self.notify();
         }
     }
 
@@ -289,7 +289,7 @@ impl History {
                 revision: state.revision,
             };
             for namespace in state.dropped.keys() {
-                inner.forget(*namespace);
+                inner.drop_namespace(*namespace);
             }
             for (namespace, of) in &state.namespaces {
                 let own = owns.get(namespace);
@@ -310,7 +310,7 @@ impl History {
                 }
             }
         }
-        self.tell();
+        self.notify();
         Ok(())
     }
 
@@ -331,9 +331,9 @@ impl History {
         });
         let begun = match from {
             Begin::Now => Some(ring.watch_from_now(inner.head)),
-            Begin::Behind(place) => ring.watch_from(place),
+            Begin::Behind(position) => ring.watch_from(position),
             Begin::BehindRevision(revision) => {
-                ring.behind(revision).and_then(|place| ring.watch_from(place))
+                ring.behind(revision).and_then(|position| ring.watch_from(position))
             }
         };
         begun.ok_or_else(|| {
@@ -373,7 +373,7 @@ impl History {
 }
 
 impl Inner {
-    fn forget(&mut self, namespace: NamespaceId) -> bool {
+    fn drop_namespace(&mut self, namespace: NamespaceId) -> bool {
         let ring = self.rings.remove(&namespace);
         self.bytes -= ring.as_ref().map_or(0, Ring::bytes);
         ring.is_some()

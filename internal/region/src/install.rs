@@ -311,7 +311,7 @@ impl Installer {
         batch.delete(Family::Region, key);
         self.commit(batch, Durability::Synced).await?;
         if slot != region {
-            self.spool.forget(slot)?;
+            self.spool.discard(slot)?;
         }
         Ok(())
     }

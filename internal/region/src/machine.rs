@@ -89,8 +89,8 @@ impl RegionMachine {
             state.membership = meta.last_membership;
         }
         // A spooled snapshot is either fully installed by now, or was never started.
-        spool.forget(state.id())?;
-        spool.forget(installer.fetched_slot())?;
+        spool.discard(state.id())?;
+        spool.discard(installer.fetched_slot())?;
         let history = History::open(&state, |namespace| {
             EventualState::load(state.id(), namespace, engine.as_ref())
         })

@@ -57,13 +57,14 @@ impl MetaState {
         };
         for item in view.scan(Family::Data, &range, false) {
             let (key, value) = item?;
-            let damaged = |why: String| StorageError::corruption(format!("meta row {key:?}"), why);
+            let corrupt_row =
+                |why: String| StorageError::corruption(format!("meta row {key:?}"), why);
             let global = GlobalKey::from_bytes(key.clone())
-                .ok_or_else(|| damaged("its key is too short".into()))?;
-            let record = Record::decode(value).map_err(|error| damaged(error.to_string()))?;
+                .ok_or_else(|| corrupt_row("its key is too short".into()))?;
+            let record = Record::decode(value).map_err(|error| corrupt_row(error.to_string()))?;
             state
                 .read_row(&global.user_key(), record.value)
-                .map_err(|error| damaged(error.to_string()))?;
+                .map_err(|error| corrupt_row(error.to_string()))?;
         }
         Ok(state)
     }
@@ -124,12 +125,12 @@ impl MetaState {
 
     /// Writes the initial stores, regions, `default` and declared namespaces. Does nothing if the cluster is already
     /// initialised.
-    pub fn init_cluster(&mut self, plan: &raft::ClusterPlan) -> Rows {
+    pub fn init_cluster(&mut self, bootstrap: &raft::BootstrapConfig) -> Rows {
         let mut rows = Rows::new();
         if self.cluster.is_some() {
             return rows;
         }
-        for member in &plan.members {
+        for member in &bootstrap.members {
             if let Some(id) = StoreId::new(u64::from(member.store_id)) {
                 self.put_store(
                     &mut rows,
@@ -138,7 +139,7 @@ impl MetaState {
                 );
             }
         }
-        let default_mode = convert::mode(plan.default_mode).unwrap_or_default();
+        let default_mode = convert::mode(bootstrap.default_mode).unwrap_or_default();
         let mut next = NamespaceId::DEFAULT.0;
         let mut add =
             |state: &mut Self, rows: &mut Rows, name: &str, mode: Mode, policies, from_default| {
@@ -156,7 +157,7 @@ impl MetaState {
                 state.put_namespace(rows, row);
             };
         let declared_default =
-            plan.namespaces.iter().find(|declared| declared.name == NamespaceName::DEFAULT);
+            bootstrap.namespaces.iter().find(|declared| declared.name == NamespaceName::DEFAULT);
         match declared_default {
             Some(declared) => {
                 let mode = convert::mode(declared.mode).unwrap_or(default_mode);
@@ -172,16 +173,16 @@ impl MetaState {
             None => add(self, &mut rows, NamespaceName::DEFAULT, default_mode, None, true),
         }
         for declared in
-            plan.namespaces.iter().filter(|declared| declared.name != NamespaceName::DEFAULT)
+            bootstrap.namespaces.iter().filter(|declared| declared.name != NamespaceName::DEFAULT)
         {
             let mode = convert::mode(declared.mode).unwrap_or(default_mode);
             add(self, &mut rows, &declared.name, mode, declared.policies.clone(), false);
         }
         let row = raft::ClusterRow {
-            cluster_id: plan.cluster_id.clone(),
+            cluster_id: bootstrap.cluster_id.clone(),
             next_namespace_id: next,
-            regions: plan.regions.clone(),
-            default_mode: plan.default_mode,
+            regions: bootstrap.regions.clone(),
+            default_mode: bootstrap.default_mode,
             last_backup_ms: 0,
         };
         self.put_cluster(&mut rows, row);
@@ -470,8 +471,8 @@ pub fn not_found(name: &str) -> Error {
 mod tests {
     use super::*;
 
-    fn plan() -> raft::ClusterPlan {
-        raft::ClusterPlan {
+    fn bootstrap_config() -> raft::BootstrapConfig {
+        raft::BootstrapConfig {
             cluster_id: "c".into(),
             members: vec![raft::Member {
                 store_id: 1,
@@ -496,11 +497,14 @@ mod tests {
     #[test]
     fn initialising_twice_changes_nothing() {
         let mut state = MetaState::default();
-        assert!(!state.init_cluster(&plan()).is_empty());
+        assert!(!state.init_cluster(&bootstrap_config()).is_empty());
         let before = state.clone();
         assert!(
             state
-                .init_cluster(&raft::ClusterPlan { cluster_id: "other".into(), ..plan() })
+                .init_cluster(&raft::BootstrapConfig {
+                    cluster_id: "other".into(),
+                    ..bootstrap_config()
+                })
                 .is_empty()
         );
         assert_eq!(state, before);
@@ -521,7 +525,7 @@ mod tests {
             state.create_namespace(&create("a", true)).unwrap_err().reason,
             Reason::NotReady
         );
-        state.init_cluster(&plan());
+        state.init_cluster(&bootstrap_config());
         let (first, rows) = state.create_namespace(&create("a", true)).unwrap();
         assert_eq!((first.id, rows.len()), (3, 2));
         let (again, rows) = state.create_namespace(&create("a", true)).unwrap();
@@ -537,7 +541,7 @@ mod tests {
     #[test]
     fn an_update_replaces_the_policies_and_nothing_else() {
         let mut state = MetaState::default();
-        state.init_cluster(&plan());
+        state.init_cluster(&bootstrap_config());
         let update = |name: &str, ttl_ms| raft::UpdateNamespaceCommand {
             name: name.into(),
             policies: Some(raft::Policies { ttl_ms, ..Default::default() }),
@@ -559,15 +563,18 @@ mod tests {
 
     /// Registers the only store with this wire version.
     fn runs(state: &mut MetaState, wire_minor: u32) {
-        let register =
-            raft::RegisterStore { member: plan().members.pop(), wire_minor, ..Default::default() };
+        let register = raft::RegisterStore {
+            member: bootstrap_config().members.pop(),
+            wire_minor,
+            ..Default::default()
+        };
         state.register_store(&register).unwrap();
     }
 
     #[test]
     fn a_new_command_needs_its_minor_version_on_all_stores() {
         let mut state = MetaState::default();
-        state.init_cluster(&plan());
+        state.init_cluster(&bootstrap_config());
         let refused = |state: &MetaState| {
             let error = state.all_know(1, "delete a namespace").unwrap_err();
             assert_eq!(error.reason, Reason::Unimplemented);
@@ -609,7 +616,7 @@ mod tests {
     #[test]
     fn a_recreated_name_starts_with_a_higher_epoch() {
         let mut state = MetaState::default();
-        state.init_cluster(&plan());
+        state.init_cluster(&bootstrap_config());
         let delete = |name: &str| raft::DeleteNamespaceCommand { name: name.into() };
         let eventual = raft::CreateNamespaceCommand { mode: 2, ..create("logs", false) };
         let (deleted, rows) = state.delete_namespace(&delete("logs")).unwrap();
@@ -640,7 +647,7 @@ mod tests {
     #[test]
     fn neither_the_default_namespace_nor_one_that_is_being_switched_is_deleted() {
         let mut state = MetaState::default();
-        state.init_cluster(&plan());
+        state.init_cluster(&bootstrap_config());
         let set = raft::SetTarget { name: "logs".into(), mode: 1, ..Default::default() };
         state.set_target(&set).unwrap();
         let before = state.clone();
@@ -658,7 +665,7 @@ mod tests {
     #[test]
     fn a_wiped_disk_under_an_old_id_is_refused() {
         let mut state = MetaState::default();
-        state.init_cluster(&plan());
+        state.init_cluster(&bootstrap_config());
         let register = |uuid: &str, id| raft::RegisterStore {
             member: Some(raft::Member {
                 store_id: id,

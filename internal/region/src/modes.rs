@@ -148,10 +148,11 @@ mod tests {
     fn the_newest_report_wins_in_any_order() {
         let sealing = NamespaceReport { sealing: true, ..report(3, 4, 2) };
         // Within an epoch, the higher attempt is newer.
-        let told = report(3, 5, 2);
-        for order in
-            [[report(2, 3, 1), sealing.clone(), told.clone()], [told, report(2, 3, 1), sealing]]
-        {
+        let reported = report(3, 5, 2);
+        for order in [
+            [report(2, 3, 1), sealing.clone(), reported.clone()],
+            [reported, report(2, 3, 1), sealing],
+        ] {
             let view = view(&order);
             assert_eq!((view.mode, view.epoch, view.attempt), (2, 3, 5));
             assert!(!view.sealing);
@@ -173,13 +174,13 @@ mod tests {
 
     #[test]
     fn progress_comes_from_the_newest_attempt() {
-        let tells = |attempt, step: &str| NamespaceReport {
+        let report_of = |attempt, step: &str| NamespaceReport {
             progress: Some(SwitchProgress { step: step.into(), attempt, ..Default::default() }),
             ..report(3, 4, 2)
         };
         for order in [
-            [tells(5, "draining"), tells(4, "sealing")],
-            [tells(4, "sealing"), tells(5, "draining")],
+            [report_of(5, "draining"), report_of(4, "sealing")],
+            [report_of(4, "sealing"), report_of(5, "draining")],
         ] {
             let progress = view(&order).progress.unwrap();
             assert_eq!((progress.attempt, progress.step.as_str()), (5, "draining"));

@@ -105,7 +105,7 @@ impl FenceScan {
         let entry = OriginEntry::decode(stored).map_err(|error| wrong(error.to_string()))?;
         Ok((entry.filler_from == 0).then(|| ConflictRow {
             key: entry.key,
-            stamp: entry.stamp,
+            timestamp: entry.timestamp,
             origin: u32::from(dot.origin.get()),
             sequence: entry.sequence,
             value: entry.value,
@@ -128,8 +128,9 @@ impl FenceScan {
     }
 
     fn add(&self, row: ConflictRow, batch: &mut WriteBatch) {
-        let row = ConflictRow { set_aside: true, reason: REASON.to_owned(), ..row };
-        let at = layout::unreported(self.region, self.namespace, Timestamp(row.stamp), &row.key);
+        let row = ConflictRow { quarantined: true, reason: REASON.to_owned(), ..row };
+        let at =
+            layout::unreported(self.region, self.namespace, Timestamp(row.timestamp), &row.key);
         batch.put(Family::Conflicts, at, row.encode_to_vec());
     }
 }
@@ -174,23 +175,23 @@ impl SnapshotCheck {
             }
             let row = conflicts::decode(self.region, stored)?;
             let global = GlobalKey::new(self.namespace, &row.key);
-            let Some(standing) = view.get(Family::Data, global.as_bytes())? else {
+            let Some(existing) = view.get(Family::Data, global.as_bytes())? else {
                 continue;
             };
-            let standing = Record::decode(standing).map_err(|error| {
+            let existing = Record::decode(existing).map_err(|error| {
                 StorageError::corruption(
                     format!("record in region {}", self.region),
                     error.to_string(),
                 )
             })?;
-            if standing.stamp.0 == row.stamp {
+            if existing.timestamp.0 == row.timestamp {
                 batch.delete(Family::Conflicts, at);
                 continue;
             }
             let row = ConflictRow {
-                winner_stamp: standing.stamp.0,
-                winner_origin: u32::from(standing.stamp.store_bits()),
-                winner_sequence: standing.origin_sequence,
+                winner_timestamp: existing.timestamp.0,
+                winner_origin: u32::from(existing.timestamp.store_bits()),
+                winner_sequence: existing.origin_sequence,
                 ..row
             };
             batch.put(Family::Conflicts, at, row.encode_to_vec());

@@ -11,8 +11,8 @@ use rdb_storage::{Family, StorageError, View};
 use rdb_types::{Epoch, GlobalKey, Record, RegionId, Timestamp};
 
 /// Encodes a removal marker.
-pub fn note((epoch, stamp): (Epoch, Timestamp)) -> Bytes {
-    [epoch.0.to_be_bytes(), stamp.0.to_be_bytes()].concat().into()
+pub fn note((epoch, timestamp): (Epoch, Timestamp)) -> Bytes {
+    [epoch.0.to_be_bytes(), timestamp.0.to_be_bytes()].concat().into()
 }
 
 /// For a key without a live record, returns the latest epoch in which it may have been removed and the timestamp of the
@@ -32,7 +32,7 @@ pub fn removed_in(
             StorageError::corruption(what, error.to_string())
         })?;
         // The record died no later than the period that the last seal ended, and is not swept yet.
-        return Ok(Some((state.before_last_seal(), dead.stamp)));
+        return Ok(Some((state.before_last_seal(), dead.timestamp)));
     }
     let Some(note) = view.get(Family::Expiry, &layout::removed(region, global))? else {
         return Ok(None);
@@ -40,7 +40,7 @@ pub fn removed_in(
     let part =
         |range: std::ops::Range<usize>| Some(u64::from_be_bytes(note.get(range)?.try_into().ok()?));
     match (part(0..8), part(8..16)) {
-        (Some(epoch), Some(stamp)) => Ok(Some((Epoch(epoch), Timestamp(stamp)))),
+        (Some(epoch), Some(timestamp)) => Ok(Some((Epoch(epoch), Timestamp(timestamp)))),
         _ => Err(StorageError::corruption(
             format!("a removal marker in region {region}"),
             "it is too short",

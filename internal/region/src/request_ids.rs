@@ -29,7 +29,7 @@ pub struct IdTable {
     /// Number of ids in the current generation.
     pub count: u64,
     /// Ids created at or before this time may have expired.
-    pub forgotten_through_ms: u64,
+    pub evicted_through_ms: u64,
 }
 
 /// The rows that the current batch adds to the table, by key.
@@ -104,7 +104,7 @@ impl IdTable {
         for generation in self.remembered() {
             let key = layout::request_id(region, generation, namespace, id);
             if let Some(stored) = view.get(Family::RequestIds, &key)? {
-                return Ok(Some(Timestamp(row(region, stored)?.stamp)));
+                return Ok(Some(Timestamp(row(region, stored)?.timestamp)));
             }
         }
         Ok(None)
@@ -161,7 +161,7 @@ impl IdTable {
             })));
         }
         let too_old = id.made_at_ms().is_some_and(|made_ms| {
-            made_ms <= self.forgotten_through_ms
+            made_ms <= self.evicted_through_ms
                 || made_ms.saturating_add(retention_ms) < now.unix_ms()
         });
         if too_old {
@@ -187,7 +187,7 @@ impl IdTable {
         let row = raft::RequestIdRow {
             fingerprint: asked.fingerprint,
             applied: Some(applied),
-            stamp: asked.now.0,
+            timestamp: asked.now.0,
         };
         batch.put(Family::RequestIds, &key, row.encode_to_vec());
         fresh.insert(key, row);
@@ -211,14 +211,14 @@ impl IdTable {
         if !old && self.count < MAX_IDS_PER_GENERATION {
             return;
         }
-        if let Some(forgotten) = self.generation.checked_sub(1) {
+        if let Some(evicted) = self.generation.checked_sub(1) {
             batch.delete_range(
                 Family::RequestIds,
-                layout::request_ids(region, forgotten),
-                layout::request_ids(region, forgotten + 1),
+                layout::request_ids(region, evicted),
+                layout::request_ids(region, evicted + 1),
             );
             // This drops every id applied before the current generation began.
-            self.forgotten_through_ms = self.forgotten_through_ms.max(self.started_ms);
+            self.evicted_through_ms = self.evicted_through_ms.max(self.started_ms);
         }
         self.generation += 1;
         // Old eventual writes can arrive late, and must not backdate a generation.

@@ -67,7 +67,9 @@ pub fn decode_in(cluster: ClusterTag, bytes: &[u8]) -> Result<Option<Token>, Err
     let token = decode(bytes)?;
     let foreign = match &token {
         Some(Token::Session(token)) => token.is_foreign_to(cluster),
-        Some(Token::Watch(token)) => token.0.iter().any(|place| place.seen.is_foreign_to(cluster)),
+        Some(Token::Watch(token)) => {
+            token.0.iter().any(|cursor| cursor.seen.is_foreign_to(cluster))
+        }
         None => false,
     };
     if foreign {
@@ -90,7 +92,7 @@ pub fn decode_for(
 ) -> Result<Option<SessionToken>, Error> {
     Ok(match decode_in(cluster, bytes)? {
         Some(Token::Session(token)) => Some(token),
-        Some(Token::Watch(token)) => token.place(region).map(|place| place.seen.clone()),
+        Some(Token::Watch(token)) => token.cursor(region).map(|cursor| cursor.seen.clone()),
         None => None,
     })
 }

@@ -44,7 +44,7 @@ pub struct NamespaceState {
     pub fences: Vec<Fence>,
     /// Tombstones, and records that expire up to this Unix time, are left over from an eventual period. They count as
     /// absent even if they are still on disk.
-    pub buried_through_ms: u64,
+    pub expired_through_ms: u64,
     /// Why the last seal was aborted. Empty if none was aborted since the last mode change.
     pub last_abort: String,
     /// The last epoch in which a record may have been removed without leaving a tombstone or removal marker.
@@ -53,7 +53,7 @@ pub struct NamespaceState {
     /// kept.
     pub removals_noted: Option<u64>,
     /// The size of the list of quarantined writes.
-    pub set_aside: Quarantine,
+    pub quarantined: Quarantine,
     /// The log position just after the last record change, as the entry's index and its number of changes. Watches use
     /// it to resume after a restart. `None` if an older build wrote the row.
     pub changed: Option<(u64, u32)>,
@@ -111,11 +111,11 @@ impl NamespaceState {
             attempt: 0,
             sealing: None,
             fences: Vec::new(),
-            buried_through_ms: 0,
+            expired_through_ms: 0,
             last_abort: String::new(),
             removed_in: Epoch(0),
             removals_noted: None,
-            set_aside: Quarantine::default(),
+            quarantined: Quarantine::default(),
             changed: Some((1, 0)),
             restore: None,
             fence_due: None,
@@ -142,12 +142,12 @@ impl NamespaceState {
     /// Whether a key may have been written since the seal that excluded a write with this epoch and timestamp, or by a
     /// newer concurrent write.
     ///
-    /// `standing` is the key's current record. `removed` is the epoch and timestamp of its removal, if known. In an
+    /// `existing` is the key's current record. `removed` is the epoch and timestamp of its removal, if known. In an
     /// eventual namespace, `removed_through` covers the writes that garbage-collected tombstones may have hidden.
     pub fn is_touched_since(
         &self,
-        (epoch, stamp): (Epoch, Timestamp),
-        standing: Option<&Record>,
+        (epoch, timestamp): (Epoch, Timestamp),
+        existing: Option<&Record>,
         removed: Option<(Epoch, Timestamp)>,
         removed_through: &VersionVector,
     ) -> bool {
@@ -155,21 +155,21 @@ impl NamespaceState {
         // If the seal's fence is no longer retained, assume the earliest possible epoch.
         let seal = seal.map_or(Epoch(epoch.0 + 1), |fence| fence.epoch);
         // An older write of the same period has already lost to this one.
-        let is_newer = |(of, at): (Epoch, Timestamp)| of >= seal || at > stamp;
-        let Some(record) = standing else {
+        let is_newer = |(of, at): (Epoch, Timestamp)| of >= seal || at > timestamp;
+        let Some(record) = existing else {
             // An eventual period starts with `removed_through` equal to the previous fence: nothing beyond it is
             // removed yet.
             let fence = self.fences.last().map(|fence| &fence.vector);
             let dropped = self.mode == Mode::Eventual && fence != Some(removed_through);
             return dropped || self.removed_in >= seal || removed.is_some_and(is_newer);
         };
-        is_newer((record.epoch, record.stamp))
+        is_newer((record.epoch, record.timestamp))
     }
 
     /// Whether the record is live in a strong namespace, both for the digest and for reads.
     pub fn counts(&self, record: &Record) -> bool {
         !record.tombstone
-            && (record.expires_at_ms == 0 || record.expires_at_ms > self.buried_through_ms)
+            && (record.expires_at_ms == 0 || record.expires_at_ms > self.expired_through_ms)
     }
 
     /// The stored form.
@@ -192,14 +192,14 @@ impl NamespaceState {
                     vector: convert::vector_to_wire(&fence.vector),
                 })
                 .collect(),
-            buried_through_ms: self.buried_through_ms,
+            expired_through_ms: self.expired_through_ms,
             last_abort: self.last_abort.clone(),
             dropped: false,
             removed_in: self.removed_in.0,
             removals_noted: self.removals_noted,
-            set_aside_rows: self.set_aside.rows,
-            set_aside_bytes: self.set_aside.bytes,
-            set_aside_dropped: self.set_aside.dropped,
+            quarantined_rows: self.quarantined.rows,
+            quarantined_bytes: self.quarantined.bytes,
+            quarantined_dropped: self.quarantined.dropped,
             changed_index: self.changed.map_or(0, |(index, _)| index),
             changed_next: self.changed.map_or(0, |(_, next)| next),
             restore: self.restore.clone(),
@@ -230,14 +230,14 @@ impl NamespaceState {
             attempt: row.attempt,
             sealing,
             fences: fences.collect::<Option<_>>()?,
-            buried_through_ms: row.buried_through_ms,
+            expired_through_ms: row.expired_through_ms,
             last_abort: row.last_abort.clone(),
             removed_in: Epoch(row.removed_in),
             removals_noted: row.removals_noted,
-            set_aside: Quarantine {
-                rows: row.set_aside_rows,
-                bytes: row.set_aside_bytes,
-                dropped: row.set_aside_dropped,
+            quarantined: Quarantine {
+                rows: row.quarantined_rows,
+                bytes: row.quarantined_bytes,
+                dropped: row.quarantined_dropped,
             },
             changed: (row.changed_index > 0).then_some((row.changed_index, row.changed_next)),
             restore: row.restore.clone(),
@@ -261,7 +261,7 @@ pub struct RegionState {
     /// Stores that accept no more eventual writes, because they are leaving or have left.
     pub retired: BTreeSet<StoreId>,
     /// The largest timestamp applied. This is the region's time, which determines expiry.
-    pub last_stamp: Timestamp,
+    pub last_timestamp: Timestamp,
     /// Count of strong writes that took effect.
     pub revision: u64,
     /// The table of request ids.
@@ -293,7 +293,7 @@ pub fn time_and_revision(
 ) -> Result<(Timestamp, u64), StorageError> {
     let stored = view.get(Family::Region, &layout::region(region))?;
     let row = raft::RegionRow::decode(stored.unwrap_or_default());
-    row.map(|row| (Timestamp(row.last_stamp), row.revision)).map_err(|error| {
+    row.map(|row| (Timestamp(row.last_timestamp), row.revision)).map_err(|error| {
         StorageError::corruption(format!("state of region {region}"), error.to_string())
     })
 }
@@ -308,7 +308,7 @@ impl RegionState {
             applied: None,
             membership: StoredMembership::default(),
             retired: BTreeSet::new(),
-            last_stamp: Timestamp::ZERO,
+            last_timestamp: Timestamp::ZERO,
             revision: 0,
             ids: IdTable::default(),
             namespaces: if is_meta {
@@ -326,7 +326,7 @@ impl RegionState {
     /// Takes checkpoints if the last entry moved the region's time from `before` past a due time. Every replica does so
     /// at the same entry.
     pub(crate) fn take_checkpoints(&mut self, before: Timestamp) {
-        let at_ms = due_ms(self.last_stamp.unix_ms());
+        let at_ms = due_ms(self.last_timestamp.unix_ms());
         if at_ms <= before.unix_ms() {
             return;
         }
@@ -367,7 +367,7 @@ impl RegionState {
     ) -> Result<RegionState, StorageError> {
         let descriptor: Arc<RegionDescriptor> = descriptor.into();
         let region = RegionId(descriptor.id);
-        let damaged = |what: &str, why: String| {
+        let corrupt_row = |what: &str, why: String| {
             StorageError::corruption(format!("{what} of region {region}"), why)
         };
         let mut state = RegionState::empty(descriptor);
@@ -376,31 +376,31 @@ impl RegionState {
             match layout::namespace_of(&key) {
                 None => {
                     let row = raft::RegionRow::decode(value)
-                        .map_err(|error| damaged("state", error.to_string()))?;
+                        .map_err(|error| corrupt_row("state", error.to_string()))?;
                     state.applied = row.applied.as_ref().map(wire::log_id);
                     state.membership =
                         wire::stored_membership(&row.membership.clone().unwrap_or_default())
-                            .map_err(|error| damaged("membership", error.to_string()))?;
+                            .map_err(|error| corrupt_row("membership", error.to_string()))?;
                     state.retired = stores_from_wire(&row.retired)
-                        .ok_or_else(|| damaged("state", "invalid store id".to_owned()))?;
-                    state.last_stamp = Timestamp(row.last_stamp);
+                        .ok_or_else(|| corrupt_row("state", "invalid store id".to_owned()))?;
+                    state.last_timestamp = Timestamp(row.last_timestamp);
                     state.revision = row.revision;
                     state.ids = IdTable {
                         generation: row.id_generation,
                         started_ms: row.id_generation_started_ms,
                         count: row.id_generation_count,
-                        forgotten_through_ms: row.ids_forgotten_through_ms,
+                        evicted_through_ms: row.ids_evicted_through_ms,
                     };
                 }
                 Some(namespace) => {
                     let row = raft::RegionNamespaceRow::decode(value)
-                        .map_err(|error| damaged("a namespace", error.to_string()))?;
+                        .map_err(|error| corrupt_row("a namespace", error.to_string()))?;
                     if row.dropped {
                         state.dropped.insert(namespace, Epoch(row.epoch));
                         continue;
                     }
                     let namespace_state = NamespaceState::from_row(&row).ok_or_else(|| {
-                        damaged(
+                        corrupt_row(
                             "a namespace",
                             format!("namespace {namespace} has no mode or digest"),
                         )
@@ -436,12 +436,12 @@ impl RegionState {
         let row = raft::RegionRow {
             applied: self.applied.as_ref().map(wire::log_id_to_wire),
             membership: Some(wire::stored_membership_to_wire(&self.membership)),
-            last_stamp: self.last_stamp.0,
+            last_timestamp: self.last_timestamp.0,
             revision: self.revision,
             id_generation: self.ids.generation,
             id_generation_started_ms: self.ids.started_ms,
             id_generation_count: self.ids.count,
-            ids_forgotten_through_ms: self.ids.forgotten_through_ms,
+            ids_evicted_through_ms: self.ids.evicted_through_ms,
             retired: stores_to_wire(&self.retired),
         };
         batch.put(Family::Region, layout::region(self.id()), row.encode_to_vec());
@@ -453,7 +453,7 @@ impl RegionState {
             applied_index: self.applied.map_or(0, |id| id.index),
             membership: self.membership.clone(),
             retired: self.retired.clone(),
-            last_stamp: self.last_stamp,
+            last_timestamp: self.last_timestamp,
             revision: self.revision,
             namespaces: self.namespaces.clone(),
             dropped: self.dropped.clone(),
@@ -488,7 +488,7 @@ pub struct Summary {
     /// Stores that accept no more eventual writes, because they are leaving or have left.
     pub retired: BTreeSet<StoreId>,
     /// The region's time.
-    pub last_stamp: Timestamp,
+    pub last_timestamp: Timestamp,
     /// Count of strong writes that took effect.
     pub revision: u64,
     /// Every namespace that was installed here, and not dropped.

@@ -35,7 +35,7 @@ use std::collections::BTreeSet;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Only the attempt was recorded.
-    Told,
+    AttemptRecorded,
     /// Every replica accepts writes from now on.
     Opened,
     /// No replica accepts writes from now on.
@@ -99,7 +99,7 @@ pub fn take(
             state.mode = Mode::Strong;
             state.sealing = None;
             state.digest = digest;
-            state.buried_through_ms = state.buried_through_ms.max(seal.expiry_cut_ms);
+            state.expired_through_ms = state.expired_through_ms.max(seal.expiry_cutoff_ms);
             state.last_abort.clear();
             state.fences.push(Fence { epoch: Epoch(state.epoch.0 + 1), vector: fence });
             if state.fences.len() > FENCES_KEPT {
@@ -118,7 +118,7 @@ pub fn take(
             state.last_abort.clone_from(&abort.why);
             Change::Aborted
         }
-        (Some(Step::AbortSeal(_)), _, None) => Change::Told,
+        (Some(Step::AbortSeal(_)), _, None) => Change::AttemptRecorded,
         (Some(_), mode, _) => {
             return Err(stale(
                 namespace,
@@ -133,7 +133,7 @@ pub fn take(
         }
     };
     state.attempt = step.attempt;
-    if change != Change::Told {
+    if change != Change::AttemptRecorded {
         state.epoch = Epoch(state.epoch.0 + 1);
     }
     Ok(change)

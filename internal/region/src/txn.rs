@@ -67,7 +67,7 @@ impl Records for NoRecords {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Commit {
     /// The version of the records.
-    pub stamp: Timestamp,
+    pub timestamp: Timestamp,
     /// The revision of the records.
     pub revision: u64,
     /// The namespace's epoch.
@@ -224,7 +224,7 @@ impl<R: Records> Evaluation<'_, R> {
         let key = &compare.key;
         let order = match &compare.target {
             Some(Target::Version(version)) => {
-                Some(self.get(key)?.map_or(0, |it| it.stamp.0).cmp(version))
+                Some(self.get(key)?.map_or(0, |it| it.timestamp.0).cmp(version))
             }
             Some(Target::Value(value)) => self.get(key)?.map(|it| it.value.cmp(value)),
             Some(Target::Exists(exists)) => Some(self.get(key)?.is_some().cmp(exists)),
@@ -287,7 +287,7 @@ impl<R: Records> Evaluation<'_, R> {
             Op::SetExpiry(set) => {
                 let at_ms = self.after(set.ttl_ms).max(set.expires_at_ms.unsigned_abs());
                 match read(self, &set.key)? {
-                    Some(_) if (1..=self.commit.stamp.unix_ms()).contains(&at_ms) => {
+                    Some(_) if (1..=self.commit.timestamp.unix_ms()).contains(&at_ms) => {
                         self.writes.insert(set.key.clone(), None);
                     }
                     Some(old) => self.put(&set.key, Some(&old), old.value.clone(), at_ms),
@@ -302,7 +302,7 @@ impl<R: Records> Evaluation<'_, R> {
     fn after(&self, ttl_ms: i64) -> u64 {
         match ttl_ms {
             ..=0 => 0,
-            _ => self.commit.stamp.unix_ms().saturating_add(ttl_ms.unsigned_abs()),
+            _ => self.commit.timestamp.unix_ms().saturating_add(ttl_ms.unsigned_abs()),
         }
     }
 
@@ -314,10 +314,10 @@ impl<R: Records> Evaluation<'_, R> {
     }
 
     fn put(&mut self, key: &Bytes, old: Option<&Record>, value: Bytes, expires_at_ms: u64) {
-        let Commit { stamp, revision, epoch, .. } = self.commit;
+        let Commit { timestamp, revision, epoch, .. } = self.commit;
         let create_revision = old.map_or(revision, |old| old.create_revision);
         let record = Record {
-            stamp,
+            timestamp,
             epoch,
             revision,
             create_revision,
@@ -344,7 +344,7 @@ fn entry(key: Bytes, record: Record) -> KeyValue {
     KeyValue {
         key,
         value: record.value,
-        version: record.stamp.0,
+        version: record.timestamp.0,
         revision: record.revision,
         create_revision: record.create_revision,
         expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),

@@ -20,7 +20,7 @@ use crate::error::{Error, Outcome};
 use crate::store_keys as layout;
 use parking_lot::Mutex;
 use rdb_storage::{Committer, Durability, Engine, Family, StorageError, WriteBatch};
-use rdb_types::stamp::ClockWait;
+use rdb_types::timestamp::ClockWait;
 use rdb_types::{HybridClock, Reason, StoreId, Timestamp};
 use skew::{Readings, Skew, Verdict};
 use std::sync::Arc;
@@ -119,7 +119,7 @@ pub enum SkewState {
     /// Local time may be used.
     Fine,
     /// A majority disagrees with the clock.
-    Off(Skew),
+    Skewed(Skew),
 }
 
 /// The persisted time that a majority last agreed to, as the Unix time at which the machine booted.
@@ -152,7 +152,7 @@ impl Agreed {
 /// The readings of other stores' clocks, and the state derived from them.
 struct Comparison {
     readings: Readings,
-    standing: SkewState,
+    skew_state: SkewState,
     /// The time that a majority last agreed to. `None` if none has since the data directory was created.
     agreed: Option<Agreed>,
     /// Adjustment added to monotonic time since startup, in milliseconds.
@@ -230,7 +230,7 @@ impl StoreClock {
             physical,
             compared: Mutex::new(Comparison {
                 readings: Readings::new(1, max_skew_ms),
-                standing: SkewState::Fine,
+                skew_state: SkewState::Fine,
                 agreed,
                 offset_ms: 0,
                 step_logged: false,
@@ -250,7 +250,7 @@ impl StoreClock {
     pub fn joined(&self, stores: usize) {
         let mut compared = self.compared.lock();
         compared.readings = Readings::new(stores, compared.readings.max_skew_ms());
-        compared.standing = SkewState::Unconfirmed(Instant::now() + CONFIRM);
+        compared.skew_state = SkewState::Unconfirmed(Instant::now() + CONFIRM);
         drop(compared);
         self.compare();
     }
@@ -294,27 +294,27 @@ impl StoreClock {
         let mut compared = self.compared.lock();
         let now_ms = self.physical.unix_ms();
         self.check_wall_clock(&mut compared, now_ms);
-        let standing = match compared.readings.evaluate_skew(now_ms, compared.offset_ms) {
+        let skew_state = match compared.readings.evaluate_skew(now_ms, compared.offset_ms) {
             Verdict::Unknown => return,
             Verdict::Fine => SkewState::Fine,
-            Verdict::Off(skew) => SkewState::Off(skew),
+            Verdict::Skewed(skew) => SkewState::Skewed(skew),
         };
-        match (compared.standing, standing) {
-            (SkewState::Off(_), SkewState::Off(_)) => {}
-            (_, SkewState::Off(skew)) => tracing::warn!(
+        match (compared.skew_state, skew_state) {
+            (SkewState::Skewed(_), SkewState::Skewed(_)) => {}
+            (_, SkewState::Skewed(skew)) => tracing::warn!(
                 skew_ms = skew.0,
                 "the clock of this store is {skew} (a majority of the stores); it rejects \
                  eventual writes and transfers leadership until the system clock is corrected \
                  (NTP)"
             ),
-            (SkewState::Off(_), _) => {
+            (SkewState::Skewed(_), _) => {
                 tracing::info!("the clock of this store agrees with the others again");
             }
             _ => {}
         }
-        compared.standing = standing;
+        compared.skew_state = skew_state;
         let agreed = uptime
-            .filter(|_| standing == SkewState::Fine)
+            .filter(|_| skew_state == SkewState::Fine)
             .map(|uptime| Agreed {
                 run: uptime.run,
                 began_unix_ms: before_ms
@@ -361,14 +361,14 @@ impl StoreClock {
     }
 
     /// The current skew state.
-    pub fn standing(&self) -> SkewState {
-        self.compared.lock().standing
+    pub fn skew_state(&self) -> SkewState {
+        self.compared.lock().skew_state
     }
 
     /// Returns the skew if a majority of the stores disagrees with this clock.
-    pub fn off(&self) -> Option<Skew> {
-        match self.standing() {
-            SkewState::Off(skew) => Some(skew),
+    pub fn excess_skew(&self) -> Option<Skew> {
+        match self.skew_state() {
+            SkewState::Skewed(skew) => Some(skew),
             _ => None,
         }
     }
@@ -395,8 +395,8 @@ impl StoreClock {
     /// Used to compute ages.
     pub fn corrected_ms(&self) -> u64 {
         let compared = self.compared.lock();
-        let wrong_by_ms = match compared.standing {
-            SkewState::Off(Skew(ms)) => ms,
+        let wrong_by_ms = match compared.skew_state {
+            SkewState::Skewed(Skew(ms)) => ms,
             _ => 0,
         };
         self.unix_ms_at(compared.offset_ms.saturating_sub(wrong_by_ms))
@@ -408,8 +408,8 @@ impl StoreClock {
 
     /// Returns how many milliseconds another store's timestamp is ahead of the hybrid clock, if that exceeds twice
     /// `max_clock_skew`. Such a timestamp must not be observed, and its origin's stream is paused.
-    pub fn excessive_skew_ms(&self, stamp: Timestamp) -> Option<u64> {
-        let ahead_ms = stamp.unix_ms().saturating_sub(self.hybrid_ms());
+    pub fn excessive_skew_ms(&self, timestamp: Timestamp) -> Option<u64> {
+        let ahead_ms = timestamp.unix_ms().saturating_sub(self.hybrid_ms());
         let max_skew_ms = self.compared.lock().readings.max_skew_ms();
         (ahead_ms > 2 * max_skew_ms).then_some(ahead_ms)
     }
@@ -418,7 +418,7 @@ impl StoreClock {
     /// be. Observed timestamps are ignored, or clients could push the clock forward.
     pub fn is_near(&self, seen: Timestamp) -> bool {
         let compared = self.compared.lock();
-        let offset_ms = match compared.standing {
+        let offset_ms = match compared.skew_state {
             SkewState::Unconfirmed(_) => compared.offset_ms.max(self.known_since_ms),
             _ => compared.offset_ms,
         };
@@ -428,7 +428,7 @@ impl StoreClock {
 
     /// The time of a strong region's next timestamp, in milliseconds since the Unix epoch. Expiry is evaluated against
     /// it, so a skewed clock has no effect.
-    pub fn stamping_ms(&self) -> u64 {
+    pub fn next_timestamp_ms(&self) -> u64 {
         self.own_time_ms().unwrap_or_else(|| self.last_ms())
     }
 
@@ -437,7 +437,7 @@ impl StoreClock {
     /// A store that starts alone after a reboot issues timestamps in the past, so its writes could expire before they
     /// arrive. It then has only its wall clock to rely on.
     pub fn ttl_start_ms(&self) -> u64 {
-        match self.standing() {
+        match self.skew_state() {
             SkewState::Unconfirmed(_) if !self.knows_time => self.unix_ms(),
             _ => 0,
         }
@@ -447,13 +447,13 @@ impl StoreClock {
     /// previously agreed time or a lower bound on the present.
     fn own_time_ms(&self) -> Option<u64> {
         let compared = self.compared.lock();
-        match compared.standing {
+        match compared.skew_state {
             SkewState::Fine => Some(self.unix_ms_at(compared.offset_ms)),
             SkewState::Unconfirmed(_) => {
                 drop(compared);
                 Some(self.unix_ms_at(self.known_since_ms).max(self.last_ms()))
             }
-            SkewState::Off(_) => None,
+            SkewState::Skewed(_) => None,
         }
     }
 
@@ -476,9 +476,9 @@ impl StoreClock {
     /// # Errors
     /// `CLOCK_SKEW` while the clock is skewed, because nothing else would bound its timestamps. Also fails if the disk
     /// does.
-    pub async fn stamp_writes(self: &Arc<Self>, count: u64) -> Result<Timestamp, Error> {
+    pub async fn timestamps_for_writes(self: &Arc<Self>, count: u64) -> Result<Timestamp, Error> {
         self.wait_confirmed(CONFIRM_WRITES).await;
-        let time = || match self.off() {
+        let time = || match self.excess_skew() {
             Some(skew) => Err(self.skew_error(skew)),
             None => Ok(self.own_time_ms()),
         };
@@ -506,7 +506,7 @@ impl StoreClock {
     async fn wait_confirmed(&self, at_most: Duration) {
         loop {
             let woken = self.confirmed.notified();
-            let SkewState::Unconfirmed(until) = self.standing() else {
+            let SkewState::Unconfirmed(until) = self.skew_state() else {
                 return;
             };
             if timeout_at(until - (CONFIRM - at_most), woken).await.is_err() {
@@ -532,11 +532,11 @@ impl StoreClock {
                 }
             };
             match reserved {
-                Ok(stamp) => {
+                Ok(timestamp) => {
                     self.raise_ahead(now_ms);
-                    return Ok(stamp);
+                    return Ok(timestamp);
                 }
-                Err(ClockWait::Bound(stamp)) => {
+                Err(ClockWait::Bound(timestamp)) => {
                     let (bound_ms, committed) = {
                         let mut made = self.made.lock();
                         let (bound_ms, batch) = self.next_bound(&mut made, now_ms);
@@ -544,7 +544,7 @@ impl StoreClock {
                     };
                     committed.await?;
                     self.hybrid.lock().raise_bound(bound_ms);
-                    return Ok(stamp);
+                    return Ok(timestamp);
                 }
                 Err(ClockWait::Ahead { wait_ms }) => {
                     tokio::time::sleep(Duration::from_millis(wait_ms)).await

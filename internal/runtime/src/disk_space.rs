@@ -119,9 +119,9 @@ impl SpaceMonitor {
         };
         let kept = kept_bytes(reserve_bytes, space.total_bytes);
         let (to_hold, more) = (held_bytes(kept), kept / QUARTER);
-        let room = space.free_bytes.saturating_add(held);
+        let available = space.free_bytes.saturating_add(held);
         // Leaving the current level takes R/4 more than its threshold.
-        let below = |limit: u64, already: bool| room < limit + if already { more } else { 0 };
+        let below = |limit: u64, already: bool| available < limit + if already { more } else { 0 };
         self.level = if stalled || below(kept / 2, self.level == Level::Full) {
             Level::Full
         } else if below(kept, self.level != Level::Normal) {
@@ -133,7 +133,7 @@ impl SpaceMonitor {
             Action::GiveUp
         } else if self.level == Level::Normal
             && held.abs_diff(to_hold) > to_hold / 8
-            && room >= kept + more
+            && available >= kept + more
         {
             Action::Hold(to_hold)
         } else {
@@ -319,11 +319,11 @@ impl WriteFilter {
     /// Merges the rejections with the results of the accepted writes, in request order.
     pub fn answers(self, taken: Vec<WriteResult>) -> Vec<WriteResult> {
         let mut taken = taken.into_iter();
-        let refusal = self.no_space.error.to_write_result();
+        let rejection = self.no_space.error.to_write_result();
         let refused = self.refused.into_iter();
         refused
             .map(|refused| match refused {
-                true => refusal.clone(),
+                true => rejection.clone(),
                 false => taken.next().unwrap_or_default(),
             })
             .collect()

@@ -109,7 +109,7 @@ impl Permits {
         };
         *counts.of(kind) += 1;
         Some(Arc::new(Permit {
-            places: Arc::clone(self),
+            permits: Arc::clone(self),
             kind: Mutex::new(Some(kind)),
             origin: OnceLock::new(),
             admin_calls: AtomicUsize::new(0),
@@ -122,7 +122,7 @@ impl Permits {
 /// One connection's slot in [`Permits`].
 #[derive(Debug)]
 pub struct Permit {
-    places: Arc<Permits>,
+    permits: Arc<Permits>,
     /// `None` once the connection has closed.
     kind: Mutex<Option<Kind>>,
     origin: OnceLock<Arc<Origin>>,
@@ -159,7 +159,7 @@ impl Permit {
 
     /// The store's client connection limit.
     pub fn max_clients(&self) -> usize {
-        self.places.max_clients
+        self.permits.max_clients
     }
 
     /// Whether the connection arrived when no client permit was left, and is not a store's.
@@ -172,7 +172,7 @@ impl Permit {
     pub fn start_admin_call(self: &Arc<Permit>) -> impl Send + Unpin + use<> {
         self.admin_calls.fetch_add(1, Ordering::SeqCst);
         let mut kind = self.kind.lock();
-        let mut counts = self.places.counts.lock();
+        let mut counts = self.permits.counts.lock();
         if *kind == Some(Kind::Probation) && counts.admins < Permits::ADMIN {
             counts.probation -= 1;
             counts.admins += 1;
@@ -196,7 +196,7 @@ impl Permit {
     pub fn mark_as_store(&self) {
         let mut kind = self.kind.lock();
         if let Some(before) = *kind {
-            let mut counts = self.places.counts.lock();
+            let mut counts = self.permits.counts.lock();
             *counts.of(before) -= 1;
             *counts.of(Kind::Store) += 1;
             *kind = Some(Kind::Store);
@@ -208,9 +208,9 @@ impl Permit {
         let Some(kind) = self.kind.lock().take() else {
             return;
         };
-        *self.places.counts.lock().of(kind) -= 1;
+        *self.permits.counts.lock().of(kind) -= 1;
         if kind == Kind::Probation || self.was_rejected.load(Ordering::Relaxed) {
-            self.places.refused.fetch_add(1, Ordering::Relaxed);
+            self.permits.refused.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -219,27 +219,27 @@ impl Permit {
 mod tests {
     use super::*;
 
-    fn counts(places: &Permits) -> [usize; 3] {
-        [Kind::Client, Kind::Probation, Kind::Store].map(|kind| places.open(kind))
+    fn counts(permits: &Permits) -> [usize; 3] {
+        [Kind::Client, Kind::Probation, Kind::Store].map(|kind| permits.open(kind))
     }
 
     #[test]
     fn a_store_connects_when_clients_hold_every_permit() {
-        let places = Permits::new(2);
-        let clients: Vec<_> = (0..2).map(|_| places.take().unwrap()).collect();
-        let late = places.take().unwrap();
-        assert_eq!((late.kind(), counts(&places)), (Kind::Probation, [2, 1, 0]));
+        let permits = Permits::new(2);
+        let clients: Vec<_> = (0..2).map(|_| permits.take().unwrap()).collect();
+        let late = permits.take().unwrap();
+        assert_eq!((late.kind(), counts(&permits)), (Kind::Probation, [2, 1, 0]));
         late.mark_as_store();
         late.mark_as_store();
-        assert_eq!((late.kind(), counts(&places)), (Kind::Store, [2, 0, 1]));
+        assert_eq!((late.kind(), counts(&permits)), (Kind::Store, [2, 0, 1]));
         // A store that held a client permit frees it.
         clients[0].mark_as_store();
-        assert_eq!(places.take().unwrap().kind(), Kind::Client);
-        assert_eq!(counts(&places), [2, 0, 2]);
+        assert_eq!(permits.take().unwrap().kind(), Kind::Client);
+        assert_eq!(counts(&permits), [2, 0, 2]);
         late.give_back();
         late.give_back();
         late.mark_as_store();
-        assert_eq!((counts(&places), places.refused()), ([2, 0, 1], 0));
+        assert_eq!((counts(&permits), permits.refused()), ([2, 0, 1], 0));
     }
 
     #[test]
@@ -261,12 +261,12 @@ mod tests {
 
     #[test]
     fn probation_is_bounded_and_rejections_are_counted() {
-        let places = Permits::new(0);
-        let waiting: Vec<_> = (0..PROBATION).map(|_| places.take().unwrap()).collect();
-        assert!(places.take().is_none());
-        assert_eq!(places.refused(), 1);
+        let permits = Permits::new(0);
+        let waiting: Vec<_> = (0..PROBATION).map(|_| permits.take().unwrap()).collect();
+        assert!(permits.take().is_none());
+        assert_eq!(permits.refused(), 1);
         waiting[0].give_back();
-        assert_eq!(places.refused(), 2);
-        assert!(places.take().is_some());
+        assert_eq!(permits.refused(), 2);
+        assert!(permits.take().is_some());
     }
 }

@@ -105,8 +105,8 @@ impl Tasks {
         }));
         let aborted = {
             let mut running = self.0.running.lock();
-            if let Some(place) = running.handles.get_mut(&id) {
-                *place = Some(handle.abort_handle());
+            if let Some(entry) = running.handles.get_mut(&id) {
+                *entry = Some(handle.abort_handle());
             }
             running.aborted
         };

@@ -403,7 +403,7 @@ impl Verdict {
     fn report_full_disk(&mut self, id: u32, address: &str, disk: DiskStatus, has_others: bool) {
         let goes_on = match disk.room {
             _ if disk.stalled => "it cannot write anything, not even deletes",
-            room if room == 1 || !has_others => {
+            level if level == 1 || !has_others => {
                 "it rejects new data (NO_SPACE), but reads and deletes still work"
             }
             _ => {

@@ -110,7 +110,7 @@ async fn wait_until_advanced(
 fn show(shared: &Shared, status: &ClusterStatusResponse, now_ms: u64) -> Result<(), Error> {
     let mut out = Output::list(shared.output, CLOCKS);
     for (store, hybrid_ms, skew_ms) in timestamps(status) {
-        let place = match hybrid_ms {
+        let description = match hybrid_ms {
             None => "not known".to_owned(),
             Some(ms) if ms < now_ms => format!("{} behind this machine", age(now_ms - ms)),
             Some(ms) => format!("{} ahead of this machine", age(ms - now_ms)),
@@ -118,7 +118,7 @@ fn show(shared: &Shared, status: &ClusterStatusResponse, now_ms: u64) -> Result<
         out.add(Item {
             row: vec![
                 store.to_string(),
-                place.clone(),
+                description.clone(),
                 skew_ms.map_or_else(|| "not known".to_owned(), |ms| format!("{ms}ms")),
             ],
             json: json!({
@@ -127,7 +127,7 @@ fn show(shared: &Shared, status: &ClusterStatusResponse, now_ms: u64) -> Result<
                 "machine_unix_ms": now_ms.to_string(),
                 "skew_ms": skew_ms,
             }),
-            raw: place.into_bytes(),
+            raw: description.into_bytes(),
         })?;
     }
     out.end()

@@ -74,8 +74,8 @@ pub(super) async fn observe(
     there.get(NAMESPACE, MARKER, ReadOptions::linearizable()).await?;
 
     cluster.isolate(store);
-    let cut = Instant::now();
-    let until = cut + how_long;
+    let partitioned_at = Instant::now();
+    let until = partitioned_at + how_long;
     let reads = async {
         let written = elsewhere.put(NAMESPACE, MARKER, AFTER, PutOptions::default()).await;
         let overwritten = Instant::now();
@@ -85,10 +85,10 @@ pub(super) async fn observe(
         }
         let (fresh, stale) =
             tokio::join!(read_fresh(&there, until), read_stale(&there, overwritten, until));
-        (Ok(overwritten - cut), fresh, stale)
+        (Ok(overwritten - partitioned_at), fresh, stale)
     };
     let ((rejection, wrote_alone), (others_wrote_after, fresh, stale)) =
-        tokio::join!(write_alone(history, &there, cut), reads);
+        tokio::join!(write_alone(history, &there, partitioned_at), reads);
     sleep_until(until).await;
     let ((reads_rejected, reads_outdated), (stale_reads, stale_failed)) = (fresh, stale);
     Ok(Isolated {
@@ -103,7 +103,11 @@ pub(super) async fn observe(
 }
 
 /// Writes until the store returns NO_QUORUM. The writes are recorded as unique keys of the workload.
-async fn write_alone(history: &History, there: &Client, cut: Instant) -> (Option<Rejection>, u64) {
+async fn write_alone(
+    history: &History,
+    there: &Client,
+    partitioned_at: Instant,
+) -> (Option<Rejection>, u64) {
     let mut acknowledged = 0;
     for number in 0u64.. {
         let began = Instant::now();
@@ -122,7 +126,7 @@ async fn write_alone(history: &History, there: &Client, cut: Instant) -> (Option
                     |name| error.metadata.get(name).cloned().unwrap_or_else(|| "?".to_owned());
                 let (reached, needed) = (metadata("reached"), metadata("needed"));
                 let rejection = Rejection {
-                    after: cut.elapsed(),
+                    after: partitioned_at.elapsed(),
                     took: began.elapsed(),
                     reached,
                     needed,
@@ -132,7 +136,7 @@ async fn write_alone(history: &History, there: &Client, cut: Instant) -> (Option
             }
             Err(error) => tracing::debug!(%error, "not yet NO_QUORUM"),
         }
-        if cut.elapsed() > Duration::from_secs(15) {
+        if partitioned_at.elapsed() > Duration::from_secs(15) {
             break;
         }
         sleep(PAUSE).await;

@@ -52,7 +52,7 @@ async fn wait_for_compaction(cluster: &Cluster, store: usize) {
     waited.unwrap();
 }
 
-async fn damage(cluster: &Cluster, store: usize) -> Result<String, String> {
+async fn corruption(cluster: &Cluster, store: usize) -> Result<String, String> {
     Ok(cluster.report(store, DATA).await?.damage)
 }
 
@@ -75,7 +75,7 @@ async fn deep_verify_finds_a_flipped_bit_that_the_digests_and_the_block_cache_hi
     for part in ["region 2 on store 2 is CORRUPT", ".sst", "`flaredb status`"] {
         assert!(ran.err.contains(part), "{}", ran.err);
     }
-    assert!(damage(&cluster, 1).await.unwrap().contains(".sst"));
+    assert!(corruption(&cluster, 1).await.unwrap().contains(".sst"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,11 +147,11 @@ async fn the_background_scrub_finds_a_flipped_bit_without_any_read() {
     let completed = async || ensure(cluster.metric(0, COMPLETED).await? > 0.0, "none has");
     let waited = eventually(TIMEOUT, "a scrub completes", completed).await;
     waited.unwrap();
-    assert_eq!(damage(&cluster, 0).await.unwrap(), "");
+    assert_eq!(corruption(&cluster, 0).await.unwrap(), "");
 
     let flipped = flip_bit(cluster.node(0).data_dir(), &value[4000..4016]).await;
     flipped.unwrap();
-    let found = async || ensure(damage(&cluster, 0).await?.contains(".sst"), "it is not");
+    let found = async || ensure(corruption(&cluster, 0).await?.contains(".sst"), "it is not");
     let waited = eventually(TIMEOUT, "the corruption is reported", found).await;
     waited.unwrap();
 }
@@ -188,7 +188,7 @@ async fn scrubs_raise_no_false_alarm_during_writes_switches_and_snapshot_install
     switching.more(2).await.unwrap();
 
     // A stopped store would lose its findings.
-    assert_eq!(damage(&cluster, 2).await.unwrap(), "");
+    assert_eq!(corruption(&cluster, 2).await.unwrap(), "");
     cluster.stop(2).await.unwrap();
     let behind = cluster.report(0, DATA).await.unwrap().applied_index + 200;
     let advanced = async || {

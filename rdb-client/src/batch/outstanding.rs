@@ -57,7 +57,7 @@ impl Outstanding {
     }
 
     /// Removes an operation. Returns `true` if it had been sent.
-    pub(super) fn forget(&self, id: u64) -> bool {
+    pub(super) fn remove(&self, id: u64) -> bool {
         self.table.lock().waiting.remove(&id).is_some()
     }
 

@@ -208,7 +208,7 @@ impl Ticket<'_> {
     /// operation was sent.
     fn give_up(mut self, address: &str) -> Answer {
         self.answer.close();
-        let sent = self.outstanding.forget(self.id);
+        let sent = self.outstanding.remove(self.id);
         match self.answer.try_recv() {
             Ok(answer) => answer,
             Err(_) => Err(Failure::deadline(address, sent)),
@@ -220,7 +220,7 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         if !self.answer.is_terminated() {
             self.answer.close();
-            self.outstanding.forget(self.id);
+            self.outstanding.remove(self.id);
         }
     }
 }

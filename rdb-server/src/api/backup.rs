@@ -229,10 +229,10 @@ impl Sender {
                     key: row.key,
                     value: row.value,
                     deletion: row.deletion,
-                    version: row.stamp,
-                    winner_version: row.winner_stamp,
+                    version: row.timestamp,
+                    winner_version: row.winner_timestamp,
                     expires_at_ms: row.expires_at_ms,
-                    quarantined: row.set_aside,
+                    quarantined: row.quarantined,
                     reason: row.reason,
                 });
             }

@@ -152,11 +152,11 @@ impl ConflictLogs {
     /// # Errors
     /// No replica responds.
     async fn list(&self, prefix: Bytes) -> Result<(Listing, BTreeSet<StoreId>), Error> {
-        let places = self.regions.iter().flat_map(|region| {
+        let sources = self.regions.iter().flat_map(|region| {
             let stores = self.members.iter();
             stores.map(move |store| (*region, *store))
         });
-        Listing::open(self.stores.clone(), self.id(), prefix, places.collect()).await
+        Listing::open(self.stores.clone(), self.id(), prefix, sources.collect()).await
     }
 }
 
@@ -169,10 +169,10 @@ fn to_wire(row: MergedRow) -> raft::Conflict {
         key: row.key,
         value: row.value,
         deletion: row.deletion,
-        version: row.stamp,
-        winner_version: row.winner_stamp,
+        version: row.timestamp,
+        winner_version: row.winner_timestamp,
         expires_at_ms: row.expires_at_ms,
-        set_aside: row.set_aside,
+        set_aside: row.quarantined,
         reason: row.reason,
         stores: stores.into_iter().map(|store| u32::from(store.get())).collect(),
     }

@@ -99,12 +99,12 @@ impl Check {
 /// A clock problem is only a warning: strong namespaces still work, and `CLOCK_SKEW` tells clients
 /// to send eventual writes to another store.
 fn clock_warning(clock: &StoreClock) -> Option<String> {
-    match clock.standing() {
+    match clock.skew_state() {
         SkewState::Fine => None,
         SkewState::Unconfirmed(_) => {
             Some("not yet compared with a majority of the stores".to_owned())
         }
-        SkewState::Off(skew) => {
+        SkewState::Skewed(skew) => {
             Some(format!("{skew}: eventual writes are rejected; correct the machine's clock (NTP)"))
         }
     }
@@ -112,7 +112,7 @@ fn clock_warning(clock: &StoreClock) -> Option<String> {
 
 /// Describes what the store is waiting for, if it has not joined a cluster.
 fn membership_problem(cluster: &Cluster) -> Option<String> {
-    if cluster.plan().is_some() {
+    if cluster.bootstrap_config().is_some() {
         return None;
     }
     let waits = match cluster.next_step() {
@@ -180,11 +180,12 @@ impl Health {
             (!initialised).then(|| "the cluster metadata has not arrived yet".into()),
         ));
         // Regions open one at a time when the store joins. It is ready only when all are open.
-        let planned = self.cluster.plan().map_or(0, |plan| plan.regions.len());
+        let expected =
+            self.cluster.bootstrap_config().map_or(0, |bootstrap| bootstrap.regions.len());
         let open = self.regions.all().len();
         checks.push(Check::new(
             "regions",
-            (open < planned).then(|| format!("{open} of {planned} regions are open")),
+            (open < expected).then(|| format!("{open} of {expected} regions are open")),
         ));
         for region in self.regions.all() {
             let problem = region.problem();

@@ -54,7 +54,7 @@ impl Api {
             let meta = self.regions.require(RegionId::META)?;
             meta.barrier(deadline).await?;
             Ok(raft::JoinReply {
-                plan: self.store.context().cluster.plan(),
+                bootstrap: self.store.context().cluster.bootstrap_config(),
                 roster: meta.metadata().map(|(tables, revision)| tables.roster(revision)),
                 error: None,
             })

@@ -181,15 +181,15 @@ impl RestoreStep<'_> {
                 key: conflict.key,
                 value: conflict.value,
                 deletion: conflict.deletion,
-                stamp: conflict.version,
-                winner_stamp: conflict.winner_version,
+                timestamp: conflict.version,
+                winner_timestamp: conflict.winner_version,
                 expires_at_ms: conflict.expires_at_ms,
-                set_aside: conflict.quarantined,
+                quarantined: conflict.quarantined,
                 reason: conflict.reason,
                 from_backup: true,
                 ..Default::default()
             });
-            let command = command::Kind::SetAside(raft::SetAside {
+            let command = command::Kind::QuarantineWrites(raft::QuarantineWrites {
                 namespace_id: self.row.id,
                 rows: rows.collect(),
                 bound_bytes: self.row.policies.as_ref().map_or(0, |it| it.conflict_log_bytes),

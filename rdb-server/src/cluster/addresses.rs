@@ -4,7 +4,7 @@
 //! also tried once it differs from the bootstrap config. Every second attempt tries a guess instead: an address that
 //! another member reported, or one from `--join`. The handshake rejects a wrong guess.
 
-use rdb_proto::raft::{ClusterPlan, Member};
+use rdb_proto::raft::{BootstrapConfig, Member};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
@@ -26,8 +26,8 @@ impl Addresses {
     }
 
     /// Records the addresses of the bootstrap config.
-    pub(super) fn bootstrapped(&mut self, plan: &ClusterPlan) {
-        for member in &plan.members {
+    pub(super) fn bootstrapped(&mut self, bootstrap: &BootstrapConfig) {
+        for member in &bootstrap.members {
             self.bootstrap.insert(member.store_id, member.address.clone());
             self.advertises(member);
         }
@@ -116,9 +116,9 @@ mod tests {
         let configured = peer.map(|peer| (2, peer.to_owned())).into_iter().collect();
         let join = join.iter().map(|it| (*it).to_owned()).collect();
         let mut addresses = Addresses::new(configured, join);
-        addresses.bootstrapped(&ClusterPlan {
+        addresses.bootstrapped(&BootstrapConfig {
             members: vec![member(2, "old")],
-            ..ClusterPlan::default()
+            ..BootstrapConfig::default()
         });
         addresses
     }

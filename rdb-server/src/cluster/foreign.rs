@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 /// The reason to stop, if `them` belongs to a cluster that was recovered from this store's.
 pub(super) fn superseded(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Error> {
-    let (old, new) = (me.plan.as_ref()?, them.plan.as_ref()?);
+    let (old, new) = (me.bootstrap.as_ref()?, them.bootstrap.as_ref()?);
     let id = me.member.store_id;
     // Recovering the directory of a store that had been removed does not replace the cluster.
     let is_recorded = new

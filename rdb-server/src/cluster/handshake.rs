@@ -4,9 +4,9 @@
 //! the newer of their rosters, and continue from the incarnation that the other last saw. Only a removal can change that
 //! while both processes run, so each request is checked for that alone.
 
-use super::incarnations::goes_on;
+use super::incarnations::continues;
 use super::roster;
-use rdb_proto::raft::{ClusterPlan, Member, Roster, Start, Starts};
+use rdb_proto::raft::{BootstrapConfig, IncarnationHistory, Member, Roster, Start};
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::collections::BTreeSet;
@@ -24,11 +24,11 @@ pub struct HandshakeInfo {
     /// coordinator names its own disk. `None` before any promise.
     pub promised: Option<Member>,
     /// The bootstrap config, or `None` if the store belongs to no cluster yet.
-    pub plan: Option<ClusterPlan>,
+    pub bootstrap: Option<BootstrapConfig>,
     /// The known members. If `None`, they are those of the bootstrap config.
     pub roster: Option<Roster>,
     /// The incarnations of the store's data directory.
-    pub starts: Starts,
+    pub incarnations: IncarnationHistory,
     /// The last incarnation that this store has seen of the other one.
     pub seen: Option<Start>,
     /// The address at which a caller reached the other store. Otherwise empty.
@@ -48,15 +48,15 @@ impl HandshakeInfo {
 
     /// The id of its cluster. Empty before it belongs to one.
     pub(super) fn cluster_id(&self) -> String {
-        let id = self.plan.as_ref().map(|plan| plan.cluster_id.clone());
+        let id = self.bootstrap.as_ref().map(|bootstrap| bootstrap.cluster_id.clone());
         id.unwrap_or_default()
     }
 
     /// The current members. Empty before it belongs to a cluster.
     pub(super) fn members(&self) -> &[Member] {
-        match (&self.roster, &self.plan) {
+        match (&self.roster, &self.bootstrap) {
             (Some(roster), _) => &roster.members,
-            (None, Some(plan)) => &plan.members,
+            (None, Some(bootstrap)) => &bootstrap.members,
             (None, None) => &[],
         }
     }
@@ -93,9 +93,9 @@ pub enum Verdict {
     /// Like `Agree`, and this store may promise itself to the other, which is the coordinator.
     Promise(Member),
     /// Like `Wait`, and this store joins the other's cluster.
-    Adopt(ClusterPlan, Option<Roster>),
+    Adopt(BootstrapConfig, Option<Roster>),
     /// The other store is not a member of this cluster. It receives the bootstrap config, which makes it stop.
-    Stranger(Error),
+    NotMember(Error),
     /// The other belongs to another cluster. A caller gets a reply, from which it may learn of a recovery.
     Foreign(Error),
     /// This store must stop: it has taken the place of a member of the cluster with this id.
@@ -126,32 +126,32 @@ pub fn validate(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
             "both ends say they are store {mine}: give every store an id of its own, and check the addresses of --peer"
         )));
     }
-    match (&me.plan, &them.plan) {
-        (Some(plan), Some(other)) if plan.cluster_id != other.cluster_id => {
+    match (&me.bootstrap, &them.bootstrap) {
+        (Some(bootstrap), Some(other)) if bootstrap.cluster_id != other.cluster_id => {
             Verdict::Foreign(refused(format!(
                 "store {theirs} belongs to cluster {}, store {mine} to cluster {}: check the addresses of --peer and --join",
-                other.cluster_id, plan.cluster_id
+                other.cluster_id, bootstrap.cluster_id
             )))
         }
-        (Some(plan), Some(_)) => {
+        (Some(bootstrap), Some(_)) => {
             let newer = if them.revision() > me.revision() { them } else { me };
             let removal = |id| roster::removal(newer.roster.as_ref()?, id);
             if let Some(error) = removal(mine) {
                 return Verdict::Outdated(error);
             }
-            match (removal(theirs), check_listed_member(plan, newer, them)) {
-                (Some(error), _) => Verdict::Stranger(error),
+            match (removal(theirs), check_listed_member(bootstrap, newer, them)) {
+                (Some(error), _) => Verdict::NotMember(error),
                 (None, Ok(())) => check_incarnations(me, them).unwrap_or(Verdict::Member),
                 (None, Err(error)) => Verdict::Refuse(error),
             }
         }
-        (Some(plan), None) => match check_listed_member(plan, me, them) {
+        (Some(bootstrap), None) => match check_listed_member(bootstrap, me, them) {
             Ok(()) => check_incarnations(me, them).unwrap_or(Verdict::Wait),
-            Err(error) => Verdict::Stranger(error),
+            Err(error) => Verdict::NotMember(error),
         },
-        (None, Some(plan)) => match check_listed_member(plan, them, me) {
+        (None, Some(bootstrap)) => match check_listed_member(bootstrap, them, me) {
             Ok(()) => check_incarnations(me, them)
-                .unwrap_or_else(|| Verdict::Adopt(plan.clone(), them.roster.clone())),
+                .unwrap_or_else(|| Verdict::Adopt(bootstrap.clone(), them.roster.clone())),
             Err(error) => Verdict::Fatal(Error {
                 message: format!("{} (reported by store {theirs}, a member)", error.message),
                 ..error
@@ -163,11 +163,11 @@ pub fn validate(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
 
 /// Checks that each disk continues from the incarnation that the other store last saw. Returns `None` if both do.
 fn check_incarnations(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Verdict> {
-    if let Some(seen) = them.seen.filter(|seen| !goes_on(&me.starts, *seen)) {
+    if let Some(seen) = them.seen.filter(|seen| !continues(&me.incarnations, *seen)) {
         return Some(Verdict::Outdated(older_copy(me, seen, them)));
     }
-    let seen = me.seen.filter(|seen| !goes_on(&them.starts, *seen))?;
-    Some(Verdict::Stranger(older_copy(them, seen, me)))
+    let seen = me.seen.filter(|seen| !continues(&them.incarnations, *seen))?;
+    Some(Verdict::NotMember(older_copy(them, seen, me)))
 }
 
 /// The error for `of`, whose directory lacks an incarnation that `by` has seen.
@@ -175,7 +175,7 @@ fn older_copy(of: &HandshakeInfo, seen: Start, by: &HandshakeInfo) -> Error {
     let id = of.member.store_id;
     refused(format!(
         "the data directory of store {id} (UUID {}, start {}) is an older copy: store {} has seen start {} of store {id}, which this directory has no record of, so it lacks the writes and votes of store {id} since the copy was made. Never start it again; bring back the directory that store {id} used last, or replace store {id} (--join with --replace {id}): the others keep serving while they are a majority",
-        of.member.store_uuid, of.starts.count, by.member.store_id, seen.count
+        of.member.store_uuid, of.incarnations.count, by.member.store_id, seen.count
     ))
 }
 
@@ -233,7 +233,7 @@ fn two_coordinators_error(
 
 /// Whether `info` is a member, with the right disk, according to the roster of `by`.
 fn check_listed_member(
-    plan: &ClusterPlan,
+    bootstrap: &BootstrapConfig,
     by: &HandshakeInfo,
     info: &HandshakeInfo,
 ) -> Result<(), Error> {
@@ -244,12 +244,12 @@ fn check_listed_member(
             let members: BTreeSet<u32> = members.iter().map(|member| member.store_id).collect();
             Err(refused(format!(
                 "store {id} is not a member of cluster {}, whose members are {members:?}: to add a store, start it with an unused --store-id and --join; otherwise check its id and the addresses of its --peer list",
-                plan.cluster_id
+                bootstrap.cluster_id
             )))
         }
         Some(member) if member.store_uuid != info.member.store_uuid => Err(refused(format!(
             "store {id} of cluster {} has another data directory (UUID {}, at {}); this one (UUID {}) is new or was wiped. Bring back the directory that was used last, or end this process if the other one runs; a store that lost its disk must not vote under its old id, so start its replacement with a new --store-id, --join and --replace {id}",
-            plan.cluster_id, member.store_uuid, member.address, info.member.store_uuid
+            bootstrap.cluster_id, member.store_uuid, member.address, info.member.store_uuid
         ))),
         Some(_) => Ok(()),
     }
@@ -279,11 +279,11 @@ mod tests {
         Member { store_id: id, store_uuid: uuid.into(), address: format!("host{id}:1") }
     }
 
-    fn plan(cluster: &str, members: &[(u32, &str)]) -> ClusterPlan {
-        ClusterPlan {
+    fn bootstrap_config(cluster: &str, members: &[(u32, &str)]) -> BootstrapConfig {
+        BootstrapConfig {
             cluster_id: cluster.into(),
             members: members.iter().map(|(id, uuid)| member(*id, uuid)).collect(),
-            ..ClusterPlan::default()
+            ..BootstrapConfig::default()
         }
     }
 
@@ -298,15 +298,15 @@ mod tests {
         }
     }
 
-    fn in_cluster(id: u32, uuid: &str, plan: ClusterPlan) -> HandshakeInfo {
-        HandshakeInfo { plan: Some(plan), ..first(id, uuid, None) }
+    fn in_cluster(id: u32, uuid: &str, bootstrap: BootstrapConfig) -> HandshakeInfo {
+        HandshakeInfo { bootstrap: Some(bootstrap), ..first(id, uuid, None) }
     }
 
     #[track_caller]
     fn refuses(verdict: Verdict, parts: &[&str]) {
         let (Verdict::Refuse(error)
         | Verdict::Foreign(error)
-        | Verdict::Stranger(error)
+        | Verdict::NotMember(error)
         | Verdict::Fatal(error)) = verdict
         else {
             panic!("{verdict:?}");
@@ -369,8 +369,8 @@ mod tests {
 
     #[test]
     fn only_members_of_the_same_cluster_are_admitted() {
-        let one = plan("c", &[(1, "u1"), (2, "u2"), (3, "u3")]);
-        let other = plan("d", &[(1, "u1"), (2, "u2"), (3, "u3")]);
+        let one = bootstrap_config("c", &[(1, "u1"), (2, "u2"), (3, "u3")]);
+        let other = bootstrap_config("d", &[(1, "u1"), (2, "u2"), (3, "u3")]);
         let infos = [
             first(2, "u2", None),
             first(2, "u2", Some("u1")),
@@ -400,12 +400,12 @@ mod tests {
 
     #[test]
     fn non_member_is_rejected_and_stops() {
-        let known = in_cluster(2, "u2", plan("c", &[(1, "u1"), (2, "u2")]));
+        let known = in_cluster(2, "u2", bootstrap_config("c", &[(1, "u1"), (2, "u2")]));
         let wiped = first(1, "new", Some("new"));
         let fourth = HandshakeInfo { peers: BTreeSet::from([1, 2, 4]), ..first(4, "u4", None) };
         for (info, part) in [(&wiped, "was wiped"), (&fourth, "not a member of cluster c")] {
             let verdict = validate(&known, info, End::Called);
-            assert!(matches!(verdict, Verdict::Stranger(_)), "{verdict:?}");
+            assert!(matches!(verdict, Verdict::NotMember(_)), "{verdict:?}");
             let verdict = validate(info, &known, End::Caller);
             assert!(matches!(verdict, Verdict::Fatal(_)), "{verdict:?}");
             refuses(verdict, &[part, "reported by store 2"]);
@@ -414,37 +414,37 @@ mod tests {
 
     #[test]
     fn older_copy_is_detected_by_both_stores() {
-        let one_plan = plan("c", &[(1, "u1"), (2, "u2")]);
-        let starts = |count, newest_first: &[u64]| Starts {
+        let same_config = bootstrap_config("c", &[(1, "u1"), (2, "u2")]);
+        let incarnations = |count, newest_first: &[u64]| IncarnationHistory {
             count,
             incarnations: newest_first.to_vec(),
-            ..Starts::default()
+            ..IncarnationHistory::default()
         };
         let seen = |count, incarnation| Some(Start { count, incarnation });
-        let met = |seen| HandshakeInfo { seen, ..in_cluster(1, "u1", one_plan.clone()) };
+        let met = |seen| HandshakeInfo { seen, ..in_cluster(1, "u1", same_config.clone()) };
         let cases = [
             // The incarnation that store 1 saw of store 2, the history of store 2, and whether that is an older copy.
-            (None, starts(1, &[7]), false),
-            (seen(2, 8), starts(2, &[8, 7]), false),
-            (seen(2, 8), starts(3, &[9, 8, 7]), false),
-            (seen(2, 8), starts(1, &[7]), true),
-            (seen(2, 8), starts(2, &[9, 7]), true),
-            (seen(2, 8), starts(3, &[10, 9, 7]), true),
-            (seen(2, 8), Starts::default(), false),
+            (None, incarnations(1, &[7]), false),
+            (seen(2, 8), incarnations(2, &[8, 7]), false),
+            (seen(2, 8), incarnations(3, &[9, 8, 7]), false),
+            (seen(2, 8), incarnations(1, &[7]), true),
+            (seen(2, 8), incarnations(2, &[9, 7]), true),
+            (seen(2, 8), incarnations(3, &[10, 9, 7]), true),
+            (seen(2, 8), IncarnationHistory::default(), false),
         ];
-        for (seen, starts, older) in cases {
+        for (seen, incarnations, older) in cases {
             for joined in [true, false] {
                 let copy = HandshakeInfo {
-                    starts: starts.clone(),
-                    plan: joined.then(|| one_plan.clone()),
-                    ..in_cluster(2, "u2", one_plan.clone())
+                    incarnations: incarnations.clone(),
+                    bootstrap: joined.then(|| same_config.clone()),
+                    ..in_cluster(2, "u2", same_config.clone())
                 };
                 let (here, there) = (
                     validate(&met(seen), &copy, End::Called),
                     validate(&copy, &met(seen), End::Caller),
                 );
-                let what = format!("{seen:?} {starts:?} joined {joined}: {here:?} {there:?}");
-                let stranger = matches!(here, Verdict::Stranger(_));
+                let what = format!("{seen:?} {incarnations:?} joined {joined}: {here:?} {there:?}");
+                let stranger = matches!(here, Verdict::NotMember(_));
                 let outdated = matches!(there, Verdict::Outdated(_));
                 assert_eq!((stranger, outdated), (older, older), "{what}");
                 if older {
@@ -459,9 +459,9 @@ mod tests {
 
     #[test]
     fn strangers_are_refused() {
-        let mine = in_cluster(1, "u1", plan("a", &[(1, "u1"), (2, "u2")]));
+        let mine = in_cluster(1, "u1", bootstrap_config("a", &[(1, "u1"), (2, "u2")]));
         let cases = [
-            (in_cluster(2, "u2", plan("b", &[(2, "u2")])), "belongs to cluster b"),
+            (in_cluster(2, "u2", bootstrap_config("b", &[(2, "u2")])), "belongs to cluster b"),
             (first(9, "u9", None), "not a member"),
             (first(1, "u1", None), "both ends"),
             (HandshakeInfo { wire_major: 2, ..first(2, "u2", None) }, "wire version"),

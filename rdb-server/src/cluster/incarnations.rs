@@ -14,37 +14,37 @@
 //!
 //! This module is pure. `store::incarnations` persists the rows.
 
-use rdb_proto::raft::{Start, Starts};
+use rdb_proto::raft::{IncarnationHistory, Start};
 
 /// Number of incarnations that a data directory retains.
 pub(crate) const REMEMBERED: usize = 64;
 
 /// Adds a new incarnation to a directory's history.
-pub fn started(before: Starts, incarnation: u64) -> Starts {
+pub fn started(before: IncarnationHistory, incarnation: u64) -> IncarnationHistory {
     let earlier = before.incarnations.into_iter().take(REMEMBERED - 1);
-    Starts {
+    IncarnationHistory {
         count: before.count + 1,
         incarnations: std::iter::once(incarnation).chain(earlier).collect(),
-        ..Starts::default()
+        ..IncarnationHistory::default()
     }
 }
 
 /// The current incarnation, or `None` if the store's build does not count starts.
-pub fn latest(starts: &Starts) -> Option<Start> {
-    let incarnation = *starts.incarnations.first()?;
-    (starts.count > 0).then_some(Start { count: starts.count, incarnation })
+pub fn latest(history: &IncarnationHistory) -> Option<Start> {
+    let incarnation = *history.incarnations.first()?;
+    (history.count > 0).then_some(Start { count: history.count, incarnation })
 }
 
 /// Whether a directory with this history may be the one seen in that incarnation, or a later state of it.
-pub fn goes_on(starts: &Starts, seen: Start) -> bool {
-    if starts.count == 0 || seen.count == 0 {
+pub fn continues(history: &IncarnationHistory, seen: Start) -> bool {
+    if history.count == 0 || seen.count == 0 {
         return true; // a build that does not count starts
     }
-    let Some(since) = starts.count.checked_sub(seen.count) else {
+    let Some(since) = history.count.checked_sub(seen.count) else {
         return false;
     };
     let then = usize::try_from(since).ok();
-    match then.and_then(|since| starts.incarnations.get(since)) {
+    match then.and_then(|since| history.incarnations.get(since)) {
         Some(incarnation) => *incarnation == seen.incarnation,
         None => true, // older than the retained history
     }
@@ -55,8 +55,8 @@ mod tests {
     use super::*;
 
     /// A directory that was started with these incarnations, oldest first.
-    fn directory(incarnations: impl IntoIterator<Item = u64>) -> Starts {
-        incarnations.into_iter().fold(Starts::default(), started)
+    fn directory(incarnations: impl IntoIterator<Item = u64>) -> IncarnationHistory {
+        incarnations.into_iter().fold(IncarnationHistory::default(), started)
     }
 
     fn seen(count: u64, incarnation: u64) -> Start {
@@ -77,9 +77,9 @@ mod tests {
             (seen(0, 0), true, "of a build that does not count"),
         ];
         for (seen, fits, what) in cases {
-            assert_eq!(goes_on(&three, seen), fits, "{what}");
+            assert_eq!(continues(&three, seen), fits, "{what}");
         }
-        assert!(goes_on(&Starts::default(), seen(3, 9)), "does not count");
+        assert!(continues(&IncarnationHistory::default(), seen(3, 9)), "does not count");
     }
 
     #[test]
@@ -87,7 +87,7 @@ mod tests {
         let original = directory([1, 2, 3]);
         for again in 0..(REMEMBERED as u64 - 3) {
             let copy = directory([1, 2].into_iter().chain(100..=100 + again));
-            assert!(!goes_on(&copy, latest(&original).unwrap()), "{again}");
+            assert!(!continues(&copy, latest(&original).unwrap()), "{again}");
         }
     }
 
@@ -97,8 +97,8 @@ mod tests {
         assert_eq!(often.incarnations.len(), REMEMBERED);
         assert_eq!(often.count, 200);
         let oldest = 200 - REMEMBERED as u64 + 1;
-        assert!(goes_on(&often, seen(oldest, oldest)));
-        assert!(!goes_on(&often, seen(oldest, 1)));
-        assert!(goes_on(&often, seen(oldest - 1, 1)), "nobody can tell");
+        assert!(continues(&often, seen(oldest, oldest)));
+        assert!(!continues(&often, seen(oldest, 1)));
+        assert!(continues(&often, seen(oldest - 1, 1)), "nobody can tell");
     }
 }

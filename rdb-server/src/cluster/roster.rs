@@ -3,19 +3,19 @@
 //! A [`Roster`] is a copy of the meta region's store table. Stores also pass it on in handshakes and clock probes, because a
 //! store that missed a change could not otherwise accept the new member that would replicate the change to it.
 
-use rdb_proto::raft::{ClusterPlan, Member, Roster};
+use rdb_proto::raft::{BootstrapConfig, Member, Roster};
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::net::SocketAddr;
 
 /// The roster of a cluster whose members have not changed.
-pub fn of_plan(plan: &ClusterPlan) -> Roster {
-    Roster { members: plan.members.clone(), ..Roster::default() }
+pub fn of_bootstrap_config(bootstrap: &BootstrapConfig) -> Roster {
+    Roster { members: bootstrap.members.clone(), ..Roster::default() }
 }
 
 /// Whether stores have joined or left since the bootstrap.
-pub fn has_changed(plan: &ClusterPlan, roster: &Roster) -> bool {
-    !roster.removed.is_empty() || roster.members.len() != plan.members.len()
+pub fn has_changed(bootstrap: &BootstrapConfig, roster: &Roster) -> bool {
+    !roster.removed.is_empty() || roster.members.len() != bootstrap.members.len()
 }
 
 /// The entry of a store among `members`.

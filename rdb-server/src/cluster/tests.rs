@@ -15,7 +15,7 @@ fn peers() -> Configured {
 /// A store of the list 1, 2, 3 with this disk.
 fn store(id: u32, uuid: &str) -> Arc<Cluster> {
     let kept = StoredMembership {
-        starts: incarnations::started(Starts::default(), 1),
+        incarnations: incarnations::started(IncarnationHistory::default(), 1),
         ..StoredMembership::default()
     };
     Cluster::new(member(id, uuid), peers(), kept, Box::new(|_| ())).unwrap()
@@ -35,7 +35,7 @@ pub(super) fn dial(caller: &Cluster, called: &Cluster) -> Result<(), Error> {
 fn write(store: &Cluster) {
     match store.next_step() {
         Ok(Step::Promise(to)) => store.promised(to),
-        Ok(Step::Adopt(plan, roster)) => store.joined(plan, roster),
+        Ok(Step::Adopt(bootstrap, roster)) => store.joined(bootstrap, roster),
         _ => {}
     }
 }
@@ -50,9 +50,9 @@ fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
     let handshake = store.handshake_for(0);
     let kept = StoredMembership {
         promised: handshake.promised.filter(|to| to.store_id != handshake.member.store_id),
-        plan: handshake.plan,
+        bootstrap: handshake.bootstrap,
         roster: handshake.roster,
-        starts: incarnations::started(handshake.starts, incarnation),
+        incarnations: incarnations::started(handshake.incarnations, incarnation),
         seen: store.state.lock().seen.clone(),
     };
     let note = Box::new(|_| ());
@@ -60,31 +60,32 @@ fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
 }
 
 fn restarted(store: &Cluster) -> Arc<Cluster> {
-    let count = store.handshake_for(0).starts.count;
+    let count = store.handshake_for(0).incarnations.count;
     started_again(store, count + 1)
 }
 
 /// Stores 1, 2 and 3 of one cluster.
 fn cluster() -> [Arc<Cluster>; 3] {
-    let plan = ClusterPlan {
+    let bootstrap = BootstrapConfig {
         cluster_id: "c".into(),
         members: (1..=3).map(|id| member(id, &format!("u{id}"))).collect(),
-        ..ClusterPlan::default()
+        ..BootstrapConfig::default()
     };
     [1, 2, 3].map(|id| {
         let store = store(id, &format!("u{id}"));
-        store.joined(plan.clone(), None);
+        store.joined(bootstrap.clone(), None);
         store
     })
 }
 
-fn begins(coordinator: &Cluster, cluster_id: &str) -> Option<ClusterPlan> {
-    let Ok(Step::Plan(members)) = coordinator.next_step() else {
+fn begins(coordinator: &Cluster, cluster_id: &str) -> Option<BootstrapConfig> {
+    let Ok(Step::Bootstrap(members)) = coordinator.next_step() else {
         return None;
     };
-    let plan = ClusterPlan { cluster_id: cluster_id.into(), members, ..ClusterPlan::default() };
-    coordinator.joined(plan.clone(), None);
-    Some(plan)
+    let bootstrap =
+        BootstrapConfig { cluster_id: cluster_id.into(), members, ..BootstrapConfig::default() };
+    coordinator.joined(bootstrap.clone(), None);
+    Some(bootstrap)
 }
 
 #[test]
@@ -114,8 +115,8 @@ fn smallest_id_bootstraps_once_all_have_promised() {
     let _ = dial(&one, &three);
     let _ = dial(&two, &three);
     assert!(matches!(two.next_step(), Ok(Step::Ask { .. })));
-    let plan = begins(&one, "c").unwrap();
-    let disks: Vec<_> = plan.members.iter().map(|it| it.store_uuid.as_str()).collect();
+    let bootstrap = begins(&one, "c").unwrap();
+    let disks: Vec<_> = bootstrap.members.iter().map(|it| it.store_uuid.as_str()).collect();
     assert_eq!(disks, ["u1", "u2", "u3"]);
     // No store is served before it has joined. Store 3 learns of the cluster from store 2.
     assert!(dial(&one, &two).is_err());
@@ -138,19 +139,19 @@ fn only_the_current_listener_counts_as_agreed() {
     }
     dial_and_write(&three, &one);
     let _ = dial(&one, &three);
-    let plan = begins(&one, "c").unwrap();
-    assert_eq!(plan.members[1].store_uuid, "new");
+    let bootstrap = begins(&one, "c").unwrap();
+    assert_eq!(bootstrap.members[1].store_uuid, "new");
 }
 
 /// Two disks of the coordinator, two of store 2 and one of store 3 dial each other in random order, with random
 /// restarts. An address may lead to either disk.
 #[test]
-fn no_two_plans_have_a_disk_in_common() {
+fn no_two_bootstrap_configs_share_a_disk() {
     let disks = [(1, "1a"), (1, "1b"), (2, "2a"), (2, "2b"), (3, "3")];
     let (mut begun, mut divided) = (0, 0);
     for seed in 0..600u64 {
         let mut all = disks.map(|(id, uuid)| store(id, uuid));
-        let mut plans: Vec<ClusterPlan> = Vec::new();
+        let mut configs: Vec<BootstrapConfig> = Vec::new();
         let mut rng_state = seed;
         let mut draw = |below: usize| {
             rng_state =
@@ -164,14 +165,14 @@ fn no_two_plans_have_a_disk_in_common() {
             let ends = draw(4);
             if ends != 0 {
                 write(&all[a]);
-                plans.extend(begins(&all[a], &format!("of {}", disks[a].1)));
+                configs.extend(begins(&all[a], &format!("of {}", disks[a].1)));
             }
             if ends <= 1 {
                 all[a] = restarted(&all[a]);
             }
         }
-        begun += usize::from(!plans.is_empty());
-        divided += usize::from(plans.len() > 1);
+        begun += usize::from(!configs.is_empty());
+        divided += usize::from(configs.len() > 1);
     }
     assert!(begun > 100, "the walk begins clusters: {begun}");
     assert_eq!(divided, 0, "store 3 has one disk");
@@ -179,10 +180,10 @@ fn no_two_plans_have_a_disk_in_common() {
 
 #[test]
 fn a_wiped_store_finds_a_cluster_instead_of_planning_one() {
-    let known = ClusterPlan {
+    let known = BootstrapConfig {
         cluster_id: "c".into(),
         members: vec![member(1, "old"), member(2, "u2"), member(3, "u3")],
-        ..ClusterPlan::default()
+        ..BootstrapConfig::default()
     };
     let (one, two) = (store(1, "u1"), store(2, "u2"));
     two.joined(known, None);
@@ -198,10 +199,10 @@ fn a_wiped_store_finds_a_cluster_instead_of_planning_one() {
 #[test]
 fn joining_overrides_an_earlier_fatal_verdict() {
     let (two, stranger) = (store(2, "u2"), store(3, "u3"));
-    let named = |cluster: &str, uuid: &str| ClusterPlan {
+    let named = |cluster: &str, uuid: &str| BootstrapConfig {
         cluster_id: cluster.into(),
         members: vec![member(1, "u1"), member(2, uuid), member(3, "u3")],
-        ..ClusterPlan::default()
+        ..BootstrapConfig::default()
     };
     stranger.joined(named("other", "another disk"), None);
     assert!(dial(&two, &stranger).is_err());
@@ -272,6 +273,6 @@ fn a_store_that_does_not_count_its_starts_is_accepted() {
     let two = restarted(&two);
     assert!(dial(&two, &three).is_ok());
     let mut hello = two.hello(three.me);
-    (hello.starts, hello.seen) = (None, None);
+    (hello.incarnations, hello.seen) = (None, None);
     assert!(three.accept(&hello).unwrap().served);
 }

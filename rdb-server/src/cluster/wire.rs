@@ -26,10 +26,10 @@ impl Handshake for Cluster {
             from: Some(own_handshake.member),
             to_store: u32::from(to.get()),
             peers: peers_to_wire(&own_handshake.peers),
-            plan: own_handshake.plan,
+            bootstrap: own_handshake.bootstrap,
             roster: own_handshake.roster,
             promised: own_handshake.promised,
-            starts: Some(own_handshake.starts),
+            incarnations: Some(own_handshake.incarnations),
             seen: own_handshake.seen,
             // The transport knows it.
             dialed: String::new(),
@@ -39,7 +39,7 @@ impl Handshake for Cluster {
     fn accept(&self, hello: &Hello) -> Result<Greeting, Error> {
         let is_addressee = hello.to_store == u32::from(self.me.get());
         // A misdirected member gets a reply, from which it may learn of a recovery.
-        if !is_addressee && (hello.plan.is_none() || self.plan().is_none()) {
+        if !is_addressee && (hello.bootstrap.is_none() || self.bootstrap_config().is_none()) {
             return Err(Error::new(
                 Reason::Refused,
                 format!(
@@ -53,9 +53,9 @@ impl Handshake for Cluster {
             member: hello.from.clone().unwrap_or_default(),
             peers: peers_of_wire(&hello.peers),
             promised: hello.promised.clone(),
-            plan: hello.plan.clone(),
+            bootstrap: hello.bootstrap.clone(),
             roster: hello.roster.clone(),
-            starts: hello.starts.clone().unwrap_or_default(),
+            incarnations: hello.incarnations.clone().unwrap_or_default(),
             seen: hello.seen,
             dialed: hello.dialed.clone(),
         };
@@ -69,10 +69,10 @@ impl Handshake for Cluster {
                 cluster_id: own_handshake.cluster_id(),
                 me: Some(own_handshake.member),
                 peers: peers_to_wire(&own_handshake.peers),
-                plan: own_handshake.plan,
+                bootstrap: own_handshake.bootstrap,
                 roster: own_handshake.roster,
                 promised: own_handshake.promised,
-                starts: Some(own_handshake.starts),
+                incarnations: Some(own_handshake.incarnations),
                 seen: own_handshake.seen,
             },
         })
@@ -84,9 +84,9 @@ impl Handshake for Cluster {
             member: reply.me.clone().unwrap_or_default(),
             peers: peers_of_wire(&reply.peers),
             promised: reply.promised.clone(),
-            plan: reply.plan.clone(),
+            bootstrap: reply.bootstrap.clone(),
             roster: reply.roster.clone(),
-            starts: reply.starts.clone().unwrap_or_default(),
+            incarnations: reply.incarnations.clone().unwrap_or_default(),
             seen: reply.seen,
             dialed: String::new(),
         };
@@ -115,7 +115,7 @@ impl Handshake for Cluster {
     fn address_of(&self, store: StoreId) -> Option<String> {
         let state = self.state.lock();
         let id = u32::from(store.get());
-        let is_known = state.own_handshake.plan.is_none()
+        let is_known = state.own_handshake.bootstrap.is_none()
             || roster::find(state.own_handshake.members(), id).is_some();
         state.addresses.of(id).filter(|_| is_known).cloned()
     }

@@ -39,9 +39,9 @@ fn timing(builder: &mut Builder) {
     );
     less(builder, heartbeat, min, "a follower would campaign against a live leader");
     if heartbeat.1 < min.1 && min.1 < heartbeat.1 * 2 && sound(builder, &[heartbeat.0, min.0]) {
-        let (place, other) = blame(builder, min.0, heartbeat.0);
+        let (path, other) = last_set_first(builder, min.0, heartbeat.0);
         let (beat, election) = (show_duration(heartbeat.1), show_duration(min.1));
-        let text = if place == min.0 {
+        let text = if path == min.0 {
             format!(
                 "{election} must be at least twice {other} ({beat}): one late heartbeat must not call an election"
             )
@@ -50,7 +50,7 @@ fn timing(builder: &mut Builder) {
                 "{beat} must be at most half of {other} ({election}): one late heartbeat must not call an election"
             )
         };
-        add(builder, place, text);
+        add(builder, path, text);
     }
     less(builder, min, max, "election timeouts need a random range to avoid split votes");
 
@@ -87,13 +87,13 @@ fn sizes(builder: &mut Builder) {
     let value = ("limits.max_value", limits.max_value);
     for part in [key, value] {
         if part.1 > request.1 && sound(builder, &[part.0, request.0]) {
-            let (place, other) = blame(builder, part.0, request.0);
-            let text = if place == part.0 {
+            let (path, other) = last_set_first(builder, part.0, request.0);
+            let text = if path == part.0 {
                 format!("{} must not be more than {} ({})", part.1, other, request.1)
             } else {
                 format!("{} must not be less than {} ({})", request.1, other, part.1)
             };
-            add(builder, place, text);
+            add(builder, path, text);
         }
     }
     let together = limits.max_key.as_bytes().saturating_add(limits.max_value.as_bytes());
@@ -120,12 +120,12 @@ fn listening(builder: &mut Builder) {
             );
         }
     }
-    let (place, other) = blame(builder, "store.http_addr", "store.addr");
-    if overlap(addr, http) && sound(builder, &[place, other]) {
-        let (mine, theirs) = if place == "store.addr" { (addr, http) } else { (http, addr) };
+    let (path, other) = last_set_first(builder, "store.http_addr", "store.addr");
+    if overlap(addr, http) && sound(builder, &[path, other]) {
+        let (mine, theirs) = if path == "store.addr" { (addr, http) } else { (http, addr) };
         add(
             builder,
-            place,
+            path,
             format!("{mine} is taken by {other} ({theirs}): give each its own port"),
         );
     }
@@ -232,7 +232,7 @@ fn membership(builder: &mut Builder) {
     }
     let nowhere = advertised.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     if nowhere && others {
-        let place = if config.store.advertise_addr.is_some() {
+        let path = if config.store.advertise_addr.is_some() {
             "store.advertise_addr"
         } else {
             "store.addr"
@@ -241,7 +241,7 @@ fn membership(builder: &mut Builder) {
             "other stores cannot reach {advertised}: set store.advertise_addr (--advertise-addr) \
              to a reachable host and port"
         );
-        add(builder, place, text);
+        add(builder, path, text);
     }
 }
 
@@ -250,14 +250,14 @@ fn less(builder: &mut Builder, small: (&str, Duration), large: (&str, Duration),
     if small.1 < large.1 || !sound(builder, &[small.0, large.0]) {
         return;
     }
-    let (place, other) = blame(builder, large.0, small.0);
+    let (path, other) = last_set_first(builder, large.0, small.0);
     let (low, high) = (show_duration(small.1), show_duration(large.1));
-    let text = if place == large.0 {
+    let text = if path == large.0 {
         format!("{high} must be more than {other} ({low}): {why}")
     } else {
         format!("{low} must be less than {other} ({high}): {why}")
     };
-    add(builder, place, text);
+    add(builder, path, text);
 }
 
 /// A warning unless `small` is less than `large`.
@@ -280,7 +280,7 @@ fn sound(builder: &Builder, paths: &[&str]) -> bool {
 }
 
 /// Orders two conflicting keys, starting with the one that was set last. On a tie, keeps the argument order.
-fn blame<'a>(builder: &Builder, first: &'a str, second: &'a str) -> (&'a str, &'a str) {
+fn last_set_first<'a>(builder: &Builder, first: &'a str, second: &'a str) -> (&'a str, &'a str) {
     if builder.origin(second) > builder.origin(first) { (second, first) } else { (first, second) }
 }
 

@@ -33,20 +33,23 @@ pub(crate) fn read(path: &Path, text: &str) -> Layer {
         let duplicate = mistake == Mistake::DuplicateKey;
         // The parser's span is a key only for a duplicate-key error.
         let token = text.get(span).filter(|_| duplicate).unwrap_or_default();
-        let place = outline.place(line, token);
+        let location = outline.location(line, token);
         is_toml &= duplicate;
         // The parser may report one mistake several times, so keep only the first error on a line. Likewise, report a
         // duplicate section but not its keys.
         let inside = |path: &String| {
-            place.path.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.'))
+            location.path.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.'))
         };
         if (line == last_line && !duplicate) || repeated.iter().any(inside) {
             continue;
         }
         last_line = line;
         let problem = if duplicate {
-            repeated.push(place.path.clone());
-            Problem::Duplicate { what: place.noun(), first_line: outline.first_line(&place, line) }
+            repeated.push(location.path.clone());
+            Problem::Duplicate {
+                what: location.noun(),
+                first_line: outline.first_line(&location, line),
+            }
         } else {
             let lookalike = text.lines().nth(line - 1).and_then(lookalike);
             Problem::Syntax(
@@ -54,7 +57,7 @@ pub(crate) fn read(path: &Path, text: &str) -> Layer {
                     .unwrap_or_else(|| syntax(mistake, complaint.message(), outline.value(line))),
             )
         };
-        reader.layer.error(reader.at(line), place.path, problem);
+        reader.layer.error(reader.at(line), location.path, problem);
     }
     if is_toml {
         reader.root(root.get_ref());

@@ -46,7 +46,7 @@ impl<'a> Outline<'a> {
     }
 
     /// Locates an error about `token`, which begins on `line` (starting at 1).
-    pub(crate) fn place(&self, line: usize, token: &str) -> Location {
+    pub(crate) fn location(&self, line: usize, token: &str) -> Location {
         let Some((section, key)) = line.checked_sub(1).and_then(|index| self.lines.get(index))
         else {
             return Location { path: String::new(), is_header: false };
@@ -69,9 +69,9 @@ impl<'a> Outline<'a> {
         set.map(|(_, value)| value)
     }
 
-    /// The first line before `line` that defines the same key or section as `place`.
-    pub(crate) fn first_line(&self, place: &Location, line: usize) -> Option<usize> {
-        self.first.get(&place.path).copied().filter(|first| *first < line)
+    /// The first line before `line` that defines the same key or section as `location`.
+    pub(crate) fn first_line(&self, location: &Location, line: usize) -> Option<usize> {
+        self.first.get(&location.path).copied().filter(|first| *first < line)
     }
 }
 
@@ -119,7 +119,7 @@ peers = { 1 = \"a:1\", 1 = \"b:1\" }
 ";
 
     #[test]
-    fn names_places() {
+    fn names_locations() {
         let outline = Outline::of(TEXT);
         for (line, token, path, noun) in [
             (1, "top", "top", "key"),
@@ -130,16 +130,16 @@ peers = { 1 = \"a:1\", 1 = \"b:1\" }
             (10, "logs", "namespaces.logs", "namespace"),
             (99, "x", "", "key"),
         ] {
-            let place = outline.place(line, token);
-            assert_eq!((place.path.as_str(), place.noun()), (path, noun), "line {line}");
+            let location = outline.location(line, token);
+            assert_eq!((location.path.as_str(), location.noun()), (path, noun), "line {line}");
         }
     }
 
     #[test]
     fn finds_the_first_of_two() {
         let outline = Outline::of(TEXT);
-        assert_eq!(outline.first_line(&outline.place(5, "id"), 5), Some(3));
-        assert_eq!(outline.first_line(&outline.place(10, "logs"), 10), Some(6));
-        assert_eq!(outline.first_line(&outline.place(2, "store"), 2), None);
+        assert_eq!(outline.first_line(&outline.location(5, "id"), 5), Some(3));
+        assert_eq!(outline.first_line(&outline.location(10, "logs"), 10), Some(6));
+        assert_eq!(outline.first_line(&outline.location(2, "store"), 2), None);
     }
 }

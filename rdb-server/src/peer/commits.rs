@@ -24,13 +24,13 @@ impl Commits {
             return;
         }
         if self.samples.len() == MAX_SAMPLES {
-            self.forget_one(now);
+            self.drop_one(now);
         }
         self.samples.push_back((index, now));
     }
 
     /// Drops the sample whose removal leaves the smallest gap relative to its age.
-    fn forget_one(&mut self, now: Instant) {
+    fn drop_one(&mut self, now: Instant) {
         let part = |at: usize| {
             let age = |at: usize| (now - self.samples[at].1).as_secs_f64();
             age(at + 1) / age(at - 1)

@@ -30,7 +30,7 @@ impl Consensus {
         context: &PeerContext,
         descriptor: &raft::RegionDescriptor,
         is_founder: bool,
-        damage: &Arc<Corruption>,
+        corruption: &Arc<Corruption>,
         stop: &CancellationToken,
     ) -> Result<Consensus, Error> {
         let region = RegionId(descriptor.id);
@@ -70,8 +70,8 @@ impl Consensus {
                 ..NetworkSettings::default()
             },
             {
-                let damage = damage.clone();
-                Arc::new(move |error| damage.met(ReadKind::Sent, error))
+                let corruption = corruption.clone();
+                Arc::new(move |error| corruption.met(ReadKind::Sent, error))
             },
         );
         let raft = Replica::start(

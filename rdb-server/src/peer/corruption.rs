@@ -104,18 +104,18 @@ mod tests {
 
     #[test]
     fn records_corruption_and_ignores_other_errors() {
-        let damage = Corruption::none(RegionId(2));
-        assert!(damage.check(ReadKind::Record, Ok(1)).is_ok());
-        let closed = damage.check::<()>(ReadKind::Record, Err(StorageError::Closed));
+        let corruption = Corruption::none(RegionId(2));
+        assert!(corruption.check(ReadKind::Record, Ok(1)).is_ok());
+        let closed = corruption.check::<()>(ReadKind::Record, Err(StorageError::Closed));
         assert_ne!(closed.unwrap_err().reason, Reason::Corruption);
-        assert_eq!((damage.first(), damage.found()), (None, 0));
+        assert_eq!((corruption.first(), corruption.found()), (None, 0));
         for at in ["000007.sst", "000009.sst"] {
             let read = Err(StorageError::corruption(at, "checksum mismatch"));
-            let error = damage.check::<()>(ReadKind::Scan, read).unwrap_err();
+            let error = corruption.check::<()>(ReadKind::Scan, read).unwrap_err();
             assert_eq!(error.reason, Reason::Corruption);
             assert_eq!(error.metadata.get("where").map(String::as_str), Some("region 2"));
         }
-        assert!(damage.first().is_some_and(|text| text.contains("000007")));
-        assert_eq!(damage.found(), 2);
+        assert!(corruption.first().is_some_and(|text| text.contains("000007")));
+        assert_eq!(corruption.found(), 2);
     }
 }

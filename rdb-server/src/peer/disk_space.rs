@@ -62,7 +62,7 @@ impl Peer {
 
     fn no_space_in_region(&self) -> Option<NoSpace> {
         let stalled = self.disk_levels.stalled();
-        if (self.view.growing() && !stalled) || !self.quorum.is_leader() {
+        if (self.view.accepting_data() && !stalled) || !self.quorum.is_leader() {
             return None;
         }
         if stalled {
@@ -107,15 +107,15 @@ impl Peer {
             // A full leader that cannot transfer leadership must not use up its remaining space.
             region_has_space(&voters) && self.disk_levels.own() != Level::Full
         };
-        if self.view.growing() != takes {
-            self.view.set_growing(takes);
+        if self.view.accepting_data() != takes {
+            self.view.set_accepting_data(takes);
             if self.quorum.is_leader() {
-                self.tell(takes);
+                self.log_change(takes);
             }
         }
     }
 
-    fn tell(&self, takes: bool) {
+    fn log_change(&self, takes: bool) {
         let region = self.id().0;
         if takes {
             tracing::info!(region, "a quorum has disk space again: accepting writes");
@@ -170,9 +170,9 @@ impl Peer {
         let held = match request {
             // Heartbeats are always accepted.
             peer_request::Body::Append(append) => {
-                level == Level::Full && append.growing && !append.entries.is_empty()
+                level == Level::Full && append.accepting_data && !append.entries.is_empty()
             }
-            peer_request::Body::PushOrigins(push) => level == Level::Full && push.growing,
+            peer_request::Body::PushOrigins(push) => level == Level::Full && push.accepting_data,
             // Installing a snapshot needs twice the region's size.
             peer_request::Body::SnapshotChunk(_) if level != Level::Normal => {
                 self.inbound.give_up_snapshot();

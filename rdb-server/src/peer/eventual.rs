@@ -130,7 +130,7 @@ pub struct EventualCore {
     /// Metrics.
     pub counters: Arc<dyn Counters>,
     /// The corruption found in the region's data.
-    pub damage: Arc<Corruption>,
+    pub corruption: Arc<Corruption>,
     /// Set when this store must stop.
     pub fatal: tokio::sync::watch::Sender<Option<Ending>>,
     /// The maximum number of queued operations.
@@ -212,8 +212,8 @@ impl Eventual {
         let region = RegionId(core.cell.descriptor().id);
         let mut on_disk = EventualState::load_all(region, core.engine.as_ref())?;
         // The persisted clock bound covers only timestamps that this store issued, not those it merged or applied.
-        let applied = core.cell.with(|summary| summary.last_stamp);
-        let merged = on_disk.values().map(|state| state.last_stamp).max();
+        let applied = core.cell.with(|summary| summary.last_timestamp);
+        let merged = on_disk.values().map(|state| state.last_timestamp).max();
         core.clock.observe(applied.max(merged.unwrap_or_default()));
         // The Raft log owns the other namespaces, and may change them before handing them over.
         core.cell.with(|summary| {
@@ -298,7 +298,7 @@ impl Eventual {
 
     /// The timestamp against which local reads check expiry.
     pub(crate) fn read_timestamp(&self) -> Timestamp {
-        Timestamp::pack(self.0.core.clock.stamping_ms(), 0, self.0.core.me)
+        Timestamp::pack(self.0.core.clock.next_timestamp_ms(), 0, self.0.core.me)
     }
 
     /// Subscribes to a counter that increases whenever a batch becomes readable.
@@ -369,9 +369,9 @@ impl Eventual {
     /// Reading failed.
     pub fn conflicts(&self, read: &raft::ReadConflicts) -> Result<raft::ReadConflictsReply, Error> {
         let after = read.after.as_ref();
-        let after = after.map(|after| (Timestamp(after.stamp), &after.key[..]));
+        let after = after.map(|after| (Timestamp(after.timestamp), &after.key[..]));
         let namespace = NamespaceId(read.namespace_id);
-        let already_checked = vector(&read.judged)
+        let already_checked = vector(&read.already_checked)
             .ok_or_else(|| Error::invalid("judged", "it contains an invalid store id"))?;
         // Reads from one snapshot, because rows move between the lists.
         let view = self.0.core.engine.snapshot();
@@ -385,7 +385,8 @@ impl Eventual {
                 break;
             }
             let row = row?;
-            page.last = Some(raft::ConflictPlace { stamp: row.stamp, key: row.key.clone() });
+            page.last =
+                Some(raft::ConflictPosition { timestamp: row.timestamp, key: row.key.clone() });
             if row.key.starts_with(&read.prefix) && !conflicts::is_within(&row, &already_checked) {
                 bytes += row.encoded_len();
                 page.rows.push(row);

@@ -24,7 +24,7 @@ impl Peer {
 
     /// Whether this replica is installing a snapshot or waiting for one.
     pub(super) fn is_resyncing(&self) -> bool {
-        self.settled().is_err() || self.cell.with(|summary| summary.resync_reason.is_some())
+        self.begin_read().is_err() || self.cell.with(|summary| summary.resync_reason.is_some())
     }
 
     /// Whether this replica is retired and holds quarantined writes that it has not put into the Raft log.

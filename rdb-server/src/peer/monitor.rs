@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 impl Peer {
     fn expiry_due(&self, now_ms: u64) -> bool {
         for first in expiring::firsts(self.engine.as_ref(), self.id()) {
-            match self.damage.check(ReadKind::Expiry, first) {
+            match self.corruption.check(ReadKind::Expiry, first) {
                 Ok((namespace, at_ms)) if at_ms <= now_ms && self.is_strong(namespace) => {
                     return true;
                 }
@@ -50,15 +50,15 @@ impl Peer {
     /// that it has lost leadership since the clock was found wrong.
     async fn step_down_if_clock_skewed(
         &self,
-        standing: SkewState,
+        skew_state: SkewState,
         was_logged: &mut bool,
         done: &mut bool,
     ) {
-        let wrong = match standing {
+        let wrong = match skew_state {
             SkewState::Fine => None,
             SkewState::Unconfirmed(until) if Instant::now() < until => None,
             SkewState::Unconfirmed(_) => Some("not confirmed by a majority".to_owned()),
-            SkewState::Off(skew) => Some(skew.to_string()),
+            SkewState::Skewed(skew) => Some(skew.to_string()),
         };
         let Some(wrong) = wrong else {
             (*was_logged, *done) = (false, false);
@@ -84,7 +84,7 @@ impl Peer {
     /// snapshots. The replica still votes, keeps the log and stands for election. It may be the only one with all
     /// acknowledged writes, and then leads until another one has them.
     async fn step_down_if_corrupt(&self) {
-        if self.damage.first().is_none() || self.quorum.voters().len() < 2 {
+        if self.corruption.first().is_none() || self.quorum.voters().len() < 2 {
             return;
         }
         match self.transfer_leader(None).await {
@@ -143,7 +143,7 @@ pub(super) async fn monitor_replica(
             peer.drop_abandoned_snapshots();
             peer.step_down_if_corrupt().await;
             peer.step_down_if_full(&mut warned_of_space).await;
-            peer.step_down_if_clock_skewed(clock.standing(), &mut was_logged, &mut done).await;
+            peer.step_down_if_clock_skewed(clock.skew_state(), &mut was_logged, &mut done).await;
         }
         let now = peer.quorum.leader();
         let term = peer.position().term;
@@ -227,20 +227,20 @@ pub(super) async fn propose_ticks(
         let due = || {
             // Ticks also sweep the leftovers of an eventual period.
             let unswept = peer.cell.with(|summary| summary.unswept);
-            unswept || peer.expiry_due(clock.stamping_ms())
+            unswept || peer.expiry_due(clock.next_timestamp_ms())
         };
         if peer.quorum.is_leader() && due() {
             // A failure is retried on the next iteration.
-            let Ok(stamp) = clock.reserve(1).await else {
+            let Ok(timestamp) = clock.reserve(1).await else {
                 continue;
             };
             let tick = raft::Command {
-                kind: Some(raft::command::Kind::Tick(raft::Tick { stamp: stamp.0 })),
+                kind: Some(raft::command::Kind::Tick(raft::Tick { timestamp: timestamp.0 })),
             };
             // Ticks run one at a time. Each removes a limited number of records, so the next follows at once if overdue
             // ones remain.
             let applied = peer.command(tick, Instant::now() + TICK_TIMEOUT).await.is_ok();
-            let long_due_ms = clock.stamping_ms().saturating_sub(LONG_DUE_MS);
+            let long_due_ms = clock.next_timestamp_ms().saturating_sub(LONG_DUE_MS);
             more = applied && peer.expiry_due(long_due_ms);
         }
     }

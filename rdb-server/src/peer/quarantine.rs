@@ -42,7 +42,7 @@ pub(super) struct QuarantineReporter {
 #[derive(Default)]
 struct Page {
     rows: Vec<raft::ConflictRow>,
-    told: WriteBatch,
+    deletions: WriteBatch,
 }
 
 impl QuarantineReporter {
@@ -69,11 +69,11 @@ impl QuarantineReporter {
                 let dropped = || {
                     peer.cell().with(|summary| {
                         let state = summary.namespaces.get(&namespace);
-                        state.map_or(0, |state| state.set_aside.dropped)
+                        state.map_or(0, |state| state.quarantined.dropped)
                     })
                 };
                 let before = dropped();
-                match self.tell(&peer, namespace, last_seal).await {
+                match self.report_writes(&peer, namespace, last_seal).await {
                     Ok(0) => {}
                     Ok(writes) => tracing::warn!(
                         region = peer.id().0,
@@ -96,33 +96,34 @@ impl QuarantineReporter {
     }
 
     /// Reports all writes quarantined by seals up to `last_seal`, and returns their number.
-    async fn tell(
+    async fn report_writes(
         &self,
         peer: &Arc<Peer>,
         namespace: NamespaceId,
         last_seal: Epoch,
     ) -> Result<u64, Error> {
-        let mut told = 0;
+        let mut reported = 0;
         loop {
             let page = self.page(peer, namespace, last_seal)?;
-            if page.told.is_empty() {
-                return Ok(told);
+            if page.deletions.is_empty() {
+                return Ok(reported);
             }
             if !page.rows.is_empty() {
-                told += page.rows.len() as u64;
-                let set_aside = raft::SetAside {
+                reported += page.rows.len() as u64;
+                let quarantine = raft::QuarantineWrites {
                     namespace_id: namespace.0,
                     rows: page.rows,
                     bound_bytes: self.policies.of(namespace).conflict_log_bytes,
                 };
-                let command = raft::Command { kind: Some(command::Kind::SetAside(set_aside)) };
+                let command =
+                    raft::Command { kind: Some(command::Kind::QuarantineWrites(quarantine)) };
                 let outcome = peer.command(command, Instant::now() + TIMEOUT).await?;
                 if let command_outcome::Outcome::Error(error) = outcome {
                     return Err(Error::from_wire(error));
                 }
                 peer.barrier(Instant::now() + TIMEOUT).await?;
             }
-            self.committer.commit(page.told, Durability::Synced).await?;
+            self.committer.commit(page.deletions, Durability::Synced).await?;
         }
     }
 
@@ -142,8 +143,8 @@ impl QuarantineReporter {
             let (at, stored) = item?;
             let row = match (stored.is_empty(), layout::parse_unreported(&at)) {
                 // An earlier build stored only a marker here, and kept the row in the replica's conflict log.
-                (true, Some((stamp, key))) => {
-                    conflicts::read(engine, region, namespace, stamp, &key)?
+                (true, Some((timestamp, key))) => {
+                    conflicts::read(engine, region, namespace, timestamp, &key)?
                 }
                 _ => Some(conflicts::decode(region, stored)?),
             };
@@ -152,7 +153,7 @@ impl QuarantineReporter {
             }
             bytes += row.as_ref().map_or(0, Message::encoded_len);
             page.rows.extend(row);
-            page.told.delete(Family::Conflicts, at);
+            page.deletions.delete(Family::Conflicts, at);
         }
         Ok(page)
     }

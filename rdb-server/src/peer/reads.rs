@@ -66,7 +66,7 @@ struct Known {
     /// The start of the last round that succeeded.
     fresh_as_of: Option<Instant>,
     /// The oldest read index that was still unapplied when last checked.
-    owed: Option<PendingIndex>,
+    pending: Option<PendingIndex>,
 }
 
 #[derive(Clone, Copy)]
@@ -80,23 +80,23 @@ impl Known {
     fn needs(&mut self, index: u64, applied: u64, now: Instant) {
         self.look(applied);
         if index > applied {
-            let owed = self.owed.get_or_insert(PendingIndex { index, since: now });
-            owed.index = owed.index.min(index);
+            let pending = self.pending.get_or_insert(PendingIndex { index, since: now });
+            pending.index = pending.index.min(index);
         } else {
             // A new leader's read index is its own first entry, which is uncommitted and may be lost with its
             // leadership, along with earlier entries. An index that a later round does not need was never committed.
-            self.owed = None;
+            self.pending = None;
         }
     }
 
     /// Returns the read index that has been unapplied for at least `least`, if any.
     fn pending_for(&mut self, least: Duration, applied: u64, now: Instant) -> Option<PendingIndex> {
         self.look(applied);
-        self.owed.filter(|owed| now.saturating_duration_since(owed.since) >= least)
+        self.pending.filter(|pending| now.saturating_duration_since(pending.since) >= least)
     }
 
     fn look(&mut self, applied: u64) {
-        self.owed = self.owed.filter(|owed| owed.index > applied);
+        self.pending = self.pending.filter(|pending| pending.index > applied);
     }
 }
 
@@ -144,10 +144,10 @@ impl Reads {
             )
         };
         // A follower that forwards a read needs only the index, and waits to apply it itself.
-        if let Some(owed) = self.pending_for(TIMEOUT).filter(|_| !forwarded) {
+        if let Some(pending) = self.pending_for(TIMEOUT).filter(|_| !forwarded) {
             // Starts a round to check whether the replica still lags.
             self.staleness();
-            return Err(self.stale(owed));
+            return Err(self.stale(pending));
         }
         let (reply, answer) = oneshot::channel();
         let wait = async {
@@ -163,8 +163,8 @@ impl Reads {
                 Ok(done) => return done,
                 Err(_) if Instant::now() >= deadline => return Err(too_late()),
                 Err(_) => {
-                    if let Some(owed) = self.pending_for(wait_limit) {
-                        return Err(self.stale(owed));
+                    if let Some(pending) = self.pending_for(wait_limit) {
+                        return Err(self.stale(pending));
                     }
                 }
             }
@@ -176,18 +176,18 @@ impl Reads {
         self.known.lock().pending_for(least, applied, Instant::now())
     }
 
-    fn stale(&self, owed: PendingIndex) -> Error {
+    fn stale(&self, pending: PendingIndex) -> Error {
         let applied = self.cell.applied_index();
         Error::new(
             Reason::StaleReplica,
             format!(
                 "store {} is catching up: it has applied region {} up to entry {applied}, and the read needs entry {}; ask another store",
-                self.me, self.region, owed.index
+                self.me, self.region, pending.index
             ),
         )
         .with("region", self.region)
         .with("applied", applied)
-        .with("needed", owed.index)
+        .with("needed", pending.index)
         .outcome(Outcome::NotApplied)
     }
 
@@ -201,18 +201,18 @@ impl Reads {
     /// Describes the lag if this replica is behind: it has not caught up since it started, or has not applied what was
     /// committed [`BEHIND`] ago.
     pub fn behind(&self) -> Option<String> {
-        let owed = self.pending_for(BEHIND);
-        if owed.is_some() {
+        let pending = self.pending_for(BEHIND);
+        if pending.is_some() {
             // No reads may arrive while the store is not ready, so it starts its own round to detect recovery.
             self.staleness();
         }
         let caught_up = self.known.lock().fresh_as_of.is_some();
         let applied = self.cell.applied_index();
-        match owed {
-            Some(owed) => Some(format!(
+        match pending {
+            Some(pending) => Some(format!(
                 "this store is catching up: it has applied up to entry {applied}, and entry {} was committed {} ms ago or longer",
-                owed.index,
-                owed.since.elapsed().as_millis()
+                pending.index,
+                pending.since.elapsed().as_millis()
             )),
             None if !caught_up => Some(format!(
                 "this store has not caught up with its leader since it started; it has applied up to entry {applied}"
@@ -381,19 +381,19 @@ mod tests {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut known = Known::default();
-        let owed = |known: &mut Known, applied, now| {
-            known.pending_for(TIMEOUT, applied, now).map(|owed| owed.index)
+        let pending = |known: &mut Known, applied, now| {
+            known.pending_for(TIMEOUT, applied, now).map(|pending| pending.index)
         };
         known.needs(10, 10, at(0));
-        assert_eq!(owed(&mut known, 10, at(5000)), None, "all is applied");
+        assert_eq!(pending(&mut known, 10, at(5000)), None, "all is applied");
         known.needs(20, 10, at(5000));
         known.needs(90, 15, at(5900));
-        assert_eq!(owed(&mut known, 15, at(5999)), None, "not long enough");
-        assert_eq!(owed(&mut known, 15, at(6000)), Some(20));
+        assert_eq!(pending(&mut known, 15, at(5999)), None, "not long enough");
+        assert_eq!(pending(&mut known, 15, at(6000)), Some(20));
         // A replica that lags slightly but keeps up has no index pending for long.
-        assert_eq!(owed(&mut known, 20, at(6500)), None);
+        assert_eq!(pending(&mut known, 20, at(6500)), None);
         known.needs(95, 21, at(6500));
-        assert_eq!(owed(&mut known, 94, at(7500)), Some(95));
+        assert_eq!(pending(&mut known, 94, at(7500)), Some(95));
     }
 
     /// Regression: a store was elected with a long unreplicated log tail, and a read needed its first entry as leader.
@@ -411,8 +411,8 @@ mod tests {
         assert!(known.pending_for(TIMEOUT, 183, at(9000)).is_none());
         known.needs(190, 183, at(9000));
         known.needs(184, 183, at(9500));
-        let owed = known.pending_for(TIMEOUT, 183, at(10_000)).unwrap();
-        assert_eq!(owed.index, 184);
+        let pending = known.pending_for(TIMEOUT, 183, at(10_000)).unwrap();
+        assert_eq!(pending.index, 184);
         assert!(known.pending_for(TIMEOUT, 184, at(10_000)).is_none());
     }
 }

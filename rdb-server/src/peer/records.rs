@@ -21,17 +21,17 @@ impl Peer {
     /// # Errors
     /// A snapshot is replacing this namespace too, or the record is unreadable or corrupt.
     pub fn own(&self, namespace: NamespaceId, global: &[u8]) -> Result<Option<Record>, Error> {
-        let before = self.own_settled(namespace)?;
+        let before = self.begin_eventual_read(namespace)?;
         let stored = self.read(global)?;
         self.still(before)?;
         Ok(stored)
     }
 
-    /// Like [`Peer::settled`], for an eventual namespace.
+    /// Like [`Peer::begin_read`], for an eventual namespace.
     ///
     /// # Errors
     /// A snapshot is replacing its rows.
-    pub(crate) fn own_settled(&self, namespace: NamespaceId) -> Result<u64, Error> {
+    pub(crate) fn begin_eventual_read(&self, namespace: NamespaceId) -> Result<u64, Error> {
         let (installs, replaced) =
             self.cell.with(|summary| (summary.installs, summary.replacing.contains(&namespace)));
         if replaced {
@@ -44,7 +44,11 @@ impl Peer {
     ///
     /// # Errors
     /// As [`Peer::own`].
-    pub fn standing(&self, namespace: NamespaceId, global: &[u8]) -> Result<Option<Record>, Error> {
+    pub fn current_record(
+        &self,
+        namespace: NamespaceId,
+        global: &[u8],
+    ) -> Result<Option<Record>, Error> {
         let strong = self.cell.with(|summary| {
             let state = summary.namespaces.get(&namespace);
             state.filter(|state| state.mode == Mode::Strong).cloned()
@@ -58,12 +62,12 @@ impl Peer {
         }
     }
 
-    /// Calls [`removals::removed_in`] for a key for which [`Peer::standing`] finds nothing.
+    /// Calls [`removals::removed_in`] for a key for which [`Peer::current_record`] finds nothing.
     ///
     /// # Errors
     /// A snapshot is replacing the region, or the row is unreadable or corrupt.
     pub fn removed_in(&self, global: &GlobalKey) -> Result<Option<(Epoch, Timestamp)>, Error> {
-        let installs = self.settled()?;
+        let installs = self.begin_read()?;
         let state = self.cell.with(|summary| {
             let state = summary.namespaces.get(&global.namespace());
             state.cloned()
@@ -86,8 +90,8 @@ impl Peer {
     ) -> Result<Option<Timestamp>, Error> {
         let (view, region) = (self.engine.as_ref(), self.id());
         let in_log = self.cell.with(|summary| summary.ids);
-        if let Some(stamp) = in_log.applied_at(view, region, namespace, id)? {
-            return Ok(Some(stamp));
+        if let Some(timestamp) = in_log.applied_at(view, region, namespace, id)? {
+            return Ok(Some(timestamp));
         }
         let own = load_ids(region, view)?;
         Ok(own.applied_at(view, eventual_layout::beside(region), namespace, id)?)
@@ -105,7 +109,7 @@ impl Peer {
             id: &id,
             now: Timestamp::ZERO,
         };
-        let installs = self.settled()?;
+        let installs = self.begin_read()?;
         let ids = self.cell.with(|summary| summary.ids);
         let known = ids.look_up(self.engine.as_ref(), &FreshIds::default(), asked, u64::MAX)??;
         self.still(installs)?;
@@ -117,11 +121,11 @@ impl Peer {
 
     fn read(&self, global: &[u8]) -> Result<Option<Record>, Error> {
         let stored = self.engine.get(Family::Data, global);
-        let stored = self.damage.check(ReadKind::Record, stored)?;
+        let stored = self.corruption.check(ReadKind::Record, stored)?;
         stored
             .map(Record::decode)
             .transpose()
-            .map_err(|error| self.damage.record(ReadKind::Record, &error))
+            .map_err(|error| self.corruption.record(ReadKind::Record, &error))
     }
 
     /// Reads a record of a strong namespace.
@@ -129,7 +133,7 @@ impl Peer {
     /// # Errors
     /// A snapshot is replacing the region, or the record is unreadable or corrupt.
     pub fn stored(&self, global: &[u8]) -> Result<Option<Record>, Error> {
-        let installs = self.settled()?;
+        let installs = self.begin_read()?;
         let stored = self.read(global)?;
         self.still(installs)?;
         Ok(stored)
@@ -139,7 +143,7 @@ impl Peer {
     ///
     /// # Errors
     /// A snapshot is replacing the rows.
-    pub fn settled(&self) -> Result<u64, Error> {
+    pub fn begin_read(&self) -> Result<u64, Error> {
         let installs = self.cell.with(|summary| summary.installs);
         if installs.is_multiple_of(2) { Ok(installs) } else { Err(self.being_replaced()) }
     }

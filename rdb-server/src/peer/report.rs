@@ -54,8 +54,8 @@ impl Peer {
                         report.attempt = state.attempt;
                     }
                     report.restoring = state.is_restoring();
-                    report.conflicts += state.set_aside.rows;
-                    report.conflicts_dropped += state.set_aside.dropped;
+                    report.conflicts += state.quarantined.rows;
+                    report.conflicts_dropped += state.quarantined.dropped;
                 }
                 let pause = summary.pauses.get(&id).copied().unwrap_or_default();
                 report.write_pause_us = pause.last.as_micros() as u64;
@@ -96,7 +96,7 @@ impl Peer {
                 (false, false) => String::new(),
             },
             namespaces,
-            damage: self.damage.first().unwrap_or_default().to_owned(),
+            damage: self.corruption.first().unwrap_or_default().to_owned(),
             waiting_writes: self.waiting() as u64,
         }
     }

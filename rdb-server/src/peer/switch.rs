@@ -58,7 +58,7 @@ pub struct Held {
     /// Whether it holds writes beyond its vector.
     pub partial: bool,
     /// An upper bound on the replica's timestamps.
-    pub last_stamp: Timestamp,
+    pub last_timestamp: Timestamp,
     /// The sequence number up to which each origin log is truncated. Those writes cannot be sent individually.
     pub truncated: VersionVector,
     /// The average size of an entry in those logs.
@@ -292,9 +292,9 @@ impl SwitchMachine {
         };
         let ask = match &fence {
             None => ask,
-            Some((fence, cut_ms, holders)) => AskSealing {
+            Some((fence, cutoff_ms, holders)) => AskSealing {
                 fence: vector_to_wire(fence),
-                expiry_cut_ms: *cut_ms,
+                expiry_cutoff_ms: *cutoff_ms,
                 holders: holders.clone(),
                 ..ask
             },
@@ -306,7 +306,7 @@ impl SwitchMachine {
         self.phase = Phase::Asking {
             asked,
             answers: BTreeMap::new(),
-            fence: fence.map(|(fence, cut_ms, _)| (fence, cut_ms)),
+            fence: fence.map(|(fence, cutoff_ms, _)| (fence, cutoff_ms)),
         };
         effects
     }
@@ -397,7 +397,7 @@ impl SwitchMachine {
         if !self.waiting_for.is_empty() {
             return Vec::new();
         }
-        let Some((fence, cut_ms)) = fence else {
+        let Some((fence, cutoff_ms)) = fence else {
             return self.ask_promises(facts, &held);
         };
         let mut digests = held.values().map(|held| held.digest);
@@ -410,12 +410,12 @@ impl SwitchMachine {
             );
             return self.propose(facts, abort(&why));
         }
-        let last_stamp = held.values().map(|held| held.last_stamp).max();
+        let last_timestamp = held.values().map(|held| held.last_timestamp).max();
         let seal = Seal {
             fence: vector_to_wire(&fence),
             digest: digest.to_bytes().to_vec().into(),
-            expiry_cut_ms: cut_ms,
-            last_stamp: last_stamp.unwrap_or_default().0,
+            expiry_cutoff_ms: cutoff_ms,
+            last_timestamp: last_timestamp.unwrap_or_default().0,
             participants: stores_to_wire(&held.keys().copied().collect()),
             reopen: facts.order.target == Mode::Eventual,
         };
@@ -423,10 +423,10 @@ impl SwitchMachine {
     }
 
     fn ask_promises(&mut self, facts: Facts<'_>, held: &BTreeMap<StoreId, Held>) -> Vec<Effect> {
-        let (mut fence, mut cut_ms) = (VersionVector::new(), 0);
+        let (mut fence, mut cutoff_ms) = (VersionVector::new(), 0);
         for held in held.values() {
             fence.join(&held.vector);
-            cut_ms = cut_ms.max(held.expired_through_ms);
+            cutoff_ms = cutoff_ms.max(held.expired_through_ms);
         }
         // Of the replicas with all of an origin's writes, picks the one whose log goes back furthest.
         let has = |origin, last| {
@@ -441,7 +441,7 @@ impl SwitchMachine {
             })
             .collect();
         let asked = held.keys().copied().collect();
-        self.ask(facts, asked, Some((fence, cut_ms, holders)))
+        self.ask(facts, asked, Some((fence, cutoff_ms, holders)))
     }
 }
 

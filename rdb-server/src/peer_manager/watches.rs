@@ -15,19 +15,19 @@ pub(crate) const WATCHES: usize = 1024;
 pub struct Watches(Arc<Shared>);
 
 struct Shared {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     stop: CancellationToken,
     events: AtomicU64,
-    cut: AtomicU64,
+    overruns: AtomicU64,
 }
 
 impl Default for Watches {
     fn default() -> Watches {
         Watches(Arc::new(Shared {
-            places: Arc::new(Semaphore::new(WATCHES)),
+            permits: Arc::new(Semaphore::new(WATCHES)),
             stop: CancellationToken::new(),
             events: AtomicU64::new(0),
-            cut: AtomicU64::new(0),
+            overruns: AtomicU64::new(0),
         }))
     }
 }
@@ -40,7 +40,7 @@ impl Watches {
 
     /// The number of open watches.
     pub fn open(&self) -> u64 {
-        (WATCHES - self.0.places.available_permits()) as u64
+        (WATCHES - self.0.permits.available_permits()) as u64
     }
 
     /// The number of events delivered.
@@ -49,8 +49,8 @@ impl Watches {
     }
 
     /// The number of watches cancelled because they were read too slowly.
-    pub fn cut(&self) -> u64 {
-        self.0.cut.load(Ordering::Relaxed)
+    pub fn overruns(&self) -> u64 {
+        self.0.overruns.load(Ordering::Relaxed)
     }
 
     pub(crate) fn count_events(&self, events: u64) {
@@ -58,7 +58,7 @@ impl Watches {
     }
 
     pub(crate) fn count_overrun(&self) {
-        self.0.cut.fetch_add(1, Ordering::Relaxed);
+        self.0.overruns.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Resolves when the store shuts down, with the error that ends a watch.
@@ -71,7 +71,7 @@ impl Watches {
         if self.0.stop.is_cancelled() {
             return Err(leaving());
         }
-        self.0.places.clone().try_acquire_owned().map_err(|_| {
+        self.0.permits.clone().try_acquire_owned().map_err(|_| {
             Error::new(
                 Reason::Overloaded,
                 format!("{WATCHES} watches are open at this store; ask another one, or end some"),

@@ -1,7 +1,9 @@
 //! Reads one key, after waiting until the replica satisfies the read's consistency level and session.
 
 use super::Region;
-use super::route::{EPOCH_WAIT, Route, look, not_strong, placed, reach, resolve_route, time_of};
+use super::route::{
+    EPOCH_WAIT, Route, await_route, look, not_strong, reach, resolve_route, time_of,
+};
 use crate::peer::Peer;
 use bytes::Bytes;
 use rdb_proto::kv::{self, Consistency, Receipt};
@@ -50,15 +52,15 @@ impl Region {
         waits: &mut Waits,
     ) -> Result<Found, Error> {
         let namespace = NamespaceId(row.id);
-        let (place, settled) = self.settled(row, &read.options, waits).await?;
+        let (route, readable) = self.wait_until_readable(row, &read.options, waits).await?;
         let global = GlobalKey::new(namespace, &read.key);
-        let peer = &place.peer;
-        let now = time_of(&place, namespace);
-        let seen = || look(&place, namespace, settled.token.as_ref());
+        let peer = &route.peer;
+        let now = time_of(&route, namespace);
+        let seen = || look(&route, namespace, readable.token.as_ref());
         let mut before = seen();
         let mut again = MAX_REREADS;
         let (stored, mut look) = loop {
-            let stored = match place.mode {
+            let stored = match route.mode {
                 Mode::Strong => peer.stored(global.as_bytes())?,
                 Mode::Eventual => peer.own(namespace, global.as_bytes())?,
             };
@@ -77,53 +79,54 @@ impl Region {
         let mut record = stored;
         let hidden = record.take_if(|record| record.tombstone || record.is_expired(now));
         let receipt = Receipt {
-            hidden_version: hidden.map_or(0, |hidden| hidden.stamp.0),
-            ..place.receipt(&look.token, settled.staleness_ms)
+            hidden_version: hidden.map_or(0, |hidden| hidden.timestamp.0),
+            ..route.receipt(&look.token, readable.staleness_ms)
         };
         Ok(Found { record, receipt })
     }
 
     /// Waits until the region can serve the read locally. Starts over if the mode changes meanwhile.
-    pub(super) async fn settled(
+    pub(super) async fn wait_until_readable(
         &self,
         row: &NamespaceRow,
         options: &kv::ReadOptions,
         waits: &mut Waits,
     ) -> Result<(Route, ReadBarrier), Error> {
         reach(&self.peer, NamespaceId(row.id), options.seen_epoch, waits.reach).await;
-        let placed = placed(self.peer.clone(), row, options.seen_epoch, waits.deadline).await;
-        let mut place = placed.map_err(Error::without_outcome)?;
+        let resolved =
+            await_route(self.peer.clone(), row, options.seen_epoch, waits.deadline).await;
+        let mut route = resolved.map_err(Error::without_outcome)?;
         for _ in 0..MAX_SWITCHES_PER_READ {
-            let settled = self.settle(&place, row, options, waits).await;
-            let now = resolve_route(place.peer.clone(), row, options.seen_epoch)
+            let readable = self.settle(&route, row, options, waits).await;
+            let now = resolve_route(route.peer.clone(), row, options.seen_epoch)
                 .map_err(Error::without_outcome)?;
-            if (now.mode, now.epoch) == (place.mode, place.epoch) {
-                return Ok((now, settled?));
+            if (now.mode, now.epoch) == (route.mode, route.epoch) {
+                return Ok((now, readable?));
             }
             // The namespace switched mode during the wait. An earlier barrier still holds in the new mode: this store
             // has applied everything that was committed when the read began.
-            place = now;
+            route = now;
         }
         Err(Error::new(
             Reason::ModeSwitching,
             "the namespace was switched repeatedly while this read waited; retry it",
         )
         .with("namespace", &row.name)
-        .with("region", place.peer.id())
-        .with("epoch", place.epoch)
-        .with("state", place.state()))
+        .with("region", route.peer.id())
+        .with("epoch", route.epoch)
+        .with("state", route.state()))
     }
 
     /// Waits until the region can serve the read locally in its current mode.
     async fn settle(
         &self,
-        place: &Route,
+        route: &Route,
         row: &NamespaceRow,
         options: &kv::ReadOptions,
         waits: &mut Waits,
     ) -> Result<ReadBarrier, Error> {
-        let (peer, namespace) = (&place.peer, NamespaceId(row.id));
-        let linearizable = !is_stale(options) && (place.mode == Mode::Strong || place.sealing);
+        let (peer, namespace) = (&route.peer, NamespaceId(row.id));
+        let linearizable = !is_stale(options) && (route.mode == Mode::Strong || route.sealing);
         if linearizable {
             let region = peer.id().0;
             if let std::collections::btree_map::Entry::Vacant(entry) = waits.barriers.entry(region)
@@ -134,9 +137,9 @@ impl Region {
                 return Err(error.clone());
             }
         }
-        if options.consistency == Consistency::Linearizable as i32 && place.mode == Mode::Eventual {
+        if options.consistency == Consistency::Linearizable as i32 && route.mode == Mode::Eventual {
             return Err(not_strong(
-                place,
+                route,
                 row,
                 "a linearizable read",
                 "read with the default consistency, or use a strong namespace",
@@ -149,7 +152,7 @@ impl Region {
             self.caught_up(row, token, until).await?;
         }
         // Computed before the data is read: the bound may be too large, but never too small.
-        let staleness_ms = match place.mode {
+        let staleness_ms = match route.mode {
             Mode::Strong if linearizable => 0,
             Mode::Strong => bound_ms(peer.staleness()),
             Mode::Eventual => bound_ms(peer.eventual().staleness(namespace)),
@@ -164,9 +167,9 @@ impl Region {
         session: &[u8],
         deadline: Instant,
     ) -> Result<(), Error> {
-        let place = resolve_route(self.peer.clone(), row, 0)?;
-        let token = session::decode_for(place.peer.cluster(), place.peer.id(), session)?;
-        let (Mode::Eventual, Some(token)) = (place.mode, token) else {
+        let route = resolve_route(self.peer.clone(), row, 0)?;
+        let token = session::decode_for(route.peer.cluster(), route.peer.id(), session)?;
+        let (Mode::Eventual, Some(token)) = (route.mode, token) else {
             return Ok(());
         };
         let until = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
@@ -197,7 +200,7 @@ impl Region {
                 true => peer.eventual().vector(namespace),
                 false => VersionVector::new(),
             };
-            let refusal = |missing| {
+            let rejection = |missing| {
                 peer.cell().with(|summary| {
                     let here = here(peer, summary, namespace, &vector);
                     session::not_seen(peer.store_id(), here, missing)
@@ -222,7 +225,7 @@ impl Region {
                 }
             };
             if !timeout_at(deadline, changed).await.unwrap_or(false) {
-                return Err(refusal(&missing));
+                return Err(rejection(&missing));
             }
         }
     }

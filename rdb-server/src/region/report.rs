@@ -25,7 +25,7 @@ impl Region {
 
     /// The reason why the replica is not ready, if it is not.
     pub(crate) fn problem(&self) -> Option<Problem> {
-        let (corruption, quorum) = (self.peer.damage().first(), self.peer.quorum());
+        let (corruption, quorum) = (self.peer.corruption().first(), self.peer.quorum());
         let text = if let Some(corruption) = corruption {
             format!("its data on this disk is corrupt: {corruption}")
         } else if !quorum.available() {
@@ -124,26 +124,26 @@ impl Region {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Result<Option<Record>, Error> {
-        self.peer.standing(namespace, GlobalKey::new(namespace, key).as_bytes())
+        self.peer.current_record(namespace, GlobalKey::new(namespace, key).as_bytes())
     }
 
-    /// Whether a key was, or may have been, modified since the write in `row` was quarantined. `standing` is the result of
+    /// Whether a key was, or may have been, modified since the write in `row` was quarantined. `existing` is the result of
     /// [`Region::current_record`].
     pub(crate) fn is_touched_since(
         &self,
         namespace: NamespaceId,
         row: &ConflictRow,
-        standing: Option<&Record>,
+        existing: Option<&Record>,
     ) -> Result<bool, Error> {
         let own = self.peer.eventual().state(namespace);
-        let removed = match standing {
+        let removed = match existing {
             Some(_) => None,
             None => self.peer.removed_in(&GlobalKey::new(namespace, &row.key))?,
         };
         Ok(self.peer.cell().with(|summary| {
             summary.namespaces.get(&namespace).is_none_or(|state| {
-                let left_out = (Epoch(row.epoch), Timestamp(row.stamp));
-                state.is_touched_since(left_out, standing, removed, &own.floor)
+                let left_out = (Epoch(row.epoch), Timestamp(row.timestamp));
+                state.is_touched_since(left_out, existing, removed, &own.gc_watermark)
             })
         }))
     }

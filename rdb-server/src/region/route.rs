@@ -103,22 +103,22 @@ pub(super) fn resolve_route(
 
 /// Like [`resolve_route`], but asks the leader if the caller has seen an epoch that the region has not reached. `confirmed`
 /// in the error means that no such epoch exists, as after the cluster was restored from a backup.
-pub(super) async fn placed(
+pub(super) async fn await_route(
     peer: Arc<Peer>,
     row: &NamespaceRow,
     seen_epoch: u64,
     deadline: Instant,
 ) -> Result<Route, Error> {
-    let placed = resolve_route(peer.clone(), row, seen_epoch);
+    let resolved = resolve_route(peer.clone(), row, seen_epoch);
     let is_behind = |error: &Error| error.metadata.contains_key("epoch");
-    if !placed.as_ref().is_err_and(is_behind) {
-        return placed;
+    if !resolved.as_ref().is_err_and(is_behind) {
+        return resolved;
     }
     match peer.barrier(deadline.min(Instant::now() + CONFIRM_TIMEOUT)).await {
         Ok(_) => {
             resolve_route(peer, row, seen_epoch).map_err(|error| error.with("confirmed", true))
         }
-        Err(_) => placed,
+        Err(_) => resolved,
     }
 }
 
@@ -157,25 +157,25 @@ pub(super) fn not_installed(peer: &Peer, row: &NamespaceRow) -> Error {
 }
 
 /// Checks that an operation is allowed in the namespace's mode and epoch.
-pub(super) fn fits(place: &Route, row: &NamespaceRow, op: &WriteOp) -> Result<(), Error> {
-    if op.epoch != 0 && op.epoch != place.epoch {
+pub(super) fn fits(route: &Route, row: &NamespaceRow, op: &WriteOp) -> Result<(), Error> {
+    if op.epoch != 0 && op.epoch != route.epoch {
         return Err(Error::new(
             Reason::ModeChanged,
             format!(
                 "namespace {:?} is in epoch {} here, and this write is for epoch {} only",
-                row.name, place.epoch, op.epoch
+                row.name, route.epoch, op.epoch
             ),
         )
         .with("namespace", &row.name)
-        .with("region", place.peer.id())
-        .with("epoch", place.epoch)
-        .with("state", place.state())
+        .with("region", route.peer.id())
+        .with("epoch", route.epoch)
+        .with("state", route.state())
         .outcome(Outcome::NotApplied));
     }
     match strong_only(op) {
-        Some(what) if place.mode == Mode::Eventual => {
+        Some(what) if route.mode == Mode::Eventual => {
             let hint = "use a strong namespace, or switch this one";
-            Err(not_strong(place, row, what, hint).outcome(Outcome::NotApplied))
+            Err(not_strong(route, row, what, hint).outcome(Outcome::NotApplied))
         }
         _ => Ok(()),
     }
@@ -191,11 +191,11 @@ pub(crate) fn strong_only(op: &WriteOp) -> Option<&'static str> {
 }
 
 /// The error for an operation that needs a strong namespace. It is retryable while the namespace is being sealed.
-pub(super) fn not_strong(place: &Route, row: &NamespaceRow, what: &str, hint: &str) -> Error {
-    let error = match place.sealing {
+pub(super) fn not_strong(route: &Route, row: &NamespaceRow, what: &str, hint: &str) -> Error {
+    let error = match route.sealing {
         true => Error::new(Reason::ModeSwitching, "")
-            .with("region", place.peer.id())
-            .with("epoch", place.epoch)
+            .with("region", route.peer.id())
+            .with("epoch", route.epoch)
             .with("state", "sealing"),
         false => Error::new(Reason::WrongMode, "").with("mode", Mode::Eventual).with("hint", hint),
     };
@@ -232,16 +232,16 @@ pub(super) async fn reach(peer: &Peer, namespace: NamespaceId, epoch: u64, deadl
 
 /// The time against which expiry is checked. Take it before reading the data, so that a record renewed meanwhile is
 /// visible in its old or its new form.
-pub(super) fn time_of(place: &Route, namespace: NamespaceId) -> Timestamp {
-    match place.mode {
-        Mode::Strong => place.peer.cell().with(|summary| summary.last_stamp),
+pub(super) fn time_of(route: &Route, namespace: NamespaceId) -> Timestamp {
+    match route.mode {
+        Mode::Strong => route.peer.cell().with(|summary| summary.last_timestamp),
         Mode::Eventual => {
-            let eventual = place.peer.eventual();
+            let eventual = route.peer.eventual();
             let state = eventual.state(namespace);
             // Records that expired by the leader's clock in the preceding strong period stay expired.
             eventual
                 .read_timestamp()
-                .max(state.last_stamp)
+                .max(state.last_timestamp)
                 .at_unix_ms_or_later(state.expired_through_ms)
         }
     }
@@ -259,20 +259,20 @@ pub(super) struct Visibility {
 }
 
 /// Captures visibility before or after a read or write, merged with the session's earlier token. If the namespace has
-/// switched since `place` was resolved, the token reflects the current state, which covers at least as much.
+/// switched since `route` was resolved, the token reflects the current state, which covers at least as much.
 pub(super) fn look(
-    place: &Route,
+    route: &Route,
     namespace: NamespaceId,
     asked: Option<&SessionToken>,
 ) -> Visibility {
-    let peer = &place.peer;
+    let peer = &route.peer;
     let (revision, said) = peer.cell().with(|summary| {
         let state = summary.namespaces.get(&namespace);
         let said = state.map(|state| (state.mode, state.epoch));
         (summary.revision, said)
     });
-    let (mode, epoch) = said.unwrap_or((place.mode, Epoch::FIRST));
-    let epoch = epoch.max(Epoch(place.epoch));
+    let (mode, epoch) = said.unwrap_or((route.mode, Epoch::FIRST));
+    let epoch = epoch.max(Epoch(route.epoch));
     let token = |epoch| SessionToken::new(peer.id(), namespace, epoch).issued_by(peer.cluster());
     if mode == Mode::Strong {
         return Visibility { token: token(epoch).at_revision(revision), since: None, whole: None };

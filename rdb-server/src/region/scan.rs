@@ -48,23 +48,23 @@ impl Region {
         waits: &mut Waits,
     ) -> Result<Part, Error> {
         let namespace = NamespaceId(row.id);
-        let (place, settled) = self.settled(row, options, waits).await?;
-        let installs = match place.mode {
-            Mode::Strong => place.peer.settled()?,
-            Mode::Eventual => place.peer.own_settled(namespace)?,
+        let (route, readable) = self.wait_until_readable(row, options, waits).await?;
+        let installs = match route.mode {
+            Mode::Strong => route.peer.begin_read()?,
+            Mode::Eventual => route.peer.begin_eventual_read(namespace)?,
         };
-        let look = look(&place, namespace, settled.token.as_ref());
+        let look = look(&route, namespace, readable.token.as_ref());
         Ok(Part {
             range,
             installs,
             revision: 0,
-            now: time_of(&place, namespace),
-            receipt: place.receipt(&look.token, settled.staleness_ms),
+            now: time_of(&route, namespace),
+            receipt: route.receipt(&look.token, readable.staleness_ms),
             token: look.token,
             since: look.since,
             whole: look.whole,
             taken: Instant::now(),
-            peer: place.peer,
+            peer: route.peer,
         })
     }
 }
@@ -91,7 +91,7 @@ pub(crate) struct Part {
     pub(super) peer: Arc<Peer>,
     /// Global keys that are still to be read.
     pub(super) range: KeyRange,
-    /// See [`Peer::settled`] and [`Peer::own_settled`].
+    /// See [`Peer::begin_read`] and [`Peer::begin_eventual_read`].
     installs: u64,
     /// The region's time. Records that have expired by then are hidden.
     pub(super) now: Timestamp,
@@ -113,11 +113,11 @@ impl Part {
     /// Whether the session token may cover this record. It must not if the record came from an unfinished anti-entropy
     /// sync. The token would then cover all earlier writes of that origin, and a watch from it would miss those that
     /// the sync delivers later.
-    fn tells(&self, record: &Record) -> bool {
+    fn may_advance_token(&self, record: &Record) -> bool {
         let Some(whole) = &self.whole else {
             return true;
         };
-        let origin = record.stamp.store();
+        let origin = record.timestamp.store();
         origin.is_none_or(|origin| record.origin_sequence <= whole.get(origin))
     }
 }
@@ -203,16 +203,16 @@ impl ScanCursor {
             *bound_ms = bound_ms.saturating_add(part.taken.elapsed().as_millis() as u64);
         }
         let (mut bytes, mut read) = (0, 0);
-        let damage = part.peer.damage();
+        let corruption = part.peer.corruption();
         for item in self.view.scan(Family::Data, &part.range, self.reverse) {
-            let (key, value) = damage.check(ReadKind::Scan, item)?;
+            let (key, value) = corruption.check(ReadKind::Scan, item)?;
             if read >= READ_BYTES {
                 page.rest = Some(from(&part.range, key, self.reverse));
                 return Ok(page);
             }
             read += key.len() + value.len();
             let record =
-                Record::decode(value).map_err(|error| damage.record(ReadKind::Scan, &error))?;
+                Record::decode(value).map_err(|error| corruption.record(ReadKind::Scan, &error))?;
             let is_there = !record.tombstone && !record.is_expired(part.now);
             let value_bytes = if self.keys_only { 0 } else { record.value.len() };
             let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
@@ -222,9 +222,9 @@ impl ScanCursor {
             }
             // The region's summary lags its data, so the record may be newer than the token. Observing a deletion also
             // counts as a read.
-            token.saw(&record, part.since.filter(|_| part.tells(&record)));
+            token.saw(&record, part.since.filter(|_| part.may_advance_token(&record)));
             if !is_there {
-                page.receipt.hidden_version = page.receipt.hidden_version.max(record.stamp.0);
+                page.receipt.hidden_version = page.receipt.hidden_version.max(record.timestamp.0);
                 continue;
             }
             let Some(global) = GlobalKey::from_bytes(key.clone()) else {
@@ -233,7 +233,7 @@ impl ScanCursor {
             let entry = KeyValue {
                 key: global.user_key(),
                 value: if self.keys_only { Bytes::new() } else { record.value },
-                version: record.stamp.0,
+                version: record.timestamp.0,
                 revision: record.revision,
                 create_revision: record.create_revision,
                 expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),

@@ -71,7 +71,7 @@ impl Snapshot {
         Ok(KeyMark {
             namespace: self.namespace,
             revision: self.part(key).1.revision,
-            version: self.get(key)?.map_or(0, |record| record.stamp.0),
+            version: self.get(key)?.map_or(0, |record| record.timestamp.0),
         })
     }
 
@@ -109,7 +109,7 @@ impl Snapshot {
 impl Part {
     fn live(&self, kind: ReadKind, stored: Bytes) -> Result<Option<Record>, Error> {
         let record =
-            Record::decode(stored).map_err(|error| self.peer.damage().record(kind, &error))?;
+            Record::decode(stored).map_err(|error| self.peer.corruption().record(kind, &error))?;
         Ok(Some(record).filter(|record| !record.tombstone && !record.is_expired(self.now)))
     }
 }
@@ -120,7 +120,7 @@ impl Records for Snapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Error> {
         let (global, part) = self.part(key);
         let stored = self.view.get(Family::Data, global.as_bytes());
-        match part.peer.damage().check(ReadKind::Record, stored)? {
+        match part.peer.corruption().check(ReadKind::Record, stored)? {
             Some(stored) => part.live(ReadKind::Record, stored),
             None => Ok(None),
         }
@@ -129,12 +129,13 @@ impl Records for Snapshot {
     fn scan(&self, range: &KeyRange) -> Entries<'_, Error> {
         let rows = self.view.scan(Family::Data, &global_range(self.namespace, range), false);
         Box::new(rows.filter_map(|row| {
-            let entry =
-                self.parts[0].peer.damage().check(ReadKind::Scan, row).and_then(|(key, value)| {
+            let entry = self.parts[0].peer.corruption().check(ReadKind::Scan, row).and_then(
+                |(key, value)| {
                     let key =
                         GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
                     Ok(self.part(&key).1.live(ReadKind::Scan, value)?.map(|record| (key, record)))
-                });
+                },
+            );
             entry.transpose()
         }))
     }

@@ -64,7 +64,7 @@ impl RegionWatch {
 
     /// Fails if the watch is strong and the replica may be missing writes.
     pub(crate) fn check_current(&self) -> Result<(), Error> {
-        match self.cursor.place.time.eventual {
+        match self.cursor.position.time.eventual {
             true => Ok(()),
             false => check_current(&self.peer),
         }
@@ -72,14 +72,14 @@ impl RegionWatch {
 
     /// The position from which the watch can resume.
     pub(crate) fn token(&self) -> WatchCursor {
-        token_at(&self.peer, self.namespace, &self.cursor.place)
+        token_at(&self.peer, self.namespace, &self.cursor.position)
     }
 
     /// The revision that the watch has reached, or 0 in an eventual namespace.
     pub(crate) fn revision(&self) -> u64 {
-        match self.cursor.place.time.eventual {
+        match self.cursor.position.time.eventual {
             true => 0,
-            false => self.cursor.place.revision,
+            false => self.cursor.position.revision,
         }
     }
 
@@ -188,7 +188,7 @@ impl Region {
         // The namespace was deleted during the wait. The history has already dropped it, so nothing would end this
         // watch.
         if peer.cell().with(|summary| summary.dropped.contains_key(&namespace)) {
-            history.forget(std::iter::once(&namespace));
+            history.drop_namespaces(std::iter::once(&namespace));
             return Err(deleted(&row.name).without_outcome());
         }
         begun.map_err(|gone| compacted(peer, row, Some(gone.oldest)))
@@ -258,7 +258,7 @@ impl From {
         match self {
             From::Now => None,
             From::Revision(_, token) | From::Session(token) => Some(token.clone()),
-            From::Watch(place) => Some(place.seen.clone()),
+            From::Watch(cursor) => Some(cursor.seen.clone()),
         }
     }
 }
@@ -282,8 +282,8 @@ fn begin(
             ));
         }
         Some(Token::Session(token)) if token.region() == region => From::Session(token.clone()),
-        Some(Token::Watch(token)) if token.place(region).is_some() => {
-            token.place(region).cloned().map_or(From::Now, From::Watch)
+        Some(Token::Watch(token)) if token.cursor(region).is_some() => {
+            token.cursor(region).cloned().map_or(From::Now, From::Watch)
         }
         Some(_) => {
             return Err(Error::invalid(
@@ -304,8 +304,8 @@ fn begin(
 
 /// The part of a watch token that covers one region.
 fn token_at(peer: &Peer, namespace: NamespaceId, position: &Position) -> WatchCursor {
-    let place = position.token(peer.id(), namespace);
-    WatchCursor { seen: place.seen.issued_by(peer.cluster()), ..place }
+    let cursor = position.token(peer.id(), namespace);
+    WatchCursor { seen: cursor.seen.issued_by(peer.cluster()), ..cursor }
 }
 
 fn event(change: Change) -> watch_response::Event {

@@ -3,7 +3,7 @@
 //! Invariant: the operations of one call are written under one mode and epoch, and applied in order.
 
 use super::Region;
-use super::route::{Route, fits, look, not_installed, placed, reach};
+use super::route::{Route, await_route, fits, look, not_installed, reach};
 use crate::peer::strong::result_of;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
@@ -26,7 +26,7 @@ pub struct Written {
 
 /// The operations that passed the mode and epoch checks, with their positions in the response.
 struct Accepted {
-    place: Route,
+    route: Route,
     positions: Vec<usize>,
     ops: Vec<WriteOp>,
 }
@@ -50,26 +50,28 @@ impl Region {
             if op.ttl_ms == 0 {
                 op.ttl_ms = default_ttl_ms;
             }
-            let placed = match routes.entry(seen_epoch) {
+            let resolved = match routes.entry(seen_epoch) {
                 Entry::Occupied(route) => Result::clone(route.get()),
                 Entry::Vacant(route) => {
                     reach(&self.peer, id, seen_epoch, deadline).await;
-                    route.insert(placed(self.peer.clone(), row, seen_epoch, deadline).await).clone()
+                    route
+                        .insert(await_route(self.peer.clone(), row, seen_epoch, deadline).await)
+                        .clone()
                 }
             };
-            let place = match placed {
-                Ok(place) => place,
+            let route = match resolved {
+                Ok(route) => route,
                 Err(error) => {
                     answers[at] = Some(Err(error));
                     continue;
                 }
             };
-            match fits(&place, row, &op) {
-                Err(error) => answers[at] = Some(replay(&place, &op, error)),
+            match fits(&route, row, &op) {
+                Err(error) => answers[at] = Some(replay(&route, &op, error)),
                 Ok(()) => {
-                    op.epoch = place.epoch;
+                    op.epoch = route.epoch;
                     let batch = accepted.get_or_insert_with(|| Accepted {
-                        place,
+                        route,
                         positions: Vec::new(),
                         ops: Vec::new(),
                     });
@@ -78,11 +80,11 @@ impl Region {
                 }
             }
         }
-        if let Some(Accepted { place, positions, ops }) = accepted {
-            let results = self.submit(&place, row, ops, deadline).await;
-            let written_in = SessionToken::new(place.peer.id(), id, Epoch(place.epoch));
-            let written_in = written_in.issued_by(place.peer.cluster());
-            let seen = (place.mode == Mode::Eventual).then(|| look(&place, id, None).token);
+        if let Some(Accepted { route, positions, ops }) = accepted {
+            let results = self.submit(&route, row, ops, deadline).await;
+            let written_in = SessionToken::new(route.peer.id(), id, Epoch(route.epoch));
+            let written_in = written_in.issued_by(route.peer.cluster());
+            let seen = (route.mode == Mode::Eventual).then(|| look(&route, id, None).token);
             // Writes of one eventual batch share a receipt.
             let mut last: Option<(u64, Receipt)> = None;
             let mut receipt_of = |revision| match &last {
@@ -92,7 +94,7 @@ impl Region {
                     if let Some(seen) = &seen {
                         token.join(seen);
                     }
-                    let receipt = place.receipt(&token, 0);
+                    let receipt = route.receipt(&token, 0);
                     last = Some((revision, receipt.clone()));
                     receipt
                 }
@@ -104,11 +106,11 @@ impl Region {
                 );
             }
         }
-        let forgotten = || {
+        let no_result = || {
             Error::new(Reason::OutcomeUnknown, "the region did not answer this write")
                 .outcome(Outcome::Unknown)
         };
-        answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(forgotten()))).collect()
+        answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(no_result()))).collect()
     }
 
     /// Writes records of a restore through Raft. They already carry their namespace, epoch and expiry.
@@ -126,17 +128,17 @@ impl Region {
 
     async fn submit(
         &self,
-        place: &Route,
+        route: &Route,
         row: &NamespaceRow,
         ops: Vec<WriteOp>,
         deadline: Instant,
     ) -> Vec<Result<Applied, Error>> {
-        let (count, peer) = (ops.len(), &place.peer);
+        let (count, peer) = (ops.len(), &route.peer);
         if let Err(error) = self.installed(row, deadline).await {
             let error = error.outcome(Outcome::NotApplied);
             return (0..count).map(|_| Err(error.clone())).collect();
         }
-        let written = match place.mode {
+        let written = match route.mode {
             Mode::Strong => peer.write(ops, deadline).await,
             Mode::Eventual => peer.write_eventual(ops, deadline).await,
         };
@@ -185,20 +187,20 @@ impl Region {
 
 /// The current epoch, if the write was rejected because it was sent for another one.
 fn changed_to<T>(result: Result<T, &Error>) -> Option<u64> {
-    let refusal = result.err()?;
-    let epoch = refusal.metadata.get("epoch")?;
-    (refusal.reason == Reason::ModeChanged).then(|| epoch.parse().ok())?
+    let rejection = result.err()?;
+    let epoch = rejection.metadata.get("epoch")?;
+    (rejection.reason == Reason::ModeChanged).then(|| epoch.parse().ok())?
 }
 
 /// Answers the retry of a transaction that was applied before its namespace became eventual. Otherwise returns `error`.
-fn replay(place: &Route, op: &WriteOp, error: Error) -> Result<Written, Error> {
+fn replay(route: &Route, op: &WriteOp, error: Error) -> Result<Written, Error> {
     if op.kind() != Kind::Txn || error.reason != Reason::WrongMode {
         return Err(error);
     }
-    let applied = place.peer.logged_response(op)?.ok_or(error)?;
-    let place = Route { mode: Mode::Strong, epoch: applied.epoch, ..place.clone() };
+    let applied = route.peer.logged_response(op)?.ok_or(error)?;
+    let route = Route { mode: Mode::Strong, epoch: applied.epoch, ..route.clone() };
     let token =
-        SessionToken::new(place.peer.id(), NamespaceId(op.namespace_id), Epoch(applied.epoch));
-    let token = token.issued_by(place.peer.cluster()).at_revision(applied.revision);
-    Ok(Written { receipt: place.receipt(&token, 0), applied })
+        SessionToken::new(route.peer.id(), NamespaceId(op.namespace_id), Epoch(applied.epoch));
+    let token = token.issued_by(route.peer.cluster()).at_revision(applied.revision);
+    Ok(Written { receipt: route.receipt(&token, 0), applied })
 }

@@ -42,12 +42,12 @@ impl<Page: Send + 'static> Pages<Page> {
         permit: OwnedSemaphorePermit,
         reader_timeout: PageTimeout,
     ) -> Self {
-        let (room, pages) = mpsc::channel(BUFFERED_PAGES);
+        let (sender, pages) = mpsc::channel(BUFFERED_PAGES);
         let (ended, end) = oneshot::channel();
         tasks::spawn(async move {
             let _permit = permit;
             // The reader may be gone.
-            let _ = ended.send(send_all(read, &room, reader_timeout).await);
+            let _ = ended.send(send_all(read, &sender, reader_timeout).await);
         });
         Pages { pages, end: Some(end) }
     }
@@ -60,14 +60,14 @@ impl<Page: Send + 'static> Pages<Page> {
         match self.end.take()?.await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(Err(error)),
-            Err(_unsaid) => Some(Err(interrupted_error("the store stopped it"))),
+            Err(_dropped) => Some(Err(interrupted_error("the store stopped it"))),
         }
     }
 }
 
 async fn send_all<Page: Send + 'static>(
     mut read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
-    room: &mpsc::Sender<Page>,
+    sender: &mpsc::Sender<Page>,
     reader_timeout: PageTimeout,
 ) -> Result<(), Error> {
     loop {
@@ -83,7 +83,7 @@ async fn send_all<Page: Send + 'static>(
             Err(error) => return Err(interrupted_error(error)),
         };
         let Some(page) = page else { return Ok(()) };
-        match room.send_timeout(page, reader_timeout.0).await {
+        match sender.send_timeout(page, reader_timeout.0).await {
             Ok(()) => {}
             Err(mpsc::error::SendTimeoutError::Timeout(_)) => return Err(too_slow(reader_timeout)),
             // The reader is gone.
@@ -117,8 +117,8 @@ mod tests {
     use tokio::sync::Semaphore;
 
     fn pages(count: usize, then: Result<(), Error>) -> (Pages, Arc<Semaphore>) {
-        let places = Arc::new(Semaphore::new(1));
-        let permit = places.clone().try_acquire_owned().unwrap();
+        let permits = Arc::new(Semaphore::new(1));
+        let permit = permits.clone().try_acquire_owned().unwrap();
         let mut left = count;
         let read = move || {
             if left == 0 {
@@ -127,7 +127,7 @@ mod tests {
             left -= 1;
             Ok(Some(ScanResponse::default()))
         };
-        (Pages::send(read, permit, PageTimeout::default()), places)
+        (Pages::send(read, permit, PageTimeout::default()), permits)
     }
 
     async fn read_all(pages: &mut Pages) -> (usize, Option<Error>) {
@@ -144,9 +144,9 @@ mod tests {
     /// Regression: a client that stalled for 30 s received two pages and then a normal end of stream.
     #[tokio::test(start_paused = true)]
     async fn stalled_reader_gets_an_error() {
-        let (mut pages, places) = pages(9, Ok(()));
+        let (mut pages, permits) = pages(9, Ok(()));
         tokio::time::sleep(PageTimeout::default().0 * 2).await;
-        assert_eq!(places.available_permits(), 1, "it holds no snapshot");
+        assert_eq!(permits.available_permits(), 1, "it holds no snapshot");
         let (count, error) = read_all(&mut pages).await;
         assert_eq!(count, BUFFERED_PAGES);
         assert_eq!(error.unwrap().reason, Reason::Overloaded);
@@ -155,7 +155,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_reader_gets_all_pages() {
-        let (mut pages, _places) = pages(9, Ok(()));
+        let (mut pages, _permits) = pages(9, Ok(()));
         for _ in 0..9 {
             tokio::time::sleep(PageTimeout::default().0 * 9 / 10).await;
             assert!(pages.next().await.unwrap().is_ok());
@@ -165,8 +165,8 @@ mod tests {
 
     #[tokio::test]
     async fn scan_error_is_the_last_item() {
-        let damaged = Error::new(Reason::Corruption, "damaged");
-        let (mut broken, _places) = pages(5, Err(damaged));
+        let corrupted = Error::new(Reason::Corruption, "damaged");
+        let (mut broken, _permits) = pages(5, Err(corrupted));
         let (count, error) = read_all(&mut broken).await;
         assert_eq!((count, error.map(|error| error.reason)), (5, Some(Reason::Corruption)));
         // A read that panics sends no result.

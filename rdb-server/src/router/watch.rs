@@ -122,8 +122,8 @@ impl ActiveWatch {
         self.due = Instant::now() + PROGRESS;
         self.ended = next.is_err();
         if let Ok(message) = &next {
-            let told = message.events.len() as u64;
-            self.watches.count_events(told);
+            let count = message.events.len() as u64;
+            self.watches.count_events(count);
         }
         Some(next)
     }
@@ -182,12 +182,12 @@ impl ActiveWatch {
     }
 
     fn message(&self, events: Vec<watch_response::Event>) -> WatchResponse {
-        let places = self.regions.iter().map(RegionWatch::token);
+        let cursors = self.regions.iter().map(RegionWatch::token);
         let revision = match &self.regions[..] {
             [one] => one.revision(),
             _ => 0,
         };
-        WatchResponse { events, revision, session: WatchToken(places.collect()).encode() }
+        WatchResponse { events, revision, session: WatchToken(cursors.collect()).encode() }
     }
 }
 

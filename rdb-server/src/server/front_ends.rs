@@ -42,7 +42,7 @@ pub struct FrontEnds {
     grpc: Arc<GrpcTransport>,
     options: GrpcOptions,
     peer_service: Arc<PeerService>,
-    places: Arc<Permits>,
+    permits: Arc<Permits>,
     api: Arc<Api>,
 }
 
@@ -73,10 +73,10 @@ impl FrontEnds {
         };
         core.secure_with(tls)?;
         let peer_service = raft_service::peer_service(&core, &options);
-        let places = Permits::new(core.config().load().limits.max_connections as usize);
-        core.metrics().attach(core.manager(), places.clone());
+        let permits = Permits::new(core.config().load().limits.max_connections as usize);
+        core.metrics().attach(core.manager(), permits.clone());
         let api = Api::new(&core);
-        Ok(Arc::new(FrontEnds { core, grpc, options, peer_service, places, api }))
+        Ok(Arc::new(FrontEnds { core, grpc, options, peer_service, permits, api }))
     }
 
     /// The store's core.
@@ -110,7 +110,8 @@ impl FrontEnds {
         listener: tokio::net::TcpListener,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + use<> {
-        let served = resp::serve(listener, self.api.clone(), self.places.clone(), self.tls(), stop);
+        let served =
+            resp::serve(listener, self.api.clone(), self.permits.clone(), self.tls(), stop);
         self.core.tasks().within(|| rdb_runtime::tasks::inherit(served))
     }
 
@@ -153,7 +154,7 @@ impl FrontEnds {
         };
         let clients =
             ClientLayer::new(max_request as u64, self.tls().is_some(), self.api.buffers().clone());
-        let incoming = Incoming::new(listener, self.places.clone()).with_tls(self.tls()).map_ok({
+        let incoming = Incoming::new(listener, self.permits.clone()).with_tls(self.tls()).map_ok({
             let clients = clients.clone();
             move |connection| clients.meter(connection)
         });

@@ -65,8 +65,8 @@ impl StoppedStore {
         }
         let newest = match last_write {
             Timestamp::ZERO => "none".to_owned(),
-            stamp => humantime::format_rfc3339_millis(
-                UNIX_EPOCH + Duration::from_millis(stamp.unix_ms()),
+            timestamp => humantime::format_rfc3339_millis(
+                UNIX_EPOCH + Duration::from_millis(timestamp.unix_ms()),
             )
             .to_string(),
         };

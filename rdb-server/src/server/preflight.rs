@@ -8,7 +8,7 @@ use super::StartError;
 use crate::config::{Config, EngineKind};
 use crate::store::joining::same_members;
 use prost::Message;
-use rdb_proto::raft::{ClusterPlan, Roster};
+use rdb_proto::raft::{BootstrapConfig, Roster};
 use rdb_runtime::store_keys;
 use rdb_storage::{DataDir, DataDirError, Family};
 use rustix::fs::{Access, access};
@@ -113,17 +113,17 @@ fn check_members(config: &Config, findings: &mut Findings) {
     }
     let read =
         |name| DataDir::read_row(&config.store.data_dir, Family::Region, &store_keys::row(name));
-    let (plan, roster) = match (read("plan"), read("roster")) {
-        (Ok(plan), Ok(roster)) => (plan, roster),
+    let (bootstrap, roster) = match (read("plan"), read("roster")) {
+        (Ok(bootstrap), Ok(roster)) => (bootstrap, roster),
         // A start can repair some of what a read-only open cannot.
         (Err(error), _) | (_, Err(error)) => {
             return findings.warnings.push(format!("the members were not checked: {error}"));
         }
     };
-    let plan = plan.and_then(|row| ClusterPlan::decode(row.as_slice()).ok());
+    let bootstrap = bootstrap.and_then(|row| BootstrapConfig::decode(row.as_slice()).ok());
     let roster = roster.and_then(|row| Roster::decode(row.as_slice()).ok());
-    if let Some(plan) = plan {
+    if let Some(bootstrap) = bootstrap {
         let listed = config.members().into_keys().map(u32::from).collect();
-        findings.errors.extend(same_members(&plan, roster.as_ref(), &listed).err());
+        findings.errors.extend(same_members(&bootstrap, roster.as_ref(), &listed).err());
     }
 }

@@ -51,13 +51,14 @@ pub(crate) async fn advance(
     let meta = manager.peer(RegionId::META);
     let meta = meta.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))?;
     let clock = &manager.context().clock;
-    let stamp = Timestamp::pack(to_unix_ms, 0, clock.store());
-    let tick = raft::Command { kind: Some(command::Kind::Tick(raft::Tick { stamp: stamp.0 })) };
+    let timestamp = Timestamp::pack(to_unix_ms, 0, clock.store());
+    let tick =
+        raft::Command { kind: Some(command::Kind::Tick(raft::Tick { timestamp: timestamp.0 })) };
     if let command_outcome::Outcome::Error(error) = meta.command(tick, deadline).await? {
         return Err(Error::from_wire(error));
     }
     meta.barrier(deadline).await?;
-    clock.observe(stamp);
+    clock.observe(timestamp);
     tracing::warn!(to_unix_ms, "advanced the timestamps of all stores at an operator's request");
     Ok(())
 }
@@ -70,15 +71,15 @@ impl StoreCore {
             loop {
                 let seen = namespaces.applied_index();
                 if let Some(meta) = manager.peer(RegionId::META) {
-                    let stamp = meta.cell().with(|summary| summary.last_stamp);
+                    let timestamp = meta.cell().with(|summary| summary.last_timestamp);
                     let clock = &manager.context().clock;
-                    if let Some(ahead_ms) = clock.excessive_skew_ms(stamp) {
+                    if let Some(ahead_ms) = clock.excessive_skew_ms(timestamp) {
                         tracing::warn!(
                             ahead_ms,
                             "advanced this store's timestamps because the cluster's clocks were advanced"
                         );
                     }
-                    clock.observe(stamp);
+                    clock.observe(timestamp);
                 }
                 namespaces.changed(seen, META_POLL_INTERVAL).await;
             }
@@ -111,9 +112,9 @@ async fn compare(
         futures::future::join_all(others.iter().map(ask)).await;
         // Compare even if no store responded: the wall clock may have been stepped.
         clock.compare();
-        let pause = match clock.standing() {
+        let pause = match clock.skew_state() {
             SkewState::Unconfirmed(_) => UNCONFIRMED_PERIOD,
-            SkewState::Fine | SkewState::Off(_) => PERIOD,
+            SkewState::Fine | SkewState::Skewed(_) => PERIOD,
         };
         tokio::time::sleep(pause).await;
     }
@@ -136,7 +137,7 @@ async fn ask(
     contacts.probed(store, answer.is_ok().then(|| sent.elapsed()));
     match answer {
         Ok(peer_response::Body::ClockReading(reading)) => {
-            disk_levels.heard(store, Level::from_wire(reading.room));
+            disk_levels.heard(store, Level::from_wire(reading.disk_level));
             clock.heard(store, asked_ms, reading.unix_ms);
             clock.compare();
             if let Some(roster) = reading.roster {

@@ -113,7 +113,7 @@ impl Watch {
         let stalled = self.committer.is_stalled();
         let (level, act) = self.monitor.look(space, held, stalled, context.reserve_bytes);
         context.disk_levels.set_own(level, stalled);
-        self.tell(level, stalled, space, held);
+        self.log_change(level, stalled, space, held);
         self.check_stuck_writes(stalled, space);
         match act {
             Action::Keep => {}
@@ -173,7 +173,7 @@ impl Watch {
         }
     }
 
-    fn tell(&mut self, level: Level, stalled: bool, space: Option<Space>, held_bytes: u64) {
+    fn log_change(&mut self, level: Level, stalled: bool, space: Option<Space>, held_bytes: u64) {
         if std::mem::replace(&mut self.last_logged, (level, stalled)) == (level, stalled) {
             return;
         }

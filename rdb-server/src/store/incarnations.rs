@@ -7,7 +7,7 @@
 use super::StartError;
 use crate::cluster::{Learned, Persist, incarnations};
 use prost::Message;
-use rdb_proto::raft::{Start, Starts};
+use rdb_proto::raft::{IncarnationHistory, Start};
 use rdb_runtime::store_keys as layout;
 use rdb_storage::{Committer, Durability, Engine, Family, KeyRange, StorageError, WriteBatch};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub(super) fn count_start(
     engine: &dyn Engine,
     incarnation: u64,
     separate_from: &[String],
-) -> Result<Starts, StartError> {
+) -> Result<IncarnationHistory, StartError> {
     let before = stored(engine)?;
     if !before.refused.is_empty() && !before.claimed_by.iter().any(|id| separate_from.contains(id))
     {
@@ -40,13 +40,13 @@ pub(super) fn seen(engine: &dyn Engine) -> Result<BTreeMap<u32, Start>, StorageE
     let mut seen = BTreeMap::new();
     for row in engine.scan(Family::Region, &KeyRange::prefix(&prefix), false) {
         let (key, value) = row?;
-        let damaged =
+        let corrupt_row =
             |what: String| StorageError::corruption("the incarnations of the other stores", what);
         let store = std::str::from_utf8(&key[prefix.len()..])
             .ok()
             .and_then(|id| id.parse().ok())
-            .ok_or_else(|| damaged(format!("a row with the key {key:?}")))?;
-        let start = Start::decode(value).map_err(|error| damaged(error.to_string()))?;
+            .ok_or_else(|| corrupt_row(format!("a row with the key {key:?}")))?;
+        let start = Start::decode(value).map_err(|error| corrupt_row(error.to_string()))?;
         seen.insert(store, start);
     }
     Ok(seen)
@@ -78,25 +78,25 @@ pub(super) async fn refuse(
     why: &str,
     claimed_by: Option<String>,
 ) -> Result<(), StorageError> {
-    let refused = Starts { refused: why.to_owned(), claimed_by, ..stored(engine)? };
+    let refused = IncarnationHistory { refused: why.to_owned(), claimed_by, ..stored(engine)? };
     committer.commit(row_of(&refused), Durability::Synced).await
 }
 
 /// The key prefix of rows about other stores. The store id follows it.
 const SEEN: &str = "seen/";
 
-pub(super) fn stored(engine: &dyn Engine) -> Result<Starts, StorageError> {
+pub(super) fn stored(engine: &dyn Engine) -> Result<IncarnationHistory, StorageError> {
     match engine.get(Family::Region, &layout::row("starts"))? {
-        None => Ok(Starts::default()),
-        Some(stored) => Starts::decode(stored).map_err(|error| {
+        None => Ok(IncarnationHistory::default()),
+        Some(stored) => IncarnationHistory::decode(stored).map_err(|error| {
             StorageError::corruption("the incarnation counter", error.to_string())
         }),
     }
 }
 
-fn row_of(starts: &Starts) -> WriteBatch {
+fn row_of(history: &IncarnationHistory) -> WriteBatch {
     let mut batch = WriteBatch::new();
-    batch.put(Family::Region, layout::row("starts"), starts.encode_to_vec());
+    batch.put(Family::Region, layout::row("starts"), history.encode_to_vec());
     batch
 }
 

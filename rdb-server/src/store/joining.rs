@@ -12,7 +12,9 @@ use crate::config::Config;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
-use rdb_proto::raft::{self, ClusterPlan, Member, RegionDescriptor, Roster, command, peer_request};
+use rdb_proto::raft::{
+    self, BootstrapConfig, Member, RegionDescriptor, Roster, command, peer_request,
+};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR, convert};
 use rdb_raft::transport::Lane;
 use rdb_runtime::error::Error;
@@ -45,10 +47,12 @@ pub(super) fn stored_roster(engine: &dyn Engine) -> Result<Option<Roster>, Stora
     roster.map_err(|error| StorageError::corruption("the list of members", error.to_string()))
 }
 
-pub(super) fn stored_plan(engine: &dyn Engine) -> Result<Option<ClusterPlan>, StorageError> {
+pub(super) fn stored_bootstrap_config(
+    engine: &dyn Engine,
+) -> Result<Option<BootstrapConfig>, StorageError> {
     match engine.get(Family::Region, &layout::row("plan"))? {
         None => Ok(None),
-        Some(stored) => ClusterPlan::decode(stored)
+        Some(stored) => BootstrapConfig::decode(stored)
             .map(Some)
             .map_err(|error| StorageError::corruption("the bootstrap config", error.to_string())),
     }
@@ -76,38 +80,38 @@ pub(super) fn stored_promise(
 /// Checks that `--peer` lists the members of the bootstrap config, so that another cluster's directory with the same
 /// store id is not served. Once the members have changed, the list only supplies addresses.
 pub(crate) fn same_members(
-    plan: &ClusterPlan,
+    bootstrap: &BootstrapConfig,
     roster: Option<&Roster>,
     listed: &BTreeSet<u32>,
 ) -> Result<(), StartError> {
-    if roster.is_some_and(|roster| roster::has_changed(plan, roster)) {
+    if roster.is_some_and(|roster| roster::has_changed(bootstrap, roster)) {
         return Ok(());
     }
-    let members: BTreeSet<u32> = plan.members.iter().map(|member| member.store_id).collect();
+    let members: BTreeSet<u32> = bootstrap.members.iter().map(|member| member.store_id).collect();
     if *listed == members {
         return Ok(());
     }
     Err(StartError::Disk(format!(
         "the data directory belongs to cluster {} with the members {members:?}, but --peer lists {listed:?}: use the directory of this cluster, or the --peer list of that one. Stores are added with --join, not --peer. A directory that bootstrapped a cluster by mistake (a start without --peer) and holds no data can be removed",
-        plan.cluster_id
+        bootstrap.cluster_id
     )))
 }
 
 /// Rejects `--join` on a directory that formed its own cluster. It would be ignored, and the store would look ready.
 pub(super) fn check_not_alone(
-    plan: &ClusterPlan,
+    bootstrap: &BootstrapConfig,
     roster: Option<&Roster>,
     config: &Config,
     me: &Member,
 ) -> Result<(), StartError> {
-    let is_alone = plan.members.iter().all(|member| member.store_id == me.store_id)
-        && !roster.is_some_and(|roster| roster::has_changed(plan, roster));
+    let is_alone = bootstrap.members.iter().all(|member| member.store_id == me.store_id)
+        && !roster.is_some_and(|roster| roster::has_changed(bootstrap, roster));
     if !is_alone || config.cluster.join.is_empty() || config.cluster.join.contains(&me.address) {
         return Ok(());
     }
     Err(StartError::Disk(format!(
         "--join needs an empty directory, but this one was started without it and is a cluster of its own ({}): use an empty directory to join, or omit --join to keep its data",
-        plan.cluster_id
+        bootstrap.cluster_id
     )))
 }
 
@@ -159,17 +163,17 @@ fn first_regions(config: &Config) -> Vec<RegionDescriptor> {
 impl StoreCore {
     /// Waits until this store belongs to a cluster, by joining one or by bootstrapping one with the consent of all
     /// initial members.
-    pub(super) async fn join(&self) -> Result<ClusterPlan, Error> {
+    pub(super) async fn join(&self) -> Result<BootstrapConfig, Error> {
         let mut last_logged_at = None;
         // The errors of the last round of contact attempts.
         let mut heard = Vec::new();
         let listens_until = Instant::now() + SOLO_BOOTSTRAP_DELAY;
         loop {
             match self.cluster.next_step()? {
-                Step::Run(plan) => {
+                Step::Run(bootstrap) => {
                     // The database is authoritative. The directory's own cluster id may be missing after a crash.
-                    self.record_cluster_id(&plan)?;
-                    return Ok(plan);
+                    self.record_cluster_id(&bootstrap)?;
+                    return Ok(bootstrap);
                 }
                 Step::Promise(coordinator) => {
                     let mut batch = WriteBatch::new();
@@ -178,12 +182,14 @@ impl StoreCore {
                     tracing::info!(planner = coordinator.store_id, disk = %coordinator.store_uuid, address = %coordinator.address, "promised to this coordinator; waiting for it to bootstrap the cluster");
                     self.cluster.promised(coordinator);
                 }
-                Step::Plan(members) if members.len() == 1 && Instant::now() < listens_until => {
+                Step::Bootstrap(members)
+                    if members.len() == 1 && Instant::now() < listens_until =>
+                {
                     // The next iteration sees either a new contact or the timeout.
                     let _ = timeout_at(listens_until, self.cluster.changed()).await;
                 }
-                Step::Plan(members) => {
-                    let plan = ClusterPlan {
+                Step::Bootstrap(members) => {
+                    let bootstrap = BootstrapConfig {
                         cluster_id: uuid::Uuid::new_v4().to_string(),
                         members,
                         recoveries: Vec::new(),
@@ -193,11 +199,11 @@ impl StoreCore {
                             self.config.load().consistency.default_mode,
                         ),
                     };
-                    tracing::info!(cluster = %plan.cluster_id, "bootstrapping a cluster");
-                    self.persist_bootstrap_config(plan, None, true).await?;
+                    tracing::info!(cluster = %bootstrap.cluster_id, "bootstrapping a cluster");
+                    self.persist_bootstrap_config(bootstrap, None, true).await?;
                 }
-                Step::Adopt(plan, roster) => {
-                    self.persist_bootstrap_config(plan, roster, false).await?
+                Step::Adopt(bootstrap, roster) => {
+                    self.persist_bootstrap_config(bootstrap, roster, false).await?
                 }
                 Step::Join(_) => {
                     let Some(why) = self.ask_to_join().await? else {
@@ -265,8 +271,8 @@ impl StoreCore {
         let mut failures = Vec::new();
         for address in &config.cluster.join {
             let why = match (self.send_join)(address, request.clone()).await {
-                Ok(raft::JoinReply { plan: Some(plan), roster, .. }) => {
-                    self.persist_bootstrap_config(plan, roster, false).await?;
+                Ok(raft::JoinReply { bootstrap: Some(bootstrap), roster, .. }) => {
+                    self.persist_bootstrap_config(bootstrap, roster, false).await?;
                     return Ok(None);
                 }
                 Ok(reply) => match Error::from_wire(reply.error.unwrap_or_default()) {
@@ -288,7 +294,7 @@ impl StoreCore {
 
     async fn persist_bootstrap_config(
         &self,
-        plan: ClusterPlan,
+        bootstrap: BootstrapConfig,
         roster: Option<Roster>,
         bootstraps: bool,
     ) -> Result<(), Error> {
@@ -296,32 +302,33 @@ impl StoreCore {
         if let Some(roster) = &roster {
             batch.put(Family::Region, layout::row("roster"), roster.encode_to_vec());
         }
-        batch.put(Family::Region, layout::row("plan"), plan.encode_to_vec());
+        batch.put(Family::Region, layout::row("plan"), bootstrap.encode_to_vec());
         if bootstraps {
             batch.put(Family::Region, layout::row("bootstraps"), Bytes::from_static(b"1"));
         }
         self.committer.commit(batch, Durability::Synced).await?;
-        self.record_cluster_id(&plan)?;
-        self.cluster.joined(plan, roster);
+        self.record_cluster_id(&bootstrap)?;
+        self.cluster.joined(bootstrap, roster);
         Ok(())
     }
 
-    fn record_cluster_id(&self, plan: &ClusterPlan) -> Result<(), Error> {
+    fn record_cluster_id(&self, bootstrap: &BootstrapConfig) -> Result<(), Error> {
         let Some(data_dir) = &self.data_dir else {
             return Ok(());
         };
-        let id = uuid::Uuid::parse_str(&plan.cluster_id).map_err(|error| {
+        let id = uuid::Uuid::parse_str(&bootstrap.cluster_id).map_err(|error| {
             Error::new(
                 Reason::Corruption,
-                format!("the cluster's id {:?} is not a UUID: {error}", plan.cluster_id),
+                format!("the cluster's id {:?} is not a UUID: {error}", bootstrap.cluster_id),
             )
         })?;
         data_dir.set_cluster_id(id).map_err(|error| Error::new(Reason::Refused, error.to_string()))
     }
 
     /// Initializes the cluster metadata if it is empty, and registers this store's address in it.
-    pub(super) async fn register(&self, plan: &ClusterPlan) -> Result<(), Error> {
-        let init = command::Kind::InitCluster(raft::InitCluster { plan: Some(plan.clone()) });
+    pub(super) async fn register(&self, bootstrap: &BootstrapConfig) -> Result<(), Error> {
+        let init =
+            command::Kind::InitCluster(raft::InitCluster { bootstrap: Some(bootstrap.clone()) });
         // Both commands are idempotent.
         for kind in [init, command::Kind::RegisterStore(self.registration())] {
             loop {
@@ -367,8 +374,11 @@ impl StoreCore {
     }
 
     fn meta_descriptor(&self) -> Result<RegionDescriptor, Error> {
-        let plan = self.cluster.plan();
-        plan.and_then(|plan| plan.regions.into_iter().find(|region| region.id == RegionId::META.0))
+        let bootstrap = self.cluster.bootstrap_config();
+        bootstrap
+            .and_then(|bootstrap| {
+                bootstrap.regions.into_iter().find(|region| region.id == RegionId::META.0)
+            })
             .ok_or_else(|| Error::new(Reason::NotReady, "this store belongs to no cluster yet"))
     }
 }

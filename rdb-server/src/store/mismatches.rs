@@ -70,7 +70,7 @@ impl StoreCore {
                 statuses = [(self.me, self.manager.status())].into();
             }
             for (row_name, change) in self.observe(&tables, &statuses, leads) {
-                tell(&row_name, &change);
+                log_change(&row_name, &change);
             }
             tokio::time::sleep(PERIOD).await;
         }
@@ -106,7 +106,7 @@ impl StoreCore {
     }
 }
 
-fn tell(namespace: &str, change: &Change) {
+fn log_change(namespace: &str, change: &Change) {
     let (store, has) = (change.store.get(), &change.has);
     let (declared, applied) = (text_of(has.declared), text_of(has.applied));
     if change.began {

@@ -60,7 +60,7 @@ impl Neighbours {
 }
 
 /// Logs the changes.
-pub(super) fn tell(stores: &BTreeMap<StoreId, StoreRow>, changes: Vec<(StoreId, Change)>) {
+pub(super) fn log_changes(stores: &BTreeMap<StoreId, StoreRow>, changes: Vec<(StoreId, Change)>) {
     for (store, change) in changes {
         let row = stores.get(&store);
         let address = row.and_then(|row| row.member.as_ref()).map_or("", |member| &*member.address);

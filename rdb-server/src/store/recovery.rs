@@ -9,11 +9,11 @@
 
 use super::StartError;
 use super::incarnations;
-use super::joining::{stored_plan, stored_roster};
+use super::joining::{stored_bootstrap_config, stored_roster};
 use crate::cluster::{Cluster, roster};
 use prost::Message;
 use rdb_proto::convert;
-use rdb_proto::raft::{self, ClusterPlan, RegionDescriptor, command, recover_cluster};
+use rdb_proto::raft::{self, BootstrapConfig, RegionDescriptor, command, recover_cluster};
 use rdb_raft::{
     Command, Entry, EntryPayload, Membership, SnapshotSpool, StateMachine, log_id, recovery, wire,
 };
@@ -62,14 +62,14 @@ fn failed(error: impl std::fmt::Display) -> StartError {
 
 impl Survivor {
     /// The bootstrap config and the latest roster.
-    pub(super) fn cluster(&self) -> Result<(ClusterPlan, raft::Roster), StartError> {
-        let plan = stored_plan(self.engine.as_ref())?;
-        let plan = plan.ok_or_else(|| {
+    pub(super) fn cluster(&self) -> Result<(BootstrapConfig, raft::Roster), StartError> {
+        let bootstrap = stored_bootstrap_config(self.engine.as_ref())?;
+        let bootstrap = bootstrap.ok_or_else(|| {
             StartError::Disk("the data directory never belonged to a cluster".to_owned())
         })?;
         let roster = stored_roster(self.engine.as_ref())?;
-        let roster = roster.unwrap_or_else(|| roster::of_plan(&plan));
-        Ok((plan, roster))
+        let roster = roster.unwrap_or_else(|| roster::of_bootstrap_config(&bootstrap));
+        Ok((bootstrap, roster))
     }
 
     /// Opens a region, which completes an interrupted snapshot install.
@@ -89,11 +89,11 @@ impl Survivor {
 
     /// Describes the data without changing it.
     pub async fn holdings(&self) -> Result<Holdings, StartError> {
-        let (plan, roster) = self.cluster()?;
+        let (bootstrap, roster) = self.cluster()?;
         let others = roster.members.iter().map(|member| member.store_id);
         let refused = incarnations::stored(self.engine.as_ref())?.refused;
         let mut holdings = Holdings {
-            cluster_id: plan.cluster_id,
+            cluster_id: bootstrap.cluster_id,
             others: others.filter(|id| *id != u32::from(self.me.get())).collect(),
             rejected: Some(refused).filter(|why| !why.is_empty()),
             unapplied_entries: 0,
@@ -103,7 +103,7 @@ impl Survivor {
         };
         let mut tables = Arc::default();
         // The meta region comes first.
-        for descriptor in &plan.regions {
+        for descriptor in &bootstrap.regions {
             let region = RegionId(descriptor.id);
             let machine = self.open(descriptor).await?;
             let summary = machine.cell().with(Summary::clone);
@@ -119,7 +119,7 @@ impl Survivor {
                 .extend(applied.max(Some((end.last_term, end.next_index.saturating_sub(1)))));
             for (id, state) in &summary.namespaces {
                 let own = EventualState::load(region, *id, self.engine.as_ref())?;
-                holdings.last_write = holdings.last_write.max(own.last_stamp);
+                holdings.last_write = holdings.last_write.max(own.last_timestamp);
                 let name = tables.namespaces.get(id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| format!("recovered-{id}"));
                 let (_, keys) = holdings.namespaces.entry(name).or_insert((state.mode, 0));
@@ -135,14 +135,14 @@ impl Survivor {
         cluster_id: String,
         record_id: impl FnOnce() -> Result<(), StartError>,
     ) -> Result<(), StartError> {
-        let (mut plan, roster) = self.cluster()?;
+        let (mut bootstrap, roster) = self.cluster()?;
         let (engine, survivor) = (self.engine.as_ref(), u32::from(self.me.get()));
         let interrupted =
             "a recovery of this data directory was interrupted: run `rdb-server --recover` again";
         incarnations::refuse(engine, &self.committer, interrupted, None).await?;
 
         let mut namespaces: BTreeMap<NamespaceId, recover_cluster::Held> = BTreeMap::new();
-        for descriptor in &plan.regions {
+        for descriptor in &bootstrap.regions {
             let summary = self.replay(descriptor).await?;
             let states = summary.namespaces.iter().filter(|(id, _)| **id != NamespaceId::META);
             for (id, state) in states {
@@ -166,26 +166,27 @@ impl Survivor {
         }));
         let command = Command::encode(&raft::Command { kind });
 
-        let meta = plan.regions.first().cloned().unwrap_or_default();
+        let meta = bootstrap.regions.first().cloned().unwrap_or_default();
         let tables = || RegionState::load(meta.clone(), engine);
         let row = tables()?.meta.unwrap_or_default().member(self.me).map_err(failed)?.clone();
-        plan.members = row.member.into_iter().collect();
-        plan.recoveries.push(raft::Recovery {
-            from_cluster_id: std::mem::replace(&mut plan.cluster_id, cluster_id),
+        bootstrap.members = row.member.into_iter().collect();
+        bootstrap.recoveries.push(raft::Recovery {
+            from_cluster_id: std::mem::replace(&mut bootstrap.cluster_id, cluster_id),
             survivor,
         });
-        for descriptor in &plan.regions {
-            self.take_over(descriptor, &plan, &command).await?;
+        for descriptor in &bootstrap.regions {
+            self.take_over(descriptor, &bootstrap, &command).await?;
         }
         record_id()?;
 
         let state = tables()?;
         let roster = state.meta.unwrap_or_default().roster(state.revision);
-        let starts = raft::Starts { refused: String::new(), ..incarnations::stored(engine)? };
+        let incarnations =
+            raft::IncarnationHistory { refused: String::new(), ..incarnations::stored(engine)? };
         let mut batch = WriteBatch::new();
-        batch.put(Family::Region, store_keys::row("plan"), plan.encode_to_vec());
+        batch.put(Family::Region, store_keys::row("plan"), bootstrap.encode_to_vec());
         batch.put(Family::Region, store_keys::row("roster"), roster.encode_to_vec());
-        batch.put(Family::Region, store_keys::row("starts"), starts.encode_to_vec());
+        batch.put(Family::Region, store_keys::row("starts"), incarnations.encode_to_vec());
         Ok(self.committer.commit(batch, Durability::Synced).await?)
     }
 
@@ -217,14 +218,14 @@ impl Survivor {
     async fn take_over(
         &self,
         descriptor: &RegionDescriptor,
-        plan: &ClusterPlan,
+        bootstrap: &BootstrapConfig,
         command: &Command,
     ) -> Result<(), StartError> {
         let (region, mut machine) = (RegionId(descriptor.id), self.open(descriptor).await?);
         let applied = machine.applied().as_ref().map(wire::log_id_to_wire).unwrap_or_default();
         let term = recovery::log_end(self.engine.as_ref(), region)?.term.max(applied.term) + 1;
         let voters = vec![[u64::from(self.me.get())].into()];
-        let members = Membership::new(voters, Cluster::nodes(plan)).map_err(failed)?;
+        let members = Membership::new(voters, Cluster::nodes(bootstrap)).map_err(failed)?;
         let mut last = log_id(term, applied.index);
         for payload in [EntryPayload::Membership(members), EntryPayload::Normal(command.clone())] {
             last = log_id(term, last.index + 1);

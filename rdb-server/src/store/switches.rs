@@ -56,7 +56,7 @@ impl StoreCore {
             self.manager.switches().look(tables.namespaces.values(), Instant::now());
             let changes =
                 neighbours.look(self.me, &tables.stores, |store| self.manager.contact_age(store));
-            neighbours::tell(&tables.stores, changes);
+            neighbours::log_changes(&tables.stores, changes);
             self.update_roster();
             self.policies.set(self.namespaces.policies());
             self.desired_state.set(self.namespaces.desired_state());
@@ -142,7 +142,7 @@ impl StoreCore {
             Ok(_) if !why.is_empty() => {
                 tracing::warn!(namespace = %row.name, to = text_of(row.target), attempt = row.attempt, %why, "mode switch aborted; rolling back");
             }
-            Ok(after) => self.settled(row, &after, &views, since.elapsed()),
+            Ok(after) => self.report_end(row, &after, &views, since.elapsed()),
             Err(error) => {
                 tracing::debug!(namespace = %row.name, %error, "could not record the end of a mode switch yet");
             }
@@ -150,7 +150,7 @@ impl StoreCore {
     }
 
     /// Logs the end of a switch and updates the metrics.
-    fn settled(
+    fn report_end(
         &self,
         before: &NamespaceRow,
         after: &NamespaceRow,

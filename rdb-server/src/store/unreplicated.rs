@@ -27,7 +27,7 @@ impl Survivor {
         &self,
         mut visit: impl FnMut(&str, ConflictRow),
     ) -> Result<Precision, StartError> {
-        let (plan, roster) = self.cluster()?;
+        let (bootstrap, roster) = self.cluster()?;
         let removed = roster.removed.iter().find(|it| it.store_id == u32::from(self.me.get()));
         if removed.is_some_and(|removed| removed.drained) {
             return Ok(Precision::Exact);
@@ -35,7 +35,7 @@ impl Survivor {
         let kept = removed.and_then(|removed| removed.kept.as_ref());
         let mut tables = Default::default();
         // The meta region comes first.
-        for descriptor in &plan.regions {
+        for descriptor in &bootstrap.regions {
             let state = RegionState::load(descriptor.clone(), self.engine.as_ref())?;
             if let Some(meta) = state.meta {
                 tables = meta;
@@ -71,7 +71,7 @@ impl Survivor {
         let mut logs = kept.iter().flat_map(|kept| &kept.logs);
         let log =
             logs.find(|log| (log.region_id, log.namespace_id) == (descriptor.id, namespace.0));
-        let replicated = own.settled.get(self.me).max(log.map_or(0, |log| log.sequence));
+        let replicated = own.causally_stable.get(self.me).max(log.map_or(0, |log| log.sequence));
         if own.vector.get(self.me) <= replicated {
             return Ok(());
         }

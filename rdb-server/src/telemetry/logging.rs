@@ -50,13 +50,13 @@ impl LogLevel {
         }
         // Log under the old level if it passes warnings, and otherwise under the new one.
         let logged_before = tracing::enabled!(tracing::Level::WARN);
-        let tell = || tracing::warn!(before, level, "log level changed");
+        let log_change = || tracing::warn!(before, level, "log level changed");
         if logged_before {
-            tell();
+            log_change();
         }
         (self.put)(filter)?;
         if !logged_before {
-            tell();
+            log_change();
         }
         level.clone_into(&mut now);
         Ok(before)
@@ -88,10 +88,10 @@ fn filter(level: &str) -> Result<EnvFilter, String> {
 /// The level is invalid.
 pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
     let (level, handle) = reload::Layer::new(filter(&config.level)?);
-    let outlet = WRITER.get_or_init(|| LogWriter::open(config.format));
+    let writer = WRITER.get_or_init(|| LogWriter::open(config.format));
     let lines = tracing_subscriber::fmt::layer()
         .with_ansi(std::io::stderr().is_terminal())
-        .with_writer(outlet.lines());
+        .with_writer(writer.lines());
     let lines = match config.format {
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
         LogFormat::Text => lines.boxed(),
@@ -99,7 +99,7 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
     // Fails if logging was already initialized, for example by a test.
     let _ = tracing_subscriber::registry().with(level).with(lines).try_init();
     // The default hook would block the panicking thread on the reader of standard error.
-    std::panic::set_hook(Box::new(|panic| outlet.at_once(&panic_message(panic))));
+    std::panic::set_hook(Box::new(|panic| writer.at_once(&panic_message(panic))));
     let put: Put = Box::new(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
     Ok(LogLevel { put, now: Mutex::new(config.level.clone()) })
 }
@@ -121,8 +121,8 @@ fn panic_message(panic: &std::panic::PanicHookInfo<'_>) -> String {
 /// Ends logging. Flushes the queue and then writes `word` regardless of the level, as a plain line or as JSON according
 /// to the format. Takes at most two seconds, even if nobody reads. Later lines are lost.
 pub fn end(word: Option<&str>) {
-    if let Some(outlet) = WRITER.get() {
-        outlet.end(word);
+    if let Some(writer) = WRITER.get() {
+        writer.end(word);
     }
 }
 

@@ -168,7 +168,7 @@ impl Metrics {
     }
 
     /// Builds the registry, with the region and engine collectors. Only the first call has an effect.
-    pub(crate) fn attach(&self, manager: &Arc<PeerManager>, places: Arc<Permits>) {
+    pub(crate) fn attach(&self, manager: &Arc<PeerManager>, permits: Arc<Permits>) {
         let manager = Arc::downgrade(manager);
         let mut registry = Registry::with_prefix("flaredb");
         registry.register("requests", "Requests answered", self.requests.clone());
@@ -232,7 +232,7 @@ impl Metrics {
         );
         registry.register_collector(Box::new(Regions::new(manager.clone())));
         registry.register_collector(Box::new(Limits::new(manager.clone())));
-        registry.register_collector(Box::new(Machine::new(manager.clone(), places)));
+        registry.register_collector(Box::new(Machine::new(manager.clone(), permits)));
         let _ = self.manager.set(manager);
         let _ = self.registry.set(registry);
     }

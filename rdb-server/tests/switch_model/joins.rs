@@ -92,5 +92,5 @@ fn a_new_store_that_may_be_missing() {
     model.desired_modes =
         vec![DesiredMode { target: Mode::Strong, attempt: 1, accept_missing: [store(2)].into() }];
     model.writers = vec![2];
-    holds(model, &[Reach::StrongWithJoinerWrite, Reach::SetAside]);
+    holds(model, &[Reach::StrongWithJoinerWrite, Reach::Quarantine]);
 }

@@ -102,7 +102,7 @@ impl World {
             epoch: Epoch(u64::from(said.epoch)),
             vector: said.vector.to_real(),
             digest: self.digest(compared),
-            last_stamp: Timestamp(u64::from(said.last_stamp)),
+            last_timestamp: Timestamp(u64::from(said.last_timestamp)),
             ..Held::default()
         })
     }
@@ -119,7 +119,7 @@ impl World {
                 epoch: last.seen.epoch,
                 origin: LOG,
                 sequence: end,
-                stamp: last.seen.last_stamp,
+                timestamp: last.seen.last_timestamp,
             };
             self.acknowledged(write);
         }
@@ -174,7 +174,7 @@ impl World {
             epoch: call.question.epoch,
             vector: fence,
             data,
-            last_stamp: self.newest(data),
+            last_timestamp: self.newest(data),
             refuses: false,
         };
         self.hear(model, call, Some(said));

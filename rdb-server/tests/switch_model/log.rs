@@ -51,7 +51,7 @@ pub struct Seen {
     /// The fence of the last seal.
     pub fence: Vector,
     /// The region's time.
-    pub last_stamp: u8,
+    pub last_timestamp: u8,
 }
 
 impl Seen {
@@ -81,13 +81,13 @@ pub struct LogPosition {
 /// The log. Equality compares only the entries, from which everything else follows.
 #[derive(Clone, Debug)]
 pub struct Log {
-    places: Arc<Vec<LogPosition>>,
+    positions: Arc<Vec<LogPosition>>,
     hash: u64,
 }
 
 impl PartialEq for Log {
     fn eq(&self, other: &Log) -> bool {
-        self.hash == other.hash && self.places.len() == other.places.len()
+        self.hash == other.hash && self.positions.len() == other.positions.len()
     }
 }
 
@@ -116,37 +116,37 @@ impl Log {
             seen: see(&state, 0),
             state,
         };
-        Log { places: Arc::new(vec![first]), hash: 0 }
+        Log { positions: Arc::new(vec![first]), hash: 0 }
     }
 
     /// The index of the last entry. Index 0 is the initial state.
     pub fn end(&self) -> u8 {
-        small(self.places.len()) - 1
+        small(self.positions.len()) - 1
     }
 
     pub fn at(&self, index: u8) -> &LogPosition {
-        &self.places[usize::from(index)]
+        &self.positions[usize::from(index)]
     }
 
     pub fn last(&self) -> &LogPosition {
         self.at(self.end())
     }
 
-    pub fn places(&self) -> impl Iterator<Item = (u8, &LogPosition)> {
-        self.places.iter().enumerate().map(|(i, p)| (small(i), p))
+    pub fn positions(&self) -> impl Iterator<Item = (u8, &LogPosition)> {
+        self.positions.iter().enumerate().map(|(i, p)| (small(i), p))
     }
 
     /// Appends a committed entry. Returns `true` if a step of a superseded attempt took effect.
     pub fn append(&mut self, entry: Entry, rules: Rules) -> bool {
         let before = self.last();
         let (mut members, mut retired) = (before.members.clone(), before.retired);
-        let (mut state, mut last_stamp) = (before.state.clone(), before.seen.last_stamp);
+        let (mut state, mut last_timestamp) = (before.state.clone(), before.seen.last_timestamp);
         let (mut change, mut put, mut overtaken) = (None, false, false);
         match &entry {
             Entry::Put { epoch } => {
                 put = before.seen.strong && before.seen.epoch == *epoch
                     || !rules.keep(Rule::EpochOfWrites);
-                last_stamp += u8::from(put);
+                last_timestamp += u8::from(put);
             }
             Entry::Member { replica, role } => {
                 let (members, store) = (Arc::make_mut(&mut members), store(*replica));
@@ -190,22 +190,23 @@ impl Log {
                 if let (Some(Change::Sealed), Some(Step::Seal(seal))) = (taken, &step.step)
                     && rules.keep(Rule::SealLiftsTime)
                 {
-                    last_stamp = last_stamp.max(small(seal.last_stamp));
+                    last_timestamp = last_timestamp.max(small(seal.last_timestamp));
                 }
                 change = taken.map(|taken| (taken, step));
             }
         }
-        let broke = overtaken && change.as_ref().is_some_and(|(c, _)| *c != Change::Told);
+        let broke =
+            overtaken && change.as_ref().is_some_and(|(c, _)| *c != Change::AttemptRecorded);
         let mut hasher = DefaultHasher::new();
         (self.hash, &entry).hash(&mut hasher);
         self.hash = hasher.finish();
-        Arc::make_mut(&mut self.places).push(LogPosition {
+        Arc::make_mut(&mut self.positions).push(LogPosition {
             entry,
             change,
             put,
             members,
             retired,
-            seen: see(&state, last_stamp),
+            seen: see(&state, last_timestamp),
             state,
         });
         broke
@@ -237,7 +238,7 @@ pub fn taking_part(members: &Members, rules: Rules) -> Members {
     members
 }
 
-fn see(state: &NamespaceState, last_stamp: u8) -> Seen {
+fn see(state: &NamespaceState, last_timestamp: u8) -> Seen {
     let fence = state.fences.last().map(|fence| &fence.vector);
     Seen {
         strong: state.mode == Mode::Strong,
@@ -245,6 +246,6 @@ fn see(state: &NamespaceState, last_stamp: u8) -> Seen {
         sealing: state.sealing.as_ref().map(|sealing| Set::of_stores(&sealing.participants)),
         last_seal: small(state.last_seal().0),
         fence: fence.map(Vector::from_real).unwrap_or_default(),
-        last_stamp,
+        last_timestamp,
     }
 }

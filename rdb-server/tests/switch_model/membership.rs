@@ -51,7 +51,7 @@ impl World {
         if self.leader.is_none() || self.requested == 0 || is_busy {
             return None;
         }
-        let steps = self.log.places().filter(|(_, place)| is_step(&place.entry));
+        let steps = self.log.positions().filter(|(_, position)| is_step(&position.entry));
         let polled = match model.rules.keep(Rule::PollAfterRead) {
             true => self.log.end(),
             false => steps.last().map_or(0, |(index, _)| index),

@@ -63,7 +63,7 @@ pub enum Action {
     /// A process crashes, loses its unsynced state and restarts.
     Crash(u8),
     /// A replica silently loses a record.
-    Damage(u8),
+    Corrupt(u8),
 }
 
 /// The switch model, with its bounds and enabled rules.
@@ -171,8 +171,8 @@ impl SwitchModel {
             actions.push(Action::Crash(me));
         }
         // A record lost after a promise is disk corruption, which is detected separately.
-        if left.damages > 0 && seen.open() && !world.losable(me).is_empty() {
-            actions.push(Action::Damage(me));
+        if left.corruptions > 0 && seen.open() && !world.losable(me).is_empty() {
+            actions.push(Action::Corrupt(me));
         }
         let may_lead = world.leader.is_none() || left.elections > 0;
         let votes = world.log.last().members.voters.contains(&store(me));
@@ -407,9 +407,9 @@ impl SwitchModel {
                 }
             }
             Action::Crash(me) => self.crash(world, me),
-            Action::Damage(me) => {
-                world.left.damages -= 1;
-                world.damage(me);
+            Action::Corrupt(me) => {
+                world.left.corruptions -= 1;
+                world.corrupt(me);
             }
         }
     }

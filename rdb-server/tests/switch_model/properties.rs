@@ -46,7 +46,9 @@ pub fn all() -> Vec<Property<SwitchModel>> {
         always("an eventual write is newer than strong ones before", |_, world| {
             let strong = || world.writes.iter().filter(|write| write.is_strong());
             let mut eventual = world.writes.iter().filter(|write| !write.is_strong());
-            eventual.all(|new| strong().all(|old| old.epoch > new.epoch || old.stamp < new.stamp))
+            eventual.all(|new| {
+                strong().all(|old| old.epoch > new.epoch || old.timestamp < new.timestamp)
+            })
         }),
         always("nothing is acknowledged behind a seal", |_, world| {
             !world.broken.has(ACKNOWLEDGED_AFTER_SEAL)
@@ -55,7 +57,7 @@ pub fn all() -> Vec<Property<SwitchModel>> {
             !world.broken.has(PARTICIPANT_LEFT_BEHIND)
         }),
         always("a seal is that of a quorum", |_, world| {
-            world.log.places().all(|(index, _)| has_quorum(world, index))
+            world.log.positions().all(|(index, _)| has_quorum(world, index))
         }),
         always("who leads has applied what was agreed on", |_, world| {
             let leader = world.leader.map(|leader| world.written(leader));
@@ -75,7 +77,7 @@ pub enum Reach {
     StrongWithWritesOfTwo,
     EventualAgain,
     GivenUp,
-    SetAside,
+    Quarantine,
     StrongWrite,
     /// The fence includes a write of the last replica, which joined.
     StrongWithJoinerWrite,
@@ -96,7 +98,7 @@ impl Reach {
             Reach::StrongWithWritesOfTwo => "it becomes strong, with writes of two replicas",
             Reach::EventualAgain => "it is strong, then eventual",
             Reach::GivenUp => "a seal is given up",
-            Reach::SetAside => "a write is set aside",
+            Reach::Quarantine => "a write is set aside",
             Reach::StrongWithJoinerWrite => {
                 "it becomes strong, with a write of the store that joined"
             }
@@ -122,9 +124,9 @@ impl Reach {
                 |_, world| changes(world, Change::Sealed) > 0 && changes(world, Change::Opened) > 0
             }
             Reach::GivenUp => |_, world| changes(world, Change::Aborted) > 0,
-            Reach::SetAside => |_, world| {
+            Reach::Quarantine => |_, world| {
                 let mut nodes = world.nodes.iter();
-                nodes.any(|node| !node.durable.aside.is_empty())
+                nodes.any(|node| !node.durable.quarantined.is_empty())
             },
             Reach::ChangeDuringSeal => |_, world| {
                 let last = world.log.last();
@@ -140,13 +142,13 @@ impl Reach {
 }
 
 fn changes(world: &World, change: Change) -> usize {
-    let made = world.log.places();
-    made.filter(|(_, place)| matches!(&place.change, Some((c, _)) if *c == change)).count()
+    let made = world.log.positions();
+    made.filter(|(_, position)| matches!(&position.change, Some((c, _)) if *c == change)).count()
 }
 
 /// The index of each removal, and the removed replica.
 fn removals(world: &World) -> impl Iterator<Item = (u8, u8)> {
-    world.log.places().filter_map(|(index, place)| match place.entry {
+    world.log.positions().filter_map(|(index, position)| match position.entry {
         Entry::Member { replica, role: Role::Removed } => Some((index, replica)),
         _ => None,
     })
@@ -177,7 +179,7 @@ fn agree_on(world: &World, index: u8, gone: u8) -> bool {
 /// Each write of `gone` is on all remaining replicas, unless a switch left the store out and it quarantined the write.
 fn is_drained(world: &World, index: u8, gone: u8) -> bool {
     let written = world.filter(Set(u16::MAX), |write| write.origin == gone);
-    let expected = written.without(world.node(gone).durable.aside);
+    let expected = written.without(world.node(gone).durable.quarantined);
     inherited(world, index, gone).all(|held| held == expected)
 }
 
@@ -188,8 +190,8 @@ fn clean(world: &World) -> impl Iterator<Item = &Replica> {
 }
 
 fn one_mode(world: &World) -> bool {
-    world.log.places().all(|(_, one)| {
-        let mut others = world.log.places();
+    world.log.positions().all(|(_, one)| {
+        let mut others = world.log.positions();
         others.all(|(_, other)| {
             let (one, other) = (one.seen, other.seen);
             one.epoch != other.epoch || (one.strong, one.sealing) == (other.strong, other.sealing)
@@ -200,12 +202,12 @@ fn one_mode(world: &World) -> bool {
 /// The participants are a quorum when a seal begins. The voters may change before it ends, but every quorum then
 /// still includes a participant.
 fn has_quorum(world: &World, index: u8) -> bool {
-    let place = world.log.at(index);
+    let position = world.log.at(index);
     let participants = |index| &world.log.at(index).state.sealing.as_ref().unwrap().participants;
-    match place.change {
-        Some((Change::Begun, _)) => place.members.is_quorum(participants(index)),
+    match position.change {
+        Some((Change::Begun, _)) => position.members.is_quorum(participants(index)),
         Some((Change::Sealed, _)) => {
-            !place.members.is_quorum(&(&place.members.voters - participants(index - 1)))
+            !position.members.is_quorum(&(&position.members.voters - participants(index - 1)))
         }
         _ => true,
     }
@@ -244,12 +246,14 @@ fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
     if write.is_strong() {
         return clean(world).all(|mine| mine.applied < write.sequence || mine.data.has(at));
     }
-    if !nodes().any(|mine| mine.data.has(at) || mine.aside.has(at)) {
+    if !nodes().any(|mine| mine.data.has(at) || mine.quarantined.has(at)) {
         return false;
     }
-    let mut seals =
-        world.log.places().filter(|(_, place)| matches!(&place.change, Some((Change::Sealed, _))));
-    let Some((index, seal)) = seals.find(|(_, place)| place.seen.epoch > write.epoch) else {
+    let mut seals = world
+        .log
+        .positions()
+        .filter(|(_, position)| matches!(&position.change, Some((Change::Sealed, _))));
+    let Some((index, seal)) = seals.find(|(_, position)| position.seen.epoch > write.epoch) else {
         return true;
     };
     if clean(world).all(|mine| mine.applied < index || mine.data.has(at)) {
@@ -267,7 +271,7 @@ fn is_kept(model: &SwitchModel, world: &World, at: u8) -> bool {
         && participants.items().all(|who| !world.written(who).data.has(at))
         && stores.any(|who| {
             let mine = &world.node(who).durable;
-            mine.aside.has(at) || mine.applied < index && mine.data.has(at)
+            mine.quarantined.has(at) || mine.applied < index && mine.data.has(at)
         })
 }
 
@@ -291,8 +295,8 @@ fn newest(world: &World, mine: &Replica) -> bool {
 impl ModelState for World {
     fn trace_line(&self) -> String {
         let name = |set: Set| {
-            let places = (0..small(self.writes.len())).filter(|at| set.has(*at));
-            let names = places.map(|at| {
+            let positions = (0..small(self.writes.len())).filter(|at| set.has(*at));
+            let names = positions.map(|at| {
                 let write = self.writes[usize::from(at)];
                 match write.is_strong() {
                     true => format!("put@{}", write.sequence),
@@ -303,16 +307,16 @@ impl ModelState for World {
         };
         let replicas = self.nodes.iter().map(|node| {
             let mine = node.written;
-            let aside = match mine.aside.is_empty() {
+            let quarantined = match mine.quarantined.is_empty() {
                 true => String::new(),
-                false => format!(", aside {{{}}}", name(mine.aside)),
+                false => format!(", aside {{{}}}", name(mine.quarantined)),
             };
             let stuck = match (mine.stuck, mine.blank) {
                 (true, _) => ", stuck",
                 (_, true) => ", new",
                 _ => "",
             };
-            format!("@{} {{{}}}{aside}{stuck}", mine.applied, name(mine.data))
+            format!("@{} {{{}}}{quarantined}{stuck}", mine.applied, name(mine.data))
         });
         let replicas: Vec<_> = replicas.collect();
         format!("{} | log: {}", replicas.join(" | "), self.log.last())

@@ -8,8 +8,8 @@
 use super::membership::Request;
 use super::model::SwitchModel;
 use super::properties::Reach::{
-    ChangeDuringSeal, EventualAgain, GivenUp, RemovedWithItsWrite, RemovedWithoutItsWrite,
-    ReplacementWrites, SetAside,
+    ChangeDuringSeal, EventualAgain, GivenUp, Quarantine, RemovedWithItsWrite,
+    RemovedWithoutItsWrite, ReplacementWrites,
 };
 use super::rules::Rule;
 use super::switches::{EVENTUAL, NONE, STRONG, STRONG_WITHOUT, caught, eventual, from, holds};
@@ -90,13 +90,13 @@ fn the_leader_leaves() {
 #[test]
 fn a_dead_store_is_removed_during_a_switch_to_strong() {
     let model = with(&[DEAD], eventual(&[STRONG], 4, PARTITION));
-    holds(prompt(learner(model)), &[RemovedWithItsWrite, RemovedWithoutItsWrite, SetAside]);
+    holds(prompt(learner(model)), &[RemovedWithItsWrite, RemovedWithoutItsWrite, Quarantine]);
 }
 
 #[test]
 fn a_dead_store_is_removed_during_a_switch_to_eventual() {
     let model = with(&[DEAD], from(Mode::Strong, &[EVENTUAL], 6, PARTITION));
-    holds(model, &[RemovedWithItsWrite, RemovedWithoutItsWrite, SetAside]);
+    holds(model, &[RemovedWithItsWrite, RemovedWithoutItsWrite, Quarantine]);
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_dead_store_is_replaced_during_a_switch_to_eventual() {
     let model = from(Mode::Strong, &[EVENTUAL], 7, PARTITION);
     let mut model = with(&[DEAD, REPLACEMENT], model);
     model.writers = vec![2, 3];
-    holds(prompt(model), &[RemovedWithoutItsWrite, ReplacementWrites, SetAside]);
+    holds(prompt(model), &[RemovedWithoutItsWrite, ReplacementWrites, Quarantine]);
 }
 
 #[test]

@@ -24,14 +24,14 @@ impl World {
             return false;
         }
         let before = self.log.at(mine.applied);
-        let place = self.log.at(mine.applied + 1);
+        let position = self.log.at(mine.applied + 1);
         let mut next = Replica { applied: mine.applied + 1, ..mine };
-        if place.put {
+        if position.put {
             let index = mine.applied + 1;
             let is_it = |write: Write| write.is_strong() && write.sequence == index;
             next.data = next.data.with(self.filter(Set(u16::MAX), is_it));
         }
-        match &place.change {
+        match &position.change {
             Some((Change::Sealed, step)) => {
                 let Some(Step::Seal(seal)) = &step.step else { unreachable!("only a seal seals") };
                 let own = EventualState {
@@ -49,7 +49,7 @@ impl World {
                 }
                 next.given = next.given.max(mine.vector.get(me));
             }
-            Some((Change::Opened, _)) => next.vector = place.seen.fence,
+            Some((Change::Opened, _)) => next.vector = position.seen.fence,
             _ => {}
         }
         self.node_mut(me).written = next;
@@ -74,13 +74,13 @@ impl World {
     pub fn write(&mut self, rules: Rules, me: u8) {
         let (mine, seen) = (*self.written(me), self.seen(me));
         let sequence = mine.vector.get(me).max(mine.given) + 1;
-        let behind = self.log.places().any(|(index, place)| {
+        let behind = self.log.positions().any(|(index, position)| {
             let takes_part = |before: u8| {
                 let sealing = self.log.at(before).seen.sealing;
                 sealing.is_some_and(|set| set.has(me))
             };
-            let sealed = matches!(&place.change, Some((Change::Sealed, _)));
-            sealed && place.seen.epoch > seen.epoch && takes_part(index - 1)
+            let sealed = matches!(&position.change, Some((Change::Sealed, _)));
+            sealed && position.seen.epoch > seen.epoch && takes_part(index - 1)
         });
         if behind {
             self.broken = self.broken.with(Set::one(ACKNOWLEDGED_AFTER_SEAL));
@@ -89,8 +89,8 @@ impl World {
             epoch: seen.epoch,
             origin: me,
             sequence,
-            stamp: match rules.keep(Rule::TimestampsExceedStrong) {
-                true => self.newest(mine.data).max(seen.last_stamp) + 1,
+            timestamp: match rules.keep(Rule::TimestampsExceedStrong) {
+                true => self.newest(mine.data).max(seen.last_timestamp) + 1,
                 false => self.newest(self.eventual(mine.data)) + 1,
             },
         };
@@ -112,7 +112,7 @@ impl World {
     }
 
     /// Silently drops the first losable record.
-    pub fn damage(&mut self, me: u8) {
+    pub fn corrupt(&mut self, me: u8) {
         let losable = self.losable(me);
         let first = (0..small(self.writes.len())).find(|at| losable.has(*at));
         if let Some(first) = first {
@@ -203,7 +203,7 @@ impl World {
             epoch,
             vector: of.vector,
             data: of.data,
-            last_stamp: self.newest(of.data),
+            last_timestamp: self.newest(of.data),
             refuses: false,
         }
     }
@@ -242,12 +242,12 @@ impl World {
             next.vector.join(vector);
             next.data = next.data.with(data);
         } else if !switching::same_period(known, comes) {
-            if !was_strong && rules.keep(Rule::SetAside) {
+            if !was_strong && rules.keep(Rule::Quarantine) {
                 let fence = switching::fence_after(known, comes);
                 let fence = fence.map(|fence| Vector::from_real(&fence.vector));
                 let fence = fence.unwrap_or_default();
                 let beyond = self.filter(mine.data, |write| !write.within(fence));
-                next.aside = next.aside.with(beyond.without(data));
+                next.quarantined = next.quarantined.with(beyond.without(data));
             }
             next.given = match rules.keep(Rule::SequencesNeverReused) {
                 true => next.given.max(mine.vector.get(me)),

@@ -24,7 +24,7 @@ pub enum Rule {
     /// A replica checks that it holds the fence before it becomes strong.
     FenceChecked,
     /// Writes that a snapshot lacks are quarantined before it replaces the data.
-    SetAside,
+    Quarantine,
     /// A snapshot is merged only into the eventual period that it comes from.
     SameTime,
     /// A snapshot resync does not reset sequence numbers.

@@ -21,7 +21,7 @@ pub const NONE: Budget = Budget {
     losses: 0,
     late: 0,
     aborts: 0,
-    damages: 0,
+    corruptions: 0,
 };
 
 /// A namespace that starts in `mode` and is switched to each of `desired_modes` in turn, with a log of at most `entries`.
@@ -71,19 +71,22 @@ fn delayed_writes_and_snapshots() {
 #[test]
 fn a_store_that_may_be_missing() {
     let left = Budget { writes: 2, losses: 1, ..NONE };
-    holds(eventual(&[STRONG_WITHOUT], 4, left), &[Reach::SetAside]);
+    holds(eventual(&[STRONG_WITHOUT], 4, left), &[Reach::Quarantine]);
 }
 
 #[test]
 fn excluded_store_returns_in_the_next_period() {
     let left = Budget { writes: 1, losses: 1, ..NONE };
-    holds(eventual(&[STRONG_WITHOUT, EVENTUAL], 3, left), &[Reach::SetAside, Reach::EventualAgain]);
+    holds(
+        eventual(&[STRONG_WITHOUT, EVENTUAL], 3, left),
+        &[Reach::Quarantine, Reach::EventualAgain],
+    );
 }
 
 #[test]
 fn a_message_of_a_missing_store_that_comes_late() {
     let left = Budget { writes: 1, losses: 1, late: 1, ..NONE };
-    holds(eventual(&[STRONG_WITHOUT], 2, left), &[Reach::SetAside]);
+    holds(eventual(&[STRONG_WITHOUT], 2, left), &[Reach::Quarantine]);
 }
 
 #[test]
@@ -178,7 +181,7 @@ fn unchecked_fence_is_caught() {
 #[test]
 fn unquarantined_late_writes_are_caught() {
     let left = Budget { writes: 1, losses: 1, ..NONE };
-    caught(Rule::SetAside, eventual(&[STRONG_WITHOUT], 2, left));
+    caught(Rule::Quarantine, eventual(&[STRONG_WITHOUT], 2, left));
 }
 
 #[test]
@@ -208,13 +211,13 @@ fn seal_that_does_not_advance_the_clock_is_caught() {
 /// The digest reveals the loss on any replica before the namespace becomes strong.
 #[test]
 fn a_replica_that_lost_a_record() {
-    let left = Budget { writes: 1, damages: 1, ..NONE };
+    let left = Budget { writes: 1, corruptions: 1, ..NONE };
     holds(eventual(&[STRONG], 3, left), &[Reach::GivenUp, Reach::Strong]);
 }
 
 #[test]
 fn a_seal_of_replicas_that_differ_is_caught() {
-    let left = Budget { writes: 1, damages: 1, ..NONE };
+    let left = Budget { writes: 1, corruptions: 1, ..NONE };
     caught(Rule::DigestsCompared, eventual(&[STRONG], 3, left));
 }
 

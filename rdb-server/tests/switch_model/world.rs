@@ -122,7 +122,7 @@ pub struct Write {
     pub origin: u8,
     /// The sequence number at its origin, or the log index of a strong write.
     pub sequence: u8,
-    pub stamp: u8,
+    pub timestamp: u8,
 }
 
 impl Write {
@@ -146,7 +146,7 @@ pub struct Replica {
     /// The writes that it holds.
     pub data: Set,
     /// The quarantined writes.
-    pub aside: Set,
+    pub quarantined: Set,
     /// The replica waits for a snapshot resync and serves nothing.
     pub stuck: bool,
     /// The replica is joining and waits for its first snapshot.
@@ -191,7 +191,7 @@ pub struct Reply {
     pub epoch: u8,
     pub vector: Vector,
     pub data: Set,
-    pub last_stamp: u8,
+    pub last_timestamp: u8,
     /// The replica cannot promise.
     pub refuses: bool,
 }
@@ -236,7 +236,7 @@ pub struct Budget {
     /// Seal timeouts.
     pub aborts: u8,
     /// Records that a replica silently loses while another holds them.
-    pub damages: u8,
+    pub corruptions: u8,
 }
 
 /// The production switch state machine, with a hash that is computed once per change.
@@ -332,9 +332,9 @@ impl World {
 
     /// The writes of a set that satisfy a predicate.
     pub fn filter(&self, set: Set, holds: impl Fn(Write) -> bool) -> Set {
-        let places = 0..small(self.writes.len());
-        let places = places.filter(|at| set.has(*at) && holds(self.writes[usize::from(*at)]));
-        places.map(Set::one).fold(Set::default(), Set::with)
+        let positions = 0..small(self.writes.len());
+        let positions = positions.filter(|at| set.has(*at) && holds(self.writes[usize::from(*at)]));
+        positions.map(Set::one).fold(Set::default(), Set::with)
     }
 
     pub fn eventual(&self, set: Set) -> Set {
@@ -342,10 +342,10 @@ impl World {
     }
 
     pub fn newest(&self, set: Set) -> u8 {
-        let places = 0..small(self.writes.len());
-        let held = places.filter(|at| set.has(*at));
-        let stamps = held.map(|at| self.writes[usize::from(at)].stamp);
-        stamps.max().unwrap_or(0)
+        let positions = 0..small(self.writes.len());
+        let held = positions.filter(|at| set.has(*at));
+        let timestamps = held.map(|at| self.writes[usize::from(at)].timestamp);
+        timestamps.max().unwrap_or(0)
     }
 
     /// Records an acknowledged write and returns its singleton set. Writes are kept sorted, so that equivalent states
@@ -358,7 +358,7 @@ impl World {
         for node in &mut self.nodes {
             for replica in [&mut node.written, &mut node.durable] {
                 move_up(&mut replica.data);
-                move_up(&mut replica.aside);
+                move_up(&mut replica.quarantined);
                 move_up(&mut replica.lost);
             }
         }

@@ -26,7 +26,7 @@ async fn keys_and_values_have_limits() {
     let long = "k".repeat(4 * KIB + 1);
     // Longer than any setting of `max_key` allows.
     let impossible = "k".repeat(MIB + 1);
-    for (field, limit, refusal) in [
+    for (field, limit, rejection) in [
         ("key", "4096", assert_invalid(store.put(&long, "v").await, "key", "not_applied")),
         ("key", "1048576", assert_invalid(store.get(&impossible).await, "key", "")),
         (
@@ -72,7 +72,7 @@ async fn keys_and_values_have_limits() {
             assert_invalid(store.delete("k", &"i".repeat(65)).await, "request_id", "not_applied"),
         ),
     ] {
-        assert_eq!(refusal.meta("limit"), limit, "{field}: {refusal:?}");
+        assert_eq!(rejection.meta("limit"), limit, "{field}: {rejection:?}");
     }
     store
         .put_as(kv::PutRequest { request_id: vec![b'i'; 64].into(), ..put_request() })
@@ -151,9 +151,9 @@ async fn namespaces_have_legal_names() {
         (lag(i64::MAX), "policies.max_lag_ms", "2592000000"),
         (log(u64::MAX), "policies.conflict_log_bytes", "1099511627776"),
     ] {
-        let refusal =
+        let rejection =
             assert_invalid(modes.create_namespace(with(policies)).await, field, "not_applied");
-        assert_eq!(refusal.meta("limit"), limit, "{refusal:?}");
+        assert_eq!(rejection.meta("limit"), limit, "{rejection:?}");
     }
     // Unset policies are reported with their defaults.
     let made = modes.create_namespace(with(ttl(3_162_240_000_000))).await;
@@ -192,22 +192,25 @@ async fn lifetimes_and_deadlines_are_checked() {
     for timeout in ["0m", "0n"] {
         let mut expired = Request::new(put_request());
         expired.metadata_mut().insert("grpc-timeout", timeout.parse().unwrap());
-        let refusal = refused(store.kv.clone().put(expired).await);
-        match refusal.reason.as_str() {
+        let rejection = refused(store.kv.clone().put(expired).await);
+        match rejection.reason.as_str() {
             "" => assert!(
-                matches!(refusal.code, Code::Cancelled | Code::DeadlineExceeded),
-                "{refusal:?}"
+                matches!(rejection.code, Code::Cancelled | Code::DeadlineExceeded),
+                "{rejection:?}"
             ),
             _ => assert_eq!(
-                (refusal.code, refusal.reason.as_str()),
+                (rejection.code, rejection.reason.as_str()),
                 (Code::DeadlineExceeded, "DEADLINE_EXCEEDED"),
-                "{refusal:?}"
+                "{rejection:?}"
             ),
         }
         let mut expired = Request::new(kv::GetRequest { key: "k".into(), ..Default::default() });
         expired.metadata_mut().insert("grpc-timeout", timeout.parse().unwrap());
-        let refusal = refused(store.kv.clone().get(expired).await);
-        assert!(matches!(refusal.code, Code::Cancelled | Code::DeadlineExceeded), "{refusal:?}");
+        let rejection = refused(store.kv.clone().get(expired).await);
+        assert!(
+            matches!(rejection.code, Code::Cancelled | Code::DeadlineExceeded),
+            "{rejection:?}"
+        );
     }
     assert!(!store.get("k").await.unwrap().found);
     // A malformed deadline is ignored.

@@ -50,10 +50,10 @@ async fn store_rejoins_while_clients_hold_all_connections() {
     first.put("while away", "2").await.unwrap();
 
     // A client over the limit gets an error. Existing clients are still served.
-    let refusal = refused(Plain::on(&cluster, 0).await.put("late", "x").await);
-    refusal.is(Code::ResourceExhausted, "OVERLOADED").outcome("not_applied");
-    assert!(refusal.message.contains("max_connections"), "{refusal:?}");
-    assert_eq!(refusal.meta("limit"), "8");
+    let rejection = refused(Plain::on(&cluster, 0).await.put("late", "x").await);
+    rejection.is(Code::ResourceExhausted, "OVERLOADED").outcome("not_applied");
+    assert!(rejection.message.contains("max_connections"), "{rejection:?}");
+    assert_eq!(rejection.meta("limit"), "8");
 
     // This write succeeds only if the restarted store can connect to the others.
     cluster.restart(2).await;
@@ -67,9 +67,9 @@ async fn store_rejoins_while_clients_hold_all_connections() {
         let stores = number(&cluster, store, "flaredb_connections{kind=\"store\"}").await;
         assert!(stores.as_ref().is_ok_and(|stores| *stores >= 1), "{stores:?}");
     }
-    let told = "only other stores may connect";
-    let log = cluster.says(0, told).await;
-    assert_eq!(log.matches(told).count(), 1, "once for all that came");
+    let message = "only other stores may connect";
+    let log = cluster.says(0, message).await;
+    assert_eq!(log.matches(message).count(), 1, "once for all that came");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -79,9 +79,9 @@ fn framed(message: &[u8]) -> Bytes {
 async fn messages_have_a_limit() {
     let (cluster, store) = one().await;
     let value = vec![1u8; 5 * MIB];
-    let refusal =
+    let rejection =
         refused(store.put_as(kv::PutRequest { value: value.into(), ..put_request() }).await);
-    too_large(&refusal);
+    too_large(&rejection);
     // A frame that declares 1 GiB and carries 10 bytes.
     let mut frame = BytesMut::new();
     frame.put_u8(0);
@@ -94,14 +94,14 @@ async fn messages_have_a_limit() {
 
 /// Asserts the error for a message over `limits.max_request`.
 #[track_caller]
-fn too_large(refusal: &CallError) {
-    refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("message").outcome("not_applied");
-    assert_eq!(refusal.meta("limit"), "4194304", "{refusal:?}");
-    assert!(refusal.message.contains("limits.max_request"), "{refusal:?}");
-    assert_eq!(refusal.retry_after, None, "{refusal:?}");
+fn too_large(rejection: &CallError) {
+    rejection.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("message").outcome("not_applied");
+    assert_eq!(rejection.meta("limit"), "4194304", "{rejection:?}");
+    assert!(rejection.message.contains("limits.max_request"), "{rejection:?}");
+    assert_eq!(rejection.retry_after, None, "{rejection:?}");
     assert!(
-        refusal.message.contains("the message has ") && !refusal.message.contains("decoded"),
-        "{refusal:?}"
+        rejection.message.contains("the message has ") && !rejection.message.contains("decoded"),
+        "{rejection:?}"
     );
 }
 
@@ -169,9 +169,12 @@ async fn deadline_error_comes_from_the_store_not_the_transport() {
     let put = framed(&put_request().encode_to_vec());
     for turn in 0..200 {
         if let Err(status) = call(&format!("{}u", 50 * turn), Some(put.clone())).await {
-            let refusal = CallError::of(&status);
-            refusal.is(Code::DeadlineExceeded, "DEADLINE_EXCEEDED");
-            assert!(["not_applied", "unknown"].contains(&refusal.meta("outcome")), "{refusal:?}");
+            let rejection = CallError::of(&status);
+            rejection.is(Code::DeadlineExceeded, "DEADLINE_EXCEEDED");
+            assert!(
+                ["not_applied", "unknown"].contains(&rejection.meta("outcome")),
+                "{rejection:?}"
+            );
         }
     }
     assert_serves(&cluster, "short deadlines").await;
@@ -190,35 +193,35 @@ async fn newer_and_malformed_messages() {
     assert_eq!(store.get("k").await.unwrap().version, put.version);
 
     // An undecodable message.
-    let refusal = refused(raw(&cluster, "/flaredb.kv.v1.Kv/Put", framed(&[0xFF; 40])).await);
-    refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("message").outcome("not_applied");
+    let rejection = refused(raw(&cluster, "/flaredb.kv.v1.Kv/Put", framed(&[0xFF; 40])).await);
+    rejection.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("message").outcome("not_applied");
     // A string field with invalid UTF-8.
-    let refusal =
+    let rejection =
         refused(raw(&cluster, "/flaredb.kv.v1.Kv/Put", framed(&[0x0A, 2, 0xC3, 0x28])).await);
-    assert!(matches!(refusal.code, Code::Internal | Code::InvalidArgument), "{refusal:?}");
+    assert!(matches!(rejection.code, Code::Internal | Code::InvalidArgument), "{rejection:?}");
     // A frame marked as compressed, and a truncated frame.
-    let refusal = refused(
+    let rejection = refused(
         raw(&cluster, "/flaredb.kv.v1.Kv/Put", Bytes::from_static(&[1, 0, 0, 0, 1, 0])).await,
     );
-    assert_ne!(refusal.code, Code::Ok);
-    let refusal = refused(
+    assert_ne!(rejection.code, Code::Ok);
+    let rejection = refused(
         raw(&cluster, "/flaredb.kv.v1.Kv/Put", Bytes::from_static(&[0, 0, 0, 0, 99, 0])).await,
     );
-    assert_ne!(refusal.code, Code::Ok);
+    assert_ne!(rejection.code, Code::Ok);
     // An empty body, an unknown method and an unknown service.
     for path in ["/flaredb.kv.v1.Kv/Put", "/flaredb.kv.v1.Kv/Steal", "/no.such.Service/Call"] {
-        let refusal = refused(raw(&cluster, path, Bytes::new()).await);
+        let rejection = refused(raw(&cluster, path, Bytes::new()).await);
         assert!(
             matches!(
-                refusal.code,
+                rejection.code,
                 Code::Internal | Code::InvalidArgument | Code::Unimplemented | Code::Unknown
             ),
-            "{path}: {refusal:?}"
+            "{path}: {rejection:?}"
         );
         if path != "/flaredb.kv.v1.Kv/Put" {
-            refusal.is(Code::Unimplemented, "UNIMPLEMENTED").outcome("not_applied");
-            assert!(refusal.message.contains("does not implement that method"), "{refusal:?}");
-            assert!(!refusal.message.contains("compress"), "{refusal:?}");
+            rejection.is(Code::Unimplemented, "UNIMPLEMENTED").outcome("not_applied");
+            assert!(rejection.message.contains("does not implement that method"), "{rejection:?}");
+            assert!(!rejection.message.contains("compress"), "{rejection:?}");
         }
     }
     // A delete needs an explicit name.

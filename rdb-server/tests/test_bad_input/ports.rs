@@ -220,7 +220,7 @@ async fn health_reflection_probes_and_metrics_answer() {
     assert_eq!(verbose.status, 503);
     assert!(verbose.body.contains("[-] cluster: "), "{}", verbose.body);
     assert_eq!(http::get(port, "/livez").await.unwrap().status, 200);
-    let refusal = refused(Plain::on(&waiting, 0).await.put("k", "v").await);
-    refusal.is(Code::Unavailable, "NOT_READY").outcome("not_applied");
+    let rejection = refused(Plain::on(&waiting, 0).await.put("k", "v").await);
+    rejection.is(Code::Unavailable, "NOT_READY").outcome("not_applied");
     cluster.stop(0).await;
 }

@@ -179,9 +179,9 @@ async fn clock_cannot_be_advanced_beyond_the_timestamp_range() {
     let cluster = Cluster::start(1, &[]).await;
     let before = written_at(&Plain::on(&cluster, 0).await).await.unwrap();
     for too_late in [u64::MAX, 4_102_444_800_001] {
-        let refusal = refused(advance(&cluster, 0, too_late).await);
-        refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT");
-        refusal.field("to_unix_ms");
+        let rejection = refused(advance(&cluster, 0, too_late).await);
+        rejection.is(Code::InvalidArgument, "INVALID_ARGUMENT");
+        rejection.field("to_unix_ms");
     }
     let after = written_at(&Plain::on(&cluster, 0).await).await.unwrap();
     assert!(after - before < FAR_MS, "{before} and {after}");

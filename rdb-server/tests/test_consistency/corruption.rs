@@ -91,10 +91,10 @@ async fn corrupt_read_is_reported_and_ends_leadership() {
 
     let store = Plain::on(&cluster, 0).await;
     for _ in 0..5 {
-        let refusal = refused(store.get(KEY).await);
-        refusal.is(Code::DataLoss, "CORRUPTION");
-        assert!(refusal.message.contains(".sst"), "{refusal:?}");
-        assert_eq!(refusal.meta("where"), "region 2");
+        let rejection = refused(store.get(KEY).await);
+        rejection.is(Code::DataLoss, "CORRUPTION");
+        assert!(rejection.message.contains(".sst"), "{rejection:?}");
+        assert_eq!(rejection.meta("where"), "region 2");
     }
     // The corruption is logged once and counted on each read, and the store becomes unready.
     let said = "stored data is corrupt: this replica gives up leadership";

@@ -39,16 +39,16 @@ async fn leader_killed_under_load_loses_nothing() {
 
 /// Asserts a `NO_QUORUM` error with all its documented metadata.
 #[track_caller]
-fn assert_no_quorum(refusal: &CallError, outcomes: &[&str]) {
-    refusal.is(Code::Unavailable, "NO_QUORUM");
+fn assert_no_quorum(rejection: &CallError, outcomes: &[&str]) {
+    rejection.is(Code::Unavailable, "NO_QUORUM");
     assert_eq!(
-        (refusal.meta("region"), refusal.meta("reached"), refusal.meta("needed")),
+        (rejection.meta("region"), rejection.meta("reached"), rejection.meta("needed")),
         ("2", "1", "2"),
-        "{refusal:?}"
+        "{rejection:?}"
     );
-    let leader = refusal.meta("leader");
-    assert!(["1", "2", "3", "none"].contains(&leader), "{refusal:?}");
-    assert!(outcomes.contains(&refusal.meta("outcome")), "one of {outcomes:?}: {refusal:?}");
+    let leader = rejection.meta("leader");
+    assert!(["1", "2", "3", "none"].contains(&leader), "{rejection:?}");
+    assert!(outcomes.contains(&rejection.meta("outcome")), "one of {outcomes:?}: {rejection:?}");
 }
 
 /// A put request. An empty `id` means no request id.
@@ -105,9 +105,9 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         );
         assert!(answered < in_time, "NO_QUORUM took {answered:?}");
         assert_no_quorum(&first, &["unknown", "not_applied"]);
-        let (refusal, read_answered) = read.await.unwrap();
+        let (rejection, read_answered) = read.await.unwrap();
         println!("{round} alone: a read in flight NO_QUORUM {read_answered:?}");
-        assert_no_quorum(&refusal, &[""]);
+        assert_no_quorum(&rejection, &[""]);
         // The read's own timeout would have been much later.
         assert!(
             read_answered < answered + quorum_timeout / 2,
@@ -129,9 +129,9 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         for number in 0..20 {
             let key = format!("{round}/refused/{number}");
             let asked = Instant::now();
-            let refusal = refused(store.put_as(put(&key, "")).await);
-            assert_no_quorum(&refusal, &["not_applied"]);
-            assert!(refusal.retry_after.is_some(), "{refusal:?}");
+            let rejection = refused(store.put_as(put(&key, "")).await);
+            assert_no_quorum(&rejection, &["not_applied"]);
+            assert!(rejection.retry_after.is_some(), "{rejection:?}");
             assert!(
                 asked.elapsed() < quorum_timeout,
                 "a lost quorum is refused at once: {:?}",
@@ -139,8 +139,8 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
             );
             refused_keys.push(key);
         }
-        let refusal = refused(store.get(&acknowledged[0]).await);
-        assert_no_quorum(&refusal, &[""]);
+        let rejection = refused(store.get(&acknowledged[0]).await);
+        assert_no_quorum(&rejection, &[""]);
 
         // Stale reads continue, and their bound grows with time.
         let mut bounds = Vec::new();

@@ -88,9 +88,9 @@ async fn deleted_namespace_is_not_found_until_recreated() {
             match woken.get("k").await {
                 Ok(_) => Ok(()),
                 Err(status) => {
-                    let refusal = CallError::of(&status);
-                    assert_ne!(refusal.reason, "NAMESPACE_NOT_FOUND", "{refusal:?}");
-                    Err(refusal.message)
+                    let rejection = CallError::of(&status);
+                    assert_ne!(rejection.reason, "NAMESPACE_NOT_FOUND", "{rejection:?}");
+                    Err(rejection.message)
                 }
             }
         })
@@ -213,9 +213,9 @@ async fn write_racing_a_deletion_gets_an_error_with_the_name() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         cluster.mesh().heal();
     });
-    let refusal = refused(written);
-    refusal.is(Code::NotFound, "NAMESPACE_NOT_FOUND");
-    assert_eq!(refusal.meta("namespace"), NAME, "{refusal:?}");
+    let rejection = refused(written);
+    rejection.is(Code::NotFound, "NAMESPACE_NOT_FOUND");
+    assert_eq!(rejection.meta("namespace"), NAME, "{rejection:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -118,8 +118,8 @@ async fn delayed_read_then_convergence() {
     })
     .await;
     let session = written.receipt.unwrap().session;
-    let refusal = after(&two, "k", &session).await.unwrap_err();
-    refusal.is(Code::Unavailable, "STALE_REPLICA");
+    let rejection = after(&two, "k", &session).await.unwrap_err();
+    rejection.is(Code::Unavailable, "STALE_REPLICA");
     cluster.mesh().heal();
     converge(&cluster, id).await;
     assert_eq!(after(&two, "k", &session).await.unwrap().as_deref(), Some("new"));

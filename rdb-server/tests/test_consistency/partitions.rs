@@ -49,13 +49,13 @@ async fn recorded_write(recorder: &Recorder, process: u64, stores: &[Plain], val
         {
             Ok(_) => return recorder.complete(token, Outcome::Done),
             Err(status) => {
-                let refusal = CallError::of(&status);
-                if refusal.meta("outcome") == "not_applied" {
+                let rejection = CallError::of(&status);
+                if rejection.meta("outcome") == "not_applied" {
                     recorder.complete(token, Outcome::NotApplied);
                 }
                 assert!(
                     started.elapsed() < LONG_TIMEOUT,
-                    "the majority takes no write: {refusal:?}"
+                    "the majority takes no write: {rejection:?}"
                 );
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -93,20 +93,20 @@ async fn minority_reads_are_never_stale() {
         for process in 10..14 {
             let (recorder, store) = (recorder.clone(), store.clone());
             readers.spawn(async move {
-                let (mut refusals, mut knew_after) = (0u32, None);
+                let (mut rejections, mut knew_after) = (0u32, None);
                 while isolated.elapsed() < Duration::from_secs(5) {
                     match recorded_read(recorder.clone(), process, store.clone()).await {
                         // Either the partition had not taken effect yet, or the read is stale. The checker decides.
                         Ok(_) => tokio::time::sleep(Duration::from_millis(1)).await,
-                        Err(refusal) => {
-                            refusal.is(Code::Unavailable, "NO_QUORUM");
-                            refusals += 1;
+                        Err(rejection) => {
+                            rejection.is(Code::Unavailable, "NO_QUORUM");
+                            rejections += 1;
                             knew_after.get_or_insert(isolated.elapsed());
                             tokio::time::sleep(Duration::from_millis(20)).await;
                         }
                     }
                 }
-                (refusals, knew_after)
+                (rejections, knew_after)
             });
         }
         // The majority keeps serving.
@@ -134,27 +134,27 @@ async fn minority_reads_are_never_stale() {
         }
         assert!(old_ones > 10, "a store that was cut off cannot have heard of the write");
 
-        for (refusals, knew_after) in readers.join_all().await {
+        for (rejections, knew_after) in readers.join_all().await {
             let knew_after = knew_after.expect("the minority must refuse");
             println!(
-                "round {round}: NO_QUORUM at the minority after {knew_after:?}, {refusals} times"
+                "round {round}: NO_QUORUM at the minority after {knew_after:?}, {rejections} times"
             );
             assert!(knew_after < NO_QUORUM_WITHIN, "the minority took {knew_after:?}");
         }
-        let refusal = store
+        let rejection = store
             .timeout(Duration::from_secs(3))
             .put("k", "0")
             .await
             .map_err(|status| CallError::of(&status))
             .unwrap_err();
-        refusal.is(Code::Unavailable, "NO_QUORUM").outcome("not_applied");
+        rejection.is(Code::Unavailable, "NO_QUORUM").outcome("not_applied");
 
         cluster.mesh().heal();
         let healed = Instant::now();
         let value = eventually(LONG_TIMEOUT, "the minority reads again", async || {
             recorded_read(recorder.clone(), 3, store.clone())
                 .await
-                .map_err(|refusal| format!("{refusal:?}"))
+                .map_err(|rejection| format!("{rejection:?}"))
         })
         .await;
         println!("round {round}: the minority reads again {:?} after the heal", healed.elapsed());
@@ -204,12 +204,12 @@ async fn paused_leader_serves_nothing_stale_when_it_wakes() {
             answers.iter().flatten().all(|value| *value == Some(old + 1)),
             "every read came after the write: {answers:?}"
         );
-        for refusal in answers.iter().filter_map(|answer| answer.as_ref().err()) {
-            assert_eq!(refusal.code, Code::Unavailable, "{refusal:?}");
+        for rejection in answers.iter().filter_map(|answer| answer.as_ref().err()) {
+            assert_eq!(rejection.code, Code::Unavailable, "{rejection:?}");
         }
         eventually(LONG_TIMEOUT, "the store that woke reads again", async || {
             let read = recorded_read(recorder.clone(), 3, frozen.clone()).await;
-            read.map_err(|refusal| format!("{refusal:?}"))
+            read.map_err(|rejection| format!("{rejection:?}"))
         })
         .await;
     }
@@ -258,13 +258,13 @@ async fn partial_partition_keeps_the_leader() {
     let bridge = cluster.other_than(&[leader, other]);
     let term = cluster.report(leader, DATA).await.unwrap().term;
     cluster.mesh().partition(leader, other);
-    let cut = Instant::now();
+    let partitioned_at = Instant::now();
 
     // The leader and the bridge keep serving. The partitioned follower returns an error, and does not depose the
     // leader.
     let serving = [Plain::on(&cluster, leader).await, Plain::on(&cluster, bridge).await];
     let deaf = Plain::on(&cluster, other).await;
-    let refusal = eventually(
+    let rejection = eventually(
         NO_QUORUM_WITHIN,
         "the store that does not hear the leader refuses",
         async || {
@@ -282,8 +282,8 @@ async fn partial_partition_keeps_the_leader() {
         },
     )
     .await;
-    refusal.is(Code::Unavailable, "NO_QUORUM");
-    while cut.elapsed() < Duration::from_secs(5) {
+    rejection.is(Code::Unavailable, "NO_QUORUM");
+    while partitioned_at.elapsed() < Duration::from_secs(5) {
         for store in &serving {
             store.timeout(Duration::from_secs(2)).put("k", "y").await.unwrap();
         }

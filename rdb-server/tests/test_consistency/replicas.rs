@@ -251,10 +251,10 @@ async fn lagging_follower_is_unready_and_fails_reads_fast() {
     let behind = Plain::on(&cluster, follower).await;
     for _ in 0..3 {
         let asked = Instant::now();
-        let refusal = refused(behind.timeout(Duration::from_secs(10)).get("k299").await);
-        refusal.is(Code::Unavailable, "STALE_REPLICA").outcome("not_applied");
-        assert!(refusal.message.contains("catching up"), "{refusal:?}");
-        assert_eq!(refusal.meta("region"), "2", "{refusal:?}");
+        let rejection = refused(behind.timeout(Duration::from_secs(10)).get("k299").await);
+        rejection.is(Code::Unavailable, "STALE_REPLICA").outcome("not_applied");
+        assert!(rejection.message.contains("catching up"), "{rejection:?}");
+        assert_eq!(rejection.meta("region"), "2", "{rejection:?}");
         assert!(asked.elapsed() < Duration::from_secs(3), "{:?}", asked.elapsed());
     }
     // The client library fails over to another store.

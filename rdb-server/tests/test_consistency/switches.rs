@@ -231,7 +231,7 @@ async fn ten_switches_under_kill_9_lose_nothing() {
     holds_all(&cluster, &acknowledged).await;
 }
 
-async fn set_aside(cluster: &Cluster, store: usize) -> Result<Vec<Conflict>, String> {
+async fn quarantined(cluster: &Cluster, store: usize) -> Result<Vec<Conflict>, String> {
     let request = ListConflictsRequest { namespace: NAME.to_owned(), ..Default::default() };
     let mut client = modes(cluster, store).await;
     let listing = client.list_conflicts(request).await;
@@ -277,7 +277,7 @@ async fn late_writes_of_an_excluded_store_are_quarantined_and_restorable() {
     cluster.mesh().heal();
 
     let found = eventually(LONG_TIMEOUT, "its late writes are set aside", async || {
-        let found = set_aside(&cluster, 0).await?;
+        let found = quarantined(&cluster, 0).await?;
         if found.len() == 7 { Ok(found) } else { Err(format!("{found:#?}")) }
     })
     .await;
@@ -350,7 +350,7 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     cluster.mesh().heal();
 
     eventually(LONG_TIMEOUT, "all three list its writes", async || {
-        let found = set_aside(&cluster, 0).await?;
+        let found = quarantined(&cluster, 0).await?;
         ensure(
             found.iter().all(|row| row.stores == [1, 2, 3]) && found.len() == 3,
             format!("{found:#?}"),
@@ -358,7 +358,7 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     })
     .await;
     cluster.mesh().isolate(2);
-    assert_eq!(set_aside(&cluster, 0).await.unwrap().len(), 3);
+    assert_eq!(quarantined(&cluster, 0).await.unwrap().len(), 3);
     cluster.mesh().heal();
 
     let restored = eventually(LONG_TIMEOUT, "they are restored", async || {
@@ -375,7 +375,7 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
     assert!(restored.restored <= 3, "{restored:?}");
     // Store 3 lists them until it has applied the restore.
     eventually(LONG_TIMEOUT, "nobody lists them", async || {
-        ensure(set_aside(&cluster, 1).await?.is_empty(), "somebody does")
+        ensure(quarantined(&cluster, 1).await?.is_empty(), "somebody does")
     })
     .await;
     for number in 0..3 {
@@ -401,7 +401,7 @@ async fn large_late_writes_are_all_restored_and_the_newest_wins() {
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     cluster.mesh().heal();
     eventually(LONG_TIMEOUT, "all three list them", async || {
-        let found = set_aside(&cluster, 0).await?;
+        let found = quarantined(&cluster, 0).await?;
         match found.iter().filter(|row| row.stores == [1, 2, 3]).count() {
             20 => Ok(()),
             count => Err(format!("{count} of {}", found.len())),
@@ -436,7 +436,7 @@ async fn if_untouched_skips_a_key_deleted_after_quarantine() {
     ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
     cluster.mesh().heal();
     eventually(LONG_TIMEOUT, "its write is set aside", async || {
-        match set_aside(&cluster, 0).await?.len() {
+        match quarantined(&cluster, 0).await?.len() {
             1 => Ok(()),
             found => Err(format!("{found} are")),
         }
@@ -498,8 +498,8 @@ async fn store_that_missed_a_switch_leaks_no_old_writes() {
         only_epoch: old,
         ..from_old.clone()
     };
-    let refusal = refused(there.put_as(only_old).await);
-    refusal.is(Code::Unavailable, "MODE_CHANGED").outcome("not_applied");
+    let rejection = refused(there.put_as(only_old).await);
+    rejection.is(Code::Unavailable, "MODE_CHANGED").outcome("not_applied");
 
     let says = format!("store {} is unreachable, and in its last report", away + 1);
     let odd = settles(&cluster, leader, "it is listed by its last answer", |mode| {
@@ -520,8 +520,8 @@ async fn store_that_missed_a_switch_leaks_no_old_writes() {
         seen_epoch: new,
         ..from_old.clone()
     };
-    let refusal = refused(here.put_as(seen_new).await);
-    refusal.is(Code::Unavailable, "STALE_REPLICA").outcome("not_applied");
+    let rejection = refused(here.put_as(seen_new).await);
+    rejection.is(Code::Unavailable, "STALE_REPLICA").outcome("not_applied");
     let read = kv::ReadOptions { seen_epoch: new, ..Default::default() };
     refused(here.get_as("shared", read).await).is(Code::Unavailable, "STALE_REPLICA");
     let late = here.put("late", "v").await.unwrap().receipt.unwrap();
@@ -561,7 +561,7 @@ async fn store_that_missed_a_switch_leaks_no_old_writes() {
     }
     println!("taken in the old time: {in_old:?}; in the new one: {in_new:?}");
     eventually(LONG_TIMEOUT, "what it took alone is set aside", async || {
-        let found = set_aside(&cluster, leader).await?;
+        let found = quarantined(&cluster, leader).await?;
         let found = found.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned());
         let found: BTreeSet<String> = found.collect();
         ensure(in_old.is_subset(&found) && in_new.is_disjoint(&found), format!("{found:?}"))

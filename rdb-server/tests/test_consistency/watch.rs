@@ -61,7 +61,7 @@ impl Stream {
     }
 
     /// Reads until the stream fails, and returns the error.
-    async fn refusal(&mut self) -> CallError {
+    async fn rejection(&mut self) -> CallError {
         loop {
             if let Err(status) = self.message().await {
                 return CallError::of(&status);
@@ -72,7 +72,7 @@ impl Stream {
 
 async fn refused(cluster: &Cluster, store: usize, request: WatchRequest) -> CallError {
     match Stream::open(cluster, store, request).await {
-        Ok(mut stream) => stream.refusal().await,
+        Ok(mut stream) => stream.rejection().await,
         Err(status) => CallError::of(&status),
     }
 }
@@ -272,9 +272,9 @@ async fn any_store_honors_the_watch_filter_and_start_position() {
     for (store, session) in [(leader, Bytes::new()), (follower, last.session)] {
         let from_revision = if session.is_empty() { begin.revision } else { 0 };
         let again = WatchRequest { from_revision, session, ..Default::default() };
-        let refusal = refused(&cluster, store, again).await;
-        refusal.is(Code::OutOfRange, "COMPACTED");
-        let oldest: u64 = refusal.meta("oldest_revision").parse().unwrap();
+        let rejection = refused(&cluster, store, again).await;
+        rejection.is(Code::OutOfRange, "COMPACTED");
+        let oldest: u64 = rejection.meta("oldest_revision").parse().unwrap();
         let held = WatchRequest { from_revision: oldest, ..Default::default() };
         let mut held = Stream::open(&cluster, store, held).await.unwrap();
         let (events, _) = held.events(40).await;
@@ -292,17 +292,17 @@ async fn any_store_honors_the_watch_filter_and_start_position() {
         (WatchRequest { session: a.clone(), ..key(&a) }, "session"),
         (key(&vec![b'k'; (1 << 20) + 1].into()), "key"),
     ] {
-        let refusal = refused(&cluster, leader, request).await;
-        refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field);
+        let rejection = refused(&cluster, leader, request).await;
+        rejection.is(Code::InvalidArgument, "INVALID_ARGUMENT").field(field);
     }
     let nowhere = WatchRequest { namespace: "nowhere".into(), ..Default::default() };
     refused(&cluster, leader, nowhere).await.is(Code::NotFound, "NAMESPACE_NOT_FOUND");
     let ahead = WatchRequest { from_revision: 1 << 40, ..Default::default() };
     let mut there = BTreeSet::new();
     for store in [leader, follower] {
-        let refusal = refused(&cluster, store, ahead.clone()).await;
-        refusal.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("from_revision");
-        there.insert(refusal.metadata["revision"].parse::<u64>().unwrap());
+        let rejection = refused(&cluster, store, ahead.clone()).await;
+        rejection.is(Code::InvalidArgument, "INVALID_ARGUMENT").field("from_revision");
+        there.insert(rejection.metadata["revision"].parse::<u64>().unwrap());
     }
     assert_eq!(there.len(), 1, "{there:?}");
     // The next revision is accepted although it does not exist yet.
@@ -442,9 +442,9 @@ async fn an_unread_watch_is_disconnected_and_memory_stays_bounded() {
     assert!(memory() < before_mib + 200);
     assert_eq!(cluster.report(leader, DATA).await.unwrap().term, term, "no election");
     for stream in &mut unread {
-        let refusal = stream.refusal().await;
-        refusal.is(Code::ResourceExhausted, "OVERLOADED");
-        assert!(refusal.retry_after.is_some());
+        let rejection = stream.rejection().await;
+        rejection.is(Code::ResourceExhausted, "OVERLOADED");
+        assert!(rejection.retry_after.is_some());
     }
     assert_eq!(metric(&cluster, leader, "flaredb_watch_cuts_total").await, 20);
     drop(unread);
@@ -486,10 +486,10 @@ async fn a_switch_ends_a_watch_and_the_client_resumes() {
         let (mut plain, _) = Stream::begin(&cluster, 1, NAME).await;
         sleep(Duration::from_millis(150)).await;
         switch(&cluster, 0, mode).await;
-        let refusal = plain.refusal().await;
-        refusal.is(Code::Unavailable, "MODE_CHANGED");
-        assert_eq!((refusal.meta("state"), refusal.meta("namespace")), (state, NAME));
-        assert!(refusal.retry_after.is_some());
+        let rejection = plain.rejection().await;
+        rejection.is(Code::Unavailable, "MODE_CHANGED");
+        assert_eq!((rejection.meta("state"), rejection.meta("namespace")), (state, NAME));
+        assert!(rejection.retry_after.is_some());
     }
     sleep(Duration::from_millis(150)).await;
     stop.store(true, Ordering::Relaxed);
@@ -510,9 +510,9 @@ async fn a_watch_ends_at_its_deadline_or_on_shutdown() {
     let mut kv = KvClient::new(channel(cluster.addr(0)).await);
     let request = timed(WatchRequest::default(), Duration::from_millis(700));
     let mut short = Stream(kv.watch(request).await.unwrap().into_inner());
-    short.refusal().await.is(Code::DeadlineExceeded, "DEADLINE_EXCEEDED");
+    short.rejection().await.is(Code::DeadlineExceeded, "DEADLINE_EXCEEDED");
     let (mut open, _) = Stream::begin(&cluster, 0, "").await;
-    let ended = tokio::spawn(async move { open.refusal().await });
+    let ended = tokio::spawn(async move { open.rejection().await });
     let began = Instant::now();
     cluster.stop(0).await;
     println!("the store left within {:?}", began.elapsed());
@@ -543,7 +543,7 @@ async fn a_strong_watch_leaves_a_partitioned_store_and_misses_nothing() {
         written.push(format!("k={number}"));
     }
 
-    let ended = timeout(LONG_TIMEOUT, direct.refusal()).await;
+    let ended = timeout(LONG_TIMEOUT, direct.rejection()).await;
     ended.expect("the watch stays silent").is(Code::Unavailable, "NO_QUORUM");
     let request = WatchRequest { namespace: NAME.to_owned(), ..Default::default() };
     refused(&cluster, 0, request).await.is(Code::Unavailable, "NO_QUORUM");

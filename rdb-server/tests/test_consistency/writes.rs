@@ -78,8 +78,8 @@ async fn repeated_request_id_is_applied_once() {
         .await;
     }
     // A request id identifies one write. Reusing it for a different write is an error.
-    let refusal = refused(store.put_as(put("k", "something else", "id-put")).await);
-    refusal
+    let rejection = refused(store.put_as(put("k", "something else", "id-put")).await);
+    rejection
         .is(Code::InvalidArgument, "INVALID_ARGUMENT")
         .field("request_id")
         .outcome("not_applied");
@@ -236,9 +236,9 @@ async fn namespace_created_by_first_write_is_usable_at_once_everywhere() {
     for round in 0..6 {
         let name = format!("fresh-{round}");
         let (writer, reader, third) = (round % 3, (round + 1) % 3, (round + 2) % 3);
-        let refusal = refused(stores[reader].namespace(&name).get("k").await);
-        refusal.is(Code::NotFound, "NAMESPACE_NOT_FOUND");
-        assert_eq!(refusal.meta("namespace"), name);
+        let rejection = refused(stores[reader].namespace(&name).get("k").await);
+        rejection.is(Code::NotFound, "NAMESPACE_NOT_FOUND");
+        assert_eq!(rejection.meta("namespace"), name);
 
         stores[writer].namespace(&name).put("k", &name).await.unwrap();
         let got = stores[reader].namespace(&name).get("k").await.unwrap();
@@ -310,7 +310,7 @@ async fn without_auto_create_an_unknown_namespace_is_refused() {
     assert_eq!((made.name.as_str(), made.mode()), ("unknown", Mode::Strong));
     store.put("k", "v").await.unwrap();
     let other = CreateNamespaceRequest { mode: Mode::Eventual as i32, ..request };
-    let refusal =
+    let rejection =
         crate::support::calls::CallError::of(&client.create_namespace(other).await.unwrap_err());
-    refusal.is(Code::AlreadyExists, "ALREADY_EXISTS");
+    rejection.is(Code::AlreadyExists, "ALREADY_EXISTS");
 }

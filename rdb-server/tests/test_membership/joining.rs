@@ -190,8 +190,8 @@ async fn a_store_that_missed_the_replacement_of_all_others_catches_up() {
     cluster.kill(sleeper);
     let new = join(&mut cluster, 0, &[]).await;
     let client = client_of(&cluster, &[new]);
-    let refusal = remove(&client, 0, false).await.unwrap_err().message;
-    assert!(refusal.contains("store 2 does not respond"), "{refusal}");
+    let rejection = remove(&client, 0, false).await.unwrap_err().message;
+    assert!(rejection.contains("store 2 does not respond"), "{rejection}");
     remove(&client, 0, true).await.unwrap();
     put(&cart(&cluster, new).await, "later", "2").await;
 

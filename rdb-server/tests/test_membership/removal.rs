@@ -122,17 +122,17 @@ async fn a_survivor_that_missed_a_removal_quarantines_its_writes() {
     cluster.mesh().isolate(2);
     put(&missing, "alone", "1").await;
     cluster.leader_among(DATA, &[0, 1, 3]).await;
-    let refusal = remove(&client, 3, false).await.unwrap_err().message;
+    let rejection = remove(&client, 3, false).await.unwrap_err().message;
     assert!(
-        refusal.contains("store 3 does not respond") && refusal.contains("--accept-missing"),
-        "{refusal}"
+        rejection.contains("store 3 does not respond") && rejection.contains("--accept-missing"),
+        "{rejection}"
     );
     remove(&client, 3, true).await.unwrap();
     cluster.kill(3);
 
     // Now stores 1 and 2 are both needed.
-    let refusal = remove(&client, 1, true).await.unwrap_err().message;
-    assert!(refusal.contains("would lose its quorum"), "{refusal}");
+    let rejection = remove(&client, 1, true).await.unwrap_err().message;
+    assert!(rejection.contains("would lose its quorum"), "{rejection}");
 
     cluster.mesh().heal();
     eventually(START, "the write is quarantined", async || {

@@ -3,7 +3,7 @@
 use super::*;
 use rdb_client::PutOptions;
 use rdb_proto::raft::peer_client::PeerClient;
-use rdb_proto::raft::{ClusterPlan, Hello, Member, PeerRequest, peer_request};
+use rdb_proto::raft::{BootstrapConfig, Hello, Member, PeerRequest, peer_request};
 use rdb_testkit::security::{channel, in_a_year};
 use rdb_tls::Identity;
 
@@ -94,10 +94,10 @@ async fn with_tls_only_the_certificate_of_the_calling_store_can_stop_a_store() {
         wire_major: rdb_proto::WIRE_MAJOR,
         from: Some(caller.clone()),
         to_store: 1,
-        plan: Some(ClusterPlan {
+        bootstrap: Some(BootstrapConfig {
             cluster_id: "first".to_owned(),
             members: vec![member(1, addr.to_string()), caller],
-            ..ClusterPlan::default()
+            ..BootstrapConfig::default()
         }),
         ..Hello::default()
     };

@@ -104,9 +104,9 @@ async fn a_client_with_too_many_unread_values_is_rejected_and_others_are_not() {
     let mut last = unread.pop().unwrap();
     let trailers = tokio::time::timeout(LONG_TIMEOUT, last.trailers()).await;
     let status = tonic::Status::from_header_map(&trailers.unwrap().unwrap().unwrap()).unwrap();
-    let refusal = CallError::of(&status);
-    refusal.is(Code::ResourceExhausted, "OVERLOADED");
-    assert!(refusal.retry_after.is_some());
+    let rejection = CallError::of(&status);
+    rejection.is(Code::ResourceExhausted, "OVERLOADED");
+    assert!(rejection.retry_after.is_some());
     assert!(healthy.get("large").await.unwrap().found);
     assert!(!greedy.is_closed());
 }

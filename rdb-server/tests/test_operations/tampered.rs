@@ -61,8 +61,8 @@ fn postdate(engine: &RocksEngine, namespace: NamespaceId) {
     let at = layout::entry(region, namespace, Dot { origin, sequence });
     let stored = engine.get(Family::OriginLog, &at).unwrap().unwrap();
     let mut entry = OriginEntry::decode(stored).unwrap();
-    let ahead_ms = Timestamp(entry.stamp).unix_ms() + 3_600_000;
-    entry.stamp = Timestamp::pack(ahead_ms, 0, origin).0;
+    let ahead_ms = Timestamp(entry.timestamp).unix_ms() + 3_600_000;
+    entry.timestamp = Timestamp::pack(ahead_ms, 0, origin).0;
     let mut batch = WriteBatch::new();
     batch.put(Family::OriginLog, at, entry.encode_to_vec());
     engine.write(&batch).unwrap();

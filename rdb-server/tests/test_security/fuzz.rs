@@ -32,7 +32,7 @@ fn fuzz_session_tokens() {
 #[test]
 fn fuzz_records() {
     let live = Record {
-        stamp: Timestamp(1 << 50),
+        timestamp: Timestamp(1 << 50),
         origin_sequence: 77,
         epoch: Epoch(3),
         expires_at_ms: 1 << 41,

@@ -54,7 +54,7 @@ pub struct StoreIdentity {
 pub(super) enum ParseError {
     Newer { found: u64 },
     Older { found: u64 },
-    Damaged { line: usize, what: String },
+    Corrupt { line: usize, what: String },
 }
 
 impl StoreIdentity {
@@ -137,7 +137,7 @@ fn checksum(lines: &str) -> String {
 }
 
 fn corrupt(line: usize, what: impl Into<String>) -> ParseError {
-    ParseError::Damaged { line, what: what.into() }
+    ParseError::Corrupt { line, what: what.into() }
 }
 
 /// Reads the fields of a text in their fixed order.
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn an_error_names_its_line() {
         let line = |text: &str| match StoreIdentity::parse(text.as_bytes()) {
-            Err(ParseError::Damaged { line, .. }) => line,
+            Err(ParseError::Corrupt { line, .. }) => line,
             other => panic!("accepted or newer: {other:?}"),
         };
         let text = identity().to_text();

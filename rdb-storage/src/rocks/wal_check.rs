@@ -35,8 +35,8 @@ use crate::StorageError;
 /// [`StorageError::Corruption`] with the file and offset, or the directory cannot be read.
 pub fn check_directory(path: &Path) -> Result<(), StorageError> {
     for file in log_files(path)? {
-        if let Some(damage) = find_corruption(&file, false)? {
-            return Err(damage.into_error(&file));
+        if let Some(corruption) = find_corruption(&file, false)? {
+            return Err(corruption.into_error(&file));
         }
     }
     Ok(())
@@ -49,8 +49,8 @@ pub fn check_directory(path: &Path) -> Result<(), StorageError> {
 /// The directory cannot be read.
 pub fn locate_corruption(path: &Path) -> Result<Option<StorageError>, StorageError> {
     for file in log_files(path)? {
-        if let Some(damage) = find_corruption(&file, true)? {
-            return Ok(Some(damage.into_error(&file)));
+        if let Some(corruption) = find_corruption(&file, true)? {
+            return Ok(Some(corruption.into_error(&file)));
         }
     }
     Ok(None)
@@ -95,7 +95,7 @@ fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<CorruptRecor
         if strange.is_none() {
             match walk(bytes, checksums) {
                 Walk::Whole => {}
-                Walk::Damaged { position, what } => {
+                Walk::Corrupt { position, what } => {
                     let offset = block_offset + position as u64;
                     return Ok(Some(CorruptRecord { offset, what }));
                 }
@@ -105,10 +105,10 @@ fn scan(file: &mut impl Read, checksums: bool) -> io::Result<Option<CorruptRecor
                 }
             }
         }
-        if let Some(damage) = &mut strange
+        if let Some(corruption) = &mut strange
             && let Some(good) = find_record(bytes, position)
         {
-            damage.what +=
+            corruption.what +=
                 &format!(", but a valid record follows at byte {}", block_offset + good as u64);
             return Ok(strange);
         }
@@ -125,7 +125,7 @@ enum Walk {
     /// The end of the block, or a record that RocksDB validates itself.
     Whole,
     /// A header that a crash cannot cause.
-    Damaged { position: usize, what: String },
+    Corrupt { position: usize, what: String },
     /// A header that a crash can cause, provided that no valid record follows.
     Suspect { position: usize, what: String },
 }
@@ -140,7 +140,7 @@ fn walk(block: &[u8], checksums: bool) -> Walk {
                 "record type {} belongs to recycled log files, which are not in use",
                 header.kind
             );
-            return Walk::Damaged { position, what };
+            return Walk::Corrupt { position, what };
         }
         if header.kind == 0 && header.length == 0 {
             let what = "the header is empty".to_owned();
@@ -149,7 +149,7 @@ fn walk(block: &[u8], checksums: bool) -> Walk {
         let Some(record) = rest.get(..HEADER_BYTES + header.length) else {
             if header.matches(&rest[HEADER_BYTES - 1..]) {
                 let what = "the length of the last record is wrong".to_owned();
-                return Walk::Damaged { position, what };
+                return Walk::Corrupt { position, what };
             }
             let what = format!(
                 "the header declares {} bytes, but {} are present",
@@ -160,7 +160,7 @@ fn walk(block: &[u8], checksums: bool) -> Walk {
         };
         if checksums && !header.matches(&record[HEADER_BYTES - 1..]) {
             let what = "the checksum of the record does not match".to_owned();
-            return Walk::Damaged { position, what };
+            return Walk::Corrupt { position, what };
         }
         position += record.len();
     }
@@ -189,47 +189,49 @@ mod tests {
         [record(1, &[3; 100]), record(1, &[1; 50])].concat()
     }
 
-    fn damage(bytes: &[u8]) -> Option<u64> {
-        scan(&mut &bytes[..], false).expect("a slice can be read").map(|damage| damage.offset)
+    fn corruption(bytes: &[u8]) -> Option<u64> {
+        scan(&mut &bytes[..], false)
+            .expect("a slice can be read")
+            .map(|corruption| corruption.offset)
     }
 
     #[test]
     fn a_good_log_and_every_torn_one_pass() {
         let log = log();
         for end in 0..=log.len() {
-            assert_eq!(damage(&log[..end]), None, "cut at {end}");
+            assert_eq!(corruption(&log[..end]), None, "cut at {end}");
         }
         // Torn in the second of two blocks.
         let mut long = record(2, &vec![9; BLOCK_BYTES - HEADER_BYTES]);
         long.extend(record(4, &[8; 20]));
-        assert_eq!(damage(&long), None);
-        assert_eq!(damage(&long[..long.len() - 1]), None);
+        assert_eq!(corruption(&long), None);
+        assert_eq!(corruption(&long[..long.len() - 1]), None);
         // Space that was reserved and never written.
         let mut zeros = log;
         zeros.extend(vec![0; 2 * BLOCK_BYTES]);
-        assert_eq!(damage(&zeros), None);
+        assert_eq!(corruption(&zeros), None);
     }
 
     #[test]
     fn wrong_length_is_corruption_even_in_the_last_record() {
         let mut bytes = log();
         bytes[5] ^= 0x40;
-        assert_eq!(damage(&bytes), Some(0));
+        assert_eq!(corruption(&bytes), Some(0));
         let mut bytes = log();
         bytes[107 + 5] ^= 0x40;
-        assert_eq!(damage(&bytes), Some(107));
+        assert_eq!(corruption(&bytes), Some(107));
     }
 
     #[test]
     fn zeroed_header_before_a_valid_record_is_corruption() {
         let mut bytes = log();
         bytes[..HEADER_BYTES].fill(0);
-        assert_eq!(damage(&bytes), Some(0));
+        assert_eq!(corruption(&bytes), Some(0));
         // The valid record may also be in a later block.
         let mut bytes = record(1, &[3; 100]);
         bytes.resize(BLOCK_BYTES, 0);
         bytes.extend(record(1, &[1; 50]));
-        assert_eq!(damage(&bytes), Some(107));
+        assert_eq!(corruption(&bytes), Some(107));
     }
 
     #[test]
@@ -237,7 +239,7 @@ mod tests {
         for kind in [5, 8, 11, 131] {
             let mut bytes = log();
             bytes[107 + 6] = kind;
-            assert_eq!(damage(&bytes), Some(107), "type {kind}");
+            assert_eq!(corruption(&bytes), Some(107), "type {kind}");
         }
     }
 
@@ -251,7 +253,7 @@ mod tests {
                 let found = scan(&mut &bytes[..], true).expect("a slice can be read");
                 let expected = if position < 107 { 0 } else { 107 };
                 assert_eq!(
-                    found.map(|damage| damage.offset),
+                    found.map(|corruption| corruption.offset),
                     Some(expected),
                     "bit {bit} of byte {position}"
                 );

@@ -108,8 +108,8 @@ impl EventualObserver {
                 continue;
             }
             for namespace in eventual_of(&peer) {
-                let place = (peer.id(), namespace);
-                if let Err(error) = self.look_at(store, place, disk.as_ref(), sane) {
+                let scope = (peer.id(), namespace);
+                if let Err(error) = self.look_at(store, scope, disk.as_ref(), sane) {
                     let why = format!("store {store}: {error}");
                     self.findings.report(entries_fixed::NAME, why);
                 }
@@ -143,12 +143,12 @@ impl EventualObserver {
                 let verdict = entries_fixed::follows(store, log, *have, first);
                 self.findings.check(entries_fixed::GAPS, verdict);
                 *have = entry.sequence;
-                let place = format!("on the disk of store {store}");
-                let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(&value), &place);
+                let scope = format!("on the disk of store {store}");
+                let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(&value), &scope);
                 self.findings.check(entries_fixed::NAME, verdict);
                 if sane {
-                    let stamp = Timestamp(entry.stamp);
-                    let verdict = clocks_bounded::check(store, origin, stamp, self.now_ms());
+                    let timestamp = Timestamp(entry.timestamp);
+                    let verdict = clocks_bounded::check(store, origin, timestamp, self.now_ms());
                     self.findings.check(clocks_bounded::NAME, verdict);
                 }
             }
@@ -184,17 +184,17 @@ impl EventualObserver {
                         held_count += 1;
                     }
                     let state = peer.eventual().state(namespace);
-                    let place = (peer.id(), namespace);
-                    match first.get(&place) {
+                    let scope = (peer.id(), namespace);
+                    match first.get(&scope) {
                         None => {
-                            first.insert(place, (*store, state));
+                            first.insert(scope, (*store, state));
                         }
                         Some((other, known))
                             if known.vector != state.vector || !state.partial.is_empty() =>
                         {
                             why = Some(format!(
                                 "namespace {namespace} of region {}: store {other} has {}, store {store} {}{}{}",
-                                place.0,
+                                scope.0,
                                 known.vector,
                                 state.vector,
                                 if held.is_empty() { "" } else { ", a stream is held" },
@@ -244,8 +244,8 @@ impl EventualObserver {
                 .collect();
             for peer in process.core.manager().data_peers() {
                 for namespace in eventual_of(&peer) {
-                    let place = (peer.id(), namespace);
-                    let through_ms = expired_through.get(&place).copied().unwrap_or(0);
+                    let scope = (peer.id(), namespace);
+                    let through_ms = expired_through.get(&scope).copied().unwrap_or(0);
                     let rows = match self.count(*store, &peer, namespace, disk.engine.as_ref()) {
                         Ok(rows) => rows,
                         Err(why) => {
@@ -266,14 +266,14 @@ impl EventualObserver {
                             found.insert((*store, (*name, key.clone())), record.clone());
                         }
                     }
-                    match all.get(&place) {
+                    match all.get(&scope) {
                         None => {
-                            all.insert(place, (*store, live));
+                            all.insert(scope, (*store, live));
                         }
                         Some((other, known)) if *known != live => {
                             self.findings.report(
                                 convergence::NAME,
-                                different(place, *other, known, *store, &live),
+                                different(scope, *other, known, *store, &live),
                             );
                         }
                         Some(_) => {}
@@ -350,8 +350,8 @@ impl EventualObserver {
                 continue;
             };
             let namespace = NamespaceId(run.namespace_id);
-            let place = (envelope.region, namespace);
-            let Some(state) = self.synced(envelope.from, place, disk.as_ref()) else {
+            let scope = (envelope.region, namespace);
+            let Some(state) = self.synced(envelope.from, scope, disk.as_ref()) else {
                 continue;
             };
             // The run was built before a seal and sent after it. It belongs to the old epoch, so the receiver rejects
@@ -362,13 +362,13 @@ impl EventualObserver {
             let log = (envelope.region, namespace, origin, state.last_seal.0);
             for bytes in &run.entries {
                 let Ok(entry) = decode(bytes) else { continue };
-                let place = format!("as store {} sends it", envelope.from);
-                let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(bytes), &place);
+                let scope = format!("as store {} sends it", envelope.from);
+                let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(bytes), &scope);
                 self.findings.check(entries_fixed::NAME, verdict);
                 let is_truncated = entry.sequence <= state.truncated.get(origin);
                 let on_disk = is_truncated || state.vector.get(origin) >= entry.sequence;
-                let place = (envelope.region, namespace, origin);
-                let verdict = synced_first::entry(envelope.from, place, entry.sequence, on_disk);
+                let scope = (envelope.region, namespace, origin);
+                let verdict = synced_first::entry(envelope.from, scope, entry.sequence, on_disk);
                 self.findings.check(synced_first::NAME, verdict);
             }
         }
@@ -398,9 +398,9 @@ impl EventualObserver {
         let (Some(disk), Some(reported)) = (self.durable(store), vector(reported)) else {
             return;
         };
-        let place = (envelope.region, namespace);
-        if let Some(state) = self.synced(store, place, disk.as_ref()) {
-            let verdict = synced_first::vector(store, place, &reported, &state.vector);
+        let scope = (envelope.region, namespace);
+        if let Some(state) = self.synced(store, scope, disk.as_ref()) {
+            let verdict = synced_first::vector(store, scope, &reported, &state.vector);
             self.findings.check(synced_first::NAME, verdict);
         }
     }
@@ -431,8 +431,8 @@ impl EventualObserver {
         let Some(disk) = self.durable(envelope.to) else {
             return;
         };
-        let place = (envelope.region, NamespaceId(namespace));
-        if self.synced(envelope.to, place, disk.as_ref()).is_none() {
+        let scope = (envelope.region, NamespaceId(namespace));
+        if self.synced(envelope.to, scope, disk.as_ref()).is_none() {
             return;
         }
         for stored in &reply.records {
@@ -444,7 +444,7 @@ impl EventualObserver {
             };
             let newest = on_disk.and_then(|stored| Record::decode(stored).ok());
             let dead = record.tombstone || record.expires_at_ms > 0;
-            if newest.is_none_or(|newest| newest.stamp < record.stamp) && !dead {
+            if newest.is_none_or(|newest| newest.timestamp < record.timestamp) && !dead {
                 let why = format!(
                     "store {} sent an unsynced record of namespace {namespace} during anti-entropy",
                     envelope.to
@@ -512,9 +512,9 @@ impl Tap for EventualObserver {
                         continue;
                     }
                     let namespace = NamespaceId(report.namespace_id);
-                    let place = (envelope.region, namespace, report.epoch);
+                    let scope = (envelope.region, namespace, report.epoch);
                     let verdict = self.seen.lock().reported.seen(
-                        place,
+                        scope,
                         &vector,
                         report.expired_through_ms,
                         digest,

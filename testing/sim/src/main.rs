@@ -596,7 +596,7 @@ fn print(report: &Report, took: Duration) {
         report.switched_acknowledged.0,
         report.switched_acknowledged.1,
         switches.checked_calls,
-        switches.set_aside
+        switches.quarantined
     );
     println!("trace: {:016x}, {} events", report.trace.0, report.trace.1);
     if report.violations.is_empty() {

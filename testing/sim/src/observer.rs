@@ -129,8 +129,8 @@ impl Observer {
             let verdict = seen.applied.seen(store, region, applied_index, committed);
             self.findings.check(applied::NAME, verdict);
         }
-        let last_stamp = peer.cell().with(|summary| summary.last_stamp);
-        let verdict = seen.present.applied(store, region, last_stamp);
+        let last_timestamp = peer.cell().with(|summary| summary.last_timestamp);
+        let verdict = seen.present.applied(store, region, last_timestamp);
         self.findings.check(sane_time::NAME, verdict);
         let (index, namespaces) = peer.cell().with(|summary| {
             let digests = summary.namespaces.iter();

@@ -81,7 +81,7 @@ pub enum Fault {
         /// The store whose disk is corrupted.
         store: StoreId,
         /// The kind of value to corrupt.
-        place: CorruptionSite,
+        site: CorruptionSite,
         /// Selects one of the values of that kind.
         nth: usize,
     },
@@ -445,7 +445,7 @@ fn fault(rng: &mut Xoshiro256PlusPlus, stores: &[StoreId]) -> Fault {
         85..87 => Fault::Full(store, true),
         87..90 => Fault::FlipBit {
             store,
-            place: *CorruptionSite::ALL.choose(rng).unwrap_or(&CorruptionSite::Record),
+            site: *CorruptionSite::ALL.choose(rng).unwrap_or(&CorruptionSite::Record),
             nth: rng.random_range(0..10_000),
         },
         90..92 => Fault::SlowDisk(store, rng.random_range(5_000..=400_000)),

@@ -48,7 +48,7 @@ pub struct Switches {
     /// Calls checked between a seal and the next eventual period.
     pub checked_calls: u64,
     /// Writes listed as quarantined.
-    pub set_aside: u64,
+    pub quarantined: u64,
     /// Time from healing to the end of the last switch, in milliseconds.
     pub settled_ms: u64,
 }
@@ -59,7 +59,7 @@ struct Seen {
     regions: BTreeMap<RegionId, RegionDescriptor>,
     modes: one_mode::Modes,
     sealed: BTreeMap<one_mode::EpochKey, Sealed>,
-    damaged: BTreeSet<StoreId>,
+    corrupted: BTreeSet<StoreId>,
     /// For each region, the index of its last membership and the number of its retired stores.
     members: BTreeMap<RegionId, (u64, usize)>,
     count: Switches,
@@ -95,19 +95,19 @@ impl SwitchObserver {
     }
 
     /// Records that a store's disk is corrupted, so it may be unable to keep its promises.
-    pub fn damaged(&self, store: StoreId) {
-        self.seen.lock().damaged.insert(store);
+    pub fn corrupted(&self, store: StoreId) {
+        self.seen.lock().corrupted.insert(store);
     }
 
     /// Records that the corrupted disk was replaced.
     pub fn repaired(&self, store: StoreId) {
-        self.seen.lock().damaged.remove(&store);
+        self.seen.lock().corrupted.remove(&store);
     }
 
     /// Checks a replica that is about to install a snapshot. `before` is its current state.
     fn replaced(&self, store: StoreId, region: RegionId, before: &dyn View) -> Option<()> {
         let seen = self.seen.lock();
-        if seen.damaged.contains(&store) {
+        if seen.corrupted.contains(&store) {
             return None;
         }
         let rows = KeyRange::prefix(&layout::region(region));
@@ -115,8 +115,8 @@ impl SwitchObserver {
             let (Some(namespace), Some(state)) = (layout::namespace_of(&key), read(row)) else {
                 continue;
             };
-            let place = (region, namespace, state.epoch.0 + 1);
-            let (Some(sealing), Some(sealed)) = (&state.sealing, seen.sealed.get(&place)) else {
+            let scope = (region, namespace, state.epoch.0 + 1);
+            let (Some(sealing), Some(sealed)) = (&state.sealing, seen.sealed.get(&scope)) else {
                 continue;
             };
             if sealing.participants.contains(&store) {
@@ -179,10 +179,10 @@ impl SwitchObserver {
         if old.as_ref().is_some_and(|old| old.epoch == new.epoch) {
             return Ok(());
         }
-        let place = (region, namespace, new.epoch.0);
+        let scope = (region, namespace, new.epoch.0);
         let epoch_mode = one_mode::EpochMode { mode: new.mode, sealing: new.sealing.is_some() };
         let mut seen = self.seen.lock();
-        let first = match seen.modes.seen(place, epoch_mode, store) {
+        let first = match seen.modes.seen(scope, epoch_mode, store) {
             Ok(first) => first,
             Err(why) => {
                 self.findings.report(one_mode::NAME, why);
@@ -233,8 +233,8 @@ impl SwitchObserver {
             let records =
                 in_range(before, &held_range(descriptor, namespace), |record| new.counts(record))?;
             let fence = new.fences.last().map(|fence| fence.vector.clone());
-            let place = (region, namespace, new.last_seal().0);
-            let sealed = seen.sealed.entry(place).or_insert_with(|| Sealed {
+            let scope = (region, namespace, new.last_seal().0);
+            let sealed = seen.sealed.entry(scope).or_insert_with(|| Sealed {
                 by: store,
                 fence: fence.unwrap_or_default(),
                 participants: sealing.participants.clone(),
@@ -341,9 +341,9 @@ impl SwitchObserver {
             if let Some(disk) = disks.get(store) {
                 match listed(disk.engine.as_ref(), namespace) {
                     Ok(rows) => {
-                        let list = rows.iter().map(|(key, stamp, _)| (key.clone(), *stamp));
+                        let list = rows.iter().map(|(key, timestamp, _)| (key.clone(), *timestamp));
                         lists.insert(*store, list.collect());
-                        seen.count.set_aside += ledger.set_aside(rows);
+                        seen.count.quarantined += ledger.quarantine(rows);
                     }
                     Err(error) => {
                         let why = format!("store {store}: {error}");
@@ -353,9 +353,9 @@ impl SwitchObserver {
             }
         }
         self.findings.check(listed_by_all::NAME, listed_by_all::check(&lists));
-        for (place, mode, wrote, store) in ledger.receipts() {
-            let place = (place.0, namespace, place.1);
-            let verdict = seen.modes.served(place, mode, wrote, store);
+        for (scope, mode, wrote, store) in ledger.receipts() {
+            let scope = (scope.0, namespace, scope.1);
+            let verdict = seen.modes.served(scope, mode, wrote, store);
             self.findings.check(one_mode::NAME, verdict);
         }
         let mut before: BTreeMap<RegionId, u64> = BTreeMap::new();
@@ -365,8 +365,8 @@ impl SwitchObserver {
             }
             let last = before.insert(*region, *epoch).unwrap_or(0);
             ledger.with(|acked, writes, _| {
-                let place = (*region, *epoch, last);
-                let verdict = survives_seals::check(place, sealed, acked, SWITCHED, writes, now_ms);
+                let scope = (*region, *epoch, last);
+                let verdict = survives_seals::check(scope, sealed, acked, SWITCHED, writes, now_ms);
                 self.findings.check(survives_seals::NAME, verdict);
             });
         }
@@ -547,8 +547,8 @@ pub(crate) fn listed(
     for region in 1..=16 {
         for row in listing::listed(disk, RegionId(region), namespace, None) {
             let row = row?;
-            if row.set_aside {
-                rows.push((row.key, Timestamp(row.stamp), row.epoch));
+            if row.quarantined {
+                rows.push((row.key, Timestamp(row.timestamp), row.epoch));
             }
         }
     }

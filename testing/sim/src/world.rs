@@ -205,7 +205,7 @@ struct World {
     /// Downtime after a crash at a switch step, in milliseconds.
     at_step_ms: u64,
     /// Stores with flipped bits. They may refuse to serve or to start.
-    damaged: BTreeSet<StoreId>,
+    corrupted: BTreeSet<StoreId>,
     restarts: u64,
     operator: members::Operator,
 }
@@ -270,7 +270,7 @@ impl World {
             due: BTreeMap::new(),
             down: BTreeMap::new(),
             at_step_ms: 0,
-            damaged: BTreeSet::new(),
+            corrupted: BTreeSet::new(),
             restarts: 0,
         }
     }
@@ -433,7 +433,7 @@ impl World {
         if self.departs(id, &why).await {
             return true;
         }
-        let verdict = stays_up::check(id, &why, self.damaged.contains(&id));
+        let verdict = stays_up::check(id, &why, self.corrupted.contains(&id));
         self.findings.check(stays_up::NAME, verdict);
         false
     }
@@ -448,7 +448,7 @@ impl World {
         for (id, store) in &self.stores {
             // A corrupted disk is checked again once it is repaired.
             if let Some(process) = store.process()
-                && !self.damaged.contains(id)
+                && !self.corrupted.contains(id)
             {
                 self.observer.observe(*id, &process.core, store.disk.engine.as_ref());
                 self.eventual.observe(*id, process, self.far_ahead.len() < 2);
@@ -483,7 +483,7 @@ impl World {
                     &error,
                     StartError::Storage(StorageError::NoSpace { .. } | StorageError::Io { .. })
                 );
-                if !self.damaged.contains(&id) && !disk_fault {
+                if !self.corrupted.contains(&id) && !disk_fault {
                     self.findings.report(liveness::NAME, what);
                 }
                 // Retry, as a supervisor would.

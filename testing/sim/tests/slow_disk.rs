@@ -46,8 +46,8 @@ async fn serving(seed: u64) -> (SimStore, Timestamp) {
     let started = store.start(&network, &Bugs::new(None), &switches, &trace, &ended);
     started.unwrap();
     sleep(Duration::from_secs(5)).await;
-    let stamp = put(&store, "first").await.unwrap();
-    (store, stamp)
+    let timestamp = put(&store, "first").await.unwrap();
+    (store, timestamp)
 }
 
 /// Puts a key, using the key as the request id.
@@ -73,7 +73,7 @@ fn push(
     let origin = StoreId::new(2).unwrap();
     let entry = OriginEntry {
         sequence: 1,
-        stamp: Timestamp::pack(at.unix_ms(), 0, origin).0,
+        timestamp: Timestamp::pack(at.unix_ms(), 0, origin).0,
         epoch: 1,
         key: "pushed".into(),
         value: vec![0; value_bytes].into(),
@@ -86,7 +86,7 @@ fn push(
             origin: 2,
             entries: vec![entry.encode_to_vec().into()],
         }],
-        growing: true,
+        accepting_data: true,
     });
     let manager = store.process().unwrap().core.manager();
     let answer = manager.handle(origin, RegionId(2), push, Duration::from_secs(60));

@@ -63,7 +63,7 @@ fn requests_round_trip() {
         let view = QuorumView::new();
         view.set(17);
         let wire = round_trip(append_to_wire(&request, &view));
-        assert_eq!((wire.quorum_age_ms, wire.growing), (17, true));
+        assert_eq!((wire.quorum_age_ms, wire.accepting_data), (17, true));
         let back = append(wire).unwrap();
         assert_eq!(
             (back.vote, back.prev_log_id, back.leader_commit, &back.entries),

@@ -39,13 +39,13 @@ async fn a_partitioned_leader_is_replaced_and_rejoins() {
     let old = cluster.leader(&[1, 2, 3]).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
 
-    let cut = Instant::now();
+    let partitioned_at = Instant::now();
     cluster.net.isolate(old);
     let refused = cluster.write(old, keys("lost", 10), Duration::from_secs(1)).await;
     assert_eq!(refused, Vec::<String>::new(), "a leader without a quorum acknowledged");
     let new = cluster.leader(&others).await;
     assert_ne!(new, old);
-    assert!(cut.elapsed() < Duration::from_secs(3));
+    assert!(partitioned_at.elapsed() < Duration::from_secs(3));
     cluster.write_all(&others, keys("during", 100)).await;
 
     cluster.net.heal();

@@ -329,7 +329,7 @@ fn entry_key(index: u64) -> Vec<u8> {
 
 #[tokio::test]
 async fn missing_or_corrupt_entries_are_reported_not_skipped() {
-    let damaged = async |inflict: &dyn Fn(&mut WriteBatch)| {
+    let corrupted = async |inflict: &dyn Fn(&mut WriteBatch)| {
         let mut bench = Bench::new();
         let flushed = bench.append(1, 0..5).await;
         bench.run_disk();
@@ -348,7 +348,7 @@ async fn missing_or_corrupt_entries_are_reported_not_skipped() {
             Err(error) => panic!("{error}"),
         }
     };
-    assert_eq!(damaged(&|_| ()).await, Ok(()));
+    assert_eq!(corrupted(&|_| ()).await, Ok(()));
     let says = |result: Result<(), String>, words: &[&str]| {
         let message = result.unwrap_err();
         for word in words {
@@ -356,26 +356,26 @@ async fn missing_or_corrupt_entries_are_reported_not_skipped() {
         }
     };
     says(
-        damaged(&|batch| batch.delete(Family::RaftLog, entry_key(2))).await,
+        corrupted(&|batch| batch.delete(Family::RaftLog, entry_key(2))).await,
         &["entry 2", "region 7"],
     );
-    says(damaged(&|batch| batch.delete(Family::RaftLog, entry_key(1))).await, &["region 7", "2"]);
+    says(corrupted(&|batch| batch.delete(Family::RaftLog, entry_key(1))).await, &["region 7", "2"]);
     says(
-        damaged(&|batch| batch.put(Family::RaftLog, entry_key(3), "\u{7f}")).await,
+        corrupted(&|batch| batch.put(Family::RaftLog, entry_key(3), "\u{7f}")).await,
         &["entry 3", "region 7"],
     );
     says(
-        damaged(&|batch| batch.put(Family::RaftLog, entry_key(4), "\u{7f}")).await,
+        corrupted(&|batch| batch.put(Family::RaftLog, entry_key(4), "\u{7f}")).await,
         &["entry 4", "region 7"],
     );
     let other = || wire::entry_to_wire(&entry(1, 9)).encode_to_vec();
     says(
-        damaged(&|batch| batch.put(Family::RaftLog, entry_key(3), other())).await,
+        corrupted(&|batch| batch.put(Family::RaftLog, entry_key(3), other())).await,
         &["entry 3", "1.9"],
     );
     let vote = [&REGION.0.to_be_bytes()[..], b"vote"].concat();
     says(
-        damaged(&|batch| batch.put(Family::RaftState, vote.clone(), "\u{7f}")).await,
+        corrupted(&|batch| batch.put(Family::RaftState, vote.clone(), "\u{7f}")).await,
         &["vote", "region 7"],
     );
 }

@@ -18,18 +18,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Applier<'_> {
     /// Adds writes that a store has quarantined to the list. Duplicate reports are ignored.
-    pub(super) fn set_aside(&mut self, report: &raft::SetAside) -> Result<Answer, StorageError> {
+    pub(super) fn quarantine_writes(
+        &mut self,
+        report: &raft::QuarantineWrites,
+    ) -> Result<Answer, StorageError> {
         let (region, namespace) = (self.state.id(), NamespaceId(report.namespace_id));
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(refuse(self.missing_namespace_error(namespace)));
         };
-        let (list, mut new) = (&mut state.set_aside, BTreeMap::new());
+        let (list, mut new) = (&mut state.quarantined, BTreeMap::new());
         for row in &report.rows {
-            let at = own::set_aside(region, namespace, Timestamp(row.stamp), &row.key);
+            let at = own::quarantined(region, namespace, Timestamp(row.timestamp), &row.key);
             if new.contains_key(&at) || self.view.get(Family::Conflicts, &at)?.is_some() {
                 continue;
             }
-            let row = ConflictRow { set_aside: row.set_aside || !row.from_backup, ..row.clone() };
+            let row =
+                ConflictRow { quarantined: row.quarantined || !row.from_backup, ..row.clone() };
             let row = Bytes::from(row.encode_to_vec());
             list.rows += 1;
             list.bytes += row.len() as u64;
@@ -68,32 +72,32 @@ impl Applier<'_> {
 
     /// Removes restored writes from the list. While the namespace is strong, also removes them from this replica's
     /// conflict log.
-    pub(super) fn remove_set_aside(
+    pub(super) fn remove_quarantined(
         &mut self,
-        remove: &raft::RemoveSetAside,
+        remove: &raft::RemoveQuarantined,
     ) -> Result<Answer, StorageError> {
         let (region, namespace) = (self.state.id(), NamespaceId(remove.namespace_id));
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(refuse(self.missing_namespace_error(namespace)));
         };
-        let places = remove.rows.iter().map(|place| (place.stamp, &place.key));
-        let places: BTreeSet<_> = places.collect();
-        for (stamp, key) in &places {
-            let at = own::set_aside(region, namespace, Timestamp(*stamp), key);
+        let positions = remove.rows.iter().map(|position| (position.timestamp, &position.key));
+        let positions: BTreeSet<_> = positions.collect();
+        for (timestamp, key) in &positions {
+            let at = own::quarantined(region, namespace, Timestamp(*timestamp), key);
             if let Some(row) = self.view.get(Family::Conflicts, &at)? {
-                let list = &mut state.set_aside;
+                let list = &mut state.quarantined;
                 list.rows = list.rows.saturating_sub(1);
                 list.bytes = list.bytes.saturating_sub(row.len() as u64);
                 self.batch.delete(Family::Conflicts, at);
             }
             // The store that holds the write may not have reported it yet.
-            let unreported = own::unreported(region, namespace, Timestamp(*stamp), key);
+            let unreported = own::unreported(region, namespace, Timestamp(*timestamp), key);
             self.batch.delete(Family::Conflicts, unreported);
         }
         self.touched.insert(namespace);
         if self.state.is_strong(namespace) {
-            for (stamp, key) in places {
-                self.remove_conflict(namespace, key, stamp)?;
+            for (timestamp, key) in positions {
+                self.remove_conflict(namespace, key, timestamp)?;
             }
         }
         Ok(done())
@@ -104,12 +108,12 @@ impl Applier<'_> {
         &mut self,
         namespace: NamespaceId,
         key: &Bytes,
-        stamp: u64,
+        timestamp: u64,
     ) -> Result<(), StorageError> {
         let region = self.state.id();
         self.own_of(namespace)?;
         let rows = self.conflicts.of_key(self.view, region, namespace, key)?;
-        for row in rows.iter().filter(|row| row.stamp == stamp) {
+        for row in rows.iter().filter(|row| row.timestamp == timestamp) {
             if let Some(own) = self.own.get_mut(&namespace) {
                 self.conflicts.remove(region, namespace, row, own, &mut self.batch);
             }

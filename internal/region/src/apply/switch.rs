@@ -55,7 +55,7 @@ impl Applier<'_> {
                     self.open(namespace)?;
                 }
             }
-            Change::Told | Change::Begun | Change::Aborted => {}
+            Change::AttemptRecorded | Change::Begun | Change::Aborted => {}
         }
         Ok(done())
     }
@@ -79,7 +79,7 @@ impl Applier<'_> {
 
     /// Transfers a namespace's records to the local eventual writer. All replicas start from the same state.
     fn open(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
-        let last_stamp = self.state.last_stamp;
+        let last_timestamp = self.state.last_timestamp;
         let own = self.own_of(namespace)?.clone();
         let Some(state) = self.state.namespaces.get(&namespace) else {
             return Ok(());
@@ -90,16 +90,16 @@ impl Applier<'_> {
             epoch: state.epoch,
             last_seal: state.last_seal(),
             truncated: vector.clone(),
-            settled: vector.clone(),
-            floor: vector.clone(),
+            causally_stable: vector.clone(),
+            gc_watermark: vector.clone(),
             vector,
             digest: state.digest,
             keys: state.keys,
             bytes: state.bytes,
-            expired_through_ms: state.buried_through_ms,
+            expired_through_ms: state.expired_through_ms,
             partial: VersionVector::new(),
             log_bytes: 0,
-            last_stamp: own.last_stamp.max(last_stamp),
+            last_timestamp: own.last_timestamp.max(last_timestamp),
             ..own
         };
         self.own.insert(namespace, opened);
@@ -116,10 +116,11 @@ impl Applier<'_> {
         (state.keys, state.bytes) = (own.keys, own.bytes);
         // A store left out of the seal may return with writes to quarantine, so removals must be recorded.
         let needs_removal_notes =
-            seal.participants.len() < members.all.len() || state.set_aside.rows > 0;
+            seal.participants.len() < members.all.len() || state.quarantined.rows > 0;
         // Remaining tombstones are recorded when swept. Any already garbage-collected have raised the GC watermark.
         let before = state.fences.iter().rev().nth(1);
-        let is_known = before.map_or(&VersionVector::new(), |fence| &fence.vector) == &own.floor;
+        let is_known =
+            before.map_or(&VersionVector::new(), |fence| &fence.vector) == &own.gc_watermark;
         if !(needs_removal_notes && is_known) {
             state.removed_in = state.before_last_seal();
             state.removals_noted = None;
@@ -135,7 +136,7 @@ impl Applier<'_> {
             epoch: state.epoch,
             last_seal: state.last_seal(),
             truncated: own.vector.clone(),
-            floor: own.vector.clone(),
+            gc_watermark: own.vector.clone(),
             digest: Digest::default(),
             keys: 0,
             bytes: 0,
@@ -147,8 +148,8 @@ impl Applier<'_> {
             ..own
         };
         // Advance the region's time past every timestamp in the namespace and past the expiry cutoff.
-        let last = self.state.last_stamp.max(Timestamp(seal.last_stamp));
-        self.state.last_stamp = last.at_unix_ms_or_later(seal.expiry_cut_ms);
+        let last = self.state.last_timestamp.max(Timestamp(seal.last_timestamp));
+        self.state.last_timestamp = last.at_unix_ms_or_later(seal.expiry_cutoff_ms);
         let logs = own::all_entries(region, namespace);
         if let Some(end) = logs.end {
             self.batch.delete_range(Family::OriginLog, logs.start, end);
@@ -227,14 +228,14 @@ impl Applier<'_> {
         let global = GlobalKey::from_bytes(global).ok_or_else(|| {
             StorageError::corruption(format!("a dead record of region {region}"), "no key")
         })?;
-        let standing = self.standing(&global)?;
-        let bytes = standing.as_ref().map_or(0, |record| record.value.len());
+        let existing = self.current_record(&global)?;
+        let bytes = existing.as_ref().map_or(0, |record| record.value.len());
         let state = self.state.namespaces.get(&global.namespace());
         // The key may have been rewritten since.
-        if let (Some(record), Some(state)) = (standing, state)
+        if let (Some(record), Some(state)) = (existing, state)
             && !state.counts(&record)
         {
-            let at = (state.before_last_seal(), record.stamp);
+            let at = (state.before_last_seal(), record.timestamp);
             self.batch.delete(Family::Data, global.as_bytes().clone());
             self.note_removal(&global, at);
             self.touched.insert(global.namespace());

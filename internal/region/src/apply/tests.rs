@@ -6,7 +6,7 @@ use rdb_storage::{Engine, KeyRange, MemoryEngine};
 use rdb_types::{Digest, Epoch, Mode, StoreId};
 
 const RETENTION_MS: u64 = 60_000;
-const T0: u64 = rdb_types::stamp::EPOCH_UNIX_MS + 1_000_000;
+const T0: u64 = rdb_types::timestamp::EPOCH_UNIX_MS + 1_000_000;
 
 /// Applies `command` as the next log entry.
 fn entry(applier: &mut Applier<'_>, command: &raft::Command) -> CommandOutcome {
@@ -47,8 +47,11 @@ impl Region {
     }
 
     fn writes(&mut self, at_ms: u64, ops: Vec<WriteOp>) -> Vec<Result<Applied, Error>> {
-        let writes =
-            raft::WriteBatch { stamp: stamp(at_ms).0, request_id_retention_ms: RETENTION_MS, ops };
+        let writes = raft::WriteBatch {
+            timestamp: timestamp(at_ms).0,
+            request_id_retention_ms: RETENTION_MS,
+            ops,
+        };
         match self.run(command::Kind::Writes(writes)) {
             Answer::Writes(reply) => reply
                 .results
@@ -70,7 +73,7 @@ impl Region {
         let global = GlobalKey::new(NamespaceId::DEFAULT, key);
         let stored = self.engine.get(Family::Data, global.as_bytes()).unwrap()?;
         Some(Record::decode(stored).unwrap())
-            .filter(|record| !record.is_expired(self.state.last_stamp))
+            .filter(|record| !record.is_expired(self.state.last_timestamp))
     }
 
     /// Recomputes the counts and digest from the rows.
@@ -93,7 +96,7 @@ impl Region {
     }
 }
 
-fn stamp(at_ms: u64) -> Timestamp {
+fn timestamp(at_ms: u64) -> Timestamp {
     Timestamp::pack(T0 + at_ms, 0, StoreId::new(1).unwrap())
 }
 
@@ -157,7 +160,7 @@ fn compare_and_swap_checks_and_returns_the_current_version() {
     assert_eq!((lost.swapped, lost.version), (false, created.version));
     assert!(region.write(2, swap(created.version, b"c")).unwrap().swapped);
     let gone = WriteOp {
-        expected_version: region.get(b"k").unwrap().stamp.0,
+        expected_version: region.get(b"k").unwrap().timestamp.0,
         ..op(Kind::CasDelete, b"k", b"")
     };
     assert!(region.write(3, gone).unwrap().swapped);
@@ -233,7 +236,7 @@ fn writes_and_later_reads_agree_on_expiry() {
     assert!(region.get(b"short").is_some());
     assert_eq!(
         region.write(10, op(Kind::CasPut, b"short", b"w")).unwrap().version >> 22,
-        stamp(10).0 >> 22
+        timestamp(10).0 >> 22
     );
 }
 
@@ -249,9 +252,9 @@ fn expiry_follows_region_time_and_is_swept_by_a_tick() {
     assert!(created.swapped && !created.existed);
     assert_eq!(region.expiry_rows(), 0);
     region.write(102, WriteOp { ttl_ms: 50, ..put(b"gone", b"1") }).unwrap();
-    region.run(command::Kind::Tick(raft::Tick { stamp: stamp(140).0 }));
+    region.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(140).0 }));
     assert!(region.get(b"gone").is_some());
-    region.run(command::Kind::Tick(raft::Tick { stamp: stamp(152).0 }));
+    region.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(152).0 }));
     assert_eq!((region.get(b"gone"), region.expiry_rows()), (None, 0));
     assert_eq!(region.state.namespaces[&NamespaceId(1)].keys, 2);
 }
@@ -296,8 +299,8 @@ fn region_state_round_trips_through_the_engine() {
     let loaded = RegionState::load(region.state.descriptor.clone(), &region.engine).unwrap();
     assert_eq!(loaded.namespaces, region.state.namespaces);
     assert_eq!(
-        (loaded.last_stamp, loaded.revision, loaded.ids),
-        (region.state.last_stamp, region.state.revision, region.state.ids)
+        (loaded.last_timestamp, loaded.revision, loaded.ids),
+        (region.state.last_timestamp, region.state.revision, region.state.ids)
     );
     assert_eq!(loaded.namespaces[&NamespaceId(1)].epoch, Epoch::FIRST);
 }
@@ -320,19 +323,19 @@ proptest! {
     /// Rows, responses and digests do not depend on how entries are batched. Counts and digest always match the rows.
     #[test]
     fn batching_changes_nothing_and_digests_match_the_rows(
-        steps in prop::collection::vec(step(), 1..60), cuts in prop::collection::vec(1usize..8, 60),
+        steps in prop::collection::vec(step(), 1..60), batch_sizes in prop::collection::vec(1usize..8, 60),
     ) {
         let commands: Vec<raft::Command> = steps.iter().enumerate().map(|(at, step)| {
             let at_ms = at as u64 * 40;
             let kind = match step {
-                Step::Tick => command::Kind::Tick(raft::Tick { stamp: stamp(at_ms).0 }),
+                Step::Tick => command::Kind::Tick(raft::Tick { timestamp: timestamp(at_ms).0 }),
                 Step::Write { key, kind, ttl, id, expect_current } => {
                     let kinds = [Kind::Put, Kind::Delete, Kind::CasPut, Kind::CasDelete];
                     let mut write = op(kinds[usize::from(*kind)], &[*key], &[at as u8]);
                     write.ttl_ms = if *ttl { 100 } else { 0 };
                     write.expected_version = u64::from(*expect_current);
                     if let Some(id) = id { write.request_id = vec![*id].into(); }
-                    command::Kind::Writes(raft::WriteBatch { stamp: stamp(at_ms).0, request_id_retention_ms: 500, ops: vec![write] })
+                    command::Kind::Writes(raft::WriteBatch { timestamp: timestamp(at_ms).0, request_id_retention_ms: 500, ops: vec![write] })
                 }
             };
             raft::Command { kind: Some(kind) }
@@ -349,9 +352,9 @@ proptest! {
         }
         let mut rest = &commands[..];
         let mut batched = Vec::new();
-        for cut in cuts.iter().cycle() {
+        for batch_size in batch_sizes.iter().cycle() {
             if rest.is_empty() { break }
-            let upto = (*cut).min(rest.len());
+            let upto = (*batch_size).min(rest.len());
             // As the state machine does: a command that starts a batch ends the one before it.
             let end = (1..upto).find(|at| Applier::starts_batch(&rest[*at])).unwrap_or(upto);
             let (now, later) = rest.split_at(end);

@@ -2,7 +2,7 @@
 //!
 //! Invariant: its changes are adjacent in the history and share one revision and one version.
 
-use super::{Applier, Happened, newer};
+use super::{Applier, ChangeKind, newer};
 use crate::layout;
 use crate::txn::{self, Commit, Entries, Records};
 use bytes::Bytes;
@@ -46,7 +46,7 @@ impl Records for Current<'_> {
     type Error = Stop;
 
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Stop> {
-        let stored = self.applier.standing(&GlobalKey::new(self.namespace, key));
+        let stored = self.applier.current_record(&GlobalKey::new(self.namespace, key));
         Ok(stored.map_err(Stop::Storage)?.filter(|record| self.is_live(record)))
     }
 
@@ -70,7 +70,7 @@ impl Applier<'_> {
     pub(super) fn txn(
         &mut self,
         op: &WriteOp,
-        (stamp, time): (Timestamp, Timestamp),
+        (timestamp, time): (Timestamp, Timestamp),
     ) -> Result<Result<Applied, Error>, StorageError> {
         let request = op.txn().ok_or_else(|| newer("transaction"))?;
         let namespace = NamespaceId(op.namespace_id);
@@ -83,7 +83,7 @@ impl Applier<'_> {
             }
         }
         let commit = Commit {
-            stamp,
+            timestamp,
             revision: self.state.revision + 1,
             epoch: Epoch(op.epoch),
             default_ttl_ms: op.ttl_ms,
@@ -105,20 +105,20 @@ impl Applier<'_> {
             let expired = old.as_ref().filter(|old| old.is_expired(time));
             let is_visible = new.is_some() || (old.is_some() && expired.is_none());
             if let Some(expired) = expired.filter(|_| new.is_none()) {
-                self.changed(Happened::Expire, &global, expired);
+                self.changed(ChangeKind::Expire, &global, expired);
             }
             rows.push((global, old, new, is_visible));
         }
         if rows.iter().any(|(.., is_visible)| *is_visible) {
             self.state.revision = commit.revision;
-            self.state.last_stamp = stamp;
-            response.version = stamp.0;
+            self.state.last_timestamp = timestamp;
+            response.version = timestamp.0;
         }
-        let deletion = Record { tombstone: true, stamp, ..Record::default() };
+        let deletion = Record { tombstone: true, timestamp, ..Record::default() };
         for (global, old, new, is_visible) in rows {
             match &new {
-                Some(record) => self.changed(Happened::Put, &global, record),
-                None if is_visible => self.changed(Happened::Delete, &global, &deletion),
+                Some(record) => self.changed(ChangeKind::Put, &global, record),
+                None if is_visible => self.changed(ChangeKind::Delete, &global, &deletion),
                 None => {}
             }
             self.replace(&global, old, new);

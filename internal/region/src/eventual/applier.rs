@@ -19,7 +19,7 @@ mod gc;
 use super::checkpoints::Checkpoints;
 use super::conflicts::{self, ConflictChanges};
 use super::state::{EventualState, write_ids};
-use crate::change::{At, Change, Kind as Happened};
+use crate::change::{At, Change, Kind as ChangeKind};
 use crate::layout as rows;
 use crate::layout::eventual as layout;
 use crate::request_ids::{FreshIds, IdTable, IdentifiedWrite, Known, fingerprint};
@@ -65,7 +65,7 @@ enum Source<'a> {
     /// An origin log entry, which carries its writer's vector.
     Entry { seen: &'a VersionVector },
     /// An anti-entropy sync from a replica with this vector.
-    Copy { of: &'a VersionVector },
+    Sync { of: &'a VersionVector },
 }
 
 /// Builds one batch of changes to eventual namespaces.
@@ -198,8 +198,8 @@ impl<'a> EventualApplier<'a> {
         self.states.get_mut(&namespace)
     }
 
-    /// Accepts a client's write. `stamp` must exceed every timestamp applied here, because the entry claims to have
-    /// seen those writes. A TTL counts from the later of `stamp` and `now_ms`. The inner `Err` is for the client.
+    /// Accepts a client's write. `timestamp` must exceed every timestamp applied here, because the entry claims to have
+    /// seen those writes. A TTL counts from the later of `timestamp` and `now_ms`. The inner `Err` is for the client.
     ///
     /// # Errors
     /// A read failed or returned corrupt data.
@@ -207,7 +207,7 @@ impl<'a> EventualApplier<'a> {
         &mut self,
         op: &WriteOp,
         epoch: Epoch,
-        (stamp, now_ms): (Timestamp, u64),
+        (timestamp, now_ms): (Timestamp, u64),
         retention_ms: u64,
     ) -> Result<Result<Applied, Error>, StorageError> {
         let namespace = NamespaceId(op.namespace_id);
@@ -218,10 +218,10 @@ impl<'a> EventualApplier<'a> {
             namespace,
             fingerprint: print,
             id,
-            now: stamp,
+            now: timestamp,
         });
         if let Some(asked) = asked {
-            self.rotate_ids(stamp, retention_ms);
+            self.rotate_ids(timestamp, retention_ms);
             match self.ids.look_up(self.view, &self.fresh_ids, asked, retention_ms)? {
                 Ok(Known::New) => {}
                 Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
@@ -265,9 +265,9 @@ impl<'a> EventualApplier<'a> {
         let sequence = state.vector.get(me) + 1;
         let existed = current
             .as_ref()
-            .is_some_and(|record| state.is_live(record) && !record.is_expired(stamp));
+            .is_some_and(|record| state.is_live(record) && !record.is_expired(timestamp));
         // If this store's clock was once ahead, anything that expires by `expired_through_ms` is already dead here.
-        let from_ms = stamp.unix_ms().max(now_ms).max(state.expired_through_ms);
+        let from_ms = timestamp.unix_ms().max(now_ms).max(state.expired_through_ms);
         let expires_at_ms = match (op.ttl_ms, op.expires_at_ms) {
             _ if deletion => 0,
             (1.., _) => from_ms.saturating_add(op.ttl_ms.unsigned_abs()),
@@ -286,7 +286,7 @@ impl<'a> EventualApplier<'a> {
         let entry = OriginEntry {
             sequence,
             filler_from: 0,
-            stamp: stamp.0,
+            timestamp: timestamp.0,
             epoch: epoch.0,
             key: op.key.clone(),
             value: if deletion { Bytes::new() } else { op.value.clone() },
@@ -301,9 +301,9 @@ impl<'a> EventualApplier<'a> {
         let record = record_of(&entry);
         self.checkpoints.write(&global, state, current.as_ref(), (dot, &record));
         self.log(namespace, dot, entry.encode_to_vec().into());
-        self.largest = self.largest.max(stamp);
+        self.largest = self.largest.max(timestamp);
         if let Some(state) = self.change(namespace) {
-            state.last_stamp = state.last_stamp.max(stamp);
+            state.last_timestamp = state.last_timestamp.max(timestamp);
         }
         // The caller guarantees the highest timestamp, so the write wins. Otherwise it loses here, as on every other
         // replica.
@@ -355,12 +355,12 @@ impl<'a> EventualApplier<'a> {
         let current = self.record(&global)?;
         self.checkpoints.write(&global, state, current.as_ref(), (dot, &record));
         self.log(namespace, dot, encoded);
-        self.largest = self.largest.max(record.stamp);
-        let mut now = record.stamp;
+        self.largest = self.largest.max(record.timestamp);
+        let mut now = record.timestamp;
         if let Some(state) = self.change(namespace) {
             state.epoch = state.epoch.max(record.epoch);
-            state.last_stamp = state.last_stamp.max(record.stamp);
-            now = state.last_stamp;
+            state.last_timestamp = state.last_timestamp.max(record.timestamp);
+            now = state.last_timestamp;
         }
         if let Some(id) = RequestId::new(entry.request_id.clone()) {
             // Use the latest time, not that of a late write, which could drop responses given since.
@@ -370,7 +370,7 @@ impl<'a> EventualApplier<'a> {
                 namespace,
                 fingerprint: entry.fingerprint,
                 id: &id,
-                now: record.stamp,
+                now: record.timestamp,
             };
             self.ids.remember(&mut self.batch, &mut self.fresh_ids, asked, answer(entry));
         }
@@ -472,7 +472,7 @@ impl<'a> EventualApplier<'a> {
                 if let Some(current) = unseen {
                     let reason = match source {
                         Source::Entry { .. } => OVERTAKEN,
-                        Source::Copy { .. } => COPIED,
+                        Source::Sync { .. } => SYNCED,
                     };
                     self.conflict(namespace, key, current, &incoming, reason)?;
                 }
@@ -504,16 +504,16 @@ impl<'a> EventualApplier<'a> {
             return;
         };
         let was_live = old.as_ref().is_some_and(|old| state.is_live(old));
-        let happened = match &new {
-            Some(new) if state.is_live(new) => Some((Happened::Put, new)),
-            Some(new) if was_live && new.tombstone => Some((Happened::Delete, new)),
+        let kind = match &new {
+            Some(new) if state.is_live(new) => Some((ChangeKind::Put, new)),
+            Some(new) if was_live && new.tombstone => Some((ChangeKind::Delete, new)),
             // The new record had expired before it arrived.
-            Some(new) if was_live => Some((Happened::Expire, new)),
+            Some(new) if was_live => Some((ChangeKind::Expire, new)),
             _ => None,
         };
-        if let Some((happened, record)) = happened {
+        if let Some((kind, record)) = kind {
             let at = At::Own { dot: conflicts::dot(record), expired_ms: 0 };
-            let change = Change::new(happened, key, record, state.last_seal, at);
+            let change = Change::new(kind, key, record, state.last_seal, at);
             self.changes.push((namespace, change));
         }
         for (record, counts) in [(&old, false), (&new, true)] {
@@ -596,7 +596,7 @@ impl EventualState {
 
 const OVERTAKEN: &str = "a newer write that had not seen it won";
 const LATE: &str = "it arrived after a newer write that had not seen it";
-const COPIED: &str = "a newer write won, in a copy of a replica that lacked this one: whether its writer had seen it is not known";
+const SYNCED: &str = "a newer write won, in a copy of a replica that lacked this one: whether its writer had seen it is not known";
 const UNKNOWN: &str =
     "it arrived after a newer write whose log entry is gone: whether that had seen it is not known";
 
@@ -611,7 +611,7 @@ fn missing_namespace_error(region: RegionId, namespace: NamespaceId) -> Error {
 fn record_of(entry: &OriginEntry) -> Record {
     Record {
         tombstone: entry.deletion,
-        stamp: Timestamp(entry.stamp),
+        timestamp: Timestamp(entry.timestamp),
         origin_sequence: entry.sequence,
         epoch: Epoch(entry.epoch),
         revision: 0,
@@ -624,7 +624,7 @@ fn record_of(entry: &OriginEntry) -> Record {
 /// The client's response to the write in `entry`.
 fn answer(entry: &OriginEntry) -> Applied {
     Applied {
-        version: entry.stamp,
+        version: entry.timestamp,
         revision: 0,
         epoch: entry.epoch,
         existed: entry.existed,

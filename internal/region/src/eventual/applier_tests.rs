@@ -39,10 +39,10 @@ impl Replica {
     }
 
     fn batch(&self, fill: impl FnOnce(&mut EventualApplier<'_>)) -> AppliedBatch {
-        let mut fold = EventualApplier::new(self.me, REGION, &self.engine, IdTable::default());
-        fold.with(NAMESPACE, || self.state());
-        fill(&mut fold);
-        let applied_batch = fold.finish();
+        let mut applier = EventualApplier::new(self.me, REGION, &self.engine, IdTable::default());
+        applier.with(NAMESPACE, || self.state());
+        fill(&mut applier);
+        let applied_batch = applier.finish();
         self.engine.write(&applied_batch.batch).unwrap();
         applied_batch
     }
@@ -78,25 +78,25 @@ fn put(key: &'static str, ttl_ms: i64) -> WriteOp {
     }
 }
 
-fn stamp(ms: u64, of: u64) -> Timestamp {
+fn timestamp(ms: u64, of: u64) -> Timestamp {
     Timestamp::pack(NOW_MS + ms, 0, store(of))
 }
 
-fn accept(fold: &mut EventualApplier<'_>, op: &WriteOp, stamp: Timestamp) {
-    let accepted = fold.accept(op, Epoch(1), (stamp, 0), RETENTION_MS);
+fn accept(applier: &mut EventualApplier<'_>, op: &WriteOp, timestamp: Timestamp) {
+    let accepted = applier.accept(op, Epoch(1), (timestamp, 0), RETENTION_MS);
     accepted.unwrap().unwrap();
 }
 
-fn merge(fold: &mut EventualApplier<'_>, of: u64, sequence: u64, key: &'static str, ms: u64) {
+fn merge(applier: &mut EventualApplier<'_>, of: u64, sequence: u64, key: &'static str, ms: u64) {
     let entry = OriginEntry {
         sequence,
-        stamp: stamp(ms, of).0,
+        timestamp: timestamp(ms, of).0,
         epoch: 1,
         key: Bytes::from_static(key.as_bytes()),
         ..OriginEntry::default()
     };
     let encoded = entry.encode_to_vec().into();
-    let merged = fold.merge(NAMESPACE, store(of), &entry, encoded, RETENTION_MS);
+    let merged = applier.merge(NAMESPACE, store(of), &entry, encoded, RETENTION_MS);
     merged.unwrap();
 }
 
@@ -104,27 +104,31 @@ fn merge(fold: &mut EventualApplier<'_>, of: u64, sequence: u64, key: &'static s
 #[test]
 fn overwriting_a_synced_record_is_not_a_conflict() {
     let (taking, other) = (Replica::new(1), Replica::new(3));
-    let copied =
-        Record { stamp: stamp(0, 2), origin_sequence: 1, epoch: Epoch(1), ..Record::default() };
+    let copied = Record {
+        timestamp: timestamp(0, 2),
+        origin_sequence: 1,
+        epoch: Epoch(1),
+        ..Record::default()
+    };
     let of = VersionVector::from_iter([(store(2), 1)]);
-    taking.batch(|fold| {
+    taking.batch(|applier| {
         let records = [(Bytes::from_static(b"k"), copied)];
-        let merged = fold.merge_copied(NAMESPACE, records, &of, &VersionVector::new());
+        let merged = applier.merge_synced(NAMESPACE, records, &of, &VersionVector::new());
         assert!(merged.unwrap());
     });
     assert_eq!(taking.state().vector.get(store(2)), 0, "it is not complete");
-    taking.batch(|fold| accept(fold, &put("k", 0), stamp(10, 1)));
+    taking.batch(|applier| accept(applier, &put("k", 0), timestamp(10, 1)));
 
-    other.batch(|fold| merge(fold, 2, 1, "k", 0));
+    other.batch(|applier| merge(applier, 2, 1, "k", 0));
     let dot = Dot { origin: store(1), sequence: 1 };
     let key = layout::entry(REGION, NAMESPACE, dot);
     let encoded = taking.engine.get(Family::OriginLog, &key).unwrap().unwrap();
     let entry = OriginEntry::decode(encoded.clone()).unwrap();
-    other.batch(|fold| {
-        let merged = fold.merge(NAMESPACE, store(1), &entry, encoded, RETENTION_MS);
+    other.batch(|applier| {
+        let merged = applier.merge(NAMESPACE, store(1), &entry, encoded, RETENTION_MS);
         merged.unwrap();
     });
-    assert_eq!(other.record("k").unwrap().stamp, stamp(10, 1));
+    assert_eq!(other.record("k").unwrap().timestamp, timestamp(10, 1));
     assert_eq!(other.state().conflicts, 0);
 }
 
@@ -135,23 +139,23 @@ fn causal_overwrites_are_transitive() {
     let replica = Replica::new(3);
     let entry = |of: u64, ms, seen: &[(u64, u64)]| OriginEntry {
         sequence: 1,
-        stamp: stamp(ms, of).0,
+        timestamp: timestamp(ms, of).0,
         epoch: 1,
         key: Bytes::from_static(b"k"),
         seen: vector_to_wire(&seen.iter().map(|(of, last)| (store(*of), *last)).collect()),
         ..OriginEntry::default()
     };
     let merge = |of, entry: OriginEntry| {
-        replica.batch(|fold| {
+        replica.batch(|applier| {
             let encoded = entry.encode_to_vec().into();
-            let merged = fold.merge(NAMESPACE, store(of), &entry, encoded, RETENTION_MS);
+            let merged = applier.merge(NAMESPACE, store(of), &entry, encoded, RETENTION_MS);
             merged.unwrap();
         })
     };
     merge(2, entry(2, 10, &[(1, 1)]));
-    replica.batch(|fold| accept(fold, &put("k", 0), stamp(20, 3)));
+    replica.batch(|applier| accept(applier, &put("k", 0), timestamp(20, 3)));
     merge(1, entry(1, 0, &[]));
-    assert_eq!(replica.record("k").unwrap().stamp, stamp(20, 3));
+    assert_eq!(replica.record("k").unwrap().timestamp, timestamp(20, 3));
     assert_eq!(replica.state().conflicts, 0);
 }
 
@@ -174,18 +178,18 @@ fn late_writes_do_not_expire_recent_request_ids() {
 #[test]
 fn a_record_written_and_expired_in_one_batch_leaves_the_digest() {
     let replica = Replica::new(1);
-    replica.batch(|fold| {
-        accept(fold, &put("k", 50), stamp(0, 1));
-        fold.expire(NAMESPACE, NOW_MS + 1_000).unwrap();
+    replica.batch(|applier| {
+        accept(applier, &put("k", 50), timestamp(0, 1));
+        applier.expire(NAMESPACE, NOW_MS + 1_000).unwrap();
     });
     let state = replica.state();
     assert_eq!((state.digest, state.keys), (Digest::default(), 0));
     assert_eq!(state.digest, replica.computed());
     // The key also has an expiry row on disk, but is removed from the digest only once.
-    replica.batch(|fold| accept(fold, &put("l", 2_000), stamp(10, 1)));
-    replica.batch(|fold| {
-        accept(fold, &put("l", 3_000), stamp(20, 1));
-        fold.expire(NAMESPACE, NOW_MS + 5_000).unwrap();
+    replica.batch(|applier| accept(applier, &put("l", 2_000), timestamp(10, 1)));
+    replica.batch(|applier| {
+        accept(applier, &put("l", 3_000), timestamp(20, 1));
+        applier.expire(NAMESPACE, NOW_MS + 5_000).unwrap();
     });
     let state = replica.state();
     assert_eq!((state.digest, state.keys), (Digest::default(), 0));
@@ -196,11 +200,11 @@ fn a_record_written_and_expired_in_one_batch_leaves_the_digest() {
 #[test]
 fn a_local_write_with_an_older_timestamp_loses() {
     let replica = Replica::new(1);
-    replica.batch(|fold| {
-        merge(fold, 2, 1, "k", 500);
-        accept(fold, &put("k", 0), stamp(0, 1));
+    replica.batch(|applier| {
+        merge(applier, 2, 1, "k", 500);
+        accept(applier, &put("k", 0), timestamp(0, 1));
     });
-    assert_eq!(replica.record("k").unwrap().stamp, stamp(500, 2));
+    assert_eq!(replica.record("k").unwrap().timestamp, timestamp(500, 2));
     assert_eq!(replica.state().digest, replica.computed());
 }
 
@@ -209,11 +213,11 @@ fn a_local_write_with_an_older_timestamp_loses() {
 #[test]
 fn the_largest_applied_timestamp_is_persisted() {
     let replica = Replica::new(1);
-    let applied_batch = replica.batch(|fold| merge(fold, 2, 1, "k", 700));
-    assert_eq!(applied_batch.largest, stamp(700, 2));
-    assert_eq!(replica.state().last_stamp, stamp(700, 2));
-    replica.batch(|fold| accept(fold, &put("k", 0), stamp(800, 1)));
-    assert_eq!(replica.state().last_stamp, stamp(800, 1));
+    let applied_batch = replica.batch(|applier| merge(applier, 2, 1, "k", 700));
+    assert_eq!(applied_batch.largest, timestamp(700, 2));
+    assert_eq!(replica.state().last_timestamp, timestamp(700, 2));
+    replica.batch(|applier| accept(applier, &put("k", 0), timestamp(800, 1)));
+    assert_eq!(replica.state().last_timestamp, timestamp(800, 1));
 }
 
 /// Regression: the GC watermark was checked when a sync response arrived, while a tombstone was being collected. The
@@ -222,19 +226,23 @@ fn the_largest_applied_timestamp_is_persisted() {
 fn a_sync_from_behind_the_gc_watermark_is_rejected() {
     let vector = |parts: &[(u64, u64)]| parts.iter().map(|(id, n)| (store(*id), *n)).collect();
     let replica = Replica::new(1);
-    replica.batch(|fold| merge(fold, 2, 1, "k", 0));
+    replica.batch(|applier| merge(applier, 2, 1, "k", 0));
     let old = replica.record("k").unwrap();
     let delete = WriteOp { kind: Kind::Delete as i32, ..put("k", 0) };
-    replica.batch(|fold| accept(fold, &delete, stamp(10, 1)));
+    replica.batch(|applier| accept(applier, &delete, timestamp(10, 1)));
     assert!(replica.record("k").unwrap().tombstone);
     let (before, all) = (vector(&[(2, 1)]), vector(&[(1, 1), (2, 1)]));
-    replica.batch(|fold| {
-        assert!(fold.forget(NAMESPACE, &all).unwrap());
+    replica.batch(|applier| {
+        assert!(applier.collect_garbage(NAMESPACE, &all).unwrap());
         let copy = [(Bytes::from_static(b"k"), old)];
         assert!(
-            !fold.merge_copied(NAMESPACE, copy, &before, &rdb_types::VersionVector::new()).unwrap()
+            !applier
+                .merge_synced(NAMESPACE, copy, &before, &rdb_types::VersionVector::new())
+                .unwrap()
         );
-        assert!(fold.merge_copied(NAMESPACE, [], &all, &rdb_types::VersionVector::new()).unwrap());
+        assert!(
+            applier.merge_synced(NAMESPACE, [], &all, &rdb_types::VersionVector::new()).unwrap()
+        );
     });
     assert_eq!(replica.record("k"), None);
 }
@@ -253,8 +261,8 @@ fn a_log_keeps_its_bound_when_writes_grow() {
     for at in 0..400 {
         let large =
             WriteOp { value: vec![7; if at < 300 { 10 } else { 10_000 }].into(), ..put("k", 0) };
-        replica.batch(|fold| accept(fold, &large, stamp(at, 1)));
-        replica.batch(|fold| assert!(fold.shorten(NAMESPACE, bound).unwrap()));
+        replica.batch(|applier| accept(applier, &large, timestamp(at, 1)));
+        replica.batch(|applier| assert!(applier.shorten(NAMESPACE, bound).unwrap()));
         let (state, held) = (replica.state(), bytes_of_log());
         assert_eq!(state.log_bytes, held, "after write {at}");
         assert!(held <= bound, "{held} after write {at}");
@@ -266,16 +274,16 @@ fn a_log_keeps_its_bound_when_writes_grow() {
 #[test]
 fn an_unsynced_sequence_number_is_not_reused_after_a_crash() {
     let replica = Replica::new(1);
-    replica.batch(|fold| accept(fold, &put("k", 0), stamp(0, 1)));
+    replica.batch(|applier| accept(applier, &put("k", 0), timestamp(0, 1)));
     let on_disk = replica.state();
     // Readers see the next batch, which never reaches the disk.
     let mut lost = EventualApplier::new(store(1), REGION, &replica.engine, IdTable::default());
     lost.with(NAMESPACE, || replica.state());
-    accept(&mut lost, &put("l", 0), stamp(10, 1));
+    accept(&mut lost, &put("l", 0), timestamp(10, 1));
     let seen = lost.finish().states[&NAMESPACE].vector.get(store(1));
     // After the restart.
-    replica.batch(|fold| fold.fill(NAMESPACE, on_disk.sequence_bound));
-    replica.batch(|fold| accept(fold, &put("m", 0), stamp(20, 1)));
+    replica.batch(|applier| applier.fill(NAMESPACE, on_disk.sequence_bound));
+    replica.batch(|applier| accept(applier, &put("m", 0), timestamp(20, 1)));
     assert!(replica.record("m").unwrap().origin_sequence > seen);
     // The skipped numbers do not count as missing writes.
     assert_eq!(replica.state().log_entries(), 2);
@@ -286,11 +294,11 @@ fn an_unsynced_sequence_number_is_not_reused_after_a_crash() {
 #[test]
 fn a_ttl_write_is_live_after_the_clock_was_ahead() {
     let replica = Replica::new(1);
-    replica.batch(|fold| {
-        assert!(fold.expire(NAMESPACE, NOW_MS + 3_600_000).unwrap());
-        fold.expired_elsewhere(NAMESPACE, NOW_MS + 3_600_000);
+    replica.batch(|applier| {
+        assert!(applier.expire(NAMESPACE, NOW_MS + 3_600_000).unwrap());
+        applier.expired_elsewhere(NAMESPACE, NOW_MS + 3_600_000);
     });
-    replica.batch(|fold| accept(fold, &put("k", 60_000), stamp(0, 1)));
+    replica.batch(|applier| accept(applier, &put("k", 60_000), timestamp(0, 1)));
     assert!(replica.state().is_live(&replica.record("k").unwrap()));
     assert_eq!(replica.state().keys, 1);
 }
@@ -300,13 +308,13 @@ fn a_ttl_write_is_live_after_the_clock_was_ahead() {
 fn a_conflict_log_overflow_keeps_the_newest_rows() {
     let replica = Replica::new(1);
     let bring = |from: u64| {
-        replica.batch(|fold| {
+        replica.batch(|applier| {
             for at in from..from + 400 {
                 let key: &'static str = Box::leak(format!("{at:04}").into_boxed_str());
-                merge(fold, 2, at + 1, key, at);
-                merge(fold, 3, at + 1, key, 10_000 + at);
+                merge(applier, 2, at + 1, key, at);
+                merge(applier, 3, at + 1, key, 10_000 + at);
             }
-            fold.bound_conflicts(NAMESPACE, BOUND_BYTES).unwrap();
+            applier.bound_conflicts(NAMESPACE, BOUND_BYTES).unwrap();
         });
     };
     const BOUND_BYTES: u64 = 24_000;
@@ -318,8 +326,8 @@ fn a_conflict_log_overflow_keeps_the_newest_rows() {
     assert!(state.conflict_bytes <= BOUND_BYTES);
     let rows = replica.engine.scan(Family::Conflicts, &layout::conflicts(REGION, NAMESPACE), false);
     let rows = rows.map(|row| conflicts::decode(REGION, row.unwrap().1).unwrap());
-    let oldest = rows.map(|row| Timestamp(row.stamp)).min().unwrap();
-    assert_eq!(oldest, stamp(800 - state.conflicts, 2));
+    let oldest = rows.map(|row| Timestamp(row.timestamp)).min().unwrap();
+    assert_eq!(oldest, timestamp(800 - state.conflicts, 2));
 }
 
 /// Regression: once the logs were truncated past a restart's skipped numbers, an absent replica appeared to lack tens
@@ -327,15 +335,15 @@ fn a_conflict_log_overflow_keeps_the_newest_rows() {
 #[test]
 fn skipped_numbers_are_kept_until_causally_stable() {
     let replica = Replica::new(1);
-    replica.batch(|fold| {
-        fold.fill(NAMESPACE, 1000);
-        accept(fold, &put("k", 0), stamp(0, 1));
+    replica.batch(|applier| {
+        applier.fill(NAMESPACE, 1000);
+        accept(applier, &put("k", 0), timestamp(0, 1));
     });
-    replica.batch(|fold| assert!(fold.shorten(NAMESPACE, 0).unwrap()));
+    replica.batch(|applier| assert!(applier.shorten(NAMESPACE, 0).unwrap()));
     let state = replica.state();
     assert_eq!(state.truncated, state.vector);
     assert_eq!(state.skipped.writes(&VersionVector::new(), &state.vector), 1);
-    replica.batch(|fold| assert!(fold.forget(NAMESPACE, &state.vector).unwrap()));
+    replica.batch(|applier| assert!(applier.collect_garbage(NAMESPACE, &state.vector).unwrap()));
     assert_eq!(replica.state().skipped.iter().count(), 0);
 }
 
@@ -343,10 +351,10 @@ fn skipped_numbers_are_kept_until_causally_stable() {
 fn truncation_reports_removed_bytes_to_the_engine() {
     let replica = Replica::new(3);
     for at in [10, 11] {
-        replica.batch(|fold| accept(fold, &put("k", 0), stamp(at, 3)));
+        replica.batch(|applier| accept(applier, &put("k", 0), timestamp(at, 3)));
     }
     let state = replica.state();
-    let applied = replica.batch(|fold| fold.truncate(NAMESPACE, &state.vector));
+    let applied = replica.batch(|applier| applier.truncate(NAMESPACE, &state.vector));
     let reported = applied.batch.replaced_bytes(Family::OriginLog);
     assert!(reported > 0 && reported.abs_diff(state.log_bytes) < 2);
 }
@@ -356,12 +364,13 @@ fn truncation_reports_removed_bytes_to_the_engine() {
 #[test]
 fn an_overwritten_write_resent_by_a_sync_is_not_a_conflict() {
     let replica = Replica::new(3);
-    replica.batch(|fold| merge(fold, 1, 1, "k", 0));
+    replica.batch(|applier| merge(applier, 1, 1, "k", 0));
     let (old, of) = (replica.record("k").unwrap(), replica.state().vector);
-    replica.batch(|fold| accept(fold, &put("k", 0), stamp(10, 3)));
-    replica.batch(|fold| fold.truncate(NAMESPACE, &replica.state().vector));
-    replica.batch(|fold| {
-        let merged = fold.merge_copied(NAMESPACE, [("k".into(), old)], &of, &VersionVector::new());
+    replica.batch(|applier| accept(applier, &put("k", 0), timestamp(10, 3)));
+    replica.batch(|applier| applier.truncate(NAMESPACE, &replica.state().vector));
+    replica.batch(|applier| {
+        let merged =
+            applier.merge_synced(NAMESPACE, [("k".into(), old)], &of, &VersionVector::new());
         assert!(merged.unwrap());
     });
     assert_eq!(replica.state().conflicts, 0);
@@ -379,16 +388,16 @@ fn a_sources_conflict_is_adopted_unless_resolved_locally() {
     ] {
         let replica = Replica::new(3);
         for nth in 0..own_writes {
-            replica.batch(|fold| accept(fold, &put("k", 0), stamp(20 * nth, 3)));
+            replica.batch(|applier| accept(applier, &put("k", 0), timestamp(20 * nth, 3)));
         }
-        let [loser, winner] = [stamp(0, 3), stamp(10, 1)].map(|stamp| Record {
-            stamp,
+        let [loser, winner] = [timestamp(0, 3), timestamp(10, 1)].map(|timestamp| Record {
+            timestamp,
             origin_sequence: 1,
             ..Record::default()
         });
         let rows = [conflicts::row(&"k".into(), &loser, &winner, "")];
-        replica.batch(|fold| {
-            fold.adopt_conflicts(NAMESPACE, &rows, &vector(had), &vector(brought)).unwrap()
+        replica.batch(|applier| {
+            applier.adopt_conflicts(NAMESPACE, &rows, &vector(had), &vector(brought)).unwrap()
         });
         assert_eq!(replica.state().conflicts, listed, "{story}");
     }

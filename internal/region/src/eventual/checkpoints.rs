@@ -23,7 +23,7 @@ const KEYS: usize = 57_000;
 /// A key's version in a checkpoint.
 #[derive(Clone, Copy, Default)]
 struct KeyVersion {
-    stamp: Timestamp,
+    timestamp: Timestamp,
     is_live: bool,
     /// Empty unless the record is live.
     digest: Digest,
@@ -35,7 +35,7 @@ impl KeyVersion {
         if is_live {
             digest.add(&global.as_bytes()[PREFIX_BYTES..], record);
         }
-        KeyVersion { stamp: record.stamp, is_live, digest }
+        KeyVersion { timestamp: record.timestamp, is_live, digest }
     }
 }
 
@@ -54,12 +54,12 @@ impl Open {
             && (record.expires_at_ms == 0 || record.expires_at_ms >= self.checkpoint.at_ms)
     }
 
-    fn replace(&mut self, standing: &mut KeyVersion, new: KeyVersion) {
+    fn replace(&mut self, existing: &mut KeyVersion, new: KeyVersion) {
         let checkpoint = &mut self.checkpoint;
-        checkpoint.digest.replace(standing.digest, new.digest);
+        checkpoint.digest.replace(existing.digest, new.digest);
         checkpoint.keys =
-            (checkpoint.keys + u64::from(new.is_live)).saturating_sub(u64::from(standing.is_live));
-        *standing = new;
+            (checkpoint.keys + u64::from(new.is_live)).saturating_sub(u64::from(existing.is_live));
+        *existing = new;
     }
 }
 
@@ -95,7 +95,7 @@ impl Checkpoints {
             self.at_ms = at_ms;
             self.close();
         }
-        let reached_ms = state.last_stamp.unix_ms().max(state.expired_through_ms);
+        let reached_ms = state.last_timestamp.unix_ms().max(state.expired_through_ms);
         if at_ms == self.at_ms && reached_ms < at_ms && state.partial.is_empty() {
             self.open.entry(namespace).or_insert_with(|| Open {
                 checkpoint: Checkpoint {
@@ -119,16 +119,16 @@ impl Checkpoints {
         current: Option<&Record>,
         (dot, incoming): (Dot, &Record),
     ) {
-        self.before(global.namespace(), state, incoming.stamp.unix_ms());
-        let Some((open, standing)) = self.touch(global, state, current) else {
+        self.before(global.namespace(), state, incoming.timestamp.unix_ms());
+        let Some((open, existing)) = self.touch(global, state, current) else {
             return;
         };
         let is_next = open.checkpoint.vector.get(dot.origin) + 1 == dot.sequence;
-        if is_next && incoming.stamp.unix_ms() < open.checkpoint.at_ms {
+        if is_next && incoming.timestamp.unix_ms() < open.checkpoint.at_ms {
             open.checkpoint.vector.raise(dot.origin, dot.sequence);
-            if incoming.stamp > standing.stamp {
+            if incoming.timestamp > existing.timestamp {
                 let new = KeyVersion::of(global, incoming, open.is_live(incoming));
-                open.replace(standing, new);
+                open.replace(existing, new);
             }
         }
     }
@@ -176,16 +176,16 @@ impl Checkpoints {
         }
         let open = self.open.get_mut(&global.namespace())?;
         let hash = xxh3_128(global.as_bytes());
-        let standing = self.touched.entry(hash).or_insert_with(|| {
+        let existing = self.touched.entry(hash).or_insert_with(|| {
             let Some(current) = current else {
                 return KeyVersion::default();
             };
-            let mut standing = KeyVersion::of(global, current, state.is_live(current));
+            let mut existing = KeyVersion::of(global, current, state.is_live(current));
             if !open.is_live(current) {
-                open.replace(&mut standing, KeyVersion::of(global, current, false));
+                open.replace(&mut existing, KeyVersion::of(global, current, false));
             }
-            standing
+            existing
         });
-        Some((open, standing))
+        Some((open, existing))
     }
 }

@@ -39,32 +39,32 @@ pub fn restore_id(lost: Timestamp) -> String {
 
 /// The timestamp of the write that a request restores, or `None` if it is not a restore.
 pub(crate) fn restored_by(request_id: &[u8]) -> Option<Timestamp> {
-    let stamp = request_id.strip_prefix(RESTORE.as_bytes())?.get(..16)?;
-    let stamp = u64::from_str_radix(std::str::from_utf8(stamp).ok()?, 16);
-    stamp.ok().map(Timestamp)
+    let timestamp = request_id.strip_prefix(RESTORE.as_bytes())?.get(..16)?;
+    let timestamp = u64::from_str_radix(std::str::from_utf8(timestamp).ok()?, 16);
+    timestamp.ok().map(Timestamp)
 }
 
 /// A record's origin and sequence number, or `None` if it was written through the Raft log.
 pub fn dot(record: &Record) -> Option<Dot> {
-    let origin = record.stamp.store()?;
+    let origin = record.timestamp.store()?;
     (record.origin_sequence > 0).then_some(Dot { origin, sequence: record.origin_sequence })
 }
 
 /// Builds the conflict row for `loser`.
 pub fn row(key: &Bytes, loser: &Record, winner: &Record, reason: &str) -> ConflictRow {
-    let origin = |record: &Record| u32::from(record.stamp.store_bits());
+    let origin = |record: &Record| u32::from(record.timestamp.store_bits());
     ConflictRow {
         key: key.clone(),
-        stamp: loser.stamp.0,
+        timestamp: loser.timestamp.0,
         origin: origin(loser),
         sequence: loser.origin_sequence,
         value: loser.value.clone(),
         deletion: loser.tombstone,
         expires_at_ms: loser.expires_at_ms,
-        winner_stamp: winner.stamp.0,
+        winner_timestamp: winner.timestamp.0,
         winner_origin: origin(winner),
         winner_sequence: winner.origin_sequence,
-        set_aside: false,
+        quarantined: false,
         reason: reason.to_owned(),
         // Records do not store their request id.
         request_id: Bytes::new(),
@@ -109,13 +109,13 @@ impl ConflictChanges {
         if !self.read.contains(&(namespace, key.clone())) {
             let range = layout::conflicts_of_key(region, namespace, key);
             for item in view.scan(Family::Conflicts, &range, false) {
-                let Some(stamp) = layout::stamp_of(&item?.0) else {
+                let Some(timestamp) = layout::timestamp_of(&item?.0) else {
                     continue;
                 };
-                if let Entry::Vacant(place) = self.rows.entry((namespace, key.clone(), stamp))
-                    && let Some(row) = read(view, region, namespace, stamp, key)?
+                if let Entry::Vacant(entry) = self.rows.entry((namespace, key.clone(), timestamp))
+                    && let Some(row) = read(view, region, namespace, timestamp, key)?
                 {
-                    place.insert(Some(row));
+                    entry.insert(Some(row));
                 }
             }
             self.read.insert((namespace, key.clone()));
@@ -136,12 +136,12 @@ impl ConflictChanges {
         state: &mut EventualState,
         batch: &mut WriteBatch,
     ) -> Result<(), StorageError> {
-        let (stamp, key) = (Timestamp(row.stamp), row.key.clone());
-        let at = (namespace, key.clone(), stamp);
+        let (timestamp, key) = (Timestamp(row.timestamp), row.key.clone());
+        let at = (namespace, key.clone(), timestamp);
         let there = match self.rows.get(&at) {
             Some(row) => row.is_some(),
             None if self.read.contains(&(namespace, key.clone())) => false,
-            None => read(view, region, namespace, stamp, &key)?.is_some(),
+            None => read(view, region, namespace, timestamp, &key)?.is_some(),
         };
         if there {
             return Ok(());
@@ -149,10 +149,10 @@ impl ConflictChanges {
         let encoded = row.encode_to_vec();
         state.conflicts += 1;
         state.conflict_bytes += encoded.len() as u64;
-        batch.put(Family::Conflicts, layout::conflict(region, namespace, stamp, &key), encoded);
+        batch.put(Family::Conflicts, layout::conflict(region, namespace, timestamp, &key), encoded);
         batch.put(
             Family::Conflicts,
-            layout::conflict_of_key(region, namespace, &key, stamp),
+            layout::conflict_of_key(region, namespace, &key, timestamp),
             Bytes::new(),
         );
         self.rows.insert(at, Some(row));
@@ -168,12 +168,13 @@ impl ConflictChanges {
         state: &mut EventualState,
         batch: &mut WriteBatch,
     ) {
-        let (stamp, key) = (Timestamp(row.stamp), row.key.clone());
+        let (timestamp, key) = (Timestamp(row.timestamp), row.key.clone());
         state.conflicts = state.conflicts.saturating_sub(1);
         state.conflict_bytes = state.conflict_bytes.saturating_sub(row.encoded_len() as u64);
-        batch.delete(Family::Conflicts, layout::conflict(region, namespace, stamp, &key));
-        batch.delete(Family::Conflicts, layout::conflict_of_key(region, namespace, &key, stamp));
-        self.rows.insert((namespace, key, stamp), None);
+        batch.delete(Family::Conflicts, layout::conflict(region, namespace, timestamp, &key));
+        batch
+            .delete(Family::Conflicts, layout::conflict_of_key(region, namespace, &key, timestamp));
+        self.rows.insert((namespace, key, timestamp), None);
     }
 
     /// Evicts the oldest rows until the log is within its bound.
@@ -191,19 +192,19 @@ impl ConflictChanges {
         }
         // This batch's rows may be older than stored ones, and no further batch may follow for a long time.
         let mut oldest = BTreeMap::new();
-        for ((of, key, stamp), row) in &self.rows {
+        for ((of, key, timestamp), row) in &self.rows {
             if let (true, Some(row)) = (*of == namespace, row) {
-                oldest.insert((*stamp, key.clone()), row.clone());
+                oldest.insert((*timestamp, key.clone()), row.clone());
             }
         }
         let range = layout::conflicts(region, namespace);
         let stored = view.scan(Family::Conflicts, &range, false);
         for item in stored.take(DROPPED_PER_BATCH + self.rows.len()) {
             let row = decode(region, item?.1)?;
-            let (stamp, key) = (Timestamp(row.stamp), row.key.clone());
-            let at = (namespace, key, stamp);
+            let (timestamp, key) = (Timestamp(row.timestamp), row.key.clone());
+            let at = (namespace, key, timestamp);
             if !self.rows.contains_key(&at) {
-                oldest.insert((stamp, at.1), row);
+                oldest.insert((timestamp, at.1), row);
             }
         }
         for row in oldest.into_values() {
@@ -222,10 +223,10 @@ pub fn read(
     view: &dyn View,
     region: RegionId,
     namespace: NamespaceId,
-    stamp: Timestamp,
+    timestamp: Timestamp,
     key: &[u8],
 ) -> Result<Option<ConflictRow>, StorageError> {
-    view.get(Family::Conflicts, &layout::conflict(region, namespace, stamp, key))?
+    view.get(Family::Conflicts, &layout::conflict(region, namespace, timestamp, key))?
         .map(|stored| decode(region, stored))
         .transpose()
 }

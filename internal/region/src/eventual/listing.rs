@@ -27,15 +27,15 @@ pub fn listed<'v>(
         for list in &mut lists {
             match list.peek() {
                 Some(Ok(row)) => {
-                    let at = (row.stamp, row.key.clone());
+                    let at = (row.timestamp, row.key.clone());
                     first = Some(first.map_or(at.clone(), |first| at.min(first)));
                 }
                 Some(Err(_)) => return list.next(),
                 None => {}
             }
         }
-        let (stamp, key) = first?;
-        let is_first = |row: &Result<ConflictRow, _>| matches!(row, Ok(row) if (row.stamp, &row.key) == (stamp, &key));
+        let (timestamp, key) = first?;
+        let is_first = |row: &Result<ConflictRow, _>| matches!(row, Ok(row) if (row.timestamp, &row.key) == (timestamp, &key));
         let mut found = None;
         for list in &mut lists {
             found = found.or(list.next_if(is_first));
@@ -56,31 +56,34 @@ mod tests {
     #[test]
     fn lists_are_merged_in_order_without_duplicates() {
         let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
-        let mut put = |list: fn(RegionId, NamespaceId, Timestamp, &[u8]) -> _,
-                       stamp,
-                       reason: &str| {
-            let row =
-                ConflictRow { key: "k".into(), stamp, reason: reason.into(), ..Default::default() };
-            let at = list(REGION, NAMESPACE, Timestamp(stamp), b"k");
-            batch.put(Family::Conflicts, at, row.encode_to_vec());
-        };
+        let mut put =
+            |list: fn(RegionId, NamespaceId, Timestamp, &[u8]) -> _, timestamp, reason: &str| {
+                let row = ConflictRow {
+                    key: "k".into(),
+                    timestamp,
+                    reason: reason.into(),
+                    ..Default::default()
+                };
+                let at = list(REGION, NAMESPACE, Timestamp(timestamp), b"k");
+                batch.put(Family::Conflicts, at, row.encode_to_vec());
+            };
         put(layout::conflict, 1, "found");
-        put(layout::set_aside, 2, "told");
+        put(layout::quarantined, 2, "told");
         put(layout::unreported, 2, "not known to be told yet");
         put(layout::unreported, 3, "untold");
         put(layout::conflict, 4, "of an earlier build");
-        put(layout::set_aside, 5, "told");
+        put(layout::quarantined, 5, "told");
         let mark = layout::unreported(REGION, NAMESPACE, Timestamp(4), b"k");
         batch.put(Family::Conflicts, mark, Vec::new());
         engine.write(&batch).unwrap();
         let all = |after| {
             let rows = listed(&engine, REGION, NAMESPACE, after);
-            let rows = rows.map(|row| row.map(|row| (row.stamp, row.reason)).unwrap());
+            let rows = rows.map(|row| row.map(|row| (row.timestamp, row.reason)).unwrap());
             rows.collect::<Vec<_>>()
         };
         let expected =
             [(1, "found"), (2, "told"), (3, "untold"), (4, "of an earlier build"), (5, "told")]
-                .map(|(stamp, reason)| (stamp, reason.to_owned()));
+                .map(|(timestamp, reason)| (timestamp, reason.to_owned()));
         assert_eq!(all(None), expected);
         assert_eq!(all(Some((Timestamp(2), b"k"))), expected[2..]);
     }

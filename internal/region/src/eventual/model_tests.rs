@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use prost::Message;
 use rdb_proto::raft::{ConflictRow, OriginEntry, WriteOp, write_op};
 use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View};
-use rdb_types::stamp::EPOCH_UNIX_MS;
+use rdb_types::timestamp::EPOCH_UNIX_MS;
 use rdb_types::{
     Epoch, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector,
 };
@@ -35,7 +35,7 @@ enum Step {
     /// One replica pushes up to `count` entries of an origin's log to another.
     Push { from: usize, to: usize, origin: usize, count: u8 },
     /// A replica syncs all records from another.
-    Copy { from: usize, to: usize },
+    Sync { from: usize, to: usize },
     /// A sync that is interrupted after `records` records.
     InterruptedSync { from: usize, to: usize, records: u8 },
     /// A replica receives another's report.
@@ -43,7 +43,7 @@ enum Step {
     /// A replica expires the records that are due.
     Expire { at: usize },
     /// A replica garbage-collects causally stable writes.
-    Forget { at: usize },
+    CollectGarbage { at: usize },
     /// A replica truncates its logs, even if others still need them.
     Shorten { at: usize },
 }
@@ -55,12 +55,12 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(at, key, delete, ttl)| Step::Write { at, key, delete, ttl }),
         8 => (replica(), replica(), replica(), 1u8..4)
             .prop_map(|(from, to, origin, count)| Step::Push { from, to, origin, count }),
-        1 => (replica(), replica()).prop_map(|(from, to)| Step::Copy { from, to }),
+        1 => (replica(), replica()).prop_map(|(from, to)| Step::Sync { from, to }),
         1 => (replica(), replica(), 0u8..4)
             .prop_map(|(from, to, records)| Step::InterruptedSync { from, to, records }),
         5 => (replica(), replica()).prop_map(|(from, to)| Step::Report { from, to }),
         2 => replica().prop_map(|at| Step::Expire { at }),
-        3 => replica().prop_map(|at| Step::Forget { at }),
+        3 => replica().prop_map(|at| Step::CollectGarbage { at }),
         1 => replica().prop_map(|at| Step::Shorten { at }),
     ]
 }
@@ -75,18 +75,18 @@ struct Replica {
 }
 
 impl Replica {
-    fn fold<T>(&mut self, run: impl FnOnce(&mut EventualApplier<'_>) -> T) -> T {
-        let mut fold = EventualApplier::new(self.me, REGION, &self.engine, self.ids);
+    fn with_applier<T>(&mut self, run: impl FnOnce(&mut EventualApplier<'_>) -> T) -> T {
+        let mut applier = EventualApplier::new(self.me, REGION, &self.engine, self.ids);
         let state = self.state.clone();
-        fold.resume(std::mem::take(&mut self.checkpoints));
-        fold.with(NAMESPACE, || state);
-        let came = run(&mut fold);
-        let folded = fold.finish();
-        self.engine.write(&folded.batch).unwrap();
-        if let Some(state) = folded.states.get(&NAMESPACE) {
+        applier.resume(std::mem::take(&mut self.checkpoints));
+        applier.with(NAMESPACE, || state);
+        let came = run(&mut applier);
+        let applied = applier.finish();
+        self.engine.write(&applied.batch).unwrap();
+        if let Some(state) = applied.states.get(&NAMESPACE) {
             self.state = state.clone();
         }
-        (self.ids, self.checkpoints) = (folded.ids, folded.checkpoints);
+        (self.ids, self.checkpoints) = (applied.ids, applied.checkpoints);
         came
     }
 
@@ -176,18 +176,19 @@ impl World {
             Step::Push { from, to, origin, count } => {
                 self.push(from, to, store(origin), usize::from(count));
             }
-            Step::Copy { from, to } => self.copy(from, to, None),
+            Step::Sync { from, to } => self.sync(from, to, None),
             Step::InterruptedSync { from, to, records } => {
-                self.copy(from, to, Some(usize::from(records)));
+                self.sync(from, to, Some(usize::from(records)));
             }
-            Step::Report { from, to } => self.tell(from, to),
+            Step::Report { from, to } => self.send_report(from, to),
             Step::Expire { at } => {
                 let now_ms = self.now_ms;
-                self.replicas[at].fold(|fold| fold.expire(NAMESPACE, now_ms).unwrap());
+                self.replicas[at]
+                    .with_applier(|applier| applier.expire(NAMESPACE, now_ms).unwrap());
             }
-            Step::Forget { at } => self.forget(at),
+            Step::CollectGarbage { at } => self.collect_garbage(at),
             Step::Shorten { at } => {
-                self.replicas[at].fold(|fold| fold.shorten(NAMESPACE, 60).unwrap());
+                self.replicas[at].with_applier(|applier| applier.shorten(NAMESPACE, 60).unwrap());
             }
         }
     }
@@ -203,20 +204,21 @@ impl World {
             ttl_ms: i64::from(ttl) * 150,
             ..Default::default()
         };
-        let stamp = Timestamp::pack(self.now_ms, 0, replica.me);
-        let applied = replica.fold(|fold| fold.accept(&op, Epoch(1), (stamp, 0), 60_000).unwrap());
-        assert_eq!(applied.unwrap().version, stamp.0);
+        let timestamp = Timestamp::pack(self.now_ms, 0, replica.me);
+        let applied = replica
+            .with_applier(|applier| applier.accept(&op, Epoch(1), (timestamp, 0), 60_000).unwrap());
+        assert_eq!(applied.unwrap().version, timestamp.0);
         let (entry, _) =
             replica.entries(replica.me, replica.state.vector.get(replica.me)).remove(0);
-        self.accepted.entry(key).or_default().insert(stamp, entry);
+        self.accepted.entry(key).or_default().insert(timestamp, entry);
     }
 
     fn push(&mut self, from: usize, to: usize, origin: StoreId, count: usize) {
         let first = self.replicas[to].state.vector.get(origin) + 1;
         let entries = self.replicas[from].entries(origin, first);
-        self.replicas[to].fold(|fold| {
+        self.replicas[to].with_applier(|applier| {
             for (entry, encoded) in entries.into_iter().take(count) {
-                let merged = fold.merge(NAMESPACE, origin, &entry, encoded, 60_000).unwrap();
+                let merged = applier.merge(NAMESPACE, origin, &entry, encoded, 60_000).unwrap();
                 if merged == Merged::Gap {
                     break;
                 }
@@ -225,7 +227,7 @@ impl World {
     }
 
     /// Runs a sync. If `broken` is set, only that many records arrive.
-    fn copy(&mut self, from: usize, to: usize, broken: Option<usize>) {
+    fn sync(&mut self, from: usize, to: usize, broken: Option<usize>) {
         let source_state = &self.replicas[from].state;
         let (of, beyond) = (source_state.vector.clone(), source_state.partial.clone());
         if from == to {
@@ -237,16 +239,16 @@ impl World {
         let (rows, had) = (self.replicas[from].conflicts(), self.replicas[to].state.vector.clone());
         let mut brought = of.clone();
         brought.join(&beyond);
-        self.replicas[to].fold(|fold| {
-            let merged = fold.merge_copied(NAMESPACE, records, &of, &beyond);
+        self.replicas[to].with_applier(|applier| {
+            let merged = applier.merge_synced(NAMESPACE, records, &of, &beyond);
             if merged.unwrap() && broken.is_none() {
-                fold.adopt_conflicts(NAMESPACE, &rows, &had, &brought).unwrap();
-                fold.copied(NAMESPACE, &of);
+                applier.adopt_conflicts(NAMESPACE, &rows, &had, &brought).unwrap();
+                applier.finish_sync(NAMESPACE, &of);
             }
         });
     }
 
-    fn tell(&mut self, from: usize, to: usize) {
+    fn send_report(&mut self, from: usize, to: usize) {
         if from == to {
             return;
         }
@@ -254,14 +256,16 @@ impl World {
         self.replicas[to].reports.heard(NAMESPACE, store(from), report, 0, at);
     }
 
-    fn forget(&mut self, at: usize) {
+    fn collect_garbage(&mut self, at: usize) {
         let others: BTreeSet<StoreId> =
             (0..REPLICAS).filter(|other| *other != at).map(store).collect();
         let replica = &mut self.replicas[at];
         let own = replica.report();
-        let settled = replica.reports.settled(NAMESPACE, &own, 0, &others);
-        if let Some(settled) = settled {
-            replica.fold(|fold| fold.forget(NAMESPACE, &settled).unwrap());
+        let causally_stable = replica.reports.causally_stable(NAMESPACE, &own, 0, &others);
+        if let Some(causally_stable) = causally_stable {
+            replica.with_applier(|applier| {
+                applier.collect_garbage(NAMESPACE, &causally_stable).unwrap()
+            });
         }
     }
 
@@ -269,15 +273,15 @@ impl World {
     fn checkpoint(&self, at_ms: u64, vector: &VersionVector) -> Checkpoint {
         let mut checkpoint = Checkpoint { at_ms, vector: vector.clone(), ..Checkpoint::default() };
         for writes in self.accepted.values() {
-            let newest = writes
-                .iter()
-                .rfind(|(stamp, entry)| entry.sequence <= vector.get(stamp.store().unwrap()));
-            if let Some((stamp, entry)) = newest
+            let newest = writes.iter().rfind(|(timestamp, entry)| {
+                entry.sequence <= vector.get(timestamp.store().unwrap())
+            });
+            if let Some((timestamp, entry)) = newest
                 && !entry.deletion
                 && !(1..at_ms).contains(&entry.expires_at_ms)
             {
                 let record = Record {
-                    stamp: *stamp,
+                    timestamp: *timestamp,
                     expires_at_ms: entry.expires_at_ms,
                     value: entry.value.clone(),
                     ..Record::default()
@@ -307,13 +311,13 @@ impl World {
                     for origin in 0..REPLICAS {
                         self.push(from, to, store(origin), usize::MAX);
                     }
-                    self.tell(from, to);
+                    self.send_report(from, to);
                 }
                 let (now, replica) = (self.instant(), &self.replicas[to]);
-                let (own, floor) = (replica.report(), &replica.state.floor);
-                let from = replica.reports.copy_from(NAMESPACE, &own, floor, now);
+                let (own, gc_watermark) = (replica.report(), &replica.state.gc_watermark);
+                let from = replica.reports.sync_source(NAMESPACE, &own, gc_watermark, now);
                 if let Some((from, _)) = from {
-                    self.copy(usize::from(from.get()) - 1, to, None);
+                    self.sync(usize::from(from.get()) - 1, to, None);
                 }
             }
         }
@@ -325,7 +329,7 @@ impl World {
 
 fn saw(later: &OriginEntry, earlier: &OriginEntry) -> bool {
     let seen = rdb_proto::convert::vector(&later.seen).unwrap();
-    seen.get(Timestamp(earlier.stamp).store().unwrap()) >= earlier.sequence
+    seen.get(Timestamp(earlier.timestamp).store().unwrap()) >= earlier.sequence
 }
 
 proptest! {
@@ -354,11 +358,11 @@ proptest! {
             prop_assert_eq!(live.len() as u64, replica.state.keys);
         }
         for (key, writes) in &world.accepted {
-            let (stamp, newest) = writes.last_key_value().unwrap();
+            let (timestamp, newest) = writes.last_key_value().unwrap();
             let here = first.live();
-            let here = here.get(&[*key][..]).map(|record| record.stamp);
+            let here = here.get(&[*key][..]).map(|record| record.timestamp);
             let dead = newest.deletion || newest.expires_at_ms > 0;
-            prop_assert_eq!(here, (!dead).then_some(*stamp));
+            prop_assert_eq!(here, (!dead).then_some(*timestamp));
         }
     }
 
@@ -367,8 +371,8 @@ proptest! {
         let mut world = World::new();
         for step in &steps {
             world.step(step);
-            for told in world.replicas.iter().filter_map(|it| it.state.checkpoint.as_ref()) {
-                prop_assert_eq!(told, &world.checkpoint(told.at_ms, &told.vector));
+            for reported in world.replicas.iter().filter_map(|it| it.state.checkpoint.as_ref()) {
+                prop_assert_eq!(reported, &world.checkpoint(reported.at_ms, &reported.vector));
             }
         }
     }
@@ -400,7 +404,7 @@ proptest! {
         for replica in &world.replicas {
             let rows = replica.conflicts();
             for lost in world.concurrent_losers() {
-                prop_assert!(rows.iter().any(|row| row.stamp == lost.stamp), "{} lacks {lost:?}", replica.me);
+                prop_assert!(rows.iter().any(|row| row.timestamp == lost.timestamp), "{} lacks {lost:?}", replica.me);
             }
         }
     }
@@ -414,12 +418,12 @@ proptest! {
         world.heal();
         let rows: Vec<_> = world.replicas.iter().flat_map(Replica::conflicts).collect();
         for lost in world.concurrent_losers() {
-            prop_assert!(rows.iter().any(|row| row.stamp == lost.stamp), "nobody lists {lost:?}");
+            prop_assert!(rows.iter().any(|row| row.timestamp == lost.timestamp), "nobody lists {lost:?}");
         }
         // A row that claims certain concurrency is right.
         for row in rows.iter().filter(|row| !row.reason.ends_with("is not known")) {
             let writes = &world.accepted[&row.key[0]];
-            prop_assert!(!saw(&writes[&Timestamp(row.winner_stamp)], &writes[&Timestamp(row.stamp)]), "{row:?}");
+            prop_assert!(!saw(&writes[&Timestamp(row.winner_timestamp)], &writes[&Timestamp(row.timestamp)]), "{row:?}");
         }
     }
 
@@ -459,7 +463,7 @@ proptest! {
         world.heal();
         let lost = *world.accepted[&1].range(..Timestamp::pack(u64::MAX, 0, store(0))).rev().nth(theirs as usize).unwrap().0;
         for replica in &world.replicas {
-            let rows: Vec<_> = replica.conflicts().iter().map(|row| row.stamp).collect();
+            let rows: Vec<_> = replica.conflicts().iter().map(|row| row.timestamp).collect();
             prop_assert_eq!(rows, vec![lost.0]);
         }
     }

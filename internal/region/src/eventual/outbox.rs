@@ -107,7 +107,7 @@ impl Outbox {
     }
 
     /// Drops a namespace's progress until the remote replica reports it again.
-    pub fn forget(&mut self, namespace: NamespaceId) {
+    pub fn reset(&mut self, namespace: NamespaceId) {
         self.progress.remove(&namespace);
     }
 
@@ -267,7 +267,7 @@ mod tests {
         let (mut outbox, held) = (Outbox::new(), up_to(5));
         outbox.acknowledged(NAMESPACE, &VersionVector::new());
         let in_flight = push(&mut outbox, &held, NAMESPACE);
-        outbox.forget(NAMESPACE);
+        outbox.reset(NAMESPACE);
         assert!(!outbox.answered(&in_flight));
         assert!(runs(&outbox, &held, false).is_empty());
         outbox.acknowledged(NAMESPACE, &vector(&[(1, 2)]));

@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - A report counts only in this replica's epoch, and only if the sender's log is not ahead of this replica's.
-//! - A write is *causally stable* (`settled`) once every replica has reported it and the local vector has caught up
+//! - A write is *causally stable* (`causally_stable`) once every replica has reported it and the local vector has caught up
 //!   with all those reports. No older write can then be in flight to this replica. It is not enough that all
 //!   replicas have seen a tombstone: an older write could still arrive.
 
@@ -199,7 +199,7 @@ impl Reports {
 
     /// The causally stable vector, once a round of reports completes. `own` is this replica's synced report, and
     /// `others` are all other replicas of the region, including learners.
-    pub fn settled(
+    pub fn causally_stable(
         &mut self,
         namespace: NamespaceId,
         own: &Report,
@@ -242,7 +242,7 @@ impl Reports {
     /// A replica's lag behind all known writes, as of its last report. An upper bound if it never reported.
     pub fn lag(&self, namespace: NamespaceId, store: StoreId, own: &EventualState) -> Lag {
         let (mut known, mut skipped) = (own.vector.clone(), own.skipped.clone());
-        let mut has = own.settled.clone();
+        let mut has = own.causally_stable.clone();
         for (from, heard) in self.0.get(&namespace).into_iter().flat_map(|of| &of.heard) {
             known.join(&heard.report.vector);
             skipped.join(&heard.report.skipped);
@@ -336,21 +336,22 @@ impl Reports {
         let heard_of = |store| self.0.get(&namespace)?.heard.get(&store);
         heard_of(store).is_some_and(|heard| {
             let has = heard.report.vector.get(origin);
-            let stands = heard.before.0.get(origin) == has && heard.at >= heard.before.1 + STALLED;
+            let is_stalled =
+                heard.before.0.get(origin) == has && heard.at >= heard.before.1 + STALLED;
             let is_silent = heard_of(origin).is_none_or(|origin| heard.at >= origin.at + SILENT);
             let is_truncated =
                 heard_of(origin).is_some_and(|at| at.report.truncated.get(origin) > has);
-            has < own.get(origin) && (stands || is_silent || is_truncated)
+            has < own.get(origin) && (is_stalled || is_silent || is_truncated)
         })
     }
 
     /// Chooses a sync source if writes missing here are no longer in any log. Also returns whether the source is itself
     /// syncing.
-    pub fn copy_from(
+    pub fn sync_source(
         &self,
         namespace: NamespaceId,
         own: &Report,
-        floor: &VersionVector,
+        gc_watermark: &VersionVector,
         now: Instant,
     ) -> Option<(StoreId, bool)> {
         let heard = &self.0.get(&namespace)?.heard;
@@ -369,7 +370,7 @@ impl Reports {
         // Use a replica that is itself syncing only as a last resort. It must be allowed, because after a long
         // partition all replicas sync from each other at once.
         reports()
-            .filter(|(_, report)| report.vector.covers(floor))
+            .filter(|(_, report)| report.vector.covers(gc_watermark))
             .filter(|(_, report)| own.vector.missing(&report.vector) > 0)
             .max_by_key(|(_, report)| (!report.partial, own.vector.missing(&report.vector)))
             .map(|(store, report)| (store, report.partial))
@@ -486,10 +487,10 @@ mod tests {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = report(&[(1, 5), (2, 5)]);
         reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
-        assert_eq!(reports.settled(NAMESPACE, &own, 9, &others()), None);
+        assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
         reports.heard(NAMESPACE, store(3), report(&[(1, 4), (2, 2)]), 7, now);
-        let settled = reports.settled(NAMESPACE, &own, 9, &others());
-        assert_eq!(settled, Some(vector(&[(1, 4)])));
+        let causally_stable = reports.causally_stable(NAMESPACE, &own, 9, &others());
+        assert_eq!(causally_stable, Some(vector(&[(1, 4)])));
     }
 
     /// Store 3 has seen the tombstone (1, 5), but also has an older write that is not here yet. The tombstone must stay
@@ -500,12 +501,12 @@ mod tests {
         let mut own = report(&[(1, 5)]);
         reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
         reports.heard(NAMESPACE, store(3), report(&[(1, 5), (3, 1)]), 7, now);
-        assert_eq!(reports.settled(NAMESPACE, &own, 9, &others()), None);
+        assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
         own.vector.raise(store(3), 1);
         // Newer reports do not restart the wait.
         reports.heard(NAMESPACE, store(3), report(&[(1, 5), (3, 9)]), 7, now);
-        let settled = reports.settled(NAMESPACE, &own, 9, &others());
-        assert_eq!(settled, Some(vector(&[(1, 5)])));
+        let causally_stable = reports.causally_stable(NAMESPACE, &own, 9, &others());
+        assert_eq!(causally_stable, Some(vector(&[(1, 5)])));
     }
 
     #[test]
@@ -514,10 +515,10 @@ mod tests {
         let own = report(&[(1, 5)]);
         reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
         reports.heard(NAMESPACE, store(3), report(&[(1, 5)]), 10, now);
-        assert_eq!(reports.settled(NAMESPACE, &own, 9, &others()), None);
+        assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
         let older = Report { epoch: Epoch(0), ..report(&[(1, 5)]) };
         reports.heard(NAMESPACE, store(3), older, 9, now);
-        assert_eq!(reports.settled(NAMESPACE, &own, 9, &others()), None);
+        assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
     }
 
     #[test]
@@ -560,8 +561,11 @@ mod tests {
     #[test]
     fn a_replica_without_a_report_has_stable_writes_and_its_own() {
         let all = vector(&[(1, 105), (3, 30)]);
-        let own =
-            EventualState { settled: vector(&[(1, 5)]), truncated: all.clone(), ..holding(&all) };
+        let own = EventualState {
+            causally_stable: vector(&[(1, 5)]),
+            truncated: all.clone(),
+            ..holding(&all)
+        };
         assert_eq!(Reports::default().lag(NAMESPACE, store(3), &own).writes, 100);
     }
 
@@ -658,17 +662,17 @@ mod tests {
     #[test]
     fn a_sync_is_needed_only_when_no_log_has_the_writes() {
         let (mut reports, now) = (Reports::default(), Instant::now());
-        let (own, floor) = (report(&[(1, 1)]), VersionVector::new());
+        let (own, gc_watermark) = (report(&[(1, 1)]), VersionVector::new());
         let truncated = |to| Report { truncated: vector(&[(1, to)]), ..report(&[(1, 9)]) };
         reports.heard(NAMESPACE, store(2), truncated(1), 0, now);
         reports.heard(NAMESPACE, store(3), truncated(5), 0, now);
-        assert_eq!(reports.copy_from(NAMESPACE, &own, &floor, now), None);
+        assert_eq!(reports.sync_source(NAMESPACE, &own, &gc_watermark, now), None);
         reports.heard(NAMESPACE, store(2), truncated(2), 0, now);
-        let from = reports.copy_from(NAMESPACE, &own, &floor, now);
+        let from = reports.sync_source(NAMESPACE, &own, &gc_watermark, now);
         assert!(from.is_some());
         // A source behind this replica's GC watermark could resurrect deleted keys.
         let beyond = vector(&[(4, 1)]);
-        assert_eq!(reports.copy_from(NAMESPACE, &own, &beyond, now), None);
+        assert_eq!(reports.sync_source(NAMESPACE, &own, &beyond, now), None);
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub struct EventualState {
     pub truncated: VersionVector,
     /// The causally stable writes. This is a lower bound for any replica that has not reported since this store
     /// started.
-    pub settled: VersionVector,
+    pub causally_stable: VersionVector,
     /// The digest of the live records.
     pub digest: Digest,
     /// The number of live records.
@@ -42,7 +42,7 @@ pub struct EventualState {
     /// The GC watermark: the causally stable vector, including the tombstone, when a tombstone was last collected. A
     /// replica behind it may hold deleted records, and must not be merged from. It goes no higher than that, or two
     /// replicas could never sync from each other after a long partition.
-    pub floor: VersionVector,
+    pub gc_watermark: VersionVector,
     /// Non-empty during a sync. Records up to this vector may have been merged before `vector` covers them.
     pub partial: VersionVector,
     /// Readers and clients may see local sequence numbers below this before they are synced. A restart continues above
@@ -63,7 +63,7 @@ pub struct EventualState {
     pub log_bytes: u64,
     /// The largest timestamp applied. A restart issues none below it, because new writes claim to have seen everything
     /// applied.
-    pub last_stamp: Timestamp,
+    pub last_timestamp: Timestamp,
     /// Eventual requests up to this Unix time may have responses that this replica lacks, because it got its data from
     /// another replica without them. 0 if there are none.
     pub unanswered_through_ms: u64,
@@ -81,12 +81,12 @@ impl EventualState {
     /// Whether a sync from a source at `of` may be merged. The source must have seen every tombstone collected here, or
     /// it could resurrect deleted records.
     pub fn may_merge(&self, of: &VersionVector) -> bool {
-        of.covers(&self.floor)
+        of.covers(&self.gc_watermark)
     }
 
-    /// Raises the GC watermark to `settled` when a tombstone within it is collected.
-    pub fn raise_floor(&mut self, settled: &VersionVector) {
-        self.floor.join(settled);
+    /// Raises the GC watermark to `causally_stable` when a tombstone within it is collected.
+    pub fn raise_gc_watermark(&mut self, causally_stable: &VersionVector) {
+        self.gc_watermark.join(causally_stable);
     }
 
     /// The state after a snapshot resync replaces all of this replica's data. It combines the source's data state with
@@ -97,7 +97,7 @@ impl EventualState {
         EventualState {
             unanswered_through_ms: match was_there {
                 true => self.unanswered_through_ms,
-                false => source.last_stamp.unix_ms(),
+                false => source.last_timestamp.unix_ms(),
             },
             // Origin logs are not transferred.
             truncated: source.vector.clone(),
@@ -109,7 +109,7 @@ impl EventualState {
             conflict_bytes: self.conflict_bytes,
             conflicts_dropped: self.conflicts_dropped,
             // New writes must also be newer than the records that the source has collected.
-            last_stamp: self.last_stamp.max(source.last_stamp),
+            last_timestamp: self.last_timestamp.max(source.last_timestamp),
             ..source
         }
     }
@@ -146,37 +146,40 @@ impl EventualState {
         namespace: NamespaceId,
         row: Bytes,
     ) -> Result<EventualState, StorageError> {
-        let damaged = |why: &str| {
+        let corrupt_row = |why: &str| {
             StorageError::corruption(
                 format!("the vector of namespace {namespace} in region {region}"),
                 why,
             )
         };
-        let row = raft::EventualRow::decode(row).map_err(|error| damaged(&error.to_string()))?;
+        let row =
+            raft::EventualRow::decode(row).map_err(|error| corrupt_row(&error.to_string()))?;
         let read = |parts: &[raft::VectorPart]| {
-            vector(parts).ok_or_else(|| damaged("it contains an invalid store id"))
+            vector(parts).ok_or_else(|| corrupt_row("it contains an invalid store id"))
         };
         Ok(EventualState {
             epoch: Epoch(row.epoch),
             last_seal: Epoch(row.last_seal),
             vector: read(&row.vector)?,
             truncated: read(&row.truncated)?,
-            settled: read(row.settled.as_ref().map_or(&row.truncated, |it| &it.vector))?,
-            digest: Digest::from_bytes(&row.digest).ok_or_else(|| damaged("no digest"))?,
+            causally_stable: read(
+                row.causally_stable.as_ref().map_or(&row.truncated, |it| &it.vector),
+            )?,
+            digest: Digest::from_bytes(&row.digest).ok_or_else(|| corrupt_row("no digest"))?,
             keys: row.keys,
             bytes: row.bytes,
             expired_through_ms: row.expired_through_ms,
-            floor: read(&row.floor)?,
+            gc_watermark: read(&row.gc_watermark)?,
             partial: read(&row.partial)?,
             sequence_bound: row.sequence_bound,
             accounted_for: false,
             skipped: skipped(&row.skipped)
-                .ok_or_else(|| damaged("the skipped sequence numbers are invalid"))?,
+                .ok_or_else(|| corrupt_row("the skipped sequence numbers are invalid"))?,
             conflicts: row.conflicts,
             conflict_bytes: row.conflict_bytes,
             conflicts_dropped: row.conflicts_dropped,
             log_bytes: row.log_bytes,
-            last_stamp: Timestamp(row.last_stamp),
+            last_timestamp: Timestamp(row.last_timestamp),
             unanswered_through_ms: row.unanswered_through_ms,
             checkpoint: None,
         })
@@ -217,12 +220,14 @@ impl EventualState {
             epoch: self.epoch.0,
             vector: vector_to_wire(&self.vector),
             truncated: vector_to_wire(&self.truncated),
-            settled: Some(raft::Settled { vector: vector_to_wire(&self.settled) }),
+            causally_stable: Some(raft::CausallyStable {
+                vector: vector_to_wire(&self.causally_stable),
+            }),
             digest: Bytes::copy_from_slice(&self.digest.to_bytes()),
             keys: self.keys,
             bytes: self.bytes,
             expired_through_ms: self.expired_through_ms,
-            floor: vector_to_wire(&self.floor),
+            gc_watermark: vector_to_wire(&self.gc_watermark),
             partial: vector_to_wire(&self.partial),
             sequence_bound: self.sequence_bound,
             skipped: skipped_to_wire(&self.skipped),
@@ -230,7 +235,7 @@ impl EventualState {
             conflict_bytes: self.conflict_bytes,
             conflicts_dropped: self.conflicts_dropped,
             log_bytes: self.log_bytes,
-            last_stamp: self.last_stamp.0,
+            last_timestamp: self.last_timestamp.0,
             last_seal: self.last_seal.0,
             unanswered_through_ms: self.unanswered_through_ms,
         }
@@ -249,7 +254,7 @@ pub fn load_ids(region: RegionId, view: &dyn View) -> Result<IdTable, StorageErr
         generation: row.generation,
         started_ms: row.started_ms,
         count: row.count,
-        forgotten_through_ms: row.forgotten_through_ms,
+        evicted_through_ms: row.evicted_through_ms,
     })
 }
 
@@ -259,7 +264,7 @@ pub(crate) fn write_ids(ids: &IdTable, region: RegionId, batch: &mut WriteBatch)
         generation: ids.generation,
         started_ms: ids.started_ms,
         count: ids.count,
-        forgotten_through_ms: ids.forgotten_through_ms,
+        evicted_through_ms: ids.evicted_through_ms,
     };
     batch.put(Family::Region, layout::ids(region), row.encode_to_vec());
 }
@@ -280,12 +285,12 @@ mod tests {
             last_seal: Epoch(2),
             vector: at(9),
             truncated: at(4),
-            settled: at(2),
+            causally_stable: at(2),
             digest: Digest(77),
             keys: 2,
             bytes: 30,
             expired_through_ms: 5,
-            floor: at(3),
+            gc_watermark: at(3),
             partial: at(12),
             sequence_bound: 100,
             accounted_for: false,
@@ -294,7 +299,7 @@ mod tests {
             conflict_bytes: 60,
             conflicts_dropped: 1,
             log_bytes: 500,
-            last_stamp: Timestamp(12_345),
+            last_timestamp: Timestamp(12_345),
             unanswered_through_ms: 11,
             checkpoint: None,
         };

@@ -70,7 +70,7 @@ pub struct Cursor {
     /// In an eventual period, changes to skip because the client has received a newer one for the same key.
     overtaken: BTreeSet<u64>,
     /// The position up to which changes were delivered.
-    pub place: Position,
+    pub position: Position,
 }
 
 /// The result of one read from a ring.
@@ -237,9 +237,9 @@ impl Ring {
 
     /// Starts a watch at the next change.
     pub(crate) fn watch_from_now(&self, head: Head) -> Cursor {
-        let mut place = Position::after(self.time, self.epoch, head.revision);
-        self.reach_end(&mut place, head);
-        self.cursor(place, self.end())
+        let mut position = Position::after(self.time, self.epoch, head.revision);
+        self.reach_end(&mut position, head);
+        self.cursor(position, self.end())
     }
 
     /// The position just after a revision. If that is from an earlier strong period, the whole intervening eventual
@@ -263,18 +263,18 @@ impl Ring {
     }
 
     /// Starts a watch after a position. `None` if later changes have been evicted.
-    pub(crate) fn watch_from(&self, place: Position) -> Option<Cursor> {
-        if self.lost.as_ref().is_some_and(|lost| !place.is_held(lost)) {
+    pub(crate) fn watch_from(&self, position: Position) -> Option<Cursor> {
+        if self.lost.as_ref().is_some_and(|lost| !position.is_held(lost)) {
             return None;
         }
-        let mut cursor = self.cursor(place, self.first);
-        if self.time.eventual && cursor.place.time == self.time {
+        let mut cursor = self.cursor(position, self.first);
+        if self.time.eventual && cursor.position.time == self.time {
             // Writes that the client has seen but this replica lacks may have to be delivered again, because older ones
             // can be delivered here first.
-            let (place, own) = (&mut cursor.place, &self.own);
-            place.vector = place.vector.meet(&own.vector);
-            let delivered = place.expired_through_ms;
-            place.expired_through_ms =
+            let (position, own) = (&mut cursor.position, &self.own);
+            position.vector = position.vector.meet(&own.vector);
+            let delivered = position.expired_through_ms;
+            position.expired_through_ms =
                 delivered.map(|delivered| delivered.min(own.expired_through_ms));
         }
         // Find the keys for which the client has already received a newer write.
@@ -295,23 +295,23 @@ impl Ring {
         Some(cursor)
     }
 
-    fn cursor(&self, place: Position, next: u64) -> Cursor {
+    fn cursor(&self, position: Position, next: u64) -> Cursor {
         Cursor {
             next,
             began: self.end(),
             turns: self.turns,
             breaks: self.breaks,
-            from: place.clone(),
+            from: position.clone(),
             overtaken: BTreeSet::new(),
-            place,
+            position,
         }
     }
 
-    fn reach_end(&self, place: &mut Position, head: Head) {
+    fn reach_end(&self, position: &mut Position, head: Head) {
         if self.time.eventual {
-            place.reach(self.time, self.epoch, &self.own);
+            position.reach(self.time, self.epoch, &self.own);
         } else {
-            place.reach_index(self.time, self.epoch, head.next_index, head.revision);
+            position.reach_index(self.time, self.epoch, head.next_index, head.revision);
         }
     }
 
@@ -353,7 +353,7 @@ impl Ring {
                 bytes += change.bytes();
                 piece.changes.push(change.clone());
             }
-            cursor.place.pass(change);
+            cursor.position.pass(change);
         }
         if cursor.next < end {
             piece.more = true;
@@ -363,7 +363,7 @@ impl Ring {
             return Ok(piece);
         }
         if !turned {
-            self.reach_end(&mut cursor.place, head);
+            self.reach_end(&mut cursor.position, head);
         } else if cursor.turns + 1 == self.turns && self.reopened {
             // A new eventual period began because a store left. The mode is the same, so the watch continues.
             cursor.turns = self.turns;

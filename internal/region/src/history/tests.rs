@@ -35,7 +35,7 @@ fn vector(parts: &[(u64, u64)]) -> VersionVector {
 /// A change at this log position, with its revision as its version.
 fn logged(kind: Kind, index: u64, nth: u32, revision: u64) -> Change {
     let record = Record {
-        stamp: Timestamp(revision),
+        timestamp: Timestamp(revision),
         epoch: Epoch(1),
         value: Bytes::from_static(b"v"),
         ..Record::default()
@@ -43,9 +43,9 @@ fn logged(kind: Kind, index: u64, nth: u32, revision: u64) -> Change {
     Change { revision, ..Change::new(kind, b"k", &record, Epoch(0), At::Log { index, nth }) }
 }
 
-fn own(key: &str, origin: u64, sequence: u64, stamp: u64) -> Change {
+fn own(key: &str, origin: u64, sequence: u64, timestamp: u64) -> Change {
     let record = Record {
-        stamp: Timestamp(stamp),
+        timestamp: Timestamp(timestamp),
         origin_sequence: sequence,
         epoch: Epoch(2),
         ..Record::default()
@@ -88,7 +88,7 @@ fn a_watch_from_a_revision_gets_the_expiries_after_it() {
     for (after, wanted) in [(0, &[1, 2, 2, 3][..]), (2, &[2, 3]), (3, &[])] {
         let mut cursor = ring.watch_from(Position::after(STRONG, Epoch(1), after)).unwrap();
         assert_eq!(read_versions(&ring, &mut cursor, head).unwrap(), wanted, "{after}");
-        assert_eq!(cursor.place.log, LogPosition::Next(6, 0));
+        assert_eq!(cursor.position.log, LogPosition::Next(6, 0));
     }
 }
 
@@ -120,7 +120,7 @@ fn a_mode_switch_ends_a_watch_after_all_earlier_changes() {
     let (time, epoch) = (EVENTUAL, Epoch(2));
     assert_eq!(ended, Ended::Turned { time, epoch });
     // A watch resumed from that position misses nothing.
-    let mut on = ring.watch_from(cursor.place).unwrap();
+    let mut on = ring.watch_from(cursor.position).unwrap();
     assert_eq!(read_versions(&ring, &mut on, head(4, 2)).unwrap(), [3]);
 }
 
@@ -147,8 +147,8 @@ fn a_watch_from_before_a_switch_gets_all_later_changes() {
     assert_eq!(from(&ring, 6).unwrap(), [7]);
     assert_eq!(from(&ring, 7).unwrap(), [0; 0]);
     // The position, and so its token, names the earlier period.
-    let place = ring.behind(1).unwrap();
-    assert_eq!((place.time, place.epoch), (STRONG, Epoch(1)));
+    let position = ring.behind(1).unwrap();
+    assert_eq!((position.time, position.epoch), (STRONG, Epoch(1)));
     // Evicted changes are not skipped silently.
     ring.evict_oldest();
     ring.evict_oldest();
@@ -160,7 +160,7 @@ fn a_watch_from_before_a_switch_gets_all_later_changes() {
 fn a_snapshot_ends_watches_and_evicts_earlier_changes() {
     let mut ring = strong([logged(Kind::Put, 1, 0, 1)]);
     let mut cursor = ring.watch_from_now(head(2, 1));
-    let before = cursor.place.clone();
+    let before = cursor.position.clone();
     let lost = Evicted { time: STRONG, next: (9, 0), revision: 8, own: Own::default() };
     ring.replace(STRONG, Epoch(1), Own::default(), lost);
     assert_eq!(read_versions(&ring, &mut cursor, head(9, 8)), Err(Ended::Replaced));
@@ -198,14 +198,14 @@ fn eventual_expiries_are_delivered_unless_already_seen() {
         expired_through_ms: read_versions,
         ..Position::after(EVENTUAL, Epoch(2), 0)
     };
-    for (place, wanted) in [
+    for (position, wanted) in [
         (seen(1, Some(100)), &[][..]),
         (seen(1, Some(99)), &[7]),
         (seen(1, None), &[7]),
         (seen(0, Some(200)), &[7]),
     ] {
-        let mut cursor = ring.watch_from(place.clone()).unwrap();
-        assert_eq!(read_versions(&ring, &mut cursor, head(0, 0)).unwrap(), wanted, "{place:?}");
+        let mut cursor = ring.watch_from(position.clone()).unwrap();
+        assert_eq!(read_versions(&ring, &mut cursor, head(0, 0)).unwrap(), wanted, "{position:?}");
     }
     assert!(ring.evict_oldest());
     assert!(ring.watch_from(seen(1, Some(99))).is_none());
@@ -245,12 +245,12 @@ fn a_session_token_identifies_its_period() {
     let switched = NamespaceState::installed(Mode::Eventual, 8);
     assert_eq!(time_since(7, &token(7), &switched), (0, false));
     assert_eq!(time_since(7, &token(8), &switched), (0, true));
-    let forgotten = NamespaceState {
+    let evicted = NamespaceState {
         fences: (11..19).map(fence).collect(),
         epoch: Epoch(18),
         ..NamespaceState::new(Mode::Strong)
     };
-    assert!(Position::of_session(&token(5), &forgotten, Epoch::FIRST).is_none());
+    assert!(Position::of_session(&token(5), &evicted, Epoch::FIRST).is_none());
 }
 
 #[test]
@@ -261,12 +261,12 @@ fn positions_after_the_last_change_survive_a_restart() {
     let held = |region: &RegionState, index, nth| {
         let none = |_| Err("no eventual namespace is here");
         let history = History::open(region, none).unwrap();
-        let place =
+        let position =
             Position { log: LogPosition::Next(index, nth), ..Position::after(STRONG, Epoch(1), 0) };
-        let begun = history.watch(NAMESPACE, Mode::Strong, Begin::Behind(place));
+        let begun = history.watch(NAMESPACE, Mode::Strong, Begin::Behind(position));
         begun.is_ok()
     };
-    for (changed, places) in [
+    for (changed, positions) in [
         (Some((5, 2)), [((5, 1), false), ((5, 2), true), ((6, 0), true)]),
         // Nothing has changed yet.
         (Some((1, 0)), [((0, 0), false), ((1, 0), true), ((6, 0), true)]),
@@ -276,7 +276,7 @@ fn positions_after_the_last_change_survive_a_restart() {
         let state = NamespaceState { changed, ..NamespaceState::new(Mode::Strong) };
         let stored = NamespaceState::from_row(&state.to_row()).unwrap();
         region.namespaces.insert(NAMESPACE, stored);
-        for ((index, nth), expected) in places {
+        for ((index, nth), expected) in positions {
             let found = held(&region, index, nth);
             assert_eq!(found, expected, "{changed:?}: ({index}, {nth})");
         }
@@ -361,24 +361,24 @@ proptest! {
             }
         }
         let end = entries.len() as u64 + 1;
-        let (mut place, mut seen) = (Position::after(STRONG, Epoch(1), 0), Vec::new());
+        let (mut position, mut seen) = (Position::after(STRONG, Epoch(1), 0), Vec::new());
         for (began, most, upto, pieces) in stores.into_iter().chain([(0, 99, end, 99)]) {
             let (ring, head) = replica(&changes, began, most, upto.min(end));
             // A store that is behind makes the watch wait.
-            if head.revision < place.revision {
+            if head.revision < position.revision {
                 continue;
             }
-            let Some(mut cursor) = ring.watch_from(place.clone()) else { continue };
+            let Some(mut cursor) = ring.watch_from(position.clone()) else { continue };
             for _ in 0..=pieces {
                 let piece = ring.look(&mut cursor, &all(), head).unwrap();
                 seen.extend(piece.changes.iter().map(|change| change.version));
             }
             // Round-trip the position through a token.
-            let token = WatchToken(vec![cursor.place.token(REGION, NAMESPACE)]).encode();
+            let token = WatchToken(vec![cursor.position.token(REGION, NAMESPACE)]).encode();
             let token = WatchToken::decode(&token).unwrap();
             let state = NamespaceState::new(Mode::Strong);
-            place = Position::of_watch(token.place(REGION).unwrap(), &state, Epoch::FIRST).unwrap();
-            prop_assert_eq!(place.log, cursor.place.log);
+            position = Position::of_watch(token.cursor(REGION).unwrap(), &state, Epoch::FIRST).unwrap();
+            prop_assert_eq!(position.log, cursor.position.log);
         }
         let wanted: Vec<u64> = (1..=changes.len() as u64).collect();
         prop_assert_eq!(seen, wanted);
@@ -392,13 +392,13 @@ proptest! {
         stores in prop::collection::vec(prop::collection::vec(1u64..4, 0..14), 1..5),
     ) {
         let mut logs: BTreeMap<u64, Vec<Change>> = BTreeMap::new();
-        for (stamp, (origin, key)) in (1u64..).zip(writes) {
+        for (timestamp, (origin, key)) in (1u64..).zip(writes) {
             let log = logs.entry(origin).or_default();
             let key = format!("k{key}");
-            log.push(own(&key, origin, log.len() as u64 + 1, stamp));
+            log.push(own(&key, origin, log.len() as u64 + 1, timestamp));
         }
         let everything: Vec<u64> = (1..4).flat_map(|origin| vec![origin; 14]).collect();
-        let mut place = Position::after(EVENTUAL, Epoch(2), 0);
+        let mut position = Position::after(EVENTUAL, Epoch(2), 0);
         let mut seen: BTreeMap<Bytes, u64> = BTreeMap::new();
         let mut there: BTreeMap<Bytes, u64> = BTreeMap::new();
         for order in stores.into_iter().chain([everything]) {
@@ -409,14 +409,14 @@ proptest! {
             for (at, origin) in order.iter().enumerate() {
                 // Apply half of the writes before the watch starts, and the rest after.
                 if at == order.len() / 2 {
-                    cursor = ring.watch_from(place.clone());
+                    cursor = ring.watch_from(position.clone());
                 }
                 let log = logs.get(origin).map_or(&[][..], |log| log);
                 let next = applied.get(store(*origin));
                 let Some(change) = log.get(next as usize) else { continue };
                 applied.raise(store(*origin), next + 1);
-                let standing = there.get(change.pair.key()).copied().unwrap_or(0);
-                let wins = change.version > standing;
+                let existing = there.get(change.pair.key()).copied().unwrap_or(0);
+                let wins = change.version > existing;
                 if wins {
                     there.insert(Bytes::copy_from_slice(change.pair.key()), change.version);
                     ring.push(change.clone());
@@ -424,7 +424,7 @@ proptest! {
                 let own = Own { vector: applied.clone(), expired_through_ms: 0 };
                 ring.mark(own, Epoch(2), wins);
             }
-            let Some(mut cursor) = cursor.or_else(|| ring.watch_from(place.clone())) else {
+            let Some(mut cursor) = cursor.or_else(|| ring.watch_from(position.clone())) else {
                 return Err(TestCaseError::fail("nothing was let go"));
             };
             loop {
@@ -436,7 +436,7 @@ proptest! {
                     break;
                 }
             }
-            place = cursor.place;
+            position = cursor.position;
         }
         prop_assert_eq!(seen, there);
     }
@@ -455,7 +455,7 @@ fn a_held_batch_is_neither_delivered_nor_covered_by_the_position() {
     let mut release = |batch| {
         ring.release(batch);
         let delivered = read_versions(&ring, &mut cursor, head(1, 0)).unwrap();
-        (delivered, cursor.place.vector.get(store(1)))
+        (delivered, cursor.position.vector.get(store(1)))
     };
     assert_eq!(release(2), (vec![], 0));
     assert_eq!(release(1), (vec![1, 2], 2));

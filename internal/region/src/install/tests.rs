@@ -228,7 +228,7 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
         engine.sync().unwrap();
     };
     let source_state = EventualState {
-        last_stamp: rdb_types::Timestamp::pack(2_000_000_000_000, 0, StoreId::new(2).unwrap()),
+        last_timestamp: rdb_types::Timestamp::pack(2_000_000_000_000, 0, StoreId::new(2).unwrap()),
         ..EventualState::default()
     };
     let source = region(0, b'n', log_id(2, 90));
@@ -236,9 +236,9 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
     for (here, answers, unanswered_ms) in [
         (sealed(vec![fence(2)]), 1, 0),
         // The replica missed the whole eventual period.
-        (sealed(vec![]), 1, source_state.last_stamp.unix_ms()),
+        (sealed(vec![]), 1, source_state.last_timestamp.unix_ms()),
         // The replica was left out of the seal.
-        (NamespaceState::new(Mode::Eventual), 0, source_state.last_stamp.unix_ms()),
+        (NamespaceState::new(Mode::Eventual), 0, source_state.last_timestamp.unix_ms()),
     ] {
         let engine = region(2, b'o', log_id(1, 7));
         write(&engine, &here, &EventualState::default());

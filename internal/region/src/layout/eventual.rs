@@ -25,7 +25,7 @@ use rdb_storage::KeyRange;
 use rdb_types::{Dot, NamespaceId, RegionId, StoreId, Timestamp};
 
 const STATES: &str = "eventual/";
-const BY_STAMP: u8 = 0;
+const BY_TIMESTAMP: u8 = 0;
 const BY_KEY: u8 = 1;
 const UNREPORTED: u8 = 2;
 
@@ -106,9 +106,9 @@ pub fn entry_of(key: &[u8]) -> Option<(RegionId, NamespaceId, Dot)> {
     Some((RegionId(region), NamespaceId(namespace), dot))
 }
 
-fn by_stamp_prefix(region: RegionId, namespace: NamespaceId) -> BytesMut {
+fn by_timestamp_prefix(region: RegionId, namespace: NamespaceId) -> BytesMut {
     let mut key = namespace_prefix(region, namespace, 64);
-    key.put_u8(BY_STAMP);
+    key.put_u8(BY_TIMESTAMP);
     key
 }
 
@@ -116,18 +116,18 @@ fn by_stamp_prefix(region: RegionId, namespace: NamespaceId) -> BytesMut {
 pub fn conflict(
     region: RegionId,
     namespace: NamespaceId,
-    stamp: Timestamp,
+    timestamp: Timestamp,
     user_key: &[u8],
 ) -> Bytes {
-    let mut key = by_stamp_prefix(region, namespace);
-    key.put_u64(stamp.0);
+    let mut key = by_timestamp_prefix(region, namespace);
+    key.put_u64(timestamp.0);
     key.put_slice(user_key);
     key.freeze()
 }
 
 /// All conflict rows, oldest first.
 pub fn conflicts(region: RegionId, namespace: NamespaceId) -> KeyRange {
-    KeyRange::prefix(&by_stamp_prefix(region, namespace))
+    KeyRange::prefix(&by_timestamp_prefix(region, namespace))
 }
 
 /// The ranges of a replica's three lists after a write: replicated quarantine, unreported quarantine and conflicts.
@@ -142,10 +142,10 @@ pub(crate) fn lists_after(
         all_unreported(region, namespace),
         conflicts(region, namespace),
     ];
-    if let Some((stamp, user_key)) = after {
-        let rows = [set_aside, unreported, conflict];
+    if let Some((timestamp, user_key)) = after {
+        let rows = [quarantined, unreported, conflict];
         for (list, row) in lists.iter_mut().zip(rows) {
-            list.start = behind(&row(region, namespace, stamp, user_key));
+            list.start = behind(&row(region, namespace, timestamp, user_key));
         }
     }
     lists
@@ -170,10 +170,10 @@ pub(crate) fn conflict_of_key(
     region: RegionId,
     namespace: NamespaceId,
     user_key: &[u8],
-    stamp: Timestamp,
+    timestamp: Timestamp,
 ) -> Bytes {
     let mut key = by_key_prefix(region, namespace, user_key);
-    key.put_u64(stamp.0);
+    key.put_u64(timestamp.0);
     key.freeze()
 }
 
@@ -187,19 +187,19 @@ pub(crate) fn conflicts_of_key(
 }
 
 /// The timestamp at the end of an index row's key.
-pub(crate) fn stamp_of(key: &[u8]) -> Option<Timestamp> {
+pub(crate) fn timestamp_of(key: &[u8]) -> Option<Timestamp> {
     let at = key.len().checked_sub(8)?;
     key.get(at..)?.try_into().ok().map(|bytes| Timestamp(u64::from_be_bytes(bytes)))
 }
 
 /// The key of a row in the replicated quarantine list.
-pub fn set_aside(
+pub fn quarantined(
     region: RegionId,
     namespace: NamespaceId,
-    stamp: Timestamp,
+    timestamp: Timestamp,
     user_key: &[u8],
 ) -> Bytes {
-    conflict(beside(region), namespace, stamp, user_key)
+    conflict(beside(region), namespace, timestamp, user_key)
 }
 
 /// A namespace's replicated quarantine list, oldest first.
@@ -216,12 +216,12 @@ pub(crate) fn quarantined_in(region: RegionId) -> KeyRange {
 pub fn unreported(
     region: RegionId,
     namespace: NamespaceId,
-    stamp: Timestamp,
+    timestamp: Timestamp,
     user_key: &[u8],
 ) -> Bytes {
     let mut key = namespace_prefix(region, namespace, 9 + user_key.len());
     key.put_u8(UNREPORTED);
-    key.put_u64(stamp.0);
+    key.put_u64(timestamp.0);
     key.put_slice(user_key);
     key.freeze()
 }
@@ -235,8 +235,8 @@ pub fn all_unreported(region: RegionId, namespace: NamespaceId) -> KeyRange {
 
 /// Parses a key made by [`unreported`].
 pub fn parse_unreported(key: &Bytes) -> Option<(Timestamp, Bytes)> {
-    let stamp = key.get(13..21)?.try_into().ok().map(u64::from_be_bytes)?;
-    Some((Timestamp(stamp), key.slice(21..)))
+    let timestamp = key.get(13..21)?.try_into().ok().map(u64::from_be_bytes)?;
+    Some((Timestamp(timestamp), key.slice(21..)))
 }
 
 /// All of a namespace's local rows in `conflicts`: conflicts and unreported quarantined writes.
@@ -265,7 +265,7 @@ mod tests {
         assert_eq!(entry_of(&key), Some((REGION, NAMESPACE, dot)));
         assert_eq!(entry_of(&key[..21]), None);
         let row = conflict_of_key(REGION, NAMESPACE, b"k", Timestamp(5));
-        assert_eq!(stamp_of(&row), Some(Timestamp(5)));
+        assert_eq!(timestamp_of(&row), Some(Timestamp(5)));
         let mark = unreported(REGION, NAMESPACE, Timestamp(5), b"k");
         assert!(all_unreported(REGION, NAMESPACE).contains(&mark));
         assert!(!conflicts(REGION, NAMESPACE).contains(&mark));
@@ -289,11 +289,11 @@ mod tests {
 
     #[test]
     fn a_page_of_a_list_starts_after_the_previous_one() {
-        let rows = [set_aside, unreported, conflict];
+        let rows = [quarantined, unreported, conflict];
         let lists = lists_after(REGION, NAMESPACE, Some((Timestamp(5), b"k")));
         let whole = lists_after(REGION, NAMESPACE, None);
         for (at, row) in rows.iter().enumerate() {
-            let at_list = |stamp, key| row(REGION, NAMESPACE, Timestamp(stamp), key);
+            let at_list = |timestamp, key| row(REGION, NAMESPACE, Timestamp(timestamp), key);
             for (row, inside) in [
                 (at_list(4, b"z"), false),
                 (at_list(5, b"k"), false),

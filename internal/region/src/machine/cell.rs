@@ -110,7 +110,7 @@ impl SummaryCell {
             if summary.retired != state.retired {
                 summary.retired.clone_from(&state.retired);
             }
-            summary.last_stamp = state.last_stamp;
+            summary.last_timestamp = state.last_timestamp;
             summary.revision = state.revision;
             summary.ids = state.ids;
             summary.unswept = !state.unswept.is_empty();
@@ -130,7 +130,8 @@ impl SummaryCell {
         }
         // Do this last, so that a watch that started before now is ended too.
         let gone = touched.iter();
-        self.history.forget(gone.filter(|namespace| state.dropped.contains_key(namespace)));
+        self.history
+            .drop_namespaces(gone.filter(|namespace| state.dropped.contains_key(namespace)));
         self.announce(state);
     }
 

@@ -143,7 +143,7 @@ impl Mismatches {
         mismatch_after: Duration,
     ) -> Option<Change> {
         let namespace = NamespaceId(row.id);
-        let place = (namespace, store);
+        let key = (namespace, store);
         let change = |began, has: ObservedMode| Change {
             namespace,
             store,
@@ -153,10 +153,10 @@ impl Mismatches {
         };
         let declares = has.declares_another(row);
         if !declares && !has.applies_another(row) {
-            let ended = self.0.remove(&place)?;
+            let ended = self.0.remove(&key)?;
             return ended.reported.then(|| change(false, has));
         }
-        let since = self.0.entry(place).or_insert(Since {
+        let since = self.0.entry(key).or_insert(Since {
             at: now,
             unix_ms,
             reported: false,
@@ -239,16 +239,16 @@ mod tests {
 
     #[test]
     fn what_counts_as_another_mode() {
-        let settled = row(STRONG, STRONG);
+        let stable = row(STRONG, STRONG);
         let switching = row(STRONG, EVENTUAL);
         let newest = regions(NamespaceId(7), &[RegionId(2)], &[says(STRONG, 5)]);
         for (row, declared, report, declares, applies) in [
-            (&settled, 0, says(STRONG, 5), false, false),
-            (&settled, STRONG, says(STRONG, 5), false, false),
-            (&settled, EVENTUAL, says(STRONG, 5), true, false),
-            (&settled, 0, says(EVENTUAL, 4), false, true),
-            (&settled, 0, says(EVENTUAL, 5), false, true),
-            (&settled, 0, RegionReport { region_id: 2, ..Default::default() }, false, true),
+            (&stable, 0, says(STRONG, 5), false, false),
+            (&stable, STRONG, says(STRONG, 5), false, false),
+            (&stable, EVENTUAL, says(STRONG, 5), true, false),
+            (&stable, 0, says(EVENTUAL, 4), false, true),
+            (&stable, 0, says(EVENTUAL, 5), false, true),
+            (&stable, 0, RegionReport { region_id: 2, ..Default::default() }, false, true),
             // During a switch, either mode may be applied or declared.
             (&switching, EVENTUAL, says(EVENTUAL, 5), false, false),
             (&switching, STRONG, says(STRONG, 5), false, false),
@@ -258,7 +258,7 @@ mod tests {
             assert_eq!(has.declares_another(row), declares, "{has:?}");
             assert_eq!(has.applies_another(row), applies, "{has:?}");
         }
-        let behind = ObservedMode::of(&settled, 0, &[says(EVENTUAL, 4)], &newest);
+        let behind = ObservedMode::of(&stable, 0, &[says(EVENTUAL, 4)], &newest);
         assert_eq!(
             behind.applies(),
             "applies eventual (epoch 4 of region 2, where the cluster is at 5)"

@@ -25,7 +25,7 @@ fn descriptor() -> RegionDescriptor {
     }
 }
 
-fn stamp(sequence: u64) -> Timestamp {
+fn timestamp(sequence: u64) -> Timestamp {
     Timestamp(sequence << 10 | u64::from(origin().get()))
 }
 
@@ -38,7 +38,7 @@ fn replica() -> MemoryEngine {
         let value = Bytes::from(vec![b'v'; VALUE]);
         let record = Record {
             value: value.clone(),
-            stamp: stamp(sequence),
+            timestamp: timestamp(sequence),
             origin_sequence: sequence,
             ..Record::default()
         };
@@ -47,7 +47,7 @@ fn replica() -> MemoryEngine {
         if sequence > TRUNCATED {
             let entry = OriginEntry {
                 sequence,
-                stamp: record.stamp.0,
+                timestamp: record.timestamp.0,
                 key,
                 value,
                 ..OriginEntry::default()
@@ -113,7 +113,7 @@ fn quarantine_batches_are_bounded_and_survive_crashes() {
         let mut beyond = walk(&engine);
         finish(&engine, || beyond.next_batch(&engine));
         let listed = unreported(&engine);
-        assert!(listed.iter().all(|row| row.set_aside));
+        assert!(listed.iter().all(|row| row.quarantined));
         assert!(listed.iter().all(|row| row.value.len() == VALUE));
         let listed: Vec<u64> = listed.iter().map(|row| row.sequence).collect();
         assert_eq!(listed, (FENCE + 1..=WRITES).collect::<Vec<_>>());
@@ -130,8 +130,10 @@ fn writes_in_the_snapshot_are_released_from_quarantine() {
     let mut batch = WriteBatch::new();
     for sequence in 1..=WRITES {
         let global = GlobalKey::new(NAMESPACE, format!("key {sequence:02}").as_bytes());
-        let record =
-            Record { stamp: stamp(if sequence == held { held } else { 100 }), ..Record::default() };
+        let record = Record {
+            timestamp: timestamp(if sequence == held { held } else { 100 }),
+            ..Record::default()
+        };
         match [held, overwritten].contains(&sequence) {
             true => batch.put(Family::Data, global.as_bytes().clone(), record.encode()),
             false => batch.delete(Family::Data, global.as_bytes().clone()),
@@ -147,11 +149,11 @@ fn writes_in_the_snapshot_are_released_from_quarantine() {
         let batches = finish(&engine, || compared.next_batch(&engine));
         assert!(batches > 3, "{batches} batches");
         let listed = unreported(&engine);
-        let winners = listed.iter().map(|row| (row.sequence, row.winner_stamp));
+        let winners = listed.iter().map(|row| (row.sequence, row.winner_timestamp));
         let expected =
             (FENCE + 1..=WRITES).filter(|sequence| *sequence != held).map(
                 |sequence| match sequence == overwritten {
-                    true => (sequence, stamp(100).0),
+                    true => (sequence, timestamp(100).0),
                     false => (sequence, 0),
                 },
             );

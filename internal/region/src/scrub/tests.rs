@@ -36,7 +36,7 @@ fn replica(mode: Mode) -> MemoryEngine {
     let (mut state, mut own) = (NamespaceState::new(mode), EventualState::default());
     match mode {
         Mode::Strong => {
-            (state.digest, state.keys, state.buried_through_ms) = (digest, 3, EXPIRED_MS)
+            (state.digest, state.keys, state.expired_through_ms) = (digest, 3, EXPIRED_MS)
         }
         Mode::Eventual => (own.digest, own.keys, own.expired_through_ms) = (digest, 3, EXPIRED_MS),
     }

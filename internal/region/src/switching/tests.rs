@@ -30,8 +30,8 @@ fn seal(participants: &[u32]) -> Step {
         reopen: false,
         fence: convert::vector_to_wire(&vector(&[(1, 5), (2, 3)])),
         digest: Digest(9).to_bytes().to_vec().into(),
-        expiry_cut_ms: 70,
-        last_stamp: 1,
+        expiry_cutoff_ms: 70,
+        last_timestamp: 1,
         participants: participants.to_vec(),
     })
 }
@@ -46,7 +46,7 @@ fn open() -> Step {
 
 /// Applies the steps in order and describes the outcome of each.
 fn run_steps(state: &mut NamespaceState, steps: Vec<SwitchStep>) -> Vec<String> {
-    let mut told = Vec::new();
+    let mut changes = Vec::new();
     for step in steps {
         let before = state.clone();
         let change = match take(state, &members(), &step) {
@@ -58,15 +58,15 @@ fn run_steps(state: &mut NamespaceState, steps: Vec<SwitchStep>) -> Vec<String> 
             }
         };
         let sealing = if state.sealing.is_some() { "sealing" } else { state.mode.as_str() };
-        told.push(format!("{change} {sealing}({}) attempt {}", state.epoch, state.attempt));
+        changes.push(format!("{change} {sealing}({}) attempt {}", state.epoch, state.attempt));
     }
-    told
+    changes
 }
 
 #[test]
 fn there_and_back() {
     let mut state = NamespaceState::new(Mode::Strong);
-    let told = run_steps(
+    let changes = run_steps(
         &mut state,
         vec![
             step(1, 1, open()),
@@ -78,7 +78,7 @@ fn there_and_back() {
         ],
     );
     assert_eq!(
-        told,
+        changes,
         [
             "Opened eventual(2) attempt 1",
             "Begun sealing(3) attempt 2",
@@ -90,14 +90,14 @@ fn there_and_back() {
     );
     let fence = vector(&[(1, 5), (2, 3)]);
     assert_eq!(state.fences, [Fence { epoch: Epoch(6), vector: fence }]);
-    assert_eq!((state.digest, state.buried_through_ms), (Digest(9), 70));
+    assert_eq!((state.digest, state.expired_through_ms), (Digest(9), 70));
     assert_eq!(state.last_abort, "");
 }
 
 #[test]
 fn delayed_steps_have_no_effect() {
     let mut state = NamespaceState::new(Mode::Eventual);
-    let told = run_steps(
+    let changes = run_steps(
         &mut state,
         vec![
             step(1, 1, begin(&[])),
@@ -114,13 +114,13 @@ fn delayed_steps_have_no_effect() {
         ],
     );
     assert_eq!(
-        told,
+        changes,
         [
             "Begun sealing(2) attempt 1",
             "- sealing(2) attempt 1",
             "Aborted eventual(3) attempt 1",
             "- eventual(3) attempt 1",
-            "Told eventual(3) attempt 2",
+            "AttemptRecorded eventual(3) attempt 2",
             "- eventual(3) attempt 2",
             "- eventual(3) attempt 2",
             "- eventual(3) attempt 2",
@@ -132,7 +132,7 @@ fn delayed_steps_have_no_effect() {
 #[test]
 fn participants_are_a_quorum_and_the_same_to_the_end() {
     let mut state = NamespaceState::new(Mode::Eventual);
-    let told = run_steps(
+    let changes = run_steps(
         &mut state,
         vec![
             step(1, 1, begin(&[2, 3])),
@@ -142,7 +142,7 @@ fn participants_are_a_quorum_and_the_same_to_the_end() {
         ],
     );
     assert_eq!(
-        told,
+        changes,
         [
             "- eventual(1) attempt 0",
             "Begun sealing(2) attempt 1",

@@ -40,7 +40,7 @@ pub enum Verdict {
     /// No majority of other stores can disagree with this clock.
     Fine,
     /// A majority of other stores disagrees with this clock.
-    Off(Skew),
+    Skewed(Skew),
     /// The result depends on stores without a recent reading.
     Unknown,
 }
@@ -110,7 +110,7 @@ impl Readings {
         let unheard = (self.stores - 1).saturating_sub(heard);
         if earlier.max(later) >= self.majority() {
             // There is at least one reading, so the median exists.
-            return Verdict::Off(self.skew(now_ms, offset_ms).unwrap_or(Skew(0)));
+            return Verdict::Skewed(self.skew(now_ms, offset_ms).unwrap_or(Skew(0)));
         }
         if earlier.max(later) + unheard >= self.majority() {
             return Verdict::Unknown;
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn skew_verdicts() {
-        let off = |ms| Verdict::Off(Skew(ms));
+        let skewed = |ms| Verdict::Skewed(Skew(ms));
         let cases: &[(usize, &[i64], Verdict, &str)] = &[
             (1, &[], Verdict::Fine, "alone"),
             (2, &[HOUR], Verdict::Fine, "one of two cannot be told"),
@@ -192,18 +192,18 @@ mod tests {
             (3, &[3], Verdict::Fine, "one agrees, the third cannot outvote them"),
             (3, &[HOUR], Verdict::Unknown, "one disagrees: which one?"),
             (3, &[HOUR, 4], Verdict::Fine, "the other is off"),
-            (3, &[HOUR, HOUR + 5], off(-HOUR), "both say it is behind"),
-            (3, &[-HOUR, -HOUR + 5], off(HOUR - 5), "both say it is ahead"),
-            (3, &[600, 90_000], off(-600), "on one side, though far apart"),
+            (3, &[HOUR, HOUR + 5], skewed(-HOUR), "both say it is behind"),
+            (3, &[-HOUR, -HOUR + 5], skewed(HOUR - 5), "both say it is ahead"),
+            (3, &[600, 90_000], skewed(-600), "on one side, though far apart"),
             (3, &[600, -600], Verdict::Fine, "in the middle"),
             (3, &[500, 501], Verdict::Fine, "within the bound and the error"),
-            (3, &[502, 502], off(-502), "just beyond"),
+            (3, &[502, 502], skewed(-502), "just beyond"),
             (5, &[HOUR, HOUR], Verdict::Unknown, "two of five are no majority"),
-            (5, &[HOUR, HOUR, HOUR], off(-HOUR), "three of five are"),
+            (5, &[HOUR, HOUR, HOUR], skewed(-HOUR), "three of five are"),
             (5, &[HOUR, HOUR, 0, 0], Verdict::Fine, "three of five agree, it included"),
             (5, &[HOUR, HOUR, 0], Verdict::Unknown, "the fifth decides"),
             (4, &[HOUR, HOUR, 0], Verdict::Fine, "two against two"),
-            (4, &[HOUR, HOUR, HOUR], off(-HOUR), "three of four"),
+            (4, &[HOUR, HOUR, HOUR], skewed(-HOUR), "three of four"),
         ];
         for (stores, leads, verdict, why) in cases {
             assert_eq!(heard(*stores, leads).evaluate_skew(NOW, 0), *verdict, "{why}");
@@ -219,13 +219,13 @@ mod tests {
         }
         assert_eq!(readings.evaluate_skew(NOW, 0), Verdict::Fine);
         assert_eq!(readings.skew(NOW, 0), Some(Skew(-640)));
-        assert_eq!(readings.evaluate_skew(NOW, -12), Verdict::Off(Skew(-652)));
+        assert_eq!(readings.evaluate_skew(NOW, -12), Verdict::Skewed(Skew(-652)));
     }
 
     #[test]
     fn stale_and_slow_readings_are_ignored() {
         let readings = heard(3, &[HOUR, HOUR]);
-        assert!(matches!(readings.evaluate_skew(NOW + FRESH_MS, 0), Verdict::Off(_)));
+        assert!(matches!(readings.evaluate_skew(NOW + FRESH_MS, 0), Verdict::Skewed(_)));
         assert_eq!(readings.evaluate_skew(NOW + FRESH_MS + 1, 0), Verdict::Unknown);
         assert_eq!(readings.skew(NOW + FRESH_MS + 1, 0), None);
         let mut readings = Readings::new(3, MAX);
@@ -306,9 +306,9 @@ mod tests {
             match some.evaluate_skew(NOW, 0) {
                 Verdict::Unknown => {}
                 Verdict::Fine => prop_assert_eq!(all.evaluate_skew(NOW, 0), Verdict::Fine),
-                Verdict::Off(Skew(ms)) => {
+                Verdict::Skewed(Skew(ms)) => {
                     prop_assert!(ms.unsigned_abs() > MAX);
-                    prop_assert!(matches!(all.evaluate_skew(NOW, 0), Verdict::Off(_)));
+                    prop_assert!(matches!(all.evaluate_skew(NOW, 0), Verdict::Skewed(_)));
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use super::*;
 use rdb_storage::{MemoryEngine, View};
-use rdb_types::stamp::EPOCH_UNIX_MS;
+use rdb_types::timestamp::EPOCH_UNIX_MS;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use tokio::time::advance;
 
@@ -91,174 +91,174 @@ fn ahead(by_ms: i64) -> u64 {
 /// The bound is half a second ahead. If its sync takes longer, time has already passed it. Writing another bound each
 /// time would keep a store with a slow disk from issuing any timestamp.
 #[tokio::test]
-async fn a_stamp_waits_for_one_sync_however_long_that_takes() {
+async fn a_timestamp_waits_for_one_sync_however_long_that_takes() {
     let ClockFixture { hands, engine, .. } = clock_at(NOW);
     let (committer, mut disk) = Committer::manual(engine.clone(), Box::new(|_| {}));
     let skew = Duration::from_millis(500);
     let clock =
         StoreClock::open(store(1), hands.clone(), engine.as_ref(), committer, skew).unwrap();
     clock.joined(1);
-    let place = ClockFixture { hands, engine, clock };
-    let mut stamp = std::pin::pin!(place.clock.stamp_writes(1));
-    assert!(futures::poll!(&mut stamp).is_pending());
-    place.hands.monotonic_ms.fetch_add(2_000, Ordering::Relaxed);
-    place.clock.observe(Timestamp::pack(NOW + 2_000, 0, store(2)));
+    let fixture = ClockFixture { hands, engine, clock };
+    let mut timestamp = std::pin::pin!(fixture.clock.timestamps_for_writes(1));
+    assert!(futures::poll!(&mut timestamp).is_pending());
+    fixture.hands.monotonic_ms.fetch_add(2_000, Ordering::Relaxed);
+    fixture.clock.observe(Timestamp::pack(NOW + 2_000, 0, store(2)));
     let group = disk.try_group().unwrap();
     disk.run(group);
-    let stamp = futures::FutureExt::now_or_never(stamp).unwrap().unwrap();
-    assert!((NOW..place.bound_ms()).contains(&stamp.unix_ms()));
+    let timestamp = futures::FutureExt::now_or_never(timestamp).unwrap().unwrap();
+    assert!((NOW..fixture.bound_ms()).contains(&timestamp.unix_ms()));
 }
 
 #[tokio::test]
 async fn single_store_trusts_its_clock() {
-    let place = clock_at(NOW);
-    place.clock.joined(1);
-    assert_eq!(place.clock.standing(), SkewState::Fine);
-    assert_eq!(place.clock.reserve(1).await.unwrap().unix_ms(), NOW);
+    let fixture = clock_at(NOW);
+    fixture.clock.joined(1);
+    assert_eq!(fixture.clock.skew_state(), SkewState::Fine);
+    assert_eq!(fixture.clock.reserve(1).await.unwrap().unix_ms(), NOW);
     // So does one of two stores, because neither can be outvoted.
-    place.clock.joined(2);
-    place.hear(&[ahead(HOUR)]);
-    assert_eq!(place.clock.stamp_writes(1).await.unwrap().unix_ms(), NOW);
+    fixture.clock.joined(2);
+    fixture.hear(&[ahead(HOUR)]);
+    assert_eq!(fixture.clock.timestamps_for_writes(1).await.unwrap().unix_ms(), NOW);
 }
 
 #[tokio::test]
 async fn skewed_clock_rejects_eventual_writes_and_stays_out_of_strong_timestamps() {
-    let place = clock_at(ahead(HOUR));
-    place.clock.joined(3);
-    place.hear(&[NOW, NOW]);
-    assert_eq!(place.clock.off(), Some(Skew(HOUR)));
+    let fixture = clock_at(ahead(HOUR));
+    fixture.clock.joined(3);
+    fixture.hear(&[NOW, NOW]);
+    assert_eq!(fixture.clock.excess_skew(), Some(Skew(HOUR)));
 
-    let refusal = place.clock.stamp_writes(1).await.unwrap_err();
-    assert_eq!(refusal.reason, Reason::ClockSkew);
-    let said = |key: &str| refusal.metadata.get(key).map(String::as_str);
+    let rejection = fixture.clock.timestamps_for_writes(1).await.unwrap_err();
+    assert_eq!(rejection.reason, Reason::ClockSkew);
+    let said = |key: &str| rejection.metadata.get(key).map(String::as_str);
     assert_eq!(said("store"), Some("1"));
     assert_eq!(said("skew_ms"), Some("3600000"));
-    assert_eq!(refusal.released_metadata()["outcome"], "not_applied");
-    assert!(refusal.message.contains("NTP"), "{}", refusal.message);
+    assert_eq!(rejection.released_metadata()["outcome"], "not_applied");
+    assert!(rejection.message.contains("NTP"), "{}", rejection.message);
 
     // A region's last timestamp, issued by a store with a correct clock.
-    place.clock.observe(Timestamp::pack(NOW - 70, 5, store(2)));
-    let given = place.clock.reserve(3).await.unwrap();
+    fixture.clock.observe(Timestamp::pack(NOW - 70, 5, store(2)));
+    let given = fixture.clock.reserve(3).await.unwrap();
     assert_eq!((given.unix_ms(), given.counter()), (NOW - 70, 6));
-    assert_eq!(place.clock.stamping_ms(), NOW - 70);
-    let next = place.clock.reserve(1).await.unwrap();
+    assert_eq!(fixture.clock.next_timestamp_ms(), NOW - 70);
+    let next = fixture.clock.reserve(1).await.unwrap();
     assert_eq!((next.unix_ms(), next.counter()), (NOW - 70, 9));
     // The skewed time stays out of the bound too, because a restart continues above it.
-    assert!(place.bound_ms() < NOW + 1_000, "{}", place.bound_ms());
+    assert!(fixture.bound_ms() < NOW + 1_000, "{}", fixture.bound_ms());
 }
 
 #[tokio::test(start_paused = true)]
 async fn local_time_is_unused_until_confirmed() {
-    let place = clock_at(ahead(HOUR));
-    place.clock.joined(3);
-    let clock = place.clock.clone();
+    let fixture = clock_at(ahead(HOUR));
+    fixture.clock.joined(3);
+    let clock = fixture.clock.clone();
     let waits = tokio::spawn(async move { clock.reserve(1).await.unwrap() });
     advance(Duration::from_millis(500)).await;
     assert!(!waits.is_finished());
-    place.hear(&[NOW]);
-    assert!(matches!(place.clock.standing(), SkewState::Unconfirmed(_)));
-    place.hear(&[NOW, NOW]);
+    fixture.hear(&[NOW]);
+    assert!(matches!(fixture.clock.skew_state(), SkewState::Unconfirmed(_)));
+    fixture.hear(&[NOW, NOW]);
     assert!(waits.await.unwrap().unix_ms() < NOW);
-    assert!(place.clock.off().is_some());
+    assert!(fixture.clock.excess_skew().is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_wait_for_a_majority_is_bounded() {
-    let place = clock_at(NOW);
-    place.clock.joined(3);
+    let fixture = clock_at(NOW);
+    fixture.clock.joined(3);
     let began = Instant::now();
     // An isolated store accepts eventual writes, but keeps its own time out of timestamps. A strong region's next
     // timestamp would continue from there, and its followers would take that for the present.
-    place.clock.observe(Timestamp::pack(NOW - 70, 5, store(2)));
-    let eventual = place.clock.stamp_writes(1).await.unwrap();
+    fixture.clock.observe(Timestamp::pack(NOW - 70, 5, store(2)));
+    let eventual = fixture.clock.timestamps_for_writes(1).await.unwrap();
     let waited = began.elapsed();
     assert!(waited >= CONFIRM_WRITES && waited < 2 * CONFIRM_WRITES);
     assert_eq!((eventual.unix_ms(), eventual.counter()), (NOW - 70, 6));
-    assert_eq!(place.clock.reserve(1).await.unwrap(), eventual.next());
+    assert_eq!(fixture.clock.reserve(1).await.unwrap(), eventual.next());
     assert!(began.elapsed() >= CONFIRM && began.elapsed() < 2 * CONFIRM);
-    place.hands.monotonic_ms.fetch_add(60_000, Ordering::Relaxed);
-    assert_eq!(place.clock.reserve(1).await.unwrap(), eventual.next().next());
+    fixture.hands.monotonic_ms.fetch_add(60_000, Ordering::Relaxed);
+    assert_eq!(fixture.clock.reserve(1).await.unwrap(), eventual.next().next());
     // One more that agrees makes two of three.
-    place.hear(&[ahead(60_000)]);
-    let confirmed = place.clock.reserve(1).await.unwrap();
+    fixture.hear(&[ahead(60_000)]);
+    let confirmed = fixture.clock.reserve(1).await.unwrap();
     assert_eq!(confirmed.unix_ms(), ahead(60_000));
 }
 
 #[tokio::test]
 async fn skewed_store_stays_skewed_without_readings() {
-    let place = clock_at(ahead(HOUR));
-    place.clock.joined(3);
-    place.hear(&[NOW, NOW]);
+    let fixture = clock_at(ahead(HOUR));
+    fixture.clock.joined(3);
+    fixture.hear(&[NOW, NOW]);
     let later = skew::FRESH_MS + 1;
-    place.hands.monotonic_ms.fetch_add(later, Ordering::Relaxed);
-    place.clock.compare();
-    assert_eq!(place.clock.skew(), None);
-    assert!(place.clock.off().is_some());
-    assert!(place.clock.stamp_writes(1).await.is_err());
+    fixture.hands.monotonic_ms.fetch_add(later, Ordering::Relaxed);
+    fixture.clock.compare();
+    assert_eq!(fixture.clock.skew(), None);
+    assert!(fixture.clock.excess_skew().is_some());
+    assert!(fixture.clock.timestamps_for_writes(1).await.is_err());
 }
 
 #[tokio::test]
 async fn a_step_of_the_wall_clock_is_followed_only_to_where_a_majority_is() {
-    let place = clock_at(NOW);
-    place.clock.joined(3);
-    place.hear(&[NOW, NOW]);
-    place.step_wall(-HOUR);
-    place.clock.compare();
-    assert_eq!(place.clock.unix_ms(), NOW);
-    assert_eq!(place.clock.standing(), SkewState::Fine);
+    let fixture = clock_at(NOW);
+    fixture.clock.joined(3);
+    fixture.hear(&[NOW, NOW]);
+    fixture.step_wall(-HOUR);
+    fixture.clock.compare();
+    assert_eq!(fixture.clock.unix_ms(), NOW);
+    assert_eq!(fixture.clock.skew_state(), SkewState::Fine);
 
-    let place = clock_at(ahead(HOUR));
-    place.clock.joined(3);
-    place.hear(&[NOW, NOW]);
-    assert!(place.clock.off().is_some());
-    place.step_wall(-HOUR);
-    place.clock.compare();
-    assert_eq!(place.clock.unix_ms(), NOW);
-    assert_eq!(place.clock.standing(), SkewState::Fine);
-    assert_eq!(place.clock.stamp_writes(1).await.unwrap().unix_ms(), NOW);
+    let fixture = clock_at(ahead(HOUR));
+    fixture.clock.joined(3);
+    fixture.hear(&[NOW, NOW]);
+    assert!(fixture.clock.excess_skew().is_some());
+    fixture.step_wall(-HOUR);
+    fixture.clock.compare();
+    assert_eq!(fixture.clock.unix_ms(), NOW);
+    assert_eq!(fixture.clock.skew_state(), SkewState::Fine);
+    assert_eq!(fixture.clock.timestamps_for_writes(1).await.unwrap().unix_ms(), NOW);
 }
 
 #[tokio::test]
 async fn backward_step_continues_above_issued_timestamps_without_waiting() {
-    let place = clock_at(ahead(HOUR));
-    place.clock.joined(2);
-    let skewed = place.clock.stamp_writes(1).await.unwrap();
+    let fixture = clock_at(ahead(HOUR));
+    fixture.clock.joined(2);
+    let skewed = fixture.clock.timestamps_for_writes(1).await.unwrap();
     assert_eq!(skewed.unix_ms(), ahead(HOUR));
-    place.hear(&[NOW]);
-    place.step_wall(-HOUR);
-    place.clock.compare();
-    assert_eq!(place.clock.unix_ms(), NOW);
-    assert_eq!(place.clock.reserve(1).await.unwrap(), skewed.next());
+    fixture.hear(&[NOW]);
+    fixture.step_wall(-HOUR);
+    fixture.clock.compare();
+    assert_eq!(fixture.clock.unix_ms(), NOW);
+    assert_eq!(fixture.clock.reserve(1).await.unwrap(), skewed.next());
 }
 
 #[tokio::test]
 async fn skewed_timestamp_is_detected_against_cluster_time() {
     let of = |at_ms| Timestamp::pack(at_ms, 0, store(2));
-    let place = clock_at(NOW);
-    place.clock.joined(3);
-    place.hear(&[NOW, NOW]);
-    assert_eq!(place.clock.excessive_skew_ms(of(NOW + 1000)), None);
-    assert_eq!(place.clock.excessive_skew_ms(of(NOW + 1001)), Some(1001));
+    let fixture = clock_at(NOW);
+    fixture.clock.joined(3);
+    fixture.hear(&[NOW, NOW]);
+    assert_eq!(fixture.clock.excessive_skew_ms(of(NOW + 1000)), None);
+    assert_eq!(fixture.clock.excessive_skew_ms(of(NOW + 1001)), Some(1001));
     // Observed timestamps advance the clock.
-    place.clock.observe(of(NOW + 900));
-    assert_eq!(place.clock.hybrid_ms(), NOW + 900);
-    assert_eq!(place.clock.excessive_skew_ms(of(NOW + 1900)), None);
+    fixture.clock.observe(of(NOW + 900));
+    assert_eq!(fixture.clock.hybrid_ms(), NOW + 900);
+    assert_eq!(fixture.clock.excessive_skew_ms(of(NOW + 1900)), None);
 
     // A store that is behind still accepts correct timestamps, and one that is ahead still detects skewed ones.
     for wrong in [-HOUR, HOUR] {
-        let place = clock_at(ahead(wrong));
-        place.clock.joined(3);
-        place.hear(&[NOW, NOW]);
-        assert_eq!(place.clock.excessive_skew_ms(of(NOW + 900)), None);
-        assert_eq!(place.clock.excessive_skew_ms(of(ahead(HOUR))), Some(HOUR as u64));
+        let fixture = clock_at(ahead(wrong));
+        fixture.clock.joined(3);
+        fixture.hear(&[NOW, NOW]);
+        assert_eq!(fixture.clock.excessive_skew_ms(of(NOW + 900)), None);
+        assert_eq!(fixture.clock.excessive_skew_ms(of(ahead(HOUR))), Some(HOUR as u64));
     }
 }
 
 #[tokio::test]
 async fn a_restart_goes_on_above_the_bound() {
-    let place = clock_at(NOW);
-    let given = place.clock.reserve(10).await.unwrap();
-    let again = clock_on(place.engine.clone(), ahead(-HOUR));
+    let fixture = clock_at(NOW);
+    let given = fixture.clock.reserve(10).await.unwrap();
+    let again = clock_on(fixture.engine.clone(), ahead(-HOUR));
     assert!(again.clock.reserve(1).await.unwrap() > given);
 }
 
@@ -269,17 +269,17 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     let before = clock_of(Arc::new(MemoryEngine::new()), NOW, 1, 5_000);
     before.clock.joined(3);
     before.hear(&[NOW, NOW]);
-    let given = before.clock.stamp_writes(1).await.unwrap();
+    let given = before.clock.timestamps_for_writes(1).await.unwrap();
     let later =
-        |place: &ClockFixture| place.hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
+        |fixture: &ClockFixture| fixture.hands.monotonic_ms.fetch_add(10_000, Ordering::Relaxed);
 
     // A minute later, with the wall clock set wrong.
     let again = clock_of(before.engine.clone(), ahead(HOUR), 1, 65_000);
     again.clock.joined(3);
-    let alone = again.clock.stamp_writes(1).await.unwrap();
+    let alone = again.clock.timestamps_for_writes(1).await.unwrap();
     assert_eq!(alone.unix_ms(), NOW + 60_000);
     later(&again);
-    assert_eq!(again.clock.stamping_ms(), NOW + 70_000);
+    assert_eq!(again.clock.next_timestamp_ms(), NOW + 70_000);
     assert_eq!(again.clock.reserve(1).await.unwrap().unix_ms(), NOW + 70_000);
 
     // After a reboot, or in a container with its own uptime, the downtime is unknown. Time continues from the last
@@ -288,10 +288,10 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
     for run in [2, 1] {
         let rebooted = clock_of(before.engine.clone(), ahead(HOUR), run, 1_000);
         rebooted.clock.joined(3);
-        let alone = rebooted.clock.stamp_writes(1).await.unwrap();
+        let alone = rebooted.clock.timestamps_for_writes(1).await.unwrap();
         assert!(alone > last && alone.unix_ms() < NOW + 90_000, "{alone:?} after {last:?}");
         later(&rebooted);
-        last = rebooted.clock.stamp_writes(1).await.unwrap();
+        last = rebooted.clock.timestamps_for_writes(1).await.unwrap();
         assert_eq!(last.unix_ms(), alone.unix_ms() + 10_000);
     }
 }
@@ -299,12 +299,12 @@ async fn a_store_that_restarts_alone_goes_on_from_the_time_that_was_agreed_to() 
 /// A hybrid clock that is ahead of physical time issues any number of timestamps, and a restart barely advances it.
 #[tokio::test(start_paused = true)]
 async fn restarts_take_a_clock_that_is_ahead_no_further() {
-    let mut place = clock_at(NOW);
-    place.clock.observe(Timestamp::pack(ahead(HOUR), 0, store(2)));
-    let mut last = place.clock.reserve(300_000).await.unwrap();
+    let mut fixture = clock_at(NOW);
+    fixture.clock.observe(Timestamp::pack(ahead(HOUR), 0, store(2)));
+    let mut last = fixture.clock.reserve(300_000).await.unwrap();
     for _ in 0..20 {
-        place = clock_on(place.engine.clone(), NOW);
-        let next = place.clock.reserve(1).await.unwrap();
+        fixture = clock_on(fixture.engine.clone(), NOW);
+        let next = fixture.clock.reserve(1).await.unwrap();
         assert!(next > last);
         last = next;
     }

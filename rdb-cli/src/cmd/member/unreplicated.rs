@@ -73,7 +73,7 @@ impl Unreplicated {
         if !row.deletion {
             text::insert(&mut object, "value", &row.value);
         }
-        object.insert("version".into(), row.stamp.to_string().into());
+        object.insert("version".into(), row.timestamp.to_string().into());
         if row.expires_at_ms > 0 {
             object.insert("expires_at_ms".into(), row.expires_at_ms.to_string().into());
         }
@@ -83,7 +83,7 @@ impl Unreplicated {
                 namespace.to_owned(),
                 text::cell(&row.key),
                 value,
-                utc(Timestamp(row.stamp).unix_ms()),
+                utc(Timestamp(row.timestamp).unix_ms()),
             ],
             json: object.into(),
             raw: [&row.key[..], b"\t", &row.value].concat(),

@@ -337,13 +337,16 @@ fn full_disk_reports_impact_and_remedy() {
         });
         let others = || [2, 3].map(|id| store(id, &[(1, 9, 40, true)]));
         let found = Verdict::of(&cluster([vec![full], others().into()].concat())).degraded;
-        let [told] = &found[..] else {
+        let [finding] = &found[..] else {
             panic!("one finding: {found:?}");
         };
-        assert!(told.contains("is full (100 MiB of 100 GiB free, 256 MiB reserved"), "{told}");
-        assert!(told.contains(goes_on), "{told}");
-        assert!(told.contains("recovers automatically"), "{told}");
-        assert_eq!(told.contains("delete unneeded data"), !stalled, "{told}");
+        assert!(
+            finding.contains("is full (100 MiB of 100 GiB free, 256 MiB reserved"),
+            "{finding}"
+        );
+        assert!(finding.contains(goes_on), "{finding}");
+        assert!(finding.contains("recovers automatically"), "{finding}");
+        assert_eq!(finding.contains("delete unneeded data"), !stalled, "{finding}");
     }
 }
 
@@ -375,13 +378,13 @@ fn unreachable_majority_overrides_a_reported_quorum() {
 
 #[test]
 fn corruption_and_snapshot_resync_are_reported() {
-    let damaged = with(1, |status| {
+    let corrupted = with(1, |status| {
         status.regions[0].damage = "bad checksum in 12.sst".into();
     });
     let copying = with(2, |status| {
         status.regions[0].namespaces[0].fresh_copy_needed = true;
     });
-    let found = Verdict::of(&cluster(vec![damaged, copying])).degraded;
+    let found = Verdict::of(&cluster(vec![corrupted, copying])).degraded;
     assert!(
         found[0].contains("region 2 on store 1 at s1:1 is corrupt (bad checksum in 12.sst)"),
         "{found:?}"
@@ -391,7 +394,7 @@ fn corruption_and_snapshot_resync_are_reported() {
 
 #[test]
 fn mode_mismatch_is_reported_once() {
-    let told = |id| {
+    let finding = |id| {
         with(id, |status| {
             status.mismatches = vec![ModeMismatch {
                 namespace_id: 1,
@@ -402,7 +405,7 @@ fn mode_mismatch_is_reported_once() {
             }];
         })
     };
-    let found = Verdict::of(&cluster(vec![told(1), told(2)])).degraded;
+    let found = Verdict::of(&cluster(vec![finding(1), finding(2)])).degraded;
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(
         found[0].contains("store 2 has not applied the mode of namespace default, which is strong"),

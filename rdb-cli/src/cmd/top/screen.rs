@@ -127,9 +127,9 @@ struct Column {
     drop_priority: u8,
 }
 
-/// The indexes and widths of the columns that fit. If the mandatory columns are still too wide, the one at `cut` is
+/// The indexes and widths of the columns that fit. If the mandatory columns are still too wide, the one at `flexible` is
 /// narrowed.
-fn fitting(columns: &[Column], cut: usize, width: usize) -> Vec<(usize, usize)> {
+fn fitting(columns: &[Column], flexible: usize, width: usize) -> Vec<(usize, usize)> {
     let mut kept: Vec<usize> = (0..columns.len()).collect();
     let total = |kept: &[usize]| {
         let widths = kept.iter().map(|at| columns[*at].width + 1);
@@ -143,7 +143,7 @@ fn fitting(columns: &[Column], cut: usize, width: usize) -> Vec<(usize, usize)> 
         }
     }
     let over = total(&kept).saturating_sub(width);
-    let narrowed = |at: usize| match at == cut {
+    let narrowed = |at: usize| match at == flexible {
         true => columns[at].width.saturating_sub(over).max(1),
         false => columns[at].width,
     };
@@ -156,7 +156,7 @@ fn fitting(columns: &[Column], cut: usize, width: usize) -> Vec<(usize, usize)> 
 /// while scrolling. `shown` yields the rows to draw, with their styles.
 fn table<const N: usize>(
     heads: [(&'static str, u8); N],
-    cut: usize,
+    flexible: usize,
     all: &[[String; N]],
     shown: impl Iterator<Item = (usize, Style)>,
     width: usize,
@@ -169,7 +169,7 @@ fn table<const N: usize>(
             Column { head, width, drop_priority }
         })
         .collect();
-    let kept = fitting(&columns, cut, width);
+    let kept = fitting(&columns, flexible, width);
     let rows = shown.map(|(row, style)| {
         let cells = kept.iter().map(|(at, width)| shortened(&all[row][*at], *width));
         Row::new(cells.collect::<Vec<_>>()).style(style)

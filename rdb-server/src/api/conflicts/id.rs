@@ -10,13 +10,17 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ConflictId {
     pub(super) region: RegionId,
-    pub(super) stamp: Timestamp,
+    pub(super) timestamp: Timestamp,
     pub(super) key: Bytes,
 }
 
 impl ConflictId {
     pub(super) fn of(row: &MergedRow) -> ConflictId {
-        ConflictId { region: row.region, stamp: Timestamp(row.row.stamp), key: row.row.key.clone() }
+        ConflictId {
+            region: row.region,
+            timestamp: Timestamp(row.row.timestamp),
+            key: row.row.key.clone(),
+        }
     }
 
     /// Whether this is the row's id.
@@ -30,10 +34,10 @@ impl ConflictId {
         let read = || {
             let mut parts = text.splitn(3, '-');
             let region = RegionId(parts.next()?.parse().ok()?);
-            let stamp = parts.next().filter(|stamp| stamp.len() == 16)?;
-            let stamp = Timestamp(u64::from_str_radix(stamp, 16).ok()?);
+            let timestamp = parts.next().filter(|timestamp| timestamp.len() == 16)?;
+            let timestamp = Timestamp(u64::from_str_radix(timestamp, 16).ok()?);
             let key = bytes_of(parts.next()?)?;
-            Some(ConflictId { region, stamp, key })
+            Some(ConflictId { region, timestamp, key })
         };
         read().ok_or_else(|| {
             Error::invalid(
@@ -57,7 +61,7 @@ fn bytes_of(hexadecimal: &str) -> Option<Bytes> {
 
 impl fmt::Display for ConflictId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:016x}-", self.region.0, self.stamp.0)?;
+        write!(f, "{}-{:016x}-", self.region.0, self.timestamp.0)?;
         self.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
@@ -71,7 +75,7 @@ mod tests {
         for key in [&b""[..], b"k", b"a-b\0\xff"] {
             let id = ConflictId {
                 region: RegionId(2),
-                stamp: Timestamp(0x0012_3456_789a_bcde),
+                timestamp: Timestamp(0x0012_3456_789a_bcde),
                 key: Bytes::copy_from_slice(key),
             };
             assert_eq!(ConflictId::parse(&id.to_string()).unwrap(), id);

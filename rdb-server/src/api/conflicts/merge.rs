@@ -10,7 +10,7 @@ use super::{PAGE_ROWS, PEER_TIMEOUT};
 use crate::stores::Stores;
 use bytes::Bytes;
 use rdb_proto::raft::{
-    ConflictPlace, ConflictRow, ReadConflicts, ReadConflictsReply, peer_request, peer_response,
+    ConflictPosition, ConflictRow, ReadConflicts, ReadConflictsReply, peer_request, peer_response,
 };
 use rdb_raft::transport::Lane;
 use rdb_runtime::error::Error;
@@ -40,7 +40,7 @@ struct Log {
     store: StoreId,
     rows: VecDeque<ConflictRow>,
     /// The cursor for the next page, or `None` after the last.
-    after: Option<ConflictPlace>,
+    after: Option<ConflictPosition>,
 }
 
 impl Log {
@@ -90,10 +90,10 @@ impl Listing {
         &self,
         region: RegionId,
         store: StoreId,
-        after: Option<ConflictPlace>,
+        after: Option<ConflictPosition>,
     ) -> impl Future<Output = Result<ReadConflictsReply, String>> + use<> {
         let read = peer_request::Body::ReadConflicts(ReadConflicts {
-            judged: Vec::new(),
+            already_checked: Vec::new(),
             namespace_id: self.namespace.0,
             prefix: self.prefix.clone(),
             limit: PAGE_ROWS,
@@ -136,14 +136,14 @@ impl Listing {
 
 /// Removes the smallest row from every log that has it, and merges the copies.
 fn first(logs: &mut [Log]) -> Option<MergedRow> {
-    let place = |log: &Log| {
+    let position = |log: &Log| {
         let row = log.rows.front()?;
-        Some((log.region, row.stamp, row.key.clone()))
+        Some((log.region, row.timestamp, row.key.clone()))
     };
-    let at = logs.iter().filter_map(place).min()?;
+    let at = logs.iter().filter_map(position).min()?;
     let mut merged: Option<MergedRow> = None;
     for log in logs {
-        if place(log).as_ref() != Some(&at) {
+        if position(log).as_ref() != Some(&at) {
             continue;
         }
         let Some(row) = log.rows.pop_front() else {
@@ -155,7 +155,7 @@ fn first(logs: &mut [Log]) -> Option<MergedRow> {
             }
             Some(merged) => {
                 merged.stores.push(log.store);
-                if row.winner_stamp > merged.row.winner_stamp {
+                if row.winner_timestamp > merged.row.winner_timestamp {
                     merged.row = row;
                 }
             }
@@ -168,8 +168,8 @@ fn first(logs: &mut [Log]) -> Option<MergedRow> {
 mod tests {
     use super::*;
 
-    fn row(stamp: u64, key: &'static str, winner_stamp: u64) -> ConflictRow {
-        ConflictRow { key: key.into(), stamp, winner_stamp, ..Default::default() }
+    fn row(timestamp: u64, key: &'static str, winner_timestamp: u64) -> ConflictRow {
+        ConflictRow { key: key.into(), timestamp, winner_timestamp, ..Default::default() }
     }
 
     fn log(region: u64, store: u64, rows: Vec<ConflictRow>) -> Log {
@@ -191,8 +191,8 @@ mod tests {
         let mut seen = Vec::new();
         while let Some(merged) = first(&mut logs) {
             let stores: Vec<u16> = merged.stores.iter().map(|store| store.get()).collect();
-            let winner = merged.row.winner_stamp;
-            seen.push((merged.region.0, merged.row.stamp, winner, stores));
+            let winner = merged.row.winner_timestamp;
+            seen.push((merged.region.0, merged.row.timestamp, winner, stores));
         }
         assert_eq!(
             seen,

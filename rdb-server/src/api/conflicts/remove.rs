@@ -4,7 +4,9 @@
 
 use super::selection::Selection;
 use super::{ConflictLogs, PAGE_ROWS, PEER_TIMEOUT};
-use rdb_proto::raft::{self, ConflictPlace, DismissConflictsResponse, peer_request, peer_response};
+use rdb_proto::raft::{
+    self, ConflictPosition, DismissConflictsResponse, peer_request, peer_response,
+};
 use rdb_raft::transport::Lane;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
@@ -30,7 +32,7 @@ impl ConflictLogs {
     ) -> Result<DismissConflictsResponse, Error> {
         let (mut listing, missing) = self.list(selection.prefix()).await?;
         let mut not_removed = unreachable(missing);
-        let mut pending: BTreeMap<RegionId, Vec<ConflictPlace>> = BTreeMap::new();
+        let mut pending: BTreeMap<RegionId, Vec<ConflictPosition>> = BTreeMap::new();
         let mut dismissed = 0;
         while let Some(row) = listing.next().await? {
             if !selection.contains(&row) {
@@ -38,7 +40,7 @@ impl ConflictLogs {
             }
             dismissed += 1;
             let rows = pending.entry(row.region).or_default();
-            rows.push(ConflictPlace { stamp: row.row.stamp, key: row.row.key });
+            rows.push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key });
             if rows.len() >= PAGE_ROWS as usize {
                 self.remove(row.region, std::mem::take(rows), &mut not_removed).await;
             }
@@ -66,7 +68,7 @@ impl ConflictLogs {
     pub(super) async fn remove(
         &self,
         region: RegionId,
-        rows: Vec<ConflictPlace>,
+        rows: Vec<ConflictPosition>,
         not_removed: &mut NotRemoved,
     ) {
         let asked = self.members.iter().map(|store| {

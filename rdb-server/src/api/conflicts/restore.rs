@@ -13,7 +13,7 @@ use super::selection::Selection;
 use crate::region::Written;
 use crate::router::Router;
 use bytes::Bytes;
-use rdb_proto::raft::{ConflictPlace, ConflictRow, RestoreConflictResponse, WriteOp, write_op};
+use rdb_proto::raft::{ConflictPosition, ConflictRow, RestoreConflictResponse, WriteOp, write_op};
 use rdb_region::eventual::conflicts;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, NamespaceId, Record, RegionId, Timestamp};
@@ -127,8 +127,8 @@ impl Restore<'_> {
         let mut chosen = Vec::with_capacity(rows.len());
         for row in rows {
             let compares = self.if_untouched && self.is_strong(row.region)?;
-            let standing = self.standing(&row, compares)?;
-            match self.op(&row, &standing, compares)? {
+            let existing = self.key_state(&row, compares)?;
+            match self.op(&row, &existing, compares)? {
                 Ok(op) => {
                     if let Some(again) = self.applied_since(&row)? {
                         let id = ConflictId::of(&row);
@@ -140,7 +140,7 @@ impl Restore<'_> {
                             ),
                         );
                     }
-                    chosen.push((row, op, standing.before));
+                    chosen.push((row, op, existing.before));
                 }
                 Err(why) => {
                     self.response.skipped += 1;
@@ -156,7 +156,7 @@ impl Restore<'_> {
         };
         let name = &self.of.namespace.name;
         let written = self.router.write(name, ops, self.deadline).await;
-        let mut done: BTreeMap<RegionId, Vec<ConflictPlace>> = BTreeMap::new();
+        let mut done: BTreeMap<RegionId, Vec<ConflictPosition>> = BTreeMap::new();
         let mut refused = None;
         for ((row, op, before), written) in chosen.into_iter().zip(written) {
             match written {
@@ -178,7 +178,7 @@ impl Restore<'_> {
                     }
                     done.entry(row.region)
                         .or_default()
-                        .push(ConflictPlace { stamp: row.row.stamp, key: row.row.key });
+                        .push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key });
                 }
                 // An earlier restore already applied this write, with a longer remaining TTL: the request id identifies
                 // only this write. This does not hold for a compare-and-swap, which may have lost.
@@ -189,7 +189,7 @@ impl Restore<'_> {
                     self.response.restored += 1;
                     done.entry(row.region)
                         .or_default()
-                        .push(ConflictPlace { stamp: row.row.stamp, key: row.row.key });
+                        .push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key });
                 }
                 Err(error) => refused = Some(error),
             }
@@ -219,7 +219,7 @@ impl Restore<'_> {
             return Ok(None);
         }
         let applied = self.router.regions().require(row.region)?.applied_at(self.of.id(), id)?;
-        Ok(applied.filter(|stamp| stamp.0 != row.row.stamp))
+        Ok(applied.filter(|timestamp| timestamp.0 != row.row.timestamp))
     }
 
     fn is_strong(&self, region: RegionId) -> Result<bool, Error> {
@@ -228,22 +228,22 @@ impl Restore<'_> {
 
     /// Reads the current state of a row's key, if `if_untouched` needs it. With `compares`, any other write to the key
     /// makes the next compare-and-swap fail.
-    fn standing(&self, row: &MergedRow, compares: bool) -> Result<KeyState, Error> {
+    fn key_state(&self, row: &MergedRow, compares: bool) -> Result<KeyState, Error> {
         if !self.if_untouched {
             return Ok(KeyState::default());
         }
         let (key, namespace) = (&row.row.key, self.of.id());
-        let standing = self.router.regions().require(row.region)?.current_record(namespace, key)?;
+        let existing = self.router.regions().require(row.region)?.current_record(namespace, key)?;
         let own = self.own.get(&(row.region, key.clone()));
         // This replica may not have applied the restore's writes yet. A record that is no newer than them is not a
         // foreign write.
-        let own = own.filter(|own| match &standing {
+        let own = own.filter(|own| match &existing {
             _ if compares => true,
-            Some(record) => record.stamp <= own.version,
+            Some(record) => record.timestamp <= own.version,
             None => own.deletion,
         });
         // The value is not needed.
-        let standing = standing.map(|record| Record { value: Bytes::new(), ..record });
+        let existing = existing.map(|record| Record { value: Bytes::new(), ..record });
         Ok(match own {
             Some(own) => KeyState {
                 before: own.before.clone(),
@@ -251,8 +251,8 @@ impl Restore<'_> {
                 is_own: true,
             },
             None => KeyState {
-                version: standing.as_ref().map_or(Timestamp::ZERO, |record| record.stamp),
-                before: standing,
+                version: existing.as_ref().map_or(Timestamp::ZERO, |record| record.timestamp),
+                before: existing,
                 is_own: false,
             },
         })
@@ -263,14 +263,14 @@ impl Restore<'_> {
     fn op(
         &self,
         row: &MergedRow,
-        standing: &KeyState,
+        existing: &KeyState,
         compares: bool,
     ) -> Result<Result<WriteOp, String>, Error> {
         let MergedRow { region, row, .. } = row;
         // If this restore already overwrote the key, it was checked then.
         if self.if_untouched
-            && !(standing.is_own && row.set_aside)
-            && let Some(why) = self.touched(*region, self.of.id(), row, standing.before.as_ref())?
+            && !(existing.is_own && row.quarantined)
+            && let Some(why) = self.touched(*region, self.of.id(), row, existing.before.as_ref())?
         {
             return Ok(Err(why.to_owned()));
         }
@@ -281,7 +281,7 @@ impl Restore<'_> {
             _ => return Ok(Err("it has expired".to_owned())),
         };
         // The timestamp identifies the write permanently, so two restores through one store apply it once.
-        let mut request_id = conflicts::restore_id(Timestamp(row.stamp));
+        let mut request_id = conflicts::restore_id(Timestamp(row.timestamp));
         let mut expected_version = 0;
         let kind = match (row.deletion, compares) {
             (true, true) => write_op::Kind::CasDelete,
@@ -290,7 +290,7 @@ impl Restore<'_> {
             (false, false) => write_op::Kind::Put,
         };
         if compares {
-            expected_version = standing.version.0;
+            expected_version = existing.version.0;
             request_id += &format!("/{expected_version:016x}");
         }
         Ok(Ok(WriteOp {
@@ -311,7 +311,7 @@ impl Restore<'_> {
         region: RegionId,
         namespace: NamespaceId,
         row: &ConflictRow,
-        standing: Option<&Record>,
+        existing: Option<&Record>,
     ) -> Result<Option<&'static str>, Error> {
         if row.from_backup {
             return Ok(Some(
@@ -319,7 +319,7 @@ impl Restore<'_> {
             ));
         }
         let region = self.router.regions().require(region)?;
-        let why = match standing {
+        let why = match existing {
             Some(_) => "the key was written since",
             None => {
                 "the key was deleted since, or may have been: to restore it anyway, select it by id without if_untouched"
@@ -327,10 +327,10 @@ impl Restore<'_> {
         };
         // Other stores may learn of a quarantined write long after the seal, when a newer record has replaced it. Rows
         // from an earlier build have no epoch.
-        if row.set_aside && row.epoch > 0 {
-            return Ok(region.is_touched_since(namespace, row, standing)?.then_some(why));
+        if row.quarantined && row.epoch > 0 {
+            return Ok(region.is_touched_since(namespace, row, existing)?.then_some(why));
         }
-        let version = standing.map_or(Timestamp::ZERO, |record| record.stamp);
-        Ok((version != Timestamp(row.winner_stamp)).then_some(why))
+        let version = existing.map_or(Timestamp::ZERO, |record| record.timestamp);
+        Ok((version != Timestamp(row.winner_timestamp)).then_some(why))
     }
 }

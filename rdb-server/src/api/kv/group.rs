@@ -201,7 +201,7 @@ fn read_response(found: Found) -> batch_response::Result {
         Some(record) => kv::GetResponse {
             found: true,
             value: record.value,
-            version: record.stamp.0,
+            version: record.timestamp.0,
             expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),
             receipt,
         },

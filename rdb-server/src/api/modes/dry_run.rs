@@ -280,13 +280,15 @@ pub(super) fn line(row: &NamespaceRow, target: Mode, plan: &Plan) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rdb_proto::raft::{ClockStatus, ClusterPlan, HeldStream, Member, ReplicaLag, VectorPart};
+    use rdb_proto::raft::{
+        BootstrapConfig, ClockStatus, HeldStream, Member, ReplicaLag, VectorPart,
+    };
     use rdb_proto::raft::{DeclaredNamespace, RegionDescriptor};
 
     fn tables(mode: i32) -> MetaState {
         let mut tables = MetaState::default();
         let region = |id| RegionDescriptor { id, ..Default::default() };
-        tables.init_cluster(&ClusterPlan {
+        tables.init_cluster(&BootstrapConfig {
             members: (1..=3).map(|store_id| Member { store_id, ..Default::default() }).collect(),
             regions: vec![region(RegionId::META.0), region(2)],
             namespaces: vec![DeclaredNamespace { name: "logs".into(), mode, policies: None }],

@@ -165,8 +165,8 @@ fn describe_mismatch(
 mod tests {
     use super::*;
     use rdb_proto::raft::{
-        ClusterPlan, DeclaredNamespace, Member, ModeMismatch, NamespaceReport, RegionDescriptor,
-        RegionReport, RegisterStore, SettleTarget, State, StoreStatus,
+        BootstrapConfig, DeclaredNamespace, Member, ModeMismatch, NamespaceReport,
+        RegionDescriptor, RegionReport, RegisterStore, SettleTarget, State, StoreStatus,
     };
 
     const STRONG: i32 = 1;
@@ -179,7 +179,7 @@ mod tests {
     fn tables() -> MetaState {
         let mut tables = MetaState::default();
         let region = |id| RegionDescriptor { id, ..Default::default() };
-        tables.init_cluster(&ClusterPlan {
+        tables.init_cluster(&BootstrapConfig {
             members: (1..=3).map(member).collect(),
             regions: vec![region(1), region(2)],
             namespaces: declares(STRONG),

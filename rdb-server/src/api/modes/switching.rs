@@ -185,12 +185,12 @@ fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeC
         let left = views.values();
         left.filter(|view| !view.followed(row.target, row.attempt))
     };
-    let told = || left().filter_map(|view| progress_of(view, row.attempt));
-    let mut waiting_for: Vec<u32> = told().flat_map(|of| of.waiting_for.clone()).collect();
+    let reported = || left().filter_map(|view| progress_of(view, row.attempt));
+    let mut waiting_for: Vec<u32> = reported().flat_map(|of| of.waiting_for.clone()).collect();
     waiting_for.sort_unstable();
     waiting_for.dedup();
-    let why: Vec<&str> = told().map(why_of).filter(|why| !why.is_empty()).collect();
-    let step = match told().next() {
+    let why: Vec<&str> = reported().map(why_of).filter(|why| !why.is_empty()).collect();
+    let step = match reported().next() {
         _ if !going => "done",
         _ if being_undone(row) => "undoing",
         Some(progress) => &progress.step,
@@ -203,7 +203,7 @@ fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeC
         mode: row.mode,
         epoch: views.values().map(|view| view.epoch).max().unwrap_or(0),
         step: step.to_owned(),
-        remaining_writes: if going { told().map(|of| of.remaining_writes).sum() } else { 0 },
+        remaining_writes: if going { reported().map(|of| of.remaining_writes).sum() } else { 0 },
         regions_done: (views.len() - left().count()) as u32,
         regions_total: views.len() as u32,
         write_pause_us: 0,
@@ -526,8 +526,8 @@ mod tests {
         let back = progress(&row(EVENTUAL, EVENTUAL, 5, 3), &views);
         assert_eq!(back.step, "undoing");
         let views = [(RegionId(2), view(EVENTUAL, 3, Some(draining)))].into();
-        let settled = progress(&row(EVENTUAL, EVENTUAL, 3, 3), &views);
-        assert_eq!((settled.step.as_str(), settled.remaining_writes), ("done", 0));
+        let completed = progress(&row(EVENTUAL, EVENTUAL, 3, 3), &views);
+        assert_eq!((completed.step.as_str(), completed.remaining_writes), ("done", 0));
         let unheard = progress(&row(EVENTUAL, STRONG, 5, 3), &views);
         assert_eq!(unheard.step, "recorded");
     }

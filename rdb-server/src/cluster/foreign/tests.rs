@@ -2,25 +2,25 @@
 
 use crate::cluster::tests::{dial, member};
 use crate::cluster::{Cluster, Configured, StoredMembership};
-use rdb_proto::raft::{ClusterPlan, Member, Recovery, RemovedStore, Roster};
+use rdb_proto::raft::{BootstrapConfig, Member, Recovery, RemovedStore, Roster};
 use rdb_raft::transport::Handshake;
 use std::sync::Arc;
 
 /// A cluster's bootstrap config and roster.
 #[derive(Clone)]
-struct Fixture(ClusterPlan, Roster);
+struct Fixture(BootstrapConfig, Roster);
 
 impl Fixture {
     /// Each disk is named after the cluster and the store.
     fn new(cluster: &str, ids: &[u32]) -> Fixture {
         let members = ids.iter().map(|id| member(*id, &format!("{cluster}{id}")));
-        let plan = ClusterPlan {
+        let bootstrap = BootstrapConfig {
             cluster_id: cluster.into(),
             members: members.collect(),
-            ..ClusterPlan::default()
+            ..BootstrapConfig::default()
         };
-        let roster = crate::cluster::roster::of_plan(&plan);
-        Fixture(plan, roster)
+        let roster = crate::cluster::roster::of_bootstrap_config(&bootstrap);
+        Fixture(bootstrap, roster)
     }
 
     fn without(mut self, ids: &[u32]) -> Fixture {
@@ -39,13 +39,13 @@ impl Fixture {
     fn recovered(&self, survivor: u32, cluster: &str) -> Fixture {
         let ids = self.1.members.iter().map(|it| it.store_id);
         let others: Vec<u32> = ids.filter(|id| *id != survivor).collect();
-        let Fixture(mut plan, roster) = self.clone().without(&others);
-        plan.recoveries.push(Recovery {
-            from_cluster_id: std::mem::replace(&mut plan.cluster_id, cluster.into()),
+        let Fixture(mut bootstrap, roster) = self.clone().without(&others);
+        bootstrap.recoveries.push(Recovery {
+            from_cluster_id: std::mem::replace(&mut bootstrap.cluster_id, cluster.into()),
             survivor,
         });
-        plan.members.clone_from(&roster.members);
-        Fixture(plan, roster)
+        bootstrap.members.clone_from(&roster.members);
+        Fixture(bootstrap, roster)
     }
 
     fn store(&self, id: u32) -> Arc<Cluster> {
@@ -55,7 +55,7 @@ impl Fixture {
 
     fn start(&self, me: Member, configured: Configured) -> Arc<Cluster> {
         let kept = StoredMembership {
-            plan: Some(self.0.clone()),
+            bootstrap: Some(self.0.clone()),
             roster: Some(self.1.clone()),
             ..StoredMembership::default()
         };

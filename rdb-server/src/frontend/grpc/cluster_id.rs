@@ -30,7 +30,7 @@ impl ClusterIdLayer {
     /// The cluster id, once this store has joined.
     fn id(&self) -> Option<&HeaderValue> {
         self.id.get().or_else(|| {
-            let id = HeaderValue::try_from(self.cluster.plan()?.cluster_id).ok()?;
+            let id = HeaderValue::try_from(self.cluster.bootstrap_config()?.cluster_id).ok()?;
             Some(self.id.get_or_init(|| id))
         })
     }

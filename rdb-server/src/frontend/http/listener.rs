@@ -362,8 +362,8 @@ mod tests {
                 client.read_exact(&mut piece).await.unwrap();
                 taken += piece.len();
                 // Allows the kernel time to notice the read.
-                let room = timeout(Duration::from_millis(100), connection.write(&whole));
-                if room.await.is_ok_and(|written| written.unwrap() > 0) {
+                let sent = timeout(Duration::from_millis(100), connection.write(&whole));
+                if sent.await.is_ok_and(|written| written.unwrap() > 0) {
                     break;
                 }
             }

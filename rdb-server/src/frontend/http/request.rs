@@ -166,9 +166,9 @@ impl HttpRequest {
     pub(super) async fn json_text(&mut self, key: &str, limit: u64) -> Result<Bytes, Problem> {
         let kind = self.header(&header::CONTENT_TYPE).map_err(Problem::rejected)?;
         let kind = kind.unwrap_or_default();
-        let essence = kind.split(';').next().unwrap_or_default().trim();
-        let is_json = essence.eq_ignore_ascii_case("application/json")
-            || essence.eq_ignore_ascii_case("application/merge-patch+json");
+        let media_type = kind.split(';').next().unwrap_or_default().trim();
+        let is_json = media_type.eq_ignore_ascii_case("application/json")
+            || media_type.eq_ignore_ascii_case("application/merge-patch+json");
         // A cross-site page can make a browser send other content types, but not JSON.
         if !is_json {
             return Err(Problem::not_json(kind));

@@ -300,7 +300,7 @@ impl SyncSession<'_> {
             |request, timeout| transport.call(self.from, Lane::Bulk, region, request, timeout);
         let answer = request::ask(request, call).await;
         answer.map_err(|error| match error {
-            TransportError::Refused(refusal) => refusal,
+            TransportError::Refused(rejection) => rejection,
             error => Error::new(Reason::NotReady, error.to_string()),
         })
     }
@@ -321,7 +321,7 @@ impl SyncSession<'_> {
                 prefix: Bytes::new(),
                 limit: u32::MAX,
                 after,
-                judged: vector_to_wire(had),
+                already_checked: vector_to_wire(had),
             });
             let page = match self.ask(request).await {
                 Ok(peer_response::Body::ReadConflicts(page)) => page,

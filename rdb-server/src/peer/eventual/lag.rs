@@ -47,11 +47,12 @@ impl Shared {
                     .into_iter()
                     .filter_map(|(origin, sequence)| {
                         let logged_ms = self
-                            .first_stamp(namespace, origin, sequence, state)
+                            .first_timestamp(namespace, origin, sequence, state)
                             .map(Timestamp::unix_ms);
                         // A write that is no longer in the local log is at least as old as the newest write.
                         let is_gone = lag.writes > 0 && sequence <= state.truncated.get(origin);
-                        let logged_ms = logged_ms.or(is_gone.then(|| state.last_stamp.unix_ms()));
+                        let logged_ms =
+                            logged_ms.or(is_gone.then(|| state.last_timestamp.unix_ms()));
                         let (store, first) = ((store, origin), (sequence, logged_ms));
                         reports.lacking_since(namespace, store, first, now)
                     })
@@ -72,7 +73,7 @@ impl Shared {
     }
 
     /// The timestamp of the first write at or after `sequence` in the local origin log.
-    pub(super) fn first_stamp(
+    pub(super) fn first_timestamp(
         &self,
         namespace: NamespaceId,
         origin: StoreId,
@@ -82,13 +83,13 @@ impl Shared {
         let last = state.vector.get(origin);
         let range = layout::entries(self.region, namespace, origin, sequence, last);
         let entries = self.core.engine.scan(Family::OriginLog, &range, false);
-        let stamps = entries.map(|entry| {
+        let timestamps = entries.map(|entry| {
             let entry = raft::OriginEntry::decode(entry.ok()?.1).ok()?;
-            Some(entry.stamp)
+            Some(entry.timestamp)
         });
         // Skipped sequence numbers have no timestamp.
-        let first = stamps.take_while(Option::is_some).flatten();
-        let mut writes = first.filter(|stamp| *stamp > 0);
+        let first = timestamps.take_while(Option::is_some).flatten();
+        let mut writes = first.filter(|timestamp| *timestamp > 0);
         writes.next().map(Timestamp)
     }
 }

@@ -152,7 +152,7 @@ impl Link {
                 continue;
             };
             if shared.serves(namespace).is_none_or(|served| served.epoch != report.epoch) {
-                self.outbox.forget(namespace);
+                self.outbox.reset(namespace);
                 continue;
             }
             let (me, state) = (shared.core.me, shared.state(namespace));
@@ -202,7 +202,7 @@ impl Link {
                         reports.acknowledged(namespace, self.to, vector, Instant::now());
                     }
                     // The replica is in an earlier or later epoch. Its next report shows which.
-                    _ => self.outbox.forget(namespace),
+                    _ => self.outbox.reset(namespace),
                 }
             }
         }
@@ -277,7 +277,7 @@ impl Link {
         }
         let push = peer_request::Body::PushOrigins(raft::PushOrigins {
             runs: wire,
-            growing: shared.core.disk_levels.own() == Level::Normal,
+            accepting_data: shared.core.disk_levels.own() == Level::Normal,
         });
         let reply = self.call(Lane::Origins, push, TIMEOUT);
         Some(Box::pin(async move { Answer::Pushed { runs, bytes, reply: reply.await } }))
@@ -293,7 +293,7 @@ impl Link {
             let (key, value) = match item {
                 Ok(entry) => entry,
                 Err(error) => {
-                    shared.core.damage.met(ReadKind::Sent, &error);
+                    shared.core.corruption.met(ReadKind::Sent, &error);
                     break;
                 }
             };

@@ -40,7 +40,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         links: BTreeMap::new(),
         sync_task: None,
         first: NamespaceId(0),
-        damaged: BTreeSet::new(),
+        corrupted: BTreeSet::new(),
         said: BTreeMap::new(),
     };
     loop {
@@ -75,7 +75,7 @@ struct MaintenanceWorker {
     /// others.
     first: NamespaceId,
     /// Namespaces with an unreadable expired record or tombstone.
-    damaged: BTreeSet<NamespaceId>,
+    corrupted: BTreeSet<NamespaceId>,
     /// When each replica's missed lag objective was last logged.
     said: BTreeMap<(NamespaceId, StoreId), Instant>,
 }
@@ -101,35 +101,36 @@ impl MaintenanceWorker {
         };
         let own = shared.own_report(served.epoch, &durable);
         let (applied_index, others) = shared.applied();
-        let settled = {
+        let causally_stable = {
             let mut reports = shared.reports.lock();
             reports.sealed(namespace, served.last_seal);
             reports.applied(namespace, &shared.state(namespace).vector);
-            others.and_then(|others| reports.settled(namespace, &own, applied_index, &others))
+            others
+                .and_then(|others| reports.causally_stable(namespace, &own, applied_index, &others))
         };
         // Collecting a tombstone would make the records in flight from the sync source too old.
-        let settled =
-            settled.filter(|_| self.sync_task.as_ref().is_none_or(|(of, _)| *of != namespace));
+        let causally_stable = causally_stable
+            .filter(|_| self.sync_task.as_ref().is_none_or(|(of, _)| *of != namespace));
         // A store with a skewed clock expires nothing on its own, and follows the other replicas.
         let clock = &shared.core.clock;
-        let (own_ms, is_skewed) = (clock.stamping_ms(), clock.off().is_some());
-        let believed_ms = if is_skewed { clock.hybrid_ms() } else { own_ms };
+        let (own_ms, is_skewed) = (clock.next_timestamp_ms(), clock.excess_skew().is_some());
+        let trusted_ms = if is_skewed { clock.hybrid_ms() } else { own_ms };
         let expired_elsewhere_ms = {
             let reports = shared.reports.lock();
-            reports.expired_through_ms(namespace, served.epoch, believed_ms)
+            reports.expired_through_ms(namespace, served.epoch, trusted_ms)
         };
         let now_ms = own_ms.max(expired_elsewhere_ms);
         loop {
             // Unreadable records cannot be expired or collected. Skipping that work still lets the logs be truncated,
             // and keeps the other jobs of a batch from failing repeatedly.
-            let is_corrupt = self.damaged.contains(&namespace);
-            let settled = settled.clone().filter(|_| !is_corrupt);
+            let is_corrupt = self.corrupted.contains(&namespace);
+            let causally_stable = causally_stable.clone().filter(|_| !is_corrupt);
             let kept = shared
                 .do_job(|reply| Job::Keep {
                     namespace,
                     expired_through_ms: if is_corrupt { 0 } else { now_ms },
                     expired_elsewhere_ms: if is_corrupt { 0 } else { expired_elsewhere_ms },
-                    settled,
+                    causally_stable,
                     log_bytes: self.log_limit(namespace, &durable),
                     reply,
                 })
@@ -138,7 +139,7 @@ impl MaintenanceWorker {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(error) if error.reason == Reason::Corruption && !is_corrupt => {
-                    self.damaged.insert(namespace);
+                    self.corrupted.insert(namespace);
                 }
                 Err(error) => return Err(error),
             }
@@ -275,7 +276,8 @@ impl MaintenanceWorker {
         let own = shared.own_report(served.epoch, &durable);
         let (behind, differing) = {
             let reports = shared.reports.lock();
-            let behind = reports.copy_from(namespace, &own, &durable.floor, Instant::now());
+            let behind =
+                reports.sync_source(namespace, &own, &durable.gc_watermark, Instant::now());
             (behind, reports.differing(namespace, &own))
         };
         let (region, name) = (shared.region.0, shared.name_of(namespace));

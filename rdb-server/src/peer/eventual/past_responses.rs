@@ -86,7 +86,7 @@ impl PastResponses {
             Ok(Known::New) | Err(_) => {
                 let made_ms = id.made_at_ms();
                 let unknown_through_ms =
-                    self.unanswered_through_ms.max(self.ids.forgotten_through_ms);
+                    self.unanswered_through_ms.max(self.ids.evicted_through_ms);
                 if made_ms.is_none_or(|made_ms| made_ms > unknown_through_ms)
                     || !matches!(look_up(&self.log_ids, self.region)?, Ok(Known::New))
                 {

@@ -57,8 +57,8 @@ pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     }
     if ask.promise {
         gather(shared, namespace, epoch, &fence, &ask).await?;
-        let cut_ms = ask.expiry_cut_ms;
-        while !work(shared, namespace, epoch, SealWork::Expire { cut_ms }).await? {}
+        let cutoff_ms = ask.expiry_cutoff_ms;
+        while !work(shared, namespace, epoch, SealWork::Expire { cutoff_ms }).await? {}
     } else {
         work(shared, namespace, epoch, SealWork::Look).await?;
     }
@@ -79,7 +79,10 @@ pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     Ok(SealingReply {
         // The region's time continues from this timestamp, so records that readers saw as expired do not reappear. The
         // expiry cutoff is not advanced instead, because it must be the same on every request.
-        last_stamp: state.last_stamp.at_unix_ms_or_later(shared.core.clock.stamping_ms()).0,
+        last_timestamp: state
+            .last_timestamp
+            .at_unix_ms_or_later(shared.core.clock.next_timestamp_ms())
+            .0,
         ..reply
     })
 }
@@ -91,7 +94,7 @@ fn reply_of(epoch: Epoch, state: &EventualState) -> SealingReply {
         expired_through_ms: state.expired_through_ms,
         partial: !state.partial.is_empty(),
         digest: state.digest.to_bytes().to_vec().into(),
-        last_stamp: state.last_stamp.0,
+        last_timestamp: state.last_timestamp.0,
         truncated: vector_to_wire(&state.truncated),
         entry_bytes: state.log_bytes / state.log_entries().max(1),
     }

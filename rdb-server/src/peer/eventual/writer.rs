@@ -105,12 +105,12 @@ pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
     }
     let mut taken = Vec::new();
     loop {
-        let room = tokio::select! {
+        let received = tokio::select! {
             biased;
             () = shared.stop.cancelled() => return reject_all(&mut inbox),
-            room = inbox.recv_many(&mut taken, JOBS_PER_BATCH) => room,
+            received = inbox.recv_many(&mut taken, JOBS_PER_BATCH) => received,
         };
-        if room == 0 {
+        if received == 0 {
             return;
         }
         let mut jobs = taken.drain(..).peekable();
@@ -221,21 +221,25 @@ async fn do_batch(
     let is_write = |job: &Job| matches!(job, Job::Writes { .. });
     let (writes, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_write);
     let engine = shared.core.engine.clone();
-    let mut fold =
+    let mut applier =
         EventualApplier::new(shared.core.me, shared.region, engine.as_ref(), carried.ids);
-    fold.resume(std::mem::take(&mut carried.checkpoints));
-    fold.knowing(shared.core.cell.with(|summary| summary.ids));
-    fold.expect(records, bytes);
-    let mut round =
-        Round { shared, fold: &mut fold, stamps: Ok(Timestamp::ZERO), converged: BTreeMap::new() };
+    applier.resume(std::mem::take(&mut carried.checkpoints));
+    applier.knowing(shared.core.cell.with(|summary| summary.ids));
+    applier.expect(records, bytes);
+    let mut round = Round {
+        shared,
+        applier: &mut applier,
+        timestamps: Ok(Timestamp::ZERO),
+        converged: BTreeMap::new(),
+    };
     let mut answers = Vec::with_capacity(writes.len() + others.len());
     let written_to: BTreeSet<NamespaceId> = writes.iter().filter_map(Job::written_to).collect();
     let after: Vec<Timestamp> = writes.iter().flat_map(Job::after).collect();
     let mut jobs = others.into_iter().chain(writes);
-    let mut stamped = false;
+    let mut has_timestamps = false;
     while let Some(job) = jobs.next() {
-        if is_write(&job) && !std::mem::replace(&mut stamped, true) {
-            shared.core.clock.observe(round.fold.largest());
+        if is_write(&job) && !std::mem::replace(&mut has_timestamps, true) {
+            shared.core.clock.observe(round.applier.largest());
             // New timestamps must exceed all that the namespace has seen, including those of its strong periods.
             for namespace in &written_to {
                 round.enter(*namespace);
@@ -244,20 +248,20 @@ async fn do_batch(
             let clock = &shared.core.clock;
             let near = after.iter().copied().filter(|seen| clock.is_near(*seen));
             clock.observe(near.max().unwrap_or(Timestamp::ZERO));
-            round.stamps = shared.core.clock.stamp_writes(count).await;
+            round.timestamps = shared.core.clock.timestamps_for_writes(count).await;
         }
-        match round.fold(&job) {
+        match round.apply(&job) {
             Ok(Ok(came)) => answers.push(Answer { job, came }),
             Ok(Err(rejection)) => job.refuse(&rejection),
             Err(error) => {
                 let rejection = Error::from(error.clone()).outcome(Outcome::NotApplied);
-                let folded = answers.into_iter().map(|answer| answer.job);
-                for job in folded.chain([job]).chain(jobs) {
+                let applied_jobs = answers.into_iter().map(|answer| answer.job);
+                for job in applied_jobs.chain([job]).chain(jobs) {
                     job.refuse(&rejection);
                 }
                 // Corruption is reported and recorded, and the intact data is still served.
                 return if error.is_bad_read() {
-                    shared.core.damage.met(ReadKind::Changed, &error);
+                    shared.core.corruption.met(ReadKind::Changed, &error);
                     Ok(())
                 } else {
                     Err(error.to_string())
@@ -266,17 +270,17 @@ async fn do_batch(
         }
     }
     let converged = round.converged;
-    let folded = fold.finish();
-    if folded.batch.is_empty() && !answers.iter().any(|it| it.needs_earlier_sync(shared)) {
-        carried.checkpoints = folded.checkpoints;
+    let applied = applier.finish();
+    if applied.batch.is_empty() && !answers.iter().any(|it| it.needs_earlier_sync(shared)) {
+        carried.checkpoints = applied.checkpoints;
         for answer in answers {
             answer.send(shared);
         }
         return Ok(());
     }
-    shared.core.clock.observe(folded.largest);
+    shared.core.clock.observe(applied.largest);
     let states: BTreeMap<NamespaceId, Arc<EventualState>> =
-        folded.states.into_iter().map(|(namespace, state)| (namespace, Arc::new(state))).collect();
+        applied.states.into_iter().map(|(namespace, state)| (namespace, Arc::new(state))).collect();
     let (written, was_written) = oneshot::channel();
     let at_sync = Arc::new(AtSync::default());
     let (durable, committed, waiting) = (states.clone(), shared.clone(), at_sync.clone());
@@ -287,7 +291,7 @@ async fn do_batch(
     let hold = history.hold(states.keys().copied().filter(is_sync).collect());
     let until_synced = hold.clone();
     shared.core.committer.submit_submission(Submission {
-        batch: folded.batch,
+        batch: applied.batch,
         defers_sync: answers.iter().all(|answer| answer.is_early(shared)),
         written: Some(Box::new(move |result| drop(written.send(result)))),
         synced: Some(Box::new(move |result| {
@@ -326,26 +330,26 @@ async fn do_batch(
         }
         Err(_) => return Err("the committer has stopped".to_owned()),
     }
-    (carried.ids, carried.checkpoints) = (folded.ids, folded.checkpoints);
+    (carried.ids, carried.checkpoints) = (applied.ids, applied.checkpoints);
     let counters = &shared.core.counters;
     for (namespace, state) in &states {
         // Conflicts dropped by the size limit still count as detected.
         let all = |state: &EventualState| state.conflicts + state.conflicts_dropped;
         let before = all(&shared.state(*namespace));
-        if folded.conflicts > 0 && all(state) > before {
+        if applied.conflicts > 0 && all(state) > before {
             counters.conflicts(*namespace, all(state) - before);
         }
     }
     let seen = states.iter().map(|(of, state)| (*of, &**state));
-    history.written(seen, folded.changes);
+    history.written(seen, applied.changes);
     shared.written.write().extend(states);
     shared.batches.send_if_modified(|batches| {
         *batches += 1;
         true
     });
     let now_ms = shared.core.clock.corrected_ms();
-    for (namespace, stamps) in converged {
-        let ages = stamps.iter().map(|stamp| now_ms.saturating_sub(stamp.unix_ms()));
+    for (namespace, timestamps) in converged {
+        let ages = timestamps.iter().map(|timestamp| now_ms.saturating_sub(timestamp.unix_ms()));
         let after: Vec<Duration> = ages.map(Duration::from_millis).collect();
         counters.converged(namespace, &after);
     }

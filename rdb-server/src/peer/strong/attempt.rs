@@ -84,14 +84,14 @@ impl StrongCore {
             })
             .cloned()
             .collect();
-        self.clock.observe(self.cell.with(|summary| summary.last_stamp));
-        let stamp = self
+        self.clock.observe(self.cell.with(|summary| summary.last_timestamp));
+        let timestamp = self
             .clock
             .reserve(ops.len() as u64)
             .await
             .map_err(|error| Error::from(error).outcome(Outcome::NotApplied))?;
         let writes = raft::WriteBatch {
-            stamp: stamp.0,
+            timestamp: timestamp.0,
             request_id_retention_ms: self.settings.request_id_retention.as_millis() as u64,
             ops,
         };

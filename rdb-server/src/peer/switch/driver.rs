@@ -327,7 +327,7 @@ fn held(reply: &SealingReply) -> Result<Held, String> {
         digest: Digest::from_bytes(&reply.digest).ok_or_else(broken)?,
         expired_through_ms: reply.expired_through_ms,
         partial: reply.partial,
-        last_stamp: Timestamp(reply.last_stamp),
+        last_timestamp: Timestamp(reply.last_timestamp),
         truncated: vector(&reply.truncated).ok_or_else(broken)?,
         entry_bytes: reply.entry_bytes,
     })
@@ -339,7 +339,7 @@ fn propose(
     step: SwitchStep,
 ) -> BoxFuture<'static, Completion> {
     use rdb_proto::raft::switch_step::Step;
-    let told = match &step.step {
+    let message = match &step.step {
         Some(Step::SetEventual(_)) => "the namespace becomes eventual",
         Some(Step::BeginSeal(_)) => "the namespace is being sealed: writes are paused",
         Some(Step::Seal(seal)) if seal.reopen => "fenced the namespace for a store that is leaving",
@@ -372,8 +372,8 @@ fn propose(
                     "seal aborted: the namespace stays eventual"
                 );
             }
-            Ok(()) if !told.is_empty() => {
-                tracing::info!(region, term, namespace_id, epoch, attempt, "{told}");
+            Ok(()) if !message.is_empty() => {
+                tracing::info!(region, term, namespace_id, epoch, attempt, "{message}");
             }
             _ => {}
         }

@@ -21,7 +21,7 @@ use std::sync::{Arc, Weak};
 /// Collects engine, clock, connection and process metrics.
 pub(super) struct Machine {
     manager: Weak<PeerManager>,
-    places: Arc<Permits>,
+    permits: Arc<Permits>,
 }
 
 impl fmt::Debug for Machine {
@@ -34,8 +34,8 @@ impl fmt::Debug for Machine {
 type Row = (&'static str, &'static str, Option<u64>);
 
 impl Machine {
-    pub(super) fn new(manager: Weak<PeerManager>, places: Arc<Permits>) -> Machine {
-        Machine { manager, places }
+    pub(super) fn new(manager: Weak<PeerManager>, permits: Arc<Permits>) -> Machine {
+        Machine { manager, permits }
     }
 }
 
@@ -56,7 +56,7 @@ impl Collector for Machine {
             "connections",
             "Open connections to the client port; those on probation exceed the client limit but may be from a store",
             kinds.into_iter().map(|(name, kind)| {
-                let open = self.places.open(kind) as u64;
+                let open = self.permits.open(kind) as u64;
                 (vec![("kind", name.to_owned())], number(open))
             }),
         )?;
@@ -65,7 +65,7 @@ impl Collector for Machine {
         let engine = manager.context().engine.stats();
         encode_clock(&mut encoder, &manager)?;
         encode_sizes(&mut encoder, &manager, &engine, &process)?;
-        encode_counters(&mut encoder, &manager, &engine, &self.places, &process)
+        encode_counters(&mut encoder, &manager, &engine, &self.permits, &process)
     }
 }
 
@@ -96,7 +96,7 @@ fn encode_clock(encoder: &mut DescriptorEncoder<'_>, manager: &PeerManager) -> f
         encoder,
         "clock_off",
         "1 while a majority of the stores disagrees with this store's clock",
-        std::iter::once((Vec::new(), i64::from(clock.off().is_some()))),
+        std::iter::once((Vec::new(), i64::from(clock.excess_skew().is_some()))),
     )?;
     gauges(
         encoder,
@@ -199,7 +199,7 @@ fn encode_counters(
     encoder: &mut DescriptorEncoder<'_>,
     manager: &PeerManager,
     engine: &EngineStats,
-    places: &Permits,
+    permits: &Permits,
     process: &Process,
 ) -> fmt::Result {
     let committer = manager.context().committer.stats();
@@ -212,7 +212,7 @@ fn encode_counters(
         (
             "connections_refused",
             "Connections closed because limits.max_connections was reached",
-            places.refused(),
+            permits.refused(),
         ),
         (
             "storage_background_errors",

@@ -125,7 +125,11 @@ fn encode_watches(encoder: &mut DescriptorEncoder<'_>, watches: &Watches) -> fmt
     open.encode(descriptor)?;
     for (name, help, count) in [
         ("watch_events", "Changes delivered to watches", watches.events()),
-        ("watch_cuts", "Watches that were ended because they were read too slowly", watches.cut()),
+        (
+            "watch_cuts",
+            "Watches that were ended because they were read too slowly",
+            watches.overruns(),
+        ),
     ] {
         let counter = ConstCounter::new(count);
         let descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
@@ -256,7 +260,7 @@ impl Collector for Regions {
         let mut descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
         for peer in manager.peers() {
             let labels = region(peer.id().0);
-            let found = ConstCounter::new(peer.damage().found());
+            let found = ConstCounter::new(peer.corruption().found());
             found.encode(descriptor.encode_family(&labels)?)?;
         }
         let last_scrub = ConstGauge::new(number(manager.scrubs().completed_ms() / 1000));

@@ -30,7 +30,7 @@ pub enum Action {
         to: u8,
     },
     /// A replica garbage-collects its tombstone.
-    Forget(u8),
+    CollectGarbage(u8),
     /// An anti-entropy sync: a replica merges another's current data.
     Copy {
         from: u8,
@@ -105,8 +105,8 @@ impl GcModel {
         if open && left.deletions > 0 && self.deleters.contains(&me) {
             actions.push(Action::Delete(me));
         }
-        if open && world.may_forget(self.rules, me) {
-            actions.push(Action::Forget(me));
+        if open && world.may_collect(self.rules, me) {
+            actions.push(Action::CollectGarbage(me));
         }
         if left.late > 0 && open && !world.late.contains(world.leaves(self.rules, me)) {
             actions.push(Action::Keep(me));
@@ -133,24 +133,26 @@ impl GcModel {
             }
         }
         // A report matters only if it covers a deletion.
-        let tells = |vector: Vector| {
+        let covers = |vector: Vector| {
             let mut writes = world.writes.iter();
             writes.any(|write| write.deletion && write.within(vector))
         };
         let report = world.report(rules, from);
         let knows = &world.node(to).heard[usize::from(from)];
         if !world.written(to).waits()
-            && report.is_some_and(|report| tells(report.vector))
+            && report.is_some_and(|report| covers(report.vector))
             && report != *knows
         {
             actions.push(Action::Report { from, to });
         }
-        let copy = world.leaves(rules, from);
+        let source_state = world.leaves(rules, from);
         if world.open(from) {
-            if !world.written(to).vector.covers(copy.vector) && world.may_merge(rules, to, copy) {
+            if !world.written(to).vector.covers(source_state.vector)
+                && world.may_merge(rules, to, source_state)
+            {
                 actions.push(Action::Copy { from, to });
             }
-            if world.may_take(rules, to, copy) {
+            if world.may_take(rules, to, source_state) {
                 actions.push(Action::SnapshotResync { from, to });
             }
         }
@@ -175,8 +177,8 @@ impl GcModel {
             }
             let turn = |swept| Action::Turn { without, swept };
             let dead = (0..REPLICAS).filter(|who| {
-                let standing = world.written(*who).standing;
-                !without.has(*who) && standing.is_some_and(|write| write.deletion)
+                let current = world.written(*who).current;
+                !without.has(*who) && current.is_some_and(|write| write.deletion)
             });
             let dead = dead.map(Set::one).fold(Set::default(), Set::with);
             let all = (0..1 << REPLICAS).map(Set);
@@ -191,14 +193,14 @@ impl Model for GcModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let first = Write { time: 0, origin: LOG, sequence: 0, stamp: 0, deletion: false };
+        let first = Write { time: 0, origin: LOG, sequence: 0, timestamp: 0, deletion: false };
         let mut nodes = [Node::default(); REPLICAS as usize];
         for (me, node) in (0..REPLICAS).zip(&mut nodes) {
             // Replicas that start from the log hold the value written in the strong period.
             let founds = self.founders.all.contains(&store(me));
             node.written.blank = !founds && self.rules.keep(Rule::JoinerStartsFromSnapshot);
             if !node.written.blank {
-                node.written.standing = Some(first);
+                node.written.current = Some(first);
             }
             node.durable = node.written;
         }
@@ -218,8 +220,10 @@ impl Model for GcModel {
             for other in (0..REPLICAS).filter(|other| *other != me) {
                 self.between(world, other, me, actions);
             }
-            for (late, copy) in world.late.iter().enumerate() {
-                if world.may_take(self.rules, me, copy) || world.may_merge(self.rules, me, copy) {
+            for (late, source_state) in world.late.iter().enumerate() {
+                if world.may_take(self.rules, me, source_state)
+                    || world.may_merge(self.rules, me, source_state)
+                {
                     actions.push(Action::Arrive { late, at: me });
                 }
             }
@@ -254,7 +258,7 @@ impl GcModel {
             let mut deletions = world.writes.iter().filter(|write| write.deletion);
             // Reports matter only for collecting the tombstone, so drop them once it is gone.
             let over = world.left.deletions == 0
-                && mine.standing.is_none_or(|write| !write.deletion)
+                && mine.current.is_none_or(|write| !write.deletion)
                 && deletions.all(|write| write.within(mine.vector));
             for heard in &mut world.node_mut(me).heard {
                 let late = |heard: &Heard| heard.epoch < epoch;
@@ -286,34 +290,34 @@ impl GcModel {
                 let report = world.report(rules, from);
                 world.node_mut(to).heard[usize::from(from)] = report;
             }
-            Action::Forget(me) => world.forget(self.rules, me),
+            Action::CollectGarbage(me) => world.collect_garbage(self.rules, me),
             Action::Copy { from, to } => {
-                let copy = *world.leaves(rules, from);
-                world.merge_copy(to, &copy);
+                let source_state = *world.leaves(rules, from);
+                world.merge_sync(to, &source_state);
             }
             Action::Keep(me) => {
                 world.left.late -= 1;
-                let copy = *world.leaves(rules, me);
-                world.late.push(copy);
+                let source_state = *world.leaves(rules, me);
+                world.late.push(source_state);
             }
             Action::Arrive { late, at } => {
-                let copy = world.late[late];
-                if world.may_take(rules, at, &copy) {
-                    world.install_snapshot_from(rules, at, &copy);
+                let source_state = world.late[late];
+                if world.may_take(rules, at, &source_state) {
+                    world.install_snapshot_from(rules, at, &source_state);
                 } else if rules.keep(Rule::WatermarkCheckedAtMerge) {
-                    world.merge_copy(at, &copy);
+                    world.merge_sync(at, &source_state);
                 } else {
-                    world.node_mut(at).arrived = Some(copy);
+                    world.node_mut(at).arrived = Some(source_state);
                 }
             }
             Action::Merge(me) => {
-                if let Some(copy) = world.node_mut(me).arrived.take() {
-                    world.merge_copy(me, &copy);
+                if let Some(source_state) = world.node_mut(me).arrived.take() {
+                    world.merge_sync(me, &source_state);
                 }
             }
             Action::SnapshotResync { from, to } => {
-                let copy = *world.leaves(rules, from);
-                world.install_snapshot_from(rules, to, &copy);
+                let source_state = *world.leaves(rules, from);
+                world.install_snapshot_from(rules, to, &source_state);
             }
             Action::Apply(me) => world.apply(me),
             Action::Sync(me) => world.sync(rules, me),
@@ -370,7 +374,7 @@ impl GcModel {
         self.step(world, Step::SetEventual(SetEventual::default()));
         for me in participants {
             if swept.has(me) {
-                world.node_mut(me).written.standing = None;
+                world.node_mut(me).written.current = None;
             }
             while world.written(me).applied < world.log.end() {
                 world.apply(me);

@@ -14,7 +14,7 @@ pub fn all() -> Vec<Property<GcModel>> {
             serving(world).all(|mine| shows_newest(world, mine))
         }),
         always("equal vectors, equal data", |_, world| {
-            let visible = |mine: &Replica| mine.standing.filter(|write| !write.deletion);
+            let visible = |mine: &Replica| mine.current.filter(|write| !write.deletion);
             serving(world).all(|one| {
                 serving(world).all(|other| {
                     let same = world.same_period(one, other) && one.vector == other.vector;
@@ -59,7 +59,7 @@ impl Reach {
             Reach::CollectedSomewhere => {
                 Property::<GcModel>::sometimes("a tombstone is gone somewhere", |_, world| {
                     serving(world).any(|mine| has_dropped(world, mine))
-                        && serving(world).any(|mine| mine.standing.is_some_and(|w| w.deletion))
+                        && serving(world).any(|mine| mine.current.is_some_and(|w| w.deletion))
                 })
             }
             Reach::JoinerWrites => {
@@ -89,7 +89,9 @@ fn serving(world: &World) -> impl Iterator<Item = &Replica> {
 
 fn has_dropped(world: &World, mine: &Replica) -> bool {
     let covers = |write: &Write| write.deletion && write.within(mine.vector);
-    mine.standing.is_none() && mine.floor != Vector::default() && world.writes.iter().any(covers)
+    mine.current.is_none()
+        && mine.gc_watermark != Vector::default()
+        && world.writes.iter().any(covers)
 }
 
 /// The fence that ended a write's eventual period, if it is known at index `applied`.
@@ -109,12 +111,12 @@ fn has_seen(world: &World, mine: &Replica, write: Write) -> bool {
 fn shows_newest(world: &World, mine: &Replica) -> bool {
     let seen = world.writes.iter();
     let seen = seen.filter(|write| has_seen(world, mine, **write));
-    let newest = seen.max_by_key(|write| write.stamp);
+    let newest = seen.max_by_key(|write| write.timestamp);
     match newest {
-        Some(write) if !write.deletion => mine.standing == Some(*write),
+        Some(write) if !write.deletion => mine.current == Some(*write),
         // An older tombstone is equally invisible.
-        Some(_) => mine.standing.is_none_or(|write| write.deletion),
-        None => mine.standing.is_none(),
+        Some(_) => mine.current.is_none_or(|write| write.deletion),
+        None => mine.current.is_none(),
     }
 }
 
@@ -133,7 +135,7 @@ impl ModelState for World {
         let replicas = self.nodes.iter().map(|node| {
             let mine = node.written;
             let vector = mine.vector.0;
-            let standing = match mine.standing {
+            let current = match mine.current {
                 None => "-".to_owned(),
                 Some(write) => {
                     let what = if write.deletion { "deleted" } else { "put" };
@@ -145,7 +147,7 @@ impl ModelState for World {
                 (_, true) => ", stuck",
                 _ => "",
             };
-            format!("@{} {vector:?} {standing}{waits}", mine.applied)
+            format!("@{} {vector:?} {current}{waits}", mine.applied)
         });
         let replicas: Vec<_> = replicas.collect();
         format!("{} | log: {}", replicas.join(" | "), self.log.last())

@@ -1,7 +1,7 @@
 //! Replica transitions in the GC model: writes, replication, reports, collection, anti-entropy syncs and resyncs.
 //!
 //! This is a reduced version of `rdb_server::peer::eventual` and `rdb_region::eventual::applier`. Production code
-//! ([`Reports::settled`], [`EventualState`]) decides what may be collected, which sync may be merged, how the GC
+//! ([`Reports::causally_stable`], [`EventualState`]) decides what may be collected, which sync may be merged, how the GC
 //! watermark advances and what survives a snapshot resync.
 
 use super::world::{Heard, Replica, World, Write};
@@ -27,11 +27,11 @@ impl World {
 
     pub fn sync(&mut self, rules: Rules, me: u8) {
         let node = self.node_mut(me);
-        let floor = node.durable.floor;
+        let gc_watermark = node.durable.gc_watermark;
         node.durable = node.written;
         node.durable.stuck = false;
         if !rules.keep(Rule::WatermarkPersistedWithGc) {
-            node.durable.floor = floor;
+            node.durable.gc_watermark = gc_watermark;
         }
     }
 
@@ -43,7 +43,7 @@ impl World {
             origin: me,
             sequence: mine.vector.get(me).max(mine.given) + 1,
             // The next timestamp after all that it has seen, with the writer in the low bits.
-            stamp: (mine.last_stamp / 4 + 1) * 4 + me,
+            timestamp: (mine.last_timestamp / 4 + 1) * 4 + me,
             deletion,
         };
         let at = self.writes.binary_search(&write).unwrap_or_else(|at| at);
@@ -96,7 +96,7 @@ impl World {
     }
 
     /// The causally stable vector, up to which this replica may collect tombstones.
-    fn settled(&self, rules: Rules, me: u8) -> Option<VersionVector> {
+    fn causally_stable(&self, rules: Rules, me: u8) -> Option<VersionVector> {
         let (node, mine) = (self.node(me), self.written(me));
         // A replica that reads the membership first may apply a new member's entry before it reads the index.
         let early = u8::from(!rules.keep(Rule::ReplicasOfIndex));
@@ -129,17 +129,17 @@ impl World {
             let index = u64::from(heard.applied);
             reports.heard(NAMESPACE, store(from), report, index, *NOW);
         }
-        reports.settled(NAMESPACE, &own, u64::from(mine.applied), &others)
+        reports.causally_stable(NAMESPACE, &own, u64::from(mine.applied), &others)
     }
 
     /// Whether the replica holds a causally stable tombstone.
-    pub fn may_forget(&self, rules: Rules, me: u8) -> bool {
-        let standing = self.written(me).standing;
-        let Some(tombstone) = standing.filter(|write| write.deletion) else {
+    pub fn may_collect(&self, rules: Rules, me: u8) -> bool {
+        let current = self.written(me).current;
+        let Some(tombstone) = current.filter(|write| write.deletion) else {
             return false;
         };
-        self.settled(rules, me).is_some_and(|settled| {
-            settled.has(Dot {
+        self.causally_stable(rules, me).is_some_and(|causally_stable| {
+            causally_stable.has(Dot {
                 origin: store(tombstone.origin),
                 sequence: u64::from(tombstone.sequence),
             })
@@ -147,56 +147,56 @@ impl World {
     }
 
     /// Drops the tombstone and raises the GC watermark.
-    pub fn forget(&mut self, rules: Rules, me: u8) {
-        let settled = self.settled(rules, me).unwrap_or_default();
+    pub fn collect_garbage(&mut self, rules: Rules, me: u8) {
+        let causally_stable = self.causally_stable(rules, me).unwrap_or_default();
         let mine = &mut self.node_mut(me).written;
-        mine.standing = None;
+        mine.current = None;
         let mut real = mine.real(me);
-        real.raise_floor(&settled);
-        mine.floor = Vector::from_real(&real.floor);
+        real.raise_gc_watermark(&causally_stable);
+        mine.gc_watermark = Vector::from_real(&real.gc_watermark);
     }
 
     /// Whether a replica may merge the data of an anti-entropy sync or a range repair.
-    pub fn may_merge(&self, rules: Rules, me: u8, copy: &Replica) -> bool {
+    pub fn may_merge(&self, rules: Rules, me: u8, source_state: &Replica) -> bool {
         let mine = self.written(me);
-        let may = || mine.real(me).may_merge(&copy.vector.to_real());
+        let may = || mine.real(me).may_merge(&source_state.vector.to_real());
         self.open(me)
-            && self.epoch(copy) == self.epoch(mine)
+            && self.epoch(source_state) == self.epoch(mine)
             && (!rules.keep(Rule::WatermarkRejectsOldSync) || may())
     }
 
-    pub fn merge_copy(&mut self, me: u8, copy: &Replica) {
+    pub fn merge_sync(&mut self, me: u8, source_state: &Replica) {
         let mine = &mut self.node_mut(me).written;
-        if let Some(write) = copy.standing {
+        if let Some(write) = source_state.current {
             mine.merge(write);
         }
-        mine.vector.join(copy.vector);
+        mine.vector.join(source_state.vector);
     }
 
     /// Whether a waiting replica may install this snapshot.
-    pub fn may_take(&self, rules: Rules, me: u8, copy: &Replica) -> bool {
+    pub fn may_take(&self, rules: Rules, me: u8, source_state: &Replica) -> bool {
         let mine = self.written(me);
-        let named = self.named(me, copy.applied) || !rules.keep(Rule::SnapshotAfterJoin);
-        let later = mine.blank || copy.applied > mine.applied;
-        mine.waits() && named && later && self.log.at(copy.applied).seen.open()
+        let named = self.named(me, source_state.applied) || !rules.keep(Rule::SnapshotAfterJoin);
+        let later = mine.blank || source_state.applied > mine.applied;
+        mine.waits() && named && later && self.log.at(source_state.applied).seen.open()
     }
 
     /// Replaces the replica's state with a snapshot.
-    pub fn install_snapshot_from(&mut self, rules: Rules, me: u8, copy: &Replica) {
+    pub fn install_snapshot_from(&mut self, rules: Rules, me: u8, source_state: &Replica) {
         let mine = *self.written(me);
         let mut next = Replica {
-            applied: copy.applied,
-            standing: copy.standing,
+            applied: source_state.applied,
+            current: source_state.current,
             blank: false,
             stuck: false,
             ..mine
         };
-        next.set(&mine.real(me).replaced_by(store(me), copy.real(me), false));
+        next.set(&mine.real(me).replaced_by(store(me), source_state.real(me), false));
         if !rules.keep(Rule::SnapshotCarriesWatermark) {
-            next.floor = mine.floor;
+            next.gc_watermark = mine.gc_watermark;
         }
         if !rules.keep(Rule::SnapshotCarriesTimestamp) {
-            next.last_stamp = copy.standing.map_or(0, |write| write.stamp);
+            next.last_timestamp = source_state.current.map_or(0, |write| write.timestamp);
         }
         self.node_mut(me).written = next;
         self.sync(rules, me);
@@ -206,18 +206,18 @@ impl World {
     pub fn apply(&mut self, me: u8) {
         let mine = *self.written(me);
         let before = self.log.at(mine.applied);
-        let place = self.log.at(mine.applied + 1);
+        let position = self.log.at(mine.applied + 1);
         let left_out = before.seen.sealing.is_some_and(|participants| !participants.has(me));
         let mut next = Replica { applied: mine.applied + 1, ..mine };
-        match &place.change {
+        match &position.change {
             Some((Change::Sealed, _)) if left_out => {
                 next = Replica { stuck: true, ..mine };
             }
             Some((Change::Opened, _)) => {
                 // This entry removes a departed store's origin from all vectors, which frees its id.
-                let gone = (0..REPLICAS).filter(|who| !place.members.all.contains(&store(*who)));
-                let fence = gone.fold(place.seen.fence, Vector::without);
-                (next.vector, next.floor) = (fence, fence);
+                let gone = (0..REPLICAS).filter(|who| !position.members.all.contains(&store(*who)));
+                let fence = gone.fold(position.seen.fence, Vector::without);
+                (next.vector, next.gc_watermark) = (fence, fence);
             }
             _ => {}
         }
@@ -234,7 +234,7 @@ impl World {
             return false;
         };
         let stores = participants.iter().map(|who| store(*who)).collect();
-        let visible = |who: u8| self.written(who).standing.filter(|write| !write.deletion);
+        let visible = |who: u8| self.written(who).current.filter(|write| !write.deletion);
         members.is_quorum(&stores)
             && participants.iter().all(|who| {
                 let mine = self.written(*who);

@@ -17,7 +17,7 @@ pub struct Write {
     pub origin: u8,
     pub sequence: u8,
     /// The timestamp. It exceeds all that the writer had seen, and is unique because it encodes the writer.
-    pub stamp: u8,
+    pub timestamp: u8,
     pub deletion: bool,
 }
 
@@ -28,7 +28,7 @@ impl Write {
 
     fn record(self) -> Record {
         Record {
-            stamp: Timestamp(u64::from(self.stamp)),
+            timestamp: Timestamp(u64::from(self.timestamp)),
             tombstone: self.deletion,
             origin_sequence: u64::from(self.sequence),
             ..Record::default()
@@ -43,13 +43,13 @@ pub struct Replica {
     pub applied: u8,
     pub vector: Vector,
     /// The GC watermark, which any merged data must cover.
-    pub floor: Vector,
+    pub gc_watermark: Vector,
     /// The last sequence number assigned to a local write.
     pub given: u8,
     /// The largest timestamp seen.
-    pub last_stamp: u8,
+    pub last_timestamp: u8,
     /// The key's current record, which may be a tombstone.
-    pub standing: Option<Write>,
+    pub current: Option<Write>,
     /// The replica is joining and waits for its first snapshot.
     pub blank: bool,
     /// A seal excluded the replica, so it waits for a snapshot resync.
@@ -63,20 +63,20 @@ impl Replica {
 
     /// Merges a write, with production code choosing the winner.
     pub fn merge(&mut self, write: Write) {
-        let standing = self.standing.map(Write::record);
-        if winner(standing.as_ref(), &write.record()) == Winner::Incoming {
-            self.standing = Some(write);
+        let current = self.current.map(Write::record);
+        if winner(current.as_ref(), &write.record()) == Winner::Incoming {
+            self.current = Some(write);
         }
-        self.last_stamp = self.last_stamp.max(write.stamp);
+        self.last_timestamp = self.last_timestamp.max(write.timestamp);
     }
 
     /// Converts to the server's representation.
     pub fn real(&self, me: u8) -> EventualState {
         EventualState {
             vector: self.vector.to_real(),
-            floor: self.floor.to_real(),
+            gc_watermark: self.gc_watermark.to_real(),
             sequence_bound: u64::from(self.given.max(self.vector.get(me))),
-            last_stamp: Timestamp(u64::from(self.last_stamp)),
+            last_timestamp: Timestamp(u64::from(self.last_timestamp)),
             ..EventualState::default()
         }
     }
@@ -85,9 +85,9 @@ impl Replica {
     pub fn set(&mut self, real: &EventualState) {
         let number = |number: u64| u8::try_from(number).unwrap();
         self.vector = Vector::from_real(&real.vector);
-        self.floor = Vector::from_real(&real.floor);
+        self.gc_watermark = Vector::from_real(&real.gc_watermark);
         self.given = number(real.sequence_bound);
-        self.last_stamp = number(real.last_stamp.0);
+        self.last_timestamp = number(real.last_timestamp.0);
     }
 }
 

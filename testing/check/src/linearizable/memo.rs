@@ -92,12 +92,12 @@ impl Known {
         first: u32,
         bound: u32,
         content: Content,
-        placed: &[u64],
+        ordered: &[u64],
         used: &[u32],
     ) -> bool {
         self.key.clear();
         self.key.push(u64::from(first) << 32 | u64::from(content.0));
-        self.key.extend(&placed[first as usize / 64..(bound as usize).div_ceil(64)]);
+        self.key.extend(&ordered[first as usize / 64..(bound as usize).div_ceil(64)]);
         let usage = self.number_of(used);
         let Some(usages) = self.states.get_mut(&self.key[..]) else {
             self.bytes += STATE_OVERHEAD_BYTES + 8 * self.key.len() as u64;

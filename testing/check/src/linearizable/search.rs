@@ -161,7 +161,7 @@ struct Search<'a> {
     // The state.
     next: Vec<u32>,
     prev: Vec<u32>,
-    placed: Vec<u64>,
+    ordered: Vec<u64>,
     used: Vec<u32>,
     content: Content,
 
@@ -199,7 +199,7 @@ impl<'a> Search<'a> {
             budget,
             next: (1..=last).chain([HEAD as u32]).collect(),
             prev: [last].into_iter().chain(0..last).collect(),
-            placed: vec![0; model.certain.len().div_ceil(64)],
+            ordered: vec![0; model.certain.len().div_ceil(64)],
             used: vec![0; model.classes.len()],
             content: model.start,
             path: Vec::with_capacity(model.certain.len()),
@@ -222,7 +222,7 @@ impl<'a> Search<'a> {
 
     /// Enters a state: orders the calls that need no choice, then lists the choices.
     fn arrive(&mut self) -> Arrived {
-        self.place_observers();
+        self.linearize_observers();
         let Some(first_return) = self.first_return() else {
             return Arrived::Complete;
         };
@@ -236,7 +236,7 @@ impl<'a> Search<'a> {
         let Some(Event::Invoked(first)) = self.event_at(self.next[HEAD]) else {
             return Arrived::Complete; // Unreachable: an invocation precedes its return.
         };
-        if !self.known.insert(first, bound, self.content, &self.placed, &self.used) {
+        if !self.known.insert(first, bound, self.content, &self.ordered, &self.used) {
             return Arrived::Known;
         }
         self.states += 1;
@@ -252,9 +252,9 @@ impl<'a> Search<'a> {
     }
 
     /// Applies rule 1: orders every open call that only observes the current content.
-    fn place_observers(&mut self) {
+    fn linearize_observers(&mut self) {
         loop {
-            let mut placed_any = false;
+            let mut ordered_any = false;
             let mut entry = self.next[HEAD];
             while let Some(Event::Invoked(call)) = self.event_at(entry) {
                 entry = self.next[entry as usize];
@@ -265,12 +265,12 @@ impl<'a> Search<'a> {
                     Action::Set(_) | Action::Swap { .. } => false,
                 };
                 if agrees {
-                    self.place(call);
-                    placed_any = true;
+                    self.linearize(call);
+                    ordered_any = true;
                 }
             }
             // The first return may have moved later, which opens more calls.
-            if !placed_any {
+            if !ordered_any {
                 return;
             }
         }
@@ -388,7 +388,7 @@ impl<'a> Search<'a> {
             *nth += 1;
             self.scarcity.consume(self.model.classes[class as usize].effect.leaves());
         }
-        self.place(call);
+        self.linearize(call);
         self.content = leaves;
     }
 
@@ -400,7 +400,7 @@ impl<'a> Search<'a> {
     fn backtrack_to(&mut self, path_len: usize) {
         while self.path.len() > path_len {
             match self.path.pop() {
-                Some(Step::Certain(call)) => self.unplace(call),
+                Some(Step::Certain(call)) => self.unlinearize(call),
                 Some(Step::Unknown { class, .. }) => {
                     self.used[class as usize] -= 1;
                     self.scarcity.restock(self.model.classes[class as usize].effect.leaves());
@@ -410,29 +410,29 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn place(&mut self, call: u32) {
+    fn linearize(&mut self, call: u32) {
         let (invoked, returned) = self.entries[call as usize];
         for entry in [invoked, returned] {
             let (prev, next) = (self.prev[entry as usize], self.next[entry as usize]);
             self.next[prev as usize] = next;
             self.prev[next as usize] = prev;
         }
-        self.placed[call as usize / 64] |= 1 << (call % 64);
+        self.ordered[call as usize / 64] |= 1 << (call % 64);
         self.path.push(Step::Certain(call));
         let (sees, leaves) = self.needs_of(call);
         sees.into_iter().for_each(|content| self.scarcity.satisfy(content));
         leaves.into_iter().for_each(|content| self.scarcity.consume(content));
     }
 
-    /// Undoes [`Self::place`]. Unlinked entries keep their links to their neighbours.
-    fn unplace(&mut self, call: u32) {
+    /// Undoes [`Self::linearize`]. Unlinked entries keep their links to their neighbours.
+    fn unlinearize(&mut self, call: u32) {
         let (invoked, returned) = self.entries[call as usize];
         for entry in [returned, invoked] {
             let (prev, next) = (self.prev[entry as usize], self.next[entry as usize]);
             self.next[prev as usize] = entry;
             self.prev[next as usize] = entry;
         }
-        self.placed[call as usize / 64] &= !(1 << (call % 64));
+        self.ordered[call as usize / 64] &= !(1 << (call % 64));
         let (sees, leaves) = self.needs_of(call);
         sees.into_iter().for_each(|content| self.scarcity.demand(content));
         leaves.into_iter().for_each(|content| self.scarcity.restock(content));

@@ -26,7 +26,7 @@ impl Random {
         self.next() % bound
     }
 
-    pub(crate) fn chance(&mut self, permille: u64) -> bool {
+    pub(crate) fn with_probability(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 }
@@ -102,7 +102,7 @@ pub(crate) fn simulate(workload: &Workload) -> Vec<Call> {
                 let op = if kind < reads {
                     Op::Read
                 } else if kind < reads + cases {
-                    let from = if random.chance(700) { held } else { Some(guess) };
+                    let from = if random.with_probability(700) { held } else { Some(guess) };
                     Op::Cas { from, to }
                 } else if kind < reads + cases + workload.delete_permille {
                     Op::Delete
@@ -112,12 +112,12 @@ pub(crate) fn simulate(workload: &Workload) -> Vec<Call> {
                 let call = calls.len();
                 let (outcome, returned_ns) = (Outcome::Unknown, None);
                 calls.push(Call { process, key, op, invoked_ns: now_ns, returned_ns, outcome });
-                unknown.push(random.chance(workload.unknown_permille));
+                unknown.push(random.with_probability(workload.unknown_permille));
                 let work_ns = 1 + random.below(500);
                 if !unknown[call] {
                     due.push(Reverse((now_ns + work_ns, Due::Apply(call))));
-                } else if random.chance(700) {
-                    let late_ns = if random.chance(500) { 100_000 } else { 0 };
+                } else if random.with_probability(700) {
+                    let late_ns = if random.with_probability(500) { 100_000 } else { 0 };
                     due.push(Reverse((now_ns + work_ns + late_ns, Due::Apply(call))));
                 }
                 let return_ns = now_ns + work_ns + random.below(500);
@@ -125,7 +125,7 @@ pub(crate) fn simulate(workload: &Workload) -> Vec<Call> {
             }
             Due::Invoke { .. } => {}
             Due::Apply(call) => {
-                let lost = random.chance(workload.lost_permille);
+                let lost = random.with_probability(workload.lost_permille);
                 let outcome = apply(&mut registers, calls[call].key, calls[call].op, lost);
                 if !unknown[call] {
                     calls[call].outcome = outcome;

@@ -52,7 +52,7 @@ pub(super) fn rewrite(
             }
             let mut wiped = WriteBatch::new();
             for (key, value) in real.scan(Family::Data, &KeyRange::all(), false).flatten() {
-                if is_eventual(&value, |record| record.stamp.store() == Some(store)) {
+                if is_eventual(&value, |record| record.timestamp.store() == Some(store)) {
                     wiped.delete(Family::Data, key);
                 }
             }
@@ -82,19 +82,19 @@ fn without_tombstone(op: Op<'_>) -> Op<'_> {
 
 /// Returns the row with its timestamp moved an hour ahead, or `None` to leave it unchanged.
 fn far_ahead(store: StoreId, family: Family, value: &[u8]) -> Option<Bytes> {
-    let moved = |sequence: u64, stamp: u64| {
-        let of_another = Timestamp(stamp).store().is_some_and(|origin| origin != store);
-        (of_another && sequence > 0 && sequence.is_multiple_of(FAR_AHEAD)).then(|| stamp + HOUR)
+    let moved = |sequence: u64, timestamp: u64| {
+        let of_another = Timestamp(timestamp).store().is_some_and(|origin| origin != store);
+        (of_another && sequence > 0 && sequence.is_multiple_of(FAR_AHEAD)).then(|| timestamp + HOUR)
     };
     match family {
         Family::OriginLog => {
             let mut entry = OriginEntry::decode(value).ok()?;
-            entry.stamp = moved(entry.sequence, entry.stamp)?;
+            entry.timestamp = moved(entry.sequence, entry.timestamp)?;
             Some(entry.encode_to_vec().into())
         }
         Family::Data => {
             let mut record = Record::decode(Bytes::copy_from_slice(value)).ok()?;
-            record.stamp.0 = moved(record.origin_sequence, record.stamp.0)?;
+            record.timestamp.0 = moved(record.origin_sequence, record.timestamp.0)?;
             Some(record.encode())
         }
         _ => None,
@@ -136,8 +136,8 @@ pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, now_an
                 continue;
             };
             match bug {
-                Bug::RestampOnRelay if relayed && decoded.stamp > 0 => {
-                    decoded.stamp = Timestamp(decoded.stamp).next().0;
+                Bug::RestampOnRelay if relayed && decoded.timestamp > 0 => {
+                    decoded.timestamp = Timestamp(decoded.timestamp).next().0;
                 }
                 // With a filler in its place, the receiver applies the later entries as if nothing were missing.
                 Bug::GapAccepted if now_and_then && decoded.filler_from == 0 => {

@@ -30,7 +30,7 @@ fn step(op: Op<'_>) -> Option<(RegionId, NamespaceId, RegionNamespaceRow)> {
 pub(super) fn passes(bug: Bug, op: Op<'_>) -> bool {
     match (bug, op) {
         (Bug::LateWritesDropped, Op::Put { family: Family::Conflicts, value, .. }) => {
-            !ConflictRow::decode(value).is_ok_and(|row| row.set_aside)
+            !ConflictRow::decode(value).is_ok_and(|row| row.quarantined)
         }
         _ => true,
     }
@@ -120,25 +120,25 @@ pub(super) struct Reported {
 impl Reported {
     /// Returns another store's earlier reply, to be counted for this receiver as well.
     pub(super) fn earlier_reply(&self, bug: Bug, envelope: &Envelope) -> Option<SealingReply> {
-        let place = affected_request(bug, envelope)?;
+        let scope = affected_request(bug, envelope)?;
         let answers = self.answers.lock();
-        let (first, reply) = answers.get(&place)?;
+        let (first, reply) = answers.get(&scope)?;
         (*first != envelope.to).then(|| reply.clone())
     }
 
     /// Replaces every store's reply with that of the first store.
     pub(super) fn count_twice(&self, bug: Bug, envelope: &Envelope, answer: &mut Answer) {
-        let Some(place) = affected_request(bug, envelope) else {
+        let Some(scope) = affected_request(bug, envelope) else {
             return;
         };
         let mut answers = self.answers.lock();
         match answer {
             Ok(peer_response::Body::Sealing(reply)) => {
-                let first = answers.entry(place).or_insert_with(|| (envelope.to, reply.clone()));
+                let first = answers.entry(scope).or_insert_with(|| (envelope.to, reply.clone()));
                 reply.clone_from(&first.1);
             }
             answer => {
-                if let Some((_, reply)) = answers.get(&place) {
+                if let Some((_, reply)) = answers.get(&scope) {
                     *answer = Ok(peer_response::Body::Sealing(reply.clone()));
                 }
             }

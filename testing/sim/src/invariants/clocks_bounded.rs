@@ -16,8 +16,13 @@ const MAX_AHEAD_MS: u64 = 60_000;
 ///
 /// # Errors
 /// The timestamp is too far ahead.
-pub fn check(store: StoreId, origin: StoreId, stamp: Timestamp, now_ms: u64) -> Result<(), String> {
-    let ahead_ms = stamp.unix_ms().saturating_sub(now_ms);
+pub fn check(
+    store: StoreId,
+    origin: StoreId,
+    timestamp: Timestamp,
+    now_ms: u64,
+) -> Result<(), String> {
+    let ahead_ms = timestamp.unix_ms().saturating_sub(now_ms);
     // An isolated store with a skewed clock keeps its own writes. All other stores hold them back.
     if store == origin || ahead_ms <= MAX_AHEAD_MS {
         return Ok(());

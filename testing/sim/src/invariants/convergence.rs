@@ -26,13 +26,13 @@ impl Reported {
     /// A different digest was reported for the same state.
     pub fn seen(
         &mut self,
-        place: (RegionId, NamespaceId, u64),
+        scope: (RegionId, NamespaceId, u64),
         vector: &VersionVector,
         expired_through_ms: u64,
         digest: Digest,
         store: StoreId,
     ) -> Result<(), String> {
-        let (region, namespace, epoch) = place;
+        let (region, namespace, epoch) = scope;
         let moment = (region, namespace, epoch, vector.to_string(), expired_through_ms);
         let (known, by) = *self.0.entry(moment).or_insert((digest, store));
         if known == digest {
@@ -67,12 +67,12 @@ mod tests {
     #[test]
     fn detects_different_data_at_one_vector() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
-        let place = (RegionId(2), NamespaceId(1), 1);
+        let scope = (RegionId(2), NamespaceId(1), 1);
         let vector: VersionVector = [(one, 4)].into_iter().collect();
         let mut reported = Reported::default();
-        reported.seen(place, &vector, 5, Digest(1), one).unwrap();
-        reported.seen(place, &vector, 6, Digest(2), two).unwrap();
-        assert!(reported.seen(place, &vector, 5, Digest(2), two).is_err());
+        reported.seen(scope, &vector, 5, Digest(1), one).unwrap();
+        reported.seen(scope, &vector, 6, Digest(2), two).unwrap();
+        assert!(reported.seen(scope, &vector, 5, Digest(2), two).is_err());
         assert!(in_time(None, "").is_err() && in_time(Some(3), "").is_ok());
     }
 }

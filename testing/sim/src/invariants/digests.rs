@@ -66,7 +66,7 @@ mod tests {
     fn detects_different_data_at_one_index() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let (region, namespace) = (RegionId(2), NamespaceId(1));
-        let record = Record { stamp: Timestamp(9), ..Record::default() };
+        let record = Record { timestamp: Timestamp(9), ..Record::default() };
         let mut other = Digest::default();
         other.add(b"key", &record);
         let mut digests = Digests::default();

@@ -20,7 +20,7 @@ pub type Log = (RegionId, NamespaceId, StoreId, u64);
 pub struct Entries(BTreeMap<(Log, u64), (u64, String)>);
 
 impl Entries {
-    /// Records an entry. `content` is the hash of its bytes, and `place` describes where it was seen.
+    /// Records an entry. `content` is the hash of its bytes, and `site` describes where it was seen.
     ///
     /// # Errors
     /// Different content was seen at that sequence number.
@@ -29,16 +29,16 @@ impl Entries {
         log: Log,
         sequence: u64,
         content: u64,
-        place: &str,
+        site: &str,
     ) -> Result<(), String> {
         let (known, first) =
-            self.0.entry((log, sequence)).or_insert_with(|| (content, place.to_owned()));
+            self.0.entry((log, sequence)).or_insert_with(|| (content, site.to_owned()));
         if *known == content {
             return Ok(());
         }
         let (region, namespace, origin, _) = log;
         Err(format!(
-            "entry {sequence} of store {origin} in namespace {namespace} of region {region} has two versions: one {first} and another {place}"
+            "entry {sequence} of store {origin} in namespace {namespace} of region {region} has two versions: one {first} and another {site}"
         ))
     }
 

@@ -33,7 +33,7 @@ pub enum Ended {
     /// Acknowledged.
     Acknowledged {
         /// The write's timestamp.
-        stamp: Timestamp,
+        timestamp: Timestamp,
         /// The time of the write, in simulated milliseconds.
         at_ms: u64,
     },
@@ -57,17 +57,17 @@ pub struct Write {
 }
 
 impl Write {
-    fn stamp(&self) -> Option<Timestamp> {
+    fn timestamp(&self) -> Option<Timestamp> {
         match self.ended {
-            Ended::Acknowledged { stamp, .. } => Some(stamp),
+            Ended::Acknowledged { timestamp, .. } => Some(timestamp),
             _ => None,
         }
     }
 
     /// Whether this write can explain the key's absence at Unix time `now_ms`.
     fn hides(&self, now_ms: u64) -> bool {
-        let expired = |stamp: Timestamp| stamp.unix_ms() + self.ttl_ms < now_ms;
-        self.value.is_none() || (self.ttl_ms > 0 && self.stamp().is_none_or(expired))
+        let expired = |timestamp: Timestamp| timestamp.unix_ms() + self.ttl_ms < now_ms;
+        self.value.is_none() || (self.ttl_ms > 0 && self.timestamp().is_none_or(expired))
     }
 }
 
@@ -75,11 +75,11 @@ impl Write {
 ///
 /// # Errors
 /// The operator never allowed a store to be left out.
-pub fn may_be_left_out(at: &At, stamp: Timestamp, accepted: bool) -> Result<(), String> {
+pub fn may_be_left_out(at: &At, timestamp: Timestamp, accepted: bool) -> Result<(), String> {
     match accepted {
         true => Ok(()),
         false => Err(format!(
-            "{stamp:?} of key {} of {} was left out, but no store was allowed to be",
+            "{timestamp:?} of key {} of {} was left out, but no store was allowed to be",
             at.1.escape_ascii(),
             at.0
         )),
@@ -91,7 +91,7 @@ pub fn may_be_left_out(at: &At, stamp: Timestamp, accepted: bool) -> Result<(), 
 pub struct Writes {
     of: BTreeMap<At, Vec<Write>>,
     /// Quarantined writes, which do not count as lost.
-    set_aside: BTreeSet<(At, Timestamp)>,
+    quarantined: BTreeSet<(At, Timestamp)>,
     crashes: BTreeMap<StoreId, Vec<u64>>,
     wrong_clocks: bool,
 }
@@ -131,16 +131,16 @@ impl Writes {
     }
 
     /// Records that a write is quarantined, which the requester of the switch accepted.
-    pub fn set_aside(&mut self, at: At, stamp: Timestamp) {
-        self.set_aside.insert((at, stamp));
+    pub fn quarantine(&mut self, at: At, timestamp: Timestamp) {
+        self.quarantined.insert((at, timestamp));
     }
 
     /// Records that a write is quarantined or only on a removed store. Only a key's last such write may be listed, so the
     /// older ones that it replaced may be gone too.
-    pub fn left_out(&mut self, at: &At, stamp: Timestamp) {
-        let older = self.of.get(at).into_iter().flatten().filter_map(Write::stamp);
-        let older = older.filter(|older| *older <= stamp);
-        self.set_aside.extend(older.map(|stamp| (at.clone(), stamp)));
+    pub fn left_out(&mut self, at: &At, timestamp: Timestamp) {
+        let older = self.of.get(at).into_iter().flatten().filter_map(Write::timestamp);
+        let older = older.filter(|older| *older <= timestamp);
+        self.quarantined.extend(older.map(|timestamp| (at.clone(), timestamp)));
     }
 
     /// Whether any store has lost unsynced writes.
@@ -161,14 +161,14 @@ impl Writes {
     /// Acknowledged writes.
     pub fn acknowledged(&self) -> usize {
         let all = self.of.values().flatten();
-        all.filter(|write| write.stamp().is_some()).count()
+        all.filter(|write| write.timestamp().is_some()).count()
     }
 
     fn may_be_lost(&self, write: &Write) -> bool {
-        let Ended::Acknowledged { stamp, at_ms } = write.ended else {
+        let Ended::Acknowledged { timestamp, at_ms } = write.ended else {
             return true;
         };
-        let crashes = stamp.store().and_then(|store| self.crashes.get(&store));
+        let crashes = timestamp.store().and_then(|store| self.crashes.get(&store));
         write.relaxed
             && crashes.is_some_and(|all| {
                 all.iter().any(|crash| *crash >= at_ms && *crash <= at_ms + RELAXED_MS)
@@ -183,7 +183,7 @@ impl Writes {
             all.iter().any(|write| {
                 write.ended != Ended::Refused
                     && write.began_ms <= upto_ms
-                    && write.stamp().is_none_or(|stamp| stamp >= than)
+                    && write.timestamp().is_none_or(|timestamp| timestamp >= than)
                     && write.hides(now_ms + self.slack_ms())
             })
         })
@@ -220,12 +220,12 @@ impl Writes {
         };
         let newest = all
             .iter()
-            .filter(|write| write.stamp().is_some() && !self.may_be_lost(write))
+            .filter(|write| write.timestamp().is_some() && !self.may_be_lost(write))
             .filter(|write| {
-                let stamp = write.stamp().unwrap_or_default();
-                !self.set_aside.contains(&(at.clone(), stamp))
+                let timestamp = write.timestamp().unwrap_or_default();
+                !self.quarantined.contains(&(at.clone(), timestamp))
             })
-            .max_by_key(|write| write.stamp());
+            .max_by_key(|write| write.timestamp());
         let live = found.filter(|(record, _)| !record.tombstone);
         if let Some((record, value)) = live {
             let mut written = all.iter().filter(|write| write.value == Some(value)).peekable();
@@ -241,43 +241,44 @@ impl Writes {
             let explains = |write: &Write| match write.ended {
                 Ended::Refused => false,
                 Ended::Unknown => true,
-                Ended::Acknowledged { stamp, .. } => stamp == record.stamp,
+                Ended::Acknowledged { timestamp, .. } => timestamp == record.timestamp,
             };
             if !written.clone().any(explains) {
-                let acknowledged = written.find_map(Write::stamp);
+                let acknowledged = written.find_map(Write::timestamp);
                 let why = acknowledged.map_or_else(
                     || "that write was rejected as not applied".to_owned(),
-                    |stamp| {
+                    |timestamp| {
                         format!(
-                            "its timestamp is {:?}, but it was acknowledged with {stamp:?}",
-                            record.stamp
+                            "its timestamp is {:?}, but it was acknowledged with {timestamp:?}",
+                            record.timestamp
                         )
                     },
                 );
                 return Err((NAME, format!("{shown} holds {value}, and {why}")));
             }
         }
-        let Some((newest, stamp)) = newest.and_then(|write| Some((write, write.stamp()?))) else {
+        let Some((newest, timestamp)) = newest.and_then(|write| Some((write, write.timestamp()?)))
+        else {
             return Ok(());
         };
         match live {
-            Some((record, value)) if record.stamp < stamp => {
+            Some((record, value)) if record.timestamp < timestamp => {
                 let name = if newest.value.is_none() { RESURRECTED } else { NAME };
                 Err((
                     name,
                     format!(
-                        "{shown} holds {value} at {:?}, but {:?} at {stamp:?} was acknowledged",
-                        record.stamp, newest.value
+                        "{shown} holds {value} at {:?}, but {:?} at {timestamp:?} was acknowledged",
+                        record.timestamp, newest.value
                     ),
                 ))
             }
             None if !newest.hides(now_ms + self.slack_ms())
-                && !self.hidden_after(at, stamp, now_ms, u64::MAX) =>
+                && !self.hidden_after(at, timestamp, now_ms, u64::MAX) =>
             {
                 Err((
                     NAME,
                     format!(
-                        "{shown} is absent, but {:?} at {stamp:?} was acknowledged",
+                        "{shown} is absent, but {:?} at {timestamp:?} was acknowledged",
                         newest.value
                     ),
                 ))
@@ -291,19 +292,19 @@ impl Writes {
 mod tests {
     use super::*;
 
-    fn acknowledged(value: Option<u64>, stamp: u64) -> Write {
-        let stamp = Timestamp::pack(2_000_000_000_000 + stamp, 0, StoreId::new(1).unwrap());
+    fn acknowledged(value: Option<u64>, timestamp: u64) -> Write {
+        let timestamp = Timestamp::pack(2_000_000_000_000 + timestamp, 0, StoreId::new(1).unwrap());
         Write {
             value,
             ttl_ms: 0,
             relaxed: false,
-            ended: Ended::Acknowledged { stamp, at_ms: 5 },
+            ended: Ended::Acknowledged { timestamp, at_ms: 5 },
             began_ms: 0,
         }
     }
 
     fn record(write: &Write) -> Record {
-        Record { stamp: write.stamp().unwrap(), ..Record::default() }
+        Record { timestamp: write.timestamp().unwrap(), ..Record::default() }
     }
 
     #[test]
@@ -332,7 +333,7 @@ mod tests {
     fn detects_early_or_missed_expiry_without_clock_faults() {
         let at: At = ("open", Bytes::from_static(b"k"));
         let write = Write { ttl_ms: 5_000, ..acknowledged(Some(1), 0) };
-        let expires_at_ms = write.stamp().unwrap().unix_ms() + write.ttl_ms;
+        let expires_at_ms = write.timestamp().unwrap().unix_ms() + write.ttl_ms;
         let record = Record { expires_at_ms, ..record(&write) };
         let mut writes = Writes::default();
         writes.began(at.clone(), write);

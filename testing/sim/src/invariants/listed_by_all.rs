@@ -14,9 +14,9 @@ pub const NAME: &str = "what is set aside is listed by all";
 pub fn check(lists: &BTreeMap<StoreId, Vec<(Bytes, Timestamp)>>) -> Result<(), String> {
     for (store, list) in lists {
         for (other, theirs) in lists {
-            if let Some((key, stamp)) = list.iter().find(|row| !theirs.contains(row)) {
+            if let Some((key, timestamp)) = list.iter().find(|row| !theirs.contains(row)) {
                 return Err(format!(
-                    "store {store} lists write {stamp:?} of {key:?} as quarantined, but store {other} does not"
+                    "store {store} lists write {timestamp:?} of {key:?} as quarantined, but store {other} does not"
                 ));
             }
         }

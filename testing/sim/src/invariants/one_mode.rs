@@ -29,19 +29,19 @@ impl Modes {
     /// Another replica had a different mode in that epoch.
     pub fn seen(
         &mut self,
-        place: EpochKey,
+        scope: EpochKey,
         epoch_mode: EpochMode,
         store: StoreId,
     ) -> Result<bool, String> {
         let mut first = false;
-        let (known, by) = *self.0.entry(place).or_insert_with(|| {
+        let (known, by) = *self.0.entry(scope).or_insert_with(|| {
             first = true;
             (epoch_mode, store)
         });
         if known == epoch_mode {
             return Ok(first);
         }
-        let (region, namespace, epoch) = place;
+        let (region, namespace, epoch) = scope;
         Err(format!(
             "epoch {epoch} of namespace {namespace} in region {region} is {known:?} at store {by} and {epoch_mode:?} at store {store}"
         ))
@@ -53,13 +53,13 @@ impl Modes {
     /// The epoch has a different mode, or a write was acknowledged during a seal.
     pub fn served(
         &self,
-        place: EpochKey,
+        scope: EpochKey,
         mode: Mode,
         wrote: bool,
         store: StoreId,
     ) -> Result<(), String> {
-        let (region, namespace, epoch) = place;
-        match self.0.get(&place) {
+        let (region, namespace, epoch) = scope;
+        match self.0.get(&scope) {
             // A namespace that was never switched has no row before its first write.
             None => Ok(()),
             Some((epoch_mode, _)) if epoch_mode.mode != mode => Err(format!(
@@ -81,14 +81,14 @@ mod tests {
     #[test]
     fn detects_two_modes_in_one_epoch() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
-        let place = (RegionId(2), NamespaceId(5), 3);
+        let scope = (RegionId(2), NamespaceId(5), 3);
         let epoch_mode = |mode, sealing| EpochMode { mode, sealing };
         let mut modes = Modes::default();
-        assert_eq!(modes.seen(place, epoch_mode(Mode::Eventual, true), one), Ok(true));
-        assert_eq!(modes.seen(place, epoch_mode(Mode::Eventual, true), two), Ok(false));
-        assert!(modes.seen(place, epoch_mode(Mode::Strong, false), two).is_err());
-        modes.served(place, Mode::Eventual, false, one).unwrap();
-        assert!(modes.served(place, Mode::Eventual, true, one).is_err());
-        assert!(modes.served(place, Mode::Strong, false, one).is_err());
+        assert_eq!(modes.seen(scope, epoch_mode(Mode::Eventual, true), one), Ok(true));
+        assert_eq!(modes.seen(scope, epoch_mode(Mode::Eventual, true), two), Ok(false));
+        assert!(modes.seen(scope, epoch_mode(Mode::Strong, false), two).is_err());
+        modes.served(scope, Mode::Eventual, false, one).unwrap();
+        assert!(modes.served(scope, Mode::Eventual, true, one).is_err());
+        assert!(modes.served(scope, Mode::Strong, false, one).is_err());
     }
 }

@@ -33,9 +33,9 @@ mod tests {
     fn detects_a_broken_promise() {
         let one = StoreId::new(1).unwrap();
         let at = |sequence| [(one, sequence)].into_iter().collect::<VersionVector>();
-        let place = (RegionId(2), NamespaceId(5));
-        check(one, place, &at(4), &at(4)).unwrap();
-        assert!(check(one, place, &at(5), &at(4)).is_err());
-        assert!(check(one, place, &at(3), &at(4)).is_err());
+        let scope = (RegionId(2), NamespaceId(5));
+        check(one, scope, &at(4), &at(4)).unwrap();
+        assert!(check(one, scope, &at(5), &at(4)).is_err());
+        assert!(check(one, scope, &at(3), &at(4)).is_err());
     }
 }

@@ -19,7 +19,7 @@ pub struct Served {
     pub call: Call,
     /// The region and epoch from the receipt of a strong call. If `None`, the call may have taken effect in any period
     /// after it began.
-    pub place: Option<(RegionId, u64)>,
+    pub scope: Option<(RegionId, u64)>,
 }
 
 /// Checks one strong period, and returns the number of calls checked. `initial` gives the sealed value of a key.
@@ -32,7 +32,7 @@ pub fn check(
     initial: impl Fn(&Bytes) -> Option<u64>,
 ) -> Result<usize, String> {
     let mut keys: BTreeMap<&Bytes, (u64, Vec<Call>)> = BTreeMap::new();
-    for served in calls.iter().filter(|served| served.place == Some((region, epoch))) {
+    for served in calls.iter().filter(|served| served.scope == Some((region, epoch))) {
         let number = keys.len() as u64;
         let (number, of_key) = keys.entry(&served.key).or_insert((number, Vec::new()));
         of_key.push(Call { key: *number, ..served.call.clone() });
@@ -41,7 +41,7 @@ pub fn check(
     for (key, (number, of_key)) in &mut keys {
         let until = of_key.iter().filter_map(|call| call.returned_ns).max();
         let may_be = calls.iter().filter(|served| {
-            served.place.is_none() && served.key == **key && Some(served.call.invoked_ns) < until
+            served.scope.is_none() && served.key == **key && Some(served.call.invoked_ns) < until
         });
         of_key.extend(may_be.map(|served| Call {
             key: *number,
@@ -78,10 +78,10 @@ mod tests {
     #[test]
     fn the_history_starts_from_the_sealed_value() {
         let key = Bytes::from_static(b"k");
-        let place = (RegionId(2), 3);
+        let scope = (RegionId(2), 3);
         let read = |value, at| Served {
             key: key.clone(),
-            place: Some(place),
+            scope: Some(scope),
             call: Call {
                 process: 1,
                 key: 0,
@@ -92,7 +92,7 @@ mod tests {
             },
         };
         let unknown = Served {
-            place: None,
+            scope: None,
             call: Call {
                 op: Op::Write(9),
                 returned_ns: None,
@@ -101,7 +101,7 @@ mod tests {
             },
             ..read(None, 5)
         };
-        let verdict = |calls: &[Served]| check(place, calls, |_| Some(7));
+        let verdict = |calls: &[Served]| check(scope, calls, |_| Some(7));
         assert_eq!(verdict(&[read(Some(7), 10)]), Ok(1));
         assert!(verdict(&[read(None, 10)]).is_err());
         assert!(verdict(&[read(Some(9), 10)]).is_err());

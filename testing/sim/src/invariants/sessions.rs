@@ -17,7 +17,7 @@ pub struct Session(BTreeMap<At, Known>);
 
 #[derive(Clone, Copy)]
 struct Known {
-    stamp: Timestamp,
+    timestamp: Timestamp,
     /// The session has since seen the key absent.
     gone: bool,
     at_ms: u64,
@@ -44,19 +44,19 @@ pub struct Absence {
 ///
 /// # Errors
 /// The timestamp is not newer.
-pub fn wrote(stamp: Timestamp, after: Timestamp) -> Result<(), String> {
-    if stamp > after {
+pub fn wrote(timestamp: Timestamp, after: Timestamp) -> Result<(), String> {
+    if timestamp > after {
         return Ok(());
     }
-    Err(format!("a write got timestamp {stamp:?}, but its session had already seen {after:?}"))
+    Err(format!("a write got timestamp {timestamp:?}, but its session had already seen {after:?}"))
 }
 
 impl Session {
     /// Records a version that the session wrote or read.
-    pub fn knows(&mut self, at: At, stamp: Timestamp, is_deletion: bool, at_ms: u64) {
-        let known = Known { stamp, gone: is_deletion, at_ms };
+    pub fn knows(&mut self, at: At, timestamp: Timestamp, is_deletion: bool, at_ms: u64) {
+        let known = Known { timestamp, gone: is_deletion, at_ms };
         let old = self.0.entry(at).or_insert(known);
-        if stamp > old.stamp {
+        if timestamp > old.timestamp {
             *old = known;
         }
     }
@@ -75,26 +75,28 @@ impl Session {
     ) -> Result<Option<Absence>, String> {
         let (at_ms, now_ms) = times;
         let Some(known) = self.0.get_mut(at) else {
-            if let Some(stamp) = found {
-                self.knows(at.clone(), stamp, false, at_ms);
+            if let Some(timestamp) = found {
+                self.knows(at.clone(), timestamp, false, at_ms);
             }
             return Ok(None);
         };
-        let excused = writes.may_have_gone(at, known.stamp, known.at_ms);
+        let excused = writes.may_have_gone(at, known.timestamp, known.at_ms);
         match found {
-            Some(stamp) if stamp < known.stamp && !excused => Err(format!(
-                "{by} returned {stamp:?} for key {} of {}, but the session had seen {:?}",
+            Some(timestamp) if timestamp < known.timestamp && !excused => Err(format!(
+                "{by} returned {timestamp:?} for key {} of {}, but the session had seen {:?}",
                 at.1.escape_ascii(),
                 at.0,
-                known.stamp
+                known.timestamp
             )),
-            Some(stamp) if stamp == known.stamp && known.gone && !excused => Err(format!(
-                "{by} returned {stamp:?} for key {} of {}, but the session had seen it removed",
-                at.1.escape_ascii(),
-                at.0,
-            )),
-            Some(stamp) => {
-                *known = Known { stamp, gone: false, at_ms };
+            Some(timestamp) if timestamp == known.timestamp && known.gone && !excused => {
+                Err(format!(
+                    "{by} returned {timestamp:?} for key {} of {}, but the session had seen it removed",
+                    at.1.escape_ascii(),
+                    at.0,
+                ))
+            }
+            Some(timestamp) => {
+                *known = Known { timestamp, gone: false, at_ms };
                 Ok(None)
             }
             None if known.gone || excused => {
@@ -105,7 +107,7 @@ impl Session {
                 known.gone = true;
                 Ok(Some(Absence {
                     at: at.clone(),
-                    known: known.stamp,
+                    known: known.timestamp,
                     known_ms: known.at_ms,
                     at_ms,
                     now_ms,

@@ -17,7 +17,7 @@ pub struct Acked {
     /// The user's key.
     pub key: Bytes,
     /// The write's timestamp.
-    pub stamp: Timestamp,
+    pub timestamp: Timestamp,
     /// The store that acknowledged it.
     pub store: StoreId,
     /// The region in its receipt.
@@ -56,18 +56,18 @@ pub fn check(
         let at: At = (namespace, write.key.clone());
         let found = sealed.records.get(&write.key);
         let there = match found {
-            Some(record) => record.stamp >= write.stamp,
-            None => writes.hidden_after(&at, write.stamp, now_ms, sealed.at_ms),
+            Some(record) => record.timestamp >= write.timestamp,
+            None => writes.hidden_after(&at, write.timestamp, now_ms, sealed.at_ms),
         };
         if !there {
             return Err(format!(
                 "{:?} of key {} was acknowledged by store {} as {} in epoch {} of region {region}, and the seal of epoch {epoch} holds {:?}",
-                write.stamp,
+                write.timestamp,
                 write.key.escape_ascii(),
                 write.store,
                 write.mode,
                 write.epoch,
-                found.map(|record| record.stamp)
+                found.map(|record| record.timestamp)
             ));
         }
     }
@@ -85,15 +85,15 @@ mod tests {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let region = RegionId(2);
         let key = Bytes::from_static(b"k");
-        let write = |stamp, store, epoch| Acked {
+        let write = |timestamp, store, epoch| Acked {
             key: key.clone(),
-            stamp: Timestamp(stamp),
+            timestamp: Timestamp(timestamp),
             store,
             region,
             mode: Mode::Eventual,
             epoch,
         };
-        let record = Record { stamp: Timestamp(10), ..Record::default() };
+        let record = Record { timestamp: Timestamp(10), ..Record::default() };
         let sealed = Sealed {
             by: one,
             fence: VersionVector::new(),

@@ -11,7 +11,7 @@ pub const NAME: &str = "nothing unsynced leaves";
 /// The store reported writes that a crash would lose.
 pub fn vector(
     store: StoreId,
-    place: (RegionId, NamespaceId),
+    scope: (RegionId, NamespaceId),
     reported: &VersionVector,
     durable: &VersionVector,
 ) -> Result<(), String> {
@@ -20,7 +20,7 @@ pub fn vector(
     }
     Err(format!(
         "store {store} reported {reported} for namespace {} in region {}, but has synced only {durable}",
-        place.1, place.0
+        scope.1, scope.0
     ))
 }
 
@@ -30,7 +30,7 @@ pub fn vector(
 /// The entry is neither durable on the store's disk nor already truncated.
 pub fn entry(
     store: StoreId,
-    place: (RegionId, NamespaceId, StoreId),
+    scope: (RegionId, NamespaceId, StoreId),
     sequence: u64,
     on_disk: bool,
 ) -> Result<(), String> {
@@ -39,7 +39,7 @@ pub fn entry(
     }
     Err(format!(
         "store {store} sent entry {sequence} of store {} in namespace {} of region {} before syncing it",
-        place.2, place.1, place.0
+        scope.2, scope.1, scope.0
     ))
 }
 
@@ -64,10 +64,10 @@ mod tests {
     fn detects_unsynced_state() {
         let one = StoreId::new(1).unwrap();
         let at = |sequence| [(one, sequence)].into_iter().collect::<VersionVector>();
-        let place = (RegionId(2), NamespaceId(1));
-        assert!(vector(one, place, &at(4), &at(4)).is_ok());
-        assert!(vector(one, place, &at(5), &at(4)).is_err());
-        assert!(entry(one, (place.0, place.1, one), 3, false).is_err());
-        assert!(epoch(one, place.0, 3, 3).is_ok() && epoch(one, place.0, 4, 3).is_err());
+        let scope = (RegionId(2), NamespaceId(1));
+        assert!(vector(one, scope, &at(4), &at(4)).is_ok());
+        assert!(vector(one, scope, &at(5), &at(4)).is_err());
+        assert!(entry(one, (scope.0, scope.1, one), 3, false).is_err());
+        assert!(epoch(one, scope.0, 3, 3).is_ok() && epoch(one, scope.0, 4, 3).is_err());
     }
 }

@@ -94,11 +94,11 @@ impl EventualLedger {
     }
 
     /// Records that a write is quarantined, or that only a removed store holds it.
-    pub fn left_out(&self, at: At, stamp: Timestamp) {
+    pub fn left_out(&self, at: At, timestamp: Timestamp) {
         let mut shared = self.shared.lock();
-        let verdict = kept::may_be_left_out(&at, stamp, shared.may_leave_out);
+        let verdict = kept::may_be_left_out(&at, timestamp, shared.may_leave_out);
         self.findings.check(kept::NAME, verdict);
-        shared.writes.left_out(&at, stamp);
+        shared.writes.left_out(&at, timestamp);
     }
 
     /// Records whether a store's disk is full from now on.
@@ -237,18 +237,18 @@ impl Eventual {
         // The history uses the send time, because a crash before the response arrives can already lose the write.
         let (sent_ms, at_ms) = (written.sent_ms, client.now_ms());
         let (version, receipt) = version_and_receipt(answer);
-        let stamp = Timestamp(version);
-        let verdict = sessions::wrote(stamp, Timestamp(self.after()));
+        let timestamp = Timestamp(version);
+        let verdict = sessions::wrote(timestamp, Timestamp(self.after()));
         self.ledger.findings.check(sessions::NAME, verdict);
         self.newest = self.newest.max(version);
         {
             let mut shared = self.ledger.shared.lock();
-            let ended = Ended::Acknowledged { stamp, at_ms: sent_ms };
+            let ended = Ended::Acknowledged { timestamp, at_ms: sent_ms };
             shared.writes.ended(at, number, ended);
             shared.served.insert((store, at.0, at.1[0]));
             *shared.by_second.entry((store, at_ms / 1_000)).or_default() += 1;
         }
-        self.session.knows(at.clone(), stamp, is_deletion, at_ms);
+        self.session.knows(at.clone(), timestamp, is_deletion, at_ms);
         self.merge_token(at, receipt);
         if client.should_repeat(id) {
             self.repeat(
@@ -407,7 +407,7 @@ impl Eventual {
         if !self.has_session {
             return;
         }
-        self.newest = self.newest.max(found.map_or(0, |stamp| stamp.0));
+        self.newest = self.newest.max(found.map_or(0, |timestamp| timestamp.0));
         let at_ms = client.now_ms();
         let mut shared = self.ledger.shared.lock();
         let by = format!("client {}: store {store} at {at_ms} ms", client.number);

@@ -94,7 +94,7 @@ impl Shared {
         self.writes.began((SWITCHED, key.clone()), again);
         self.rewritten.extend(value);
         let call = Call { process, key: 0, op, invoked_ns, returned_ns, outcome: Outcome::Unknown };
-        self.calls.push(Served { key: key.clone(), call, place: None });
+        self.calls.push(Served { key: key.clone(), call, scope: None });
     }
 }
 
@@ -111,43 +111,43 @@ impl SwitchedLedger {
 
     /// Records the writes that a store lists as quarantined, each with the epoch in which it was accepted. Returns the
     /// number of new ones.
-    pub fn set_aside(&self, rows: Vec<(Bytes, Timestamp, u64)>) -> u64 {
+    pub fn quarantine(&self, rows: Vec<(Bytes, Timestamp, u64)>) -> u64 {
         let mut shared = self.shared.lock();
         if !shared.left_out
-            && let Some((key, stamp, _)) = rows.first()
+            && let Some((key, timestamp, _)) = rows.first()
         {
             let why = format!(
-                "{stamp:?} of key {} is quarantined, but no switch was allowed to exclude a store",
+                "{timestamp:?} of key {} is quarantined, but no switch was allowed to exclude a store",
                 key.escape_ascii()
             );
             self.findings.report(crate::invariants::kept::NAME, why);
         }
         let mut new = 0;
-        for (key, stamp, epoch) in rows {
-            if !shared.listed.insert((key.clone(), stamp)) {
+        for (key, timestamp, epoch) in rows {
+            if !shared.listed.insert((key.clone(), timestamp)) {
                 continue;
             }
             new += 1;
             // If its log was truncated, a store lists only the last write of a key, and not the writes that it
             // replaced.
             let acked = shared.acked.iter().filter(|of| {
-                of.key == key && of.epoch == epoch && of.stamp.store() == stamp.store()
+                of.key == key && of.epoch == epoch && of.timestamp.store() == timestamp.store()
             });
             let before: Vec<Timestamp> =
-                acked.map(|of| of.stamp).filter(|of| *of < stamp).collect();
-            for stamp in before.into_iter().chain([stamp]) {
-                shared.writes.set_aside((SWITCHED, key.clone()), stamp);
+                acked.map(|of| of.timestamp).filter(|of| *of < timestamp).collect();
+            for timestamp in before.into_iter().chain([timestamp]) {
+                shared.writes.quarantine((SWITCHED, key.clone()), timestamp);
             }
         }
         new
     }
 
     /// Records that a write is quarantined, or that only a removed store holds it.
-    pub fn left_out(&self, key: Bytes, stamp: Timestamp) {
+    pub fn left_out(&self, key: Bytes, timestamp: Timestamp) {
         let (mut shared, at) = (self.shared.lock(), (SWITCHED, key));
-        let verdict = crate::invariants::kept::may_be_left_out(&at, stamp, shared.left_out);
+        let verdict = crate::invariants::kept::may_be_left_out(&at, timestamp, shared.left_out);
         self.findings.check(crate::invariants::kept::NAME, verdict);
-        shared.writes.left_out(&at, stamp);
+        shared.writes.left_out(&at, timestamp);
     }
 
     /// Records that a store's clock jumped or drifted.
@@ -177,7 +177,7 @@ impl SwitchedLedger {
     /// Returns the regions and epochs in which a call was served as strong.
     pub fn strong_periods(&self) -> BTreeSet<(RegionId, u64)> {
         let shared = self.shared.lock();
-        shared.calls.iter().filter_map(|call| call.place).collect()
+        shared.calls.iter().filter_map(|call| call.scope).collect()
     }
 
     /// Counts the acknowledged writes: (strong, eventual).
@@ -297,7 +297,7 @@ impl Switched {
         let value = value_of(&answer);
         self.known.insert(key.clone(), (answer.version, value));
         let receipt = answer.receipt.unwrap_or_default();
-        let (place, mode) = self.receipt(&key, &receipt, false);
+        let (scope, mode) = self.receipt(&key, &receipt, false);
         if mode == Mode::Strong {
             let call = Call {
                 process: client.number,
@@ -307,8 +307,8 @@ impl Switched {
                 returned_ns: Some(self.now_ns()),
                 outcome: Outcome::Read(value),
             };
-            let place = Some(place);
-            self.ledger.shared.lock().calls.push(Served { key, call, place });
+            let scope = Some(scope);
+            self.ledger.shared.lock().calls.push(Served { key, call, scope });
         }
     }
 
@@ -413,28 +413,28 @@ impl Switched {
                 shared.writes.ended(&at, writes, Ended::Refused);
             } else if !expires {
                 let (key, call) = (key.clone(), call(Outcome::Unknown));
-                shared.calls.push(Served { key, call, place: None });
+                shared.calls.push(Served { key, call, scope: None });
             }
             return None;
         };
         let outcome = if answer.lost { Outcome::CasLost } else { Outcome::Done };
         let call = call(outcome);
-        let (place, mode) = self.receipt(key, &answer.receipt, !answer.lost);
+        let (scope, mode) = self.receipt(key, &answer.receipt, !answer.lost);
         let at_ms = client.now_ms();
         {
             let mut shared = self.ledger.shared.lock();
-            let stamp = Timestamp(answer.version);
+            let timestamp = Timestamp(answer.version);
             let ended =
-                if answer.lost { Ended::Refused } else { Ended::Acknowledged { stamp, at_ms } };
+                if answer.lost { Ended::Refused } else { Ended::Acknowledged { timestamp, at_ms } };
             shared.writes.ended(&at, writes, ended);
             if !answer.lost && !maybe_applied && answer.version > 0 {
                 shared.acked.push(Acked {
                     key: key.clone(),
-                    stamp,
+                    timestamp,
                     store,
-                    region: place.0,
+                    region: scope.0,
                     mode,
-                    epoch: place.1,
+                    epoch: scope.1,
                 });
             }
             // A retry can get a response from before a mode change together with a receipt from after it.
@@ -443,7 +443,7 @@ impl Switched {
                 shared.calls.push(Served {
                     key: key.clone(),
                     call,
-                    place: served.then_some(place),
+                    scope: served.then_some(scope),
                 });
             }
         }

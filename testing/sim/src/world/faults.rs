@@ -56,8 +56,8 @@ impl World {
                 }
             }
             Fault::SlowDisk(id, us) => self.on_disk(*id, |settings| settings.sync_us = *us),
-            Fault::FlipBit { store, place, nth } => {
-                let family = match place {
+            Fault::FlipBit { store, site, nth } => {
+                let family = match site {
                     CorruptionSite::Record => Family::Data,
                     CorruptionSite::Entry => Family::RaftLog,
                     CorruptionSite::LogState => Family::RaftState,
@@ -65,9 +65,9 @@ impl World {
                     CorruptionSite::RequestIds => Family::RequestIds,
                 };
                 if let Some(store) = self.stores.get(store) {
-                    store.disk.engine.damage(family, *nth);
-                    self.damaged.insert(store.id);
-                    self.switches.damaged(store.id);
+                    store.disk.engine.corrupt(family, *nth);
+                    self.corrupted.insert(store.id);
+                    self.switches.corrupted(store.id);
                 }
             }
             Fault::Repair(id) => self.repair(*id).await,
@@ -171,7 +171,7 @@ impl World {
 
     /// Restores a corrupted disk, and restarts the store.
     async fn repair(&mut self, id: StoreId) {
-        if self.damaged.remove(&id) {
+        if self.corrupted.remove(&id) {
             self.crash(id, Keep::Everything, Duration::ZERO).await;
             if let Some(store) = self.stores.get(&id) {
                 store.disk.engine.repair();
@@ -202,7 +202,7 @@ impl World {
                 with_failed_sync.push(*id);
             }
         }
-        for id in self.damaged.clone() {
+        for id in self.corrupted.clone() {
             self.repair(id).await;
         }
         // A disk whose sync failed recovers only when its machine reboots.

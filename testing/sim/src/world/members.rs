@@ -211,14 +211,14 @@ impl World {
     /// Records in the ledgers the quarantined writes, and those that only a removed store can export.
     pub(super) fn account_for_left_out_writes(&self) {
         let names = [eventual::SYNCED, eventual::RELAXED, SWITCHED];
-        let left_out = |name: &str, key, stamp| match names.into_iter().find(|it| *it == name) {
-            Some(SWITCHED) => self.switched_ledger.left_out(key, stamp),
-            Some(name) => self.eventual_ledger.left_out((name, key), stamp),
+        let left_out = |name: &str, key, timestamp| match names.into_iter().find(|it| *it == name) {
+            Some(SWITCHED) => self.switched_ledger.left_out(key, timestamp),
+            Some(name) => self.eventual_ledger.left_out((name, key), timestamp),
             None => {}
         };
         for store in &self.operator.former {
             let exported =
-                store.unreplicated(|name, row| left_out(name, row.key, Timestamp(row.stamp)));
+                store.unreplicated(|name, row| left_out(name, row.key, Timestamp(row.timestamp)));
             self.findings.check(kept::NAME, exported);
         }
         let tables = self.tables();
@@ -227,10 +227,10 @@ impl World {
             .values()
             .flat_map(|store| tables.namespaces.values().map(move |row| (store, row)))
         {
-            for (key, stamp, _) in
+            for (key, timestamp, _) in
                 listed(store.disk.engine.as_ref(), NamespaceId(row.id)).unwrap_or_default()
             {
-                left_out(&row.name, key, stamp);
+                left_out(&row.name, key, timestamp);
             }
         }
     }

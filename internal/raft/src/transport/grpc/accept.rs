@@ -79,7 +79,7 @@ impl Listen for TcpListener {
 pub struct Incoming<L = TcpListener> {
     listener: L,
     tls: Option<Arc<Tls>>,
-    places: Arc<Permits>,
+    permits: Arc<Permits>,
     rest: Option<Pin<Box<Sleep>>>,
     said: Option<Instant>,
     last_protocol_warning: Arc<Mutex<Option<Instant>>>,
@@ -96,11 +96,11 @@ fn is_due(said: &mut Option<Instant>) -> bool {
 
 impl<L: Listen> Incoming<L> {
     /// Accepts connections from `listener` while permits are available.
-    pub fn new(listener: L, places: Arc<Permits>) -> Incoming<L> {
+    pub fn new(listener: L, permits: Arc<Permits>) -> Incoming<L> {
         Incoming {
             listener,
             tls: None,
-            places,
+            permits,
             rest: None,
             said: None,
             last_protocol_warning: Arc::default(),
@@ -120,8 +120,8 @@ impl<L: Listen> Incoming<L> {
         }
         tracing::warn!(
             %from,
-            limit = self.places.max_clients(),
-            refused = self.places.refused(),
+            limit = self.permits.max_clients(),
+            refused = self.permits.refused(),
             "client connections have reached limits.max_connections, so only other stores may connect, \
              and administrative commands; raise the limit or share connections between clients"
         );
@@ -145,23 +145,23 @@ impl<L: Listen> Stream for Incoming<L> {
                     continue;
                 }
             };
-            let place = self.places.take();
-            if place.as_ref().is_none_or(|place| place.kind() == Kind::Probation) {
+            let permit = self.permits.take();
+            if permit.as_ref().is_none_or(|permit| permit.kind() == Kind::Probation) {
                 self.warn_limit_reached(from);
             }
-            let Some(place) = place else {
+            let Some(permit) = permit else {
                 continue;
             };
             let (stream, origin) =
                 rdb_tls::Stream::accept(stream, from, self.tls.as_ref(), Protocol::Grpc);
-            place.set_origin(origin);
+            permit.set_origin(origin);
             return Poll::Ready(Some(Ok(Accepted {
                 stream,
                 from,
                 preface_bytes: 0,
                 held_output: BytesMut::new(),
                 handshake_timer: Some(Box::pin(sleep(HANDSHAKE_TIMEOUT))),
-                place,
+                permit,
                 last_protocol_warning: self.last_protocol_warning.clone(),
             })));
         }
@@ -179,13 +179,13 @@ pub struct Accepted<I = TcpStream> {
     held_output: BytesMut,
     /// Closes the connection when it fires. `None` once the connection may stay.
     handshake_timer: Option<Pin<Box<Sleep>>>,
-    place: Arc<Permit>,
+    permit: Arc<Permit>,
     last_protocol_warning: Arc<Mutex<Option<Instant>>>,
 }
 
 impl<I> Accepted<I> {
     fn may_stay(&self) -> bool {
-        !self.place.is_over_limit() && self.has_preface()
+        !self.permit.is_over_limit() && self.has_preface()
     }
 
     fn has_preface(&self) -> bool {
@@ -242,7 +242,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
 impl<I> Drop for Accepted<I> {
     fn drop(&mut self) {
         // Running requests may still reference the permit, but it is released with the connection.
-        self.place.give_back();
+        self.permit.give_back();
     }
 }
 
@@ -250,7 +250,7 @@ impl<I> Connected for Accepted<I> {
     type ConnectInfo = Arc<Permit>;
 
     fn connect_info(&self) -> Arc<Permit> {
-        Arc::clone(&self.place)
+        Arc::clone(&self.permit)
     }
 }
 
@@ -266,7 +266,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Accepted<I> {
         while let Some(handshake_timer) = &mut self.handshake_timer
             && handshake_timer.as_mut().poll(context).is_ready()
         {
-            if self.place.renew() {
+            if self.permit.renew() {
                 self.handshake_timer = Some(Box::pin(sleep(HANDSHAKE_TIMEOUT)));
                 continue;
             }

@@ -74,7 +74,7 @@ impl Link {
     ) -> Result<Streaming<PeerResponse>, NoStream> {
         let limit = self.options.connect_timeout + HANDSHAKE_TIMEOUT;
         let address = self.handshake.address_of(self.to);
-        let opened = match timeout(limit, self.shake_hands(requests)).await {
+        let opened = match timeout(limit, self.handshake(requests)).await {
             Ok(opened) => opened,
             Err(_elapsed) => {
                 Err(NoStream::Broken(format!("no handshake within {} ms", limit.as_millis())))
@@ -87,7 +87,7 @@ impl Link {
         opened
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         requests: impl Stream<Item = PeerRequest> + Send + 'static,
     ) -> Result<Streaming<PeerResponse>, NoStream> {

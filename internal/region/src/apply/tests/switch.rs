@@ -62,14 +62,14 @@ impl Replica {
     }
 
     /// Seals exactly this replica's writes.
-    fn seal(&mut self, cut_ms: u64) {
+    fn seal(&mut self, cutoff_ms: u64) {
         let own = self.own();
         self.step(Step::Seal(Seal {
             reopen: false,
             fence: convert::vector_to_wire(&own.vector),
             digest: own.digest.to_bytes().to_vec().into(),
-            expiry_cut_ms: cut_ms,
-            last_stamp: own.last_stamp.0,
+            expiry_cutoff_ms: cutoff_ms,
+            last_timestamp: own.last_timestamp.0,
             participants: (1..=3).filter(|id| !self.missing.contains(id)).collect(),
         }));
     }
@@ -77,35 +77,35 @@ impl Replica {
     /// Whether restoring the quarantined write `left_out` would undo a later write or deletion.
     fn is_touched_since(&self, left_out: (Epoch, Timestamp), key: &[u8]) -> bool {
         let (state, own) = (self.namespace(), self.own());
-        let standing = self.region.get(key);
-        let standing =
-            standing.filter(|record| state.mode == Mode::Eventual || state.counts(record));
-        let removed = standing.is_none().then(|| {
+        let existing = self.region.get(key);
+        let existing =
+            existing.filter(|record| state.mode == Mode::Eventual || state.counts(record));
+        let removed = existing.is_none().then(|| {
             let (view, region) = (&self.region.engine, rdb_types::RegionId(2));
             removals::removed_in(view, region, state, &GlobalKey::new(ONE, key)).unwrap()
         });
-        state.is_touched_since(left_out, standing.as_ref(), removed.flatten(), &own.floor)
+        state.is_touched_since(left_out, existing.as_ref(), removed.flatten(), &own.gc_watermark)
     }
 
     /// Runs `work` as one batch of the eventual applier.
-    fn fold(&mut self, work: impl FnOnce(&mut EventualApplier<'_>)) {
+    fn with_applier(&mut self, work: impl FnOnce(&mut EventualApplier<'_>)) {
         let region = rdb_types::RegionId(2);
         let ids = load_ids(region, &self.region.engine).unwrap();
-        let mut fold =
+        let mut applier =
             EventualApplier::new(StoreId::new(1).unwrap(), region, &self.region.engine, ids);
-        fold.knowing(self.region.state.ids);
+        applier.knowing(self.region.state.ids);
         let own = self.own();
-        fold.with(ONE, || own);
-        work(&mut fold);
-        let folded = fold.finish();
-        self.region.engine.write(&folded.batch).unwrap();
+        applier.with(ONE, || own);
+        work(&mut applier);
+        let applied = applier.finish();
+        self.region.engine.write(&applied.batch).unwrap();
     }
 
     fn write_here(&mut self, at_ms: u64, op: WriteOp) -> Applied {
         let epoch = self.namespace().epoch;
         let mut applied = None;
-        self.fold(|fold| {
-            let accepted = fold.accept(&op, epoch, (stamp(at_ms), 0), RETENTION_MS);
+        self.with_applier(|applier| {
+            let accepted = applier.accept(&op, epoch, (timestamp(at_ms), 0), RETENTION_MS);
             applied = Some(accepted.unwrap().unwrap());
         });
         applied.unwrap()
@@ -156,7 +156,7 @@ fn data_survives_a_switch_in_both_directions() {
     assert_eq!(replica.namespace().mode, Mode::Eventual);
     let own = replica.own();
     assert_eq!((own.keys, own.digest), (2, replica.namespace().digest));
-    assert!(own.last_stamp.0 >= strong.version, "a write that comes is beyond all that was");
+    assert!(own.last_timestamp.0 >= strong.version, "a write that comes is beyond all that was");
     replica.write_here(10, put(b"b", b"2"));
     replica.write_here(11, put(b"c", b"2"));
     replica.write_here(12, op(Kind::Delete, b"a", b""));
@@ -174,7 +174,7 @@ fn data_survives_a_switch_in_both_directions() {
     assert!(created.swapped && !created.existed);
     let state = replica.namespace();
     assert_eq!((state.keys, state.digest), replica.recount());
-    assert!(replica.region.state.last_stamp > stamp(12));
+    assert!(replica.region.state.last_timestamp > timestamp(12));
     // The second eventual period continues the sequence numbers of the first.
     replica.open();
     replica.write_here(20, put(b"d", b"4"));
@@ -216,8 +216,8 @@ fn expiry_times_survive_a_switch() {
     replica.open();
     replica.write_here(1, ttl(b"eventual", 2000));
     // The strong record, which has no sequence number, expires in the eventual period.
-    replica.fold(|fold| {
-        assert!(fold.expire(ONE, T0 + 1500).unwrap());
+    replica.with_applier(|applier| {
+        assert!(applier.expire(ONE, T0 + 1500).unwrap());
     });
     assert_eq!(replica.own().keys, 1);
     replica.begin();
@@ -227,7 +227,7 @@ fn expiry_times_survive_a_switch() {
     assert_eq!(replica.value(b"strong"), None);
     assert!(replica.value(b"eventual").is_some());
     // The eventual record expires through the log like any strong one.
-    let tick = raft::Tick { stamp: stamp(2500).0 };
+    let tick = raft::Tick { timestamp: timestamp(2500).0 };
     replica.region.run(command::Kind::Tick(tick));
     assert_eq!(replica.namespace().keys, 0);
     assert_eq!(replica.rows(Family::Expiry), 0);
@@ -244,24 +244,24 @@ fn a_retry_is_deduplicated_across_a_switch() {
     assert!(again.replayed && again.version == first.version);
 }
 
-fn lost(key: &'static [u8], stamp: u64) -> raft::ConflictRow {
+fn lost(key: &'static [u8], timestamp: u64) -> raft::ConflictRow {
     raft::ConflictRow {
         key: Bytes::from_static(key),
-        stamp,
+        timestamp,
         value: Bytes::from_static(b"lost"),
         ..Default::default()
     }
 }
 
 /// The stored rows of the quarantine list, by timestamp.
-fn set_aside(replica: &Replica) -> BTreeMap<u64, Bytes> {
+fn quarantined(replica: &Replica) -> BTreeMap<u64, Bytes> {
     let list = own::all_quarantined(rdb_types::RegionId(2), ONE);
     let rows = replica.region.engine.scan(Family::Conflicts, &list, false);
     rows.map(|row| {
         let stored = row.unwrap().1;
         let row = conflicts::decode(rdb_types::RegionId(2), stored.clone()).unwrap();
-        assert!(row.set_aside);
-        (row.stamp, stored)
+        assert!(row.quarantined);
+        (row.timestamp, stored)
     })
     .collect()
 }
@@ -270,48 +270,49 @@ fn set_aside(replica: &Replica) -> BTreeMap<u64, Bytes> {
 #[test]
 fn the_quarantine_list_is_identical_on_all_replicas_in_any_mode() {
     let mut replicas = [Replica::strong(), Replica::strong()];
-    let tell = |replicas: &mut [Replica; 2], rows: Vec<raft::ConflictRow>| {
-        let told = raft::SetAside { namespace_id: 1, rows, bound_bytes: 0 };
+    let quarantine = |replicas: &mut [Replica; 2], rows: Vec<raft::ConflictRow>| {
+        let report = raft::QuarantineWrites { namespace_id: 1, rows, bound_bytes: 0 };
         for replica in replicas.iter_mut() {
-            let answer = replica.region.run(command::Kind::SetAside(told.clone()));
+            let answer = replica.region.run(command::Kind::QuarantineWrites(report.clone()));
             assert_eq!(answer, done());
         }
         let [one, other] = replicas;
-        assert_eq!(set_aside(one), set_aside(other));
+        assert_eq!(quarantined(one), quarantined(other));
         assert_eq!(one.namespace(), other.namespace());
-        let list = one.namespace().set_aside;
-        let bytes: usize = set_aside(one).values().map(Bytes::len).sum();
+        let list = one.namespace().quarantined;
+        let bytes: usize = quarantined(one).values().map(Bytes::len).sum();
         assert_eq!((list.bytes, list.dropped), (bytes as u64, 0));
         let loaded = RegionState::load(one.region.state.descriptor.clone(), &one.region.engine);
         assert_eq!(loaded.unwrap().namespaces, one.region.state.namespaces);
-        assert_eq!(list.rows, set_aside(one).len() as u64);
+        assert_eq!(list.rows, quarantined(one).len() as u64);
         list.rows
     };
     replicas.iter_mut().for_each(Replica::open);
     replicas[0].write_here(5, put(b"k", b"here alone"));
     let before = replicas.each_ref().map(Replica::own);
-    assert_eq!(tell(&mut replicas, vec![lost(b"k", 77), lost(b"k", 77)]), 1);
-    assert_eq!(tell(&mut replicas, vec![lost(b"k", 77), lost(b"l", 78)]), 2);
+    assert_eq!(quarantine(&mut replicas, vec![lost(b"k", 77), lost(b"k", 77)]), 1);
+    assert_eq!(quarantine(&mut replicas, vec![lost(b"k", 77), lost(b"l", 78)]), 2);
     assert_eq!(replicas.each_ref().map(Replica::own), before);
 
     replicas[1].write_here(5, put(b"k", b"here alone"));
     for replica in &mut replicas {
         replica.begin();
     }
-    assert_eq!(tell(&mut replicas, vec![lost(b"m", 79)]), 3);
+    assert_eq!(quarantine(&mut replicas, vec![lost(b"m", 79)]), 3);
     for replica in &mut replicas {
         replica.seal(0);
     }
-    assert_eq!(tell(&mut replicas, vec![lost(b"n", 80)]), 4);
+    assert_eq!(quarantine(&mut replicas, vec![lost(b"n", 80)]), 4);
 
     replicas.iter_mut().for_each(Replica::open);
-    let place = raft::ConflictPlace { stamp: 77, key: Bytes::from_static(b"k") };
-    let remove = raft::RemoveSetAside { namespace_id: 1, rows: vec![place.clone(), place] };
+    let position = raft::ConflictPosition { timestamp: 77, key: Bytes::from_static(b"k") };
+    let remove =
+        raft::RemoveQuarantined { namespace_id: 1, rows: vec![position.clone(), position] };
     for replica in &mut replicas {
-        let answer = replica.region.run(command::Kind::RemoveSetAside(remove.clone()));
+        let answer = replica.region.run(command::Kind::RemoveQuarantined(remove.clone()));
         assert_eq!(answer, done());
     }
-    assert_eq!(tell(&mut replicas, Vec::new()), 3);
+    assert_eq!(quarantine(&mut replicas, Vec::new()), 3);
 }
 
 /// The log may remove a replica's conflicts only while the namespace is strong.
@@ -319,10 +320,10 @@ fn the_quarantine_list_is_identical_on_all_replicas_in_any_mode() {
 fn the_log_removes_conflicts_only_in_strong_mode() {
     let mut replica = Replica::strong();
     replica.open();
-    replica.fold(|fold| fold.add_conflict(ONE, lost(b"k", 77)).unwrap());
-    let remove = command::Kind::RemoveSetAside(raft::RemoveSetAside {
+    replica.with_applier(|applier| applier.add_conflict(ONE, lost(b"k", 77)).unwrap());
+    let remove = command::Kind::RemoveQuarantined(raft::RemoveQuarantined {
         namespace_id: 1,
-        rows: vec![raft::ConflictPlace { stamp: 77, key: Bytes::from_static(b"k") }],
+        rows: vec![raft::ConflictPosition { timestamp: 77, key: Bytes::from_static(b"k") }],
     });
     assert_eq!(replica.region.run(remove.clone()), done());
     assert_eq!(replica.own().conflicts, 1);
@@ -336,28 +337,28 @@ fn the_log_removes_conflicts_only_in_strong_mode() {
 #[test]
 fn a_quarantine_report_evicts_the_oldest_rows_immediately() {
     let mut replica = Replica::strong();
-    let row = |stamp: u64| raft::ConflictRow {
-        key: Bytes::from(format!("key {stamp:03}")),
-        stamp,
+    let row = |timestamp: u64| raft::ConflictRow {
+        key: Bytes::from(format!("key {timestamp:03}")),
+        timestamp,
         origin: 3,
-        sequence: stamp,
+        sequence: timestamp,
         value: Bytes::from(vec![b'v'; 100]),
         ..Default::default()
     };
-    let told = |stamps: std::ops::Range<u64>| {
-        command::Kind::SetAside(raft::SetAside {
+    let report = |timestamps: std::ops::Range<u64>| {
+        command::Kind::QuarantineWrites(raft::QuarantineWrites {
             namespace_id: 1,
-            rows: stamps.map(row).collect(),
+            rows: timestamps.map(row).collect(),
             bound_bytes: 10_000,
         })
     };
-    for (stamps, reported_so_far) in [(200..250, 50), (100..200, 150), (250..260, 160)] {
-        let last = stamps.end.max(250);
-        assert_eq!(replica.region.run(told(stamps)), done());
-        let list = replica.namespace().set_aside;
+    for (timestamps, reported_so_far) in [(200..250, 50), (100..200, 150), (250..260, 160)] {
+        let last = timestamps.end.max(250);
+        assert_eq!(replica.region.run(report(timestamps)), done());
+        let list = replica.namespace().quarantined;
         assert!(list.bytes <= 10_000, "{list:?}");
         assert_eq!(list.rows + list.dropped, reported_so_far);
-        let listed: Vec<u64> = set_aside(&replica).into_keys().collect();
+        let listed: Vec<u64> = quarantined(&replica).into_keys().collect();
         let newest: Vec<u64> = (last - list.rows..last).collect();
         assert_eq!(listed, newest, "the newest are left, whoever came first");
     }
@@ -385,7 +386,7 @@ fn writes_and_removals_since_a_seal_are_detected() {
     for (at_ms, key) in [(1, b"kept"), (2, b"over"), (3, b"gone")] {
         replica.write_here(at_ms, put(key, b"in the eventual time"));
     }
-    let left_out = (eventual, stamp(500));
+    let left_out = (eventual, timestamp(500));
     let touched = |replica: &Replica, key: &[u8]| replica.is_touched_since(left_out, key);
     replica.begin();
     replica.seal(0);
@@ -393,7 +394,7 @@ fn writes_and_removals_since_a_seal_are_detected() {
         assert!(!touched(&replica, key), "{key:?}: nothing happened since");
     }
     assert!(
-        replica.is_touched_since((eventual, stamp(0)), b"kept"),
+        replica.is_touched_since((eventual, timestamp(0)), b"kept"),
         "one that is older has lost to it already"
     );
     // In the next eventual period, a garbage-collected tombstone leaves only a raised GC watermark.
@@ -402,10 +403,10 @@ fn writes_and_removals_since_a_seal_are_detected() {
     let state = replica.namespace();
     let mut dropped = replica.own();
     dropped.vector.raise(StoreId::new(1).unwrap(), 4);
-    dropped.raise_floor(&dropped.vector.clone());
-    assert!(state.is_touched_since(left_out, None, None, &dropped.floor));
-    let standing = replica.region.get(b"kept");
-    assert!(!state.is_touched_since(left_out, standing.as_ref(), None, &dropped.floor));
+    dropped.raise_gc_watermark(&dropped.vector.clone());
+    assert!(state.is_touched_since(left_out, None, None, &dropped.gc_watermark));
+    let existing = replica.region.get(b"kept");
+    assert!(!state.is_touched_since(left_out, existing.as_ref(), None, &dropped.gc_watermark));
 
     let mut replica = Replica::strong();
     replica.open();
@@ -437,7 +438,7 @@ fn removals_are_tracked_per_key_while_a_store_is_missing() {
     }
     replica.begin();
     replica.seal(0);
-    let left_out = (eventual, stamp(500));
+    let left_out = (eventual, timestamp(500));
     let touched = |replica: &Replica, key: &[u8]| replica.is_touched_since(left_out, key);
     replica.write(1000, op(Kind::Delete, b"gone", b""));
     assert!(touched(&replica, b"gone") && !touched(&replica, b"never there"));
@@ -457,16 +458,16 @@ fn removals_are_tracked_per_key_while_a_store_is_missing() {
     assert!(replica.region.get(b"buried").is_none(), "it is swept");
     // Writes quarantined by the last seal are concurrent with that period.
     let last = replica.namespace().before_last_seal();
-    assert!(!replica.is_touched_since((last, stamp(2500)), b"gone"));
+    assert!(!replica.is_touched_since((last, timestamp(2500)), b"gone"));
     // They count as touched only if the deletion is newer.
-    assert!(!replica.is_touched_since((last, stamp(2500)), b"buried"));
-    assert!(replica.is_touched_since((last, stamp(1500)), b"buried"));
+    assert!(!replica.is_touched_since((last, timestamp(2500)), b"buried"));
+    assert!(replica.is_touched_since((last, timestamp(1500)), b"buried"));
     // Deleting an absent key is recorded too, as is a strong record's expiry in an eventual period.
     replica.write(3100, op(Kind::Delete, b"absent", b""));
     let short = WriteOp { ttl_ms: 100, ..put(b"short", b"v") };
     replica.write(3200, short);
     replica.open();
-    replica.fold(|fold| assert!(fold.expire(ONE, T0 + 3500).unwrap()));
+    replica.with_applier(|applier| assert!(applier.expire(ONE, T0 + 3500).unwrap()));
     assert!(touched(&replica, b"absent") && touched(&replica, b"short"));
     assert!(!touched(&replica, b"never there"));
     replica.begin();
@@ -475,9 +476,9 @@ fn removals_are_tracked_per_key_while_a_store_is_missing() {
     // A tombstone garbage-collected in an eventual period leaves no trace, so any key may be affected.
     replica.open();
     replica.write_here(4000, op(Kind::Delete, b"dropped", b""));
-    replica.fold(|fold| {
-        let settled = fold.state(ONE).unwrap().vector.clone();
-        while !fold.forget(ONE, &settled).unwrap() {}
+    replica.with_applier(|applier| {
+        let causally_stable = applier.state(ONE).unwrap().vector.clone();
+        while !applier.collect_garbage(ONE, &causally_stable).unwrap() {}
     });
     replica.begin();
     replica.seal(0);
@@ -499,7 +500,7 @@ fn a_removal_before_the_sweep_stays_recorded() {
     replica.begin();
     replica.seal(0);
     // Pick a key that is swept last.
-    let (left_out, key) = ((eventual, stamp(5_000)), 599u32.to_be_bytes());
+    let (left_out, key) = ((eventual, timestamp(5_000)), 599u32.to_be_bytes());
     assert!(!replica.is_touched_since(left_out, &key));
     replica.write(6_000, op(Kind::Delete, &key, b""));
     for batch in 0..4u64 {
@@ -570,15 +571,17 @@ fn dropping_a_namespace_removes_exactly_its_rows() {
     replica.write_here(4, op(Kind::Delete, b"l", b""));
     let mut own = replica.own();
     let mut batch = rdb_storage::WriteBatch::new();
-    let row = raft::ConflictRow { key: Bytes::from_static(b"k"), stamp: 7, ..Default::default() };
+    let row =
+        raft::ConflictRow { key: Bytes::from_static(b"k"), timestamp: 7, ..Default::default() };
     let region = rdb_types::RegionId(2);
     conflicts::ConflictChanges::default()
         .add(&replica.region.engine, region, ONE, row, &mut own, &mut batch)
         .unwrap();
     own.write_row(region, ONE, &mut batch);
     replica.region.engine.write(&batch).unwrap();
-    let told = raft::SetAside { namespace_id: 1, rows: vec![lost(b"k", 8)], bound_bytes: 0 };
-    assert_eq!(replica.region.run(command::Kind::SetAside(told)), done());
+    let report =
+        raft::QuarantineWrites { namespace_id: 1, rows: vec![lost(b"k", 8)], bound_bytes: 0 };
+    assert_eq!(replica.region.run(command::Kind::QuarantineWrites(report)), done());
     let families: BTreeSet<_> = rows(&replica).into_iter().map(|row| row.0.name()).collect();
     for family in
         [Family::Data, Family::Expiry, Family::RequestIds, Family::OriginLog, Family::Conflicts]

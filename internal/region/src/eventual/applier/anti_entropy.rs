@@ -18,7 +18,7 @@ impl EventualApplier<'_> {
     ///
     /// # Errors
     /// A read failed or returned corrupt data.
-    pub fn merge_copied(
+    pub fn merge_synced(
         &mut self,
         namespace: NamespaceId,
         records: impl IntoIterator<Item = (Bytes, Record)>,
@@ -31,16 +31,16 @@ impl EventualApplier<'_> {
         }
         self.checkpoints.close();
         for (key, record) in records {
-            self.largest = self.largest.max(record.stamp);
+            self.largest = self.largest.max(record.timestamp);
             if let Some(state) = self.change(namespace) {
-                state.last_stamp = state.last_stamp.max(record.stamp);
+                state.last_timestamp = state.last_timestamp.max(record.timestamp);
                 state.partial.join(of);
                 state.partial.join(beyond);
                 state.clear_partial_if_covered();
             }
             let global = GlobalKey::new(namespace, &key);
             let current = self.record(&global)?;
-            self.merge_record((global, current), &key, record, Source::Copy { of })?;
+            self.merge_record((global, current), &key, record, Source::Sync { of })?;
         }
         Ok(true)
     }
@@ -57,7 +57,7 @@ impl EventualApplier<'_> {
         unknown_through_ms: Option<u64>,
         retention_ms: u64,
     ) -> Result<(), StorageError> {
-        let Some(now) = self.states.get(&namespace).map(|state| state.last_stamp) else {
+        let Some(now) = self.states.get(&namespace).map(|state| state.last_timestamp) else {
             return Ok(());
         };
         let region = layout::beside(self.region);
@@ -75,7 +75,7 @@ impl EventualApplier<'_> {
                 namespace,
                 fingerprint: response.fingerprint,
                 id: &id,
-                now: Timestamp(response.stamp),
+                now: Timestamp(response.timestamp),
             };
             let applied = response.applied.unwrap_or_default();
             self.ids.remember(&mut self.batch, &mut self.fresh_ids, write, applied);
@@ -89,7 +89,7 @@ impl EventualApplier<'_> {
     }
 
     /// Completes a sync that has merged everything up to `of`.
-    pub fn copied(&mut self, namespace: NamespaceId, of: &VersionVector) {
+    pub fn finish_sync(&mut self, namespace: NamespaceId, of: &VersionVector) {
         let region = self.region;
         let Some(state) = self.states.get(&namespace) else {
             return;
@@ -100,7 +100,7 @@ impl EventualApplier<'_> {
             of.iter().filter(|(origin, sequence)| *sequence > state.vector.get(*origin)).collect();
         if let Some(state) = self.change(namespace).filter(|_| !ahead.is_empty()) {
             // The responses to these writes are unknown until they are synced too.
-            let last_ms = state.last_stamp.unix_ms();
+            let last_ms = state.last_timestamp.unix_ms();
             state.unanswered_through_ms = state.unanswered_through_ms.max(last_ms);
         }
         for (origin, sequence) in ahead {

@@ -26,13 +26,13 @@ impl EventualApplier<'_> {
             // The record predates the eventual period, so every eventual write has seen it.
             return true;
         };
-        if incoming.stamp.store() == Some(dot.origin) {
+        if incoming.timestamp.store() == Some(dot.origin) {
             return true;
         }
         match source {
             Source::Entry { seen } => seen.has(dot),
             // A source that had both writes has already compared them, and sends its conflicts too.
-            Source::Copy { of } => of.has(dot),
+            Source::Sync { of } => of.has(dot),
         }
     }
 
@@ -44,7 +44,7 @@ impl EventualApplier<'_> {
         source: &Source<'_>,
     ) -> bool {
         let here = self.states.get(&namespace).zip(conflicts::dot(incoming));
-        matches!(source, Source::Copy { .. })
+        matches!(source, Source::Sync { .. })
             && here.is_some_and(|(state, dot)| state.vector.has(dot))
     }
 
@@ -62,7 +62,7 @@ impl EventualApplier<'_> {
         brought: &VersionVector,
     ) -> Result<(), StorageError> {
         // Quarantined writes arrive through the Raft log.
-        for row in rows.iter().filter(|row| !row.set_aside) {
+        for row in rows.iter().filter(|row| !row.quarantined) {
             let Some((loser, victor)) = conflicts::loser(row).zip(conflicts::victor(row)) else {
                 continue;
             };
@@ -71,11 +71,11 @@ impl EventualApplier<'_> {
             }
             // The source removes this conflict when it receives the record stored here
             // ([`EventualApplier::supersede`]).
-            let standing = self.record(&GlobalKey::new(namespace, &row.key))?;
-            if let Some(standing) = standing.as_ref().and_then(conflicts::dot)
-                && !brought.has(standing)
-                && self.dot_saw(namespace, standing, loser)? == Some(true)
-                && self.dot_saw(namespace, standing, victor)? == Some(false)
+            let existing = self.record(&GlobalKey::new(namespace, &row.key))?;
+            if let Some(existing) = existing.as_ref().and_then(conflicts::dot)
+                && !brought.has(existing)
+                && self.dot_saw(namespace, existing, loser)? == Some(true)
+                && self.dot_saw(namespace, existing, victor)? == Some(false)
             {
                 continue;
             }
@@ -158,12 +158,12 @@ impl EventualApplier<'_> {
         };
         let saw = |dot: Dot| {
             seen.has(dot)
-                || (incoming.stamp.store() == Some(dot.origin)
+                || (incoming.timestamp.store() == Some(dot.origin)
                     && incoming.origin_sequence > dot.sequence)
         };
         let rows = self.conflicts.of_key(self.view, self.region, namespace, key)?;
         // Earlier builds also stored quarantined writes here.
-        for row in rows.into_iter().filter(|row| !row.set_aside) {
+        for row in rows.into_iter().filter(|row| !row.quarantined) {
             let (Some(loser), Some(victor)) = (conflicts::loser(&row), conflicts::victor(&row))
             else {
                 continue;
@@ -191,16 +191,18 @@ impl EventualApplier<'_> {
 
     /// Adds a losing write to the conflict log, unless it was restored or causally overwritten.
     fn list(&mut self, namespace: NamespaceId, row: ConflictRow) -> Result<(), StorageError> {
-        let (place, id) =
-            ((layout::beside(self.region), namespace), conflicts::restore_id(Timestamp(row.stamp)));
-        if self.ids.knows(self.view, &self.fresh_ids, place, id.as_bytes())? {
+        let (position, id) = (
+            (layout::beside(self.region), namespace),
+            conflicts::restore_id(Timestamp(row.timestamp)),
+        );
+        if self.ids.knows(self.view, &self.fresh_ids, position, id.as_bytes())? {
             // The write was already restored on the replica that found the conflict first.
             return Ok(());
         }
         let there = self.conflicts.of_key(self.view, self.region, namespace, &row.key)?;
         // A listed write may have causally overwritten this one.
         if let Some(dot) = conflicts::loser(&row) {
-            for later in there.iter().filter(|later| later.stamp > row.stamp) {
+            for later in there.iter().filter(|later| later.timestamp > row.timestamp) {
                 if let Some(later) = conflicts::loser(later)
                     && self.dot_saw(namespace, later, dot)? == Some(true)
                 {
@@ -210,10 +212,10 @@ impl EventualApplier<'_> {
         }
         self.add_conflict(namespace, row.clone())?;
         // Evict the oldest, even if that is the new row, so that all replicas keep the same ones.
-        let mut rows: Vec<ConflictRow> = there.into_iter().filter(|row| !row.set_aside).collect();
+        let mut rows: Vec<ConflictRow> = there.into_iter().filter(|row| !row.quarantined).collect();
         rows.push(row);
-        rows.sort_by_key(|row| row.stamp);
-        rows.dedup_by_key(|row| row.stamp);
+        rows.sort_by_key(|row| row.timestamp);
+        rows.dedup_by_key(|row| row.timestamp);
         let excess = rows.len().saturating_sub(conflicts::MAX_ROWS_PER_KEY);
         if let Some(state) = self.states.get_mut(&namespace) {
             for oldest in rows.iter().take(excess) {
@@ -249,10 +251,10 @@ impl EventualApplier<'_> {
         &mut self,
         namespace: NamespaceId,
         key: &Bytes,
-        stamp: Timestamp,
+        timestamp: Timestamp,
     ) -> Result<(), StorageError> {
         let rows = self.conflicts.of_key(self.view, self.region, namespace, key)?;
-        for row in rows.iter().filter(|row| row.stamp == stamp.0) {
+        for row in rows.iter().filter(|row| row.timestamp == timestamp.0) {
             self.touched.insert(namespace);
             if let Some(state) = self.states.get_mut(&namespace) {
                 self.conflicts.remove(self.region, namespace, row, state, &mut self.batch);

@@ -8,7 +8,7 @@
 //! - Collection raises the GC watermark, below which no anti-entropy sync is merged.
 
 use super::{EventualApplier, corrupt};
-use crate::change::{At, Change, Kind as Happened};
+use crate::change::{At, Change, Kind as ChangeKind};
 use crate::eventual::{EventualState, conflicts};
 use crate::layout::eventual as layout;
 use crate::{layout as rows, removals};
@@ -134,7 +134,7 @@ impl EventualApplier<'_> {
             // seal need the note, so skip it if there was no seal.
             let state = self.states.get(&namespace);
             if let Some(state) = state.filter(|state| state.last_seal > Epoch(0)) {
-                let note = removals::note((state.epoch, record.stamp));
+                let note = removals::note((state.epoch, record.timestamp));
                 self.batch.put(Family::Expiry, rows::removed(region, global), note);
             }
         }
@@ -148,7 +148,7 @@ impl EventualApplier<'_> {
         let change = Change {
             epoch: state.epoch.max(record.epoch),
             revision: 0,
-            ..Change::new(Happened::Expire, &key, record, state.last_seal, at)
+            ..Change::new(ChangeKind::Expire, &key, record, state.last_seal, at)
         };
         self.changes.push((namespace, change));
     }
@@ -158,14 +158,14 @@ impl EventualApplier<'_> {
     ///
     /// # Errors
     /// A read failed or returned corrupt data.
-    pub fn forget(
+    pub fn collect_garbage(
         &mut self,
         namespace: NamespaceId,
-        settled: &VersionVector,
+        causally_stable: &VersionVector,
     ) -> Result<bool, StorageError> {
         let mut expired_records = Vec::new();
         let mut all = true;
-        for (origin, last) in settled.iter() {
+        for (origin, last) in causally_stable.iter() {
             let range = rows::dead_through(self.region, namespace, origin, last);
             for item in self.view.scan(Family::Expiry, &range, false) {
                 if expired_records.len() >= COLLECTED_PER_BATCH {
@@ -198,27 +198,27 @@ impl EventualApplier<'_> {
                         true => Epoch(state.last_seal.0 - 1),
                         false => state.epoch,
                     };
-                    let note = removals::note((removed_in, record.stamp));
+                    let note = removals::note((removed_in, record.timestamp));
                     self.batch.put(Family::Expiry, rows::removed(self.region, &global), note);
                 }
                 self.replace(global, Some(record), None);
                 if let Some(state) = self.change(namespace) {
-                    state.raise_floor(settled);
+                    state.raise_gc_watermark(causally_stable);
                 }
             } else {
                 self.batch.delete(Family::Expiry, row);
             }
         }
         if all {
-            self.truncate(namespace, settled);
+            self.truncate(namespace, causally_stable);
             let state = self.states.get(&namespace);
-            if state.is_some_and(|state| !state.settled.covers(settled))
+            if state.is_some_and(|state| !state.causally_stable.covers(causally_stable))
                 && let Some(state) = self.change(namespace)
             {
-                state.settled.join(settled);
+                state.causally_stable.join(causally_stable);
                 // Not done with the logs, which may be truncated sooner. An absent replica would then appear to lack
                 // these numbers.
-                state.skipped.forget(settled);
+                state.skipped.prune(causally_stable);
             }
         }
         Ok(all)
@@ -229,7 +229,7 @@ impl EventualApplier<'_> {
         let Some(before) = self.states.get(&namespace).map(EventualState::log_entries) else {
             return;
         };
-        if !self.cut(namespace, through) {
+        if !self.truncate_log(namespace, through) {
             return;
         }
         if let Some(state) = self.change(namespace) {
@@ -238,7 +238,7 @@ impl EventualApplier<'_> {
     }
 
     /// Deletes log entries up to `through`, and returns whether there were any.
-    fn cut(&mut self, namespace: NamespaceId, through: &VersionVector) -> bool {
+    fn truncate_log(&mut self, namespace: NamespaceId, through: &VersionVector) -> bool {
         let Some(state) = self.states.get(&namespace) else {
             return false;
         };
@@ -317,7 +317,7 @@ impl EventualApplier<'_> {
         let Some(through) = through else {
             return Ok(true);
         };
-        if self.cut(namespace, &[(origin, through)].into_iter().collect())
+        if self.truncate_log(namespace, &[(origin, through)].into_iter().collect())
             && let Some(state) = self.change(namespace)
         {
             state.log_bytes = state.log_bytes.saturating_sub(freed);

@@ -2,7 +2,7 @@
 
 use super::*;
 use rdb_proto::raft::{
-    ClusterPlan, DeclaredNamespace, Member, ModeVote, RegisterStore, SetTarget, SettleTarget,
+    BootstrapConfig, DeclaredNamespace, Member, ModeVote, RegisterStore, SetTarget, SettleTarget,
 };
 
 const STRONG: i32 = 1;
@@ -11,7 +11,7 @@ const EVENTUAL: i32 = 2;
 /// Three registered stores and the strong namespace `logs`.
 fn three() -> MetaState {
     let mut state = MetaState::default();
-    state.init_cluster(&ClusterPlan {
+    state.init_cluster(&BootstrapConfig {
         cluster_id: "c".into(),
         members: (1..=3).map(member).collect(),
         namespaces: vec![declares(STRONG)],
@@ -207,9 +207,9 @@ fn a_cancelled_switch_is_undone_by_an_attempt_of_its_own() {
     assert!(error.message.contains("being undone"), "{error}");
     assert_eq!(error.metadata["to"], "strong");
     let command = settle(&state, 3, "");
-    let (settled, _) = state.settle_target(&command).unwrap();
-    assert_eq!(switch_state(&settled), (EVENTUAL, EVENTUAL, 3, 3));
-    assert_eq!(settled.last_switch, back.last_switch);
+    let (completed, _) = state.settle_target(&command).unwrap();
+    assert_eq!(switch_state(&completed), (EVENTUAL, EVENTUAL, 3, 3));
+    assert_eq!(completed.last_switch, back.last_switch);
     // The switch can now be requested again, as a new attempt.
     let (asked, _) = state.set_target(&ask(STRONG, &[])).unwrap();
     assert_eq!(switch_state(&asked), (EVENTUAL, STRONG, 4, 3));
@@ -249,7 +249,7 @@ fn vote(store_id: u32) -> ModeVote {
 #[test]
 fn a_first_declaration_is_not_a_vote() {
     let mut state = MetaState::default();
-    state.init_cluster(&ClusterPlan {
+    state.init_cluster(&BootstrapConfig {
         members: (1..=3).map(member).collect(),
         namespaces: vec![declares(STRONG)],
         default_mode: STRONG,
@@ -313,7 +313,7 @@ fn a_switch_clears_the_votes_and_accepts_none_while_it_runs() {
 #[test]
 fn a_store_alone_switches_with_its_own_vote() {
     let mut state = MetaState::default();
-    state.init_cluster(&ClusterPlan {
+    state.init_cluster(&BootstrapConfig {
         members: vec![member(1)],
         namespaces: vec![declares(STRONG)],
         default_mode: STRONG,

@@ -48,12 +48,12 @@ fn page(
     let (ids, state) = (load_ids(shared.region, view.as_ref())?, shared.state(namespace));
     // Later writes reach the caller through the logs. It must not acknowledge their retries before that.
     let later = state.vector.iter().filter_map(|(origin, _)| {
-        let first = shared.first_stamp(namespace, origin, through.get(origin) + 1, &state)?;
+        let first = shared.first_timestamp(namespace, origin, through.get(origin) + 1, &state)?;
         Some((origin, first))
     });
     let later: BTreeMap<StoreId, Timestamp> = later.collect();
     let mut reply = ReadRequestIdsReply {
-        unknown_through_ms: state.unanswered_through_ms.max(ids.forgotten_through_ms),
+        unknown_through_ms: state.unanswered_through_ms.max(ids.evicted_through_ms),
         ..ReadRequestIdsReply::default()
     };
     let mut bytes = 0;
@@ -70,11 +70,11 @@ fn page(
             bytes += key.len() + value.len();
             let response = RequestIdRow::decode(value)
                 .map_err(|error| StorageError::corruption("a request id", error.to_string()))?;
-            let stamp = Timestamp(response.stamp);
-            if stamp
+            let timestamp = Timestamp(response.timestamp);
+            if timestamp
                 .store()
                 .and_then(|origin| later.get(&origin))
-                .is_none_or(|later| stamp < *later)
+                .is_none_or(|later| timestamp < *later)
             {
                 reply.rows.push(Row { id: key.slice(prefix.len()..), response: Some(response) });
             }

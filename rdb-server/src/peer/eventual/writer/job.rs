@@ -44,7 +44,7 @@ pub(in crate::peer::eventual) enum Job {
         expired_through_ms: u64,
         /// The time up to which other replicas have expired records. At most `expired_through_ms`.
         expired_elsewhere_ms: u64,
-        settled: Option<VersionVector>,
+        causally_stable: Option<VersionVector>,
         log_bytes: u64,
         /// Whether the work is complete.
         reply: Reply<bool>,
@@ -88,7 +88,7 @@ pub(in crate::peer::eventual) enum SealWork {
     /// Merges an origin's entries up to the fence.
     Gather { origin: StoreId, entries: Vec<Bytes>, fence: VersionVector },
     /// Expires records up to this time.
-    Expire { cut_ms: u64 },
+    Expire { cutoff_ms: u64 },
 }
 
 impl Job {
@@ -217,11 +217,11 @@ impl Answer {
                     .into_iter()
                     .map(|namespace| {
                         // The rows of a namespace that is not served may come from a snapshot and be unsynced.
-                        let told = shared.serves(namespace).map(|served| {
+                        let known = shared.serves(namespace).map(|served| {
                             let vector = vector_to_wire(&shared.durable_state(namespace).vector);
                             (served.epoch.0, vector)
                         });
-                        let (epoch, vector) = told.unwrap_or_default();
+                        let (epoch, vector) = known.unwrap_or_default();
                         NamespaceVector { namespace_id: namespace.0, epoch, vector }
                     })
                     .collect();

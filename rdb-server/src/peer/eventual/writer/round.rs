@@ -27,9 +27,9 @@ use tokio::time::Instant;
 /// A batch being built.
 pub(super) struct Round<'r, 'v> {
     pub(super) shared: &'r Shared,
-    pub(super) fold: &'r mut EventualApplier<'v>,
+    pub(super) applier: &'r mut EventualApplier<'v>,
     /// The timestamp for the next client write, or the error that prevents one.
-    pub(super) stamps: Result<Timestamp, Error>,
+    pub(super) timestamps: Result<Timestamp, Error>,
     /// The timestamps of the applied entries from other origins.
     pub(super) converged: BTreeMap<NamespaceId, Vec<Timestamp>>,
 }
@@ -38,18 +38,18 @@ impl Round<'_, '_> {
     /// Loads a namespace into the batch. Returns `None` if it is not served here.
     pub(super) fn enter(&mut self, namespace: NamespaceId) -> Option<Served> {
         let served = self.shared.serves(namespace)?;
-        if self.fold.state(namespace).is_none() {
+        if self.applier.state(namespace).is_none() {
             let state = self.shared.state(namespace);
             // Caches the durable state before this batch is written, so that it is never loaded from an unsynced one.
             self.shared.durable_state(namespace);
             let (accounted_for, last_number) = (state.accounted_for, state.sequence_bound);
-            self.shared.core.clock.observe(state.last_stamp);
-            self.fold.with(namespace, || Arc::unwrap_or_clone(state));
+            self.shared.core.clock.observe(state.last_timestamp);
+            self.applier.with(namespace, || Arc::unwrap_or_clone(state));
             // Sequence numbers that were readable before their sync may be lost in a crash, and quarantined ones are
             // gone too, but someone may have seen them. They are never reused: the missing range becomes an empty
             // entry.
             if served.open && !accounted_for {
-                self.fold.fill(namespace, last_number);
+                self.applier.fill(namespace, last_number);
             }
         }
         Some(served)
@@ -61,7 +61,7 @@ impl Round<'_, '_> {
     }
 
     /// Applies as much of a job as is allowed. The inner `Err` goes to the requester.
-    pub(super) fn fold(&mut self, job: &Job) -> Result<Result<JobOutcome, Error>, StorageError> {
+    pub(super) fn apply(&mut self, job: &Job) -> Result<Result<JobOutcome, Error>, StorageError> {
         match job {
             Job::Writes { ops, .. } => self.writes(ops),
             Job::Push { from, runs, .. } => self.push(*from, runs),
@@ -72,15 +72,15 @@ impl Round<'_, '_> {
                 }
                 let merged = match piece {
                     Piece::Records { records, of, beyond } => {
-                        self.copied(*namespace, records, (of, beyond))?
+                        self.merge_synced_page(*namespace, records, (of, beyond))?
                     }
                     Piece::Conflicts { rows, had, brought } => {
-                        Ok(self.fold.adopt_conflicts(*namespace, rows, had, brought)?)
+                        Ok(self.applier.adopt_conflicts(*namespace, rows, had, brought)?)
                     }
                     Piece::Whole(whole) => self.finish_sync(*namespace, whole),
                     Piece::RequestIds { rows, unknown_through_ms } => {
                         let retention_ms = self.retention_ms();
-                        Ok(self.fold.adopt_request_ids(
+                        Ok(self.applier.adopt_request_ids(
                             *namespace,
                             rows,
                             *unknown_through_ms,
@@ -95,27 +95,27 @@ impl Round<'_, '_> {
                 namespace,
                 expired_through_ms,
                 expired_elsewhere_ms,
-                settled,
+                causally_stable,
                 log_bytes,
                 ..
             } => {
                 if self.enter_open(*namespace).is_none() {
                     return Ok(Ok(JobOutcome::Kept(true)));
                 }
-                let mut all = self.fold.expire(*namespace, *expired_through_ms)?;
+                let mut all = self.applier.expire(*namespace, *expired_through_ms)?;
                 if all {
-                    self.fold.expired_elsewhere(*namespace, *expired_elsewhere_ms);
+                    self.applier.expired_elsewhere(*namespace, *expired_elsewhere_ms);
                 }
-                if let Some(settled) = settled {
-                    all &= self.fold.forget(*namespace, settled)?;
+                if let Some(causally_stable) = causally_stable {
+                    all &= self.applier.collect_garbage(*namespace, causally_stable)?;
                 }
-                all &= self.fold.shorten(*namespace, *log_bytes)?;
+                all &= self.applier.shorten(*namespace, *log_bytes)?;
                 self.bound_conflicts(*namespace)?;
                 Ok(Ok(JobOutcome::Kept(all)))
             }
             Job::Reserve { namespace, count, .. } => {
                 if self.enter_open(*namespace).is_some() {
-                    self.fold.reserve(*namespace, *count);
+                    self.applier.reserve(*namespace, *count);
                 }
                 Ok(Ok(JobOutcome::Kept(true)))
             }
@@ -123,8 +123,8 @@ impl Round<'_, '_> {
                 if self.enter_open(*namespace).is_none() {
                     return Ok(Err(self.switching(*namespace)));
                 }
-                for (key, stamp) in rows {
-                    self.fold.remove_conflict(*namespace, key, *stamp)?;
+                for (key, timestamp) in rows {
+                    self.applier.remove_conflict(*namespace, key, *timestamp)?;
                 }
                 Ok(Ok(JobOutcome::Done))
             }
@@ -135,7 +135,7 @@ impl Round<'_, '_> {
     fn bound_conflicts(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
         let policies = self.shared.core.policies.of(namespace);
         let bound_bytes = conflicts::bound_bytes(policies.conflict_log_bytes);
-        self.fold.bound_conflicts(namespace, bound_bytes)
+        self.applier.bound_conflicts(namespace, bound_bytes)
     }
 
     fn retention_ms(&self) -> u64 {
@@ -143,8 +143,8 @@ impl Round<'_, '_> {
     }
 
     fn writes(&mut self, ops: &[WriteOp]) -> Result<Result<JobOutcome, Error>, StorageError> {
-        let mut stamp = match &self.stamps {
-            Ok(stamp) => *stamp,
+        let mut timestamp = match &self.timestamps {
+            Ok(timestamp) => *timestamp,
             Err(error) => return Ok(Err(error.clone().outcome(Outcome::NotApplied))),
         };
         let Some(first) = ops.first() else {
@@ -157,10 +157,10 @@ impl Round<'_, '_> {
         if self.shared.core.cell.with(|summary| summary.retired.contains(&me)) {
             return Ok(Err(Error::leaving(me)));
         }
-        let seen = self.fold.state(namespace).map(|state| state.last_stamp);
+        let seen = self.applier.state(namespace).map(|state| state.last_timestamp);
         debug_assert!(
-            seen.is_none_or(|seen| stamp > seen),
-            "{stamp:?} is not beyond {seen:?}, which was seen here"
+            seen.is_none_or(|seen| timestamp > seen),
+            "{timestamp:?} is not beyond {seen:?}, which was seen here"
         );
         let relaxed = self.shared.core.policies.of(namespace).durability == Durability::Relaxed;
         let retention_ms = self.retention_ms();
@@ -169,13 +169,13 @@ impl Round<'_, '_> {
         for op in ops {
             let outcome = match self.admit(op, namespace, served) {
                 Err(error) => Err(error),
-                Ok(_) if op.after_version >= stamp.0 => Err(self.session_ahead_error(op)),
+                Ok(_) if op.after_version >= timestamp.0 => Err(self.session_ahead_error(op)),
                 Ok(served) => {
-                    let now = (stamp, ttl_start_ms);
-                    self.fold.accept(op, served.epoch, now, retention_ms)?
+                    let now = (timestamp, ttl_start_ms);
+                    self.applier.accept(op, served.epoch, now, retention_ms)?
                 }
             };
-            stamp = stamp.next();
+            timestamp = timestamp.next();
             results.push(WriteResult {
                 outcome: Some(match outcome {
                     Ok(applied) => write_result::Outcome::Applied(applied),
@@ -183,9 +183,9 @@ impl Round<'_, '_> {
                 }),
             });
         }
-        self.stamps = Ok(stamp);
+        self.timestamps = Ok(timestamp);
         let last =
-            self.fold.state(namespace).map_or(0, |state| state.vector.get(self.shared.core.me));
+            self.applier.state(namespace).map_or(0, |state| state.vector.get(self.shared.core.me));
         Ok(Ok(JobOutcome::Writes { results, early: relaxed.then_some((namespace, last)) }))
     }
 
@@ -298,7 +298,7 @@ impl Round<'_, '_> {
         let Some(origin) = StoreId::new(u64::from(run.origin)) else {
             return Ok(Err(Error::invalid("origin", "invalid store id")));
         };
-        let state = self.fold.state(namespace);
+        let state = self.applier.state(namespace);
         let have = state.map_or(0, |state| state.vector.get(origin));
         let mut entries = Vec::with_capacity(run.entries.len());
         for encoded in &run.entries {
@@ -315,10 +315,10 @@ impl Round<'_, '_> {
                 self.fail_on_lost_writes(from, namespace, entry.sequence, have);
                 break;
             }
-            let stamp = Timestamp(entry.stamp);
+            let timestamp = Timestamp(entry.timestamp);
             if entry.filler_from == 0 {
                 let global = GlobalKey::new(namespace, &entry.key);
-                let sound = stamp.store() == Some(origin)
+                let sound = timestamp.store() == Some(origin)
                     && covers(self.shared.core.cell.descriptor(), global.as_bytes());
                 if !sound {
                     return Ok(Err(Error::invalid(
@@ -326,13 +326,19 @@ impl Round<'_, '_> {
                         "an entry has a timestamp from another origin, or is outside the region",
                     )));
                 }
-                if self.is_held(namespace, origin, stamp) {
+                if self.is_held(namespace, origin, timestamp) {
                     break;
                 }
             }
-            match self.fold.merge(namespace, origin, entry, Bytes::clone(encoded), retention_ms)? {
+            match self.applier.merge(
+                namespace,
+                origin,
+                entry,
+                Bytes::clone(encoded),
+                retention_ms,
+            )? {
                 Merged::Applied if entry.filler_from == 0 => {
-                    self.converged.entry(namespace).or_default().push(stamp);
+                    self.converged.entry(namespace).or_default().push(timestamp);
                 }
                 Merged::Applied | Merged::Known => {}
                 Merged::Gap => break,
@@ -361,8 +367,8 @@ impl Round<'_, '_> {
         }
         match work {
             SealWork::Look => Ok(Ok(JobOutcome::Kept(true))),
-            SealWork::Expire { cut_ms } => {
-                let all = self.fold.expire(namespace, *cut_ms)?;
+            SealWork::Expire { cutoff_ms } => {
+                let all = self.applier.expire(namespace, *cutoff_ms)?;
                 Ok(Ok(JobOutcome::Kept(all)))
             }
             SealWork::Gather { origin, entries, fence } => {
@@ -392,12 +398,12 @@ impl Round<'_, '_> {
             if entry.sequence > fence.get(origin) {
                 return refuse("one is beyond the fence");
             }
-            let stamp = Timestamp(entry.stamp);
-            if entry.filler_from == 0 && self.is_held(namespace, origin, stamp) {
+            let timestamp = Timestamp(entry.timestamp);
+            if entry.filler_from == 0 && self.is_held(namespace, origin, timestamp) {
                 return refuse("one has a timestamp beyond the clock skew limit");
             }
             let merged =
-                self.fold.merge(namespace, origin, &entry, encoded.clone(), retention_ms)?;
+                self.applier.merge(namespace, origin, &entry, encoded.clone(), retention_ms)?;
             if merged == Merged::Gap {
                 return refuse("one before them is missing");
             }
@@ -416,10 +422,10 @@ impl Round<'_, '_> {
         let _ = self.shared.core.fatal.send(Some(why.into()));
     }
 
-    /// Pauses the origin's stream if `stamp` is skewed, and otherwise resumes it. Returns whether it is paused.
-    fn is_held(&self, namespace: NamespaceId, origin: StoreId, stamp: Timestamp) -> bool {
+    /// Pauses the origin's stream if `timestamp` is skewed, and otherwise resumes it. Returns whether it is paused.
+    fn is_held(&self, namespace: NamespaceId, origin: StoreId, timestamp: Timestamp) -> bool {
         let mut held = self.shared.held.lock();
-        let Some(ahead_ms) = self.shared.core.clock.excessive_skew_ms(stamp) else {
+        let Some(ahead_ms) = self.shared.core.clock.excessive_skew_ms(timestamp) else {
             if held.remove(&(namespace, origin)).is_some() {
                 tracing::info!(
                     region = self.shared.region.0,
@@ -452,7 +458,7 @@ impl Round<'_, '_> {
         true
     }
 
-    fn copied(
+    fn merge_synced_page(
         &mut self,
         namespace: NamespaceId,
         records: &[StoredRecord],
@@ -470,8 +476,8 @@ impl Round<'_, '_> {
                 }
                 Err(error) => return Ok(Err(Error::invalid("records", error.to_string()))),
             };
-            if let Some(origin) = record.stamp.store()
-                && self.is_held(namespace, origin, record.stamp)
+            if let Some(origin) = record.timestamp.store()
+                && self.is_held(namespace, origin, record.timestamp)
             {
                 return Ok(Err(Error::new(
                     Reason::ClockSkew,
@@ -480,7 +486,7 @@ impl Round<'_, '_> {
             }
             decoded.push((stored.key.clone(), record));
         }
-        if !self.fold.merge_copied(namespace, decoded, of, beyond)? {
+        if !self.applier.merge_synced(namespace, decoded, of, beyond)? {
             return Ok(Err(Error::new(
                 Reason::StaleReplica,
                 "the anti-entropy sync predates the GC watermark: requesting a newer one",
@@ -491,13 +497,13 @@ impl Round<'_, '_> {
 
     fn finish_sync(&mut self, namespace: NamespaceId, whole: &VersionVector) -> Result<(), Error> {
         let me = self.shared.core.me;
-        let state = self.fold.state(namespace);
+        let state = self.applier.state(namespace);
         let own = state.map_or(0, |state| state.vector.get(me));
         if whole.get(me) > own {
             self.fail_on_lost_writes(me, namespace, whole.get(me), own);
             return Err(leaving());
         }
-        self.fold.copied(namespace, whole);
+        self.applier.finish_sync(namespace, whole);
         Ok(())
     }
 }

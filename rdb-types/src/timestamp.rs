@@ -256,9 +256,12 @@ mod tests {
 
     #[test]
     fn packed_fields_round_trip() {
-        let stamp = Timestamp::pack(NOW, 4095, store(1023));
-        assert_eq!((stamp.unix_ms(), stamp.counter(), stamp.store_bits()), (NOW, 4095, 1023));
-        let next = stamp.next();
+        let timestamp = Timestamp::pack(NOW, 4095, store(1023));
+        assert_eq!(
+            (timestamp.unix_ms(), timestamp.counter(), timestamp.store_bits()),
+            (NOW, 4095, 1023)
+        );
+        let next = timestamp.next();
         assert_eq!((next.unix_ms(), next.counter(), next.store_bits()), (NOW + 1, 0, 1023));
     }
 
@@ -324,17 +327,17 @@ mod tests {
         for life in 0..100 {
             now_ms += 50;
             let mut clock = HybridClock::new(store(1), bound_ms, 500);
-            let stamp = loop {
+            let timestamp = loop {
                 match clock.reserve(now_ms, 1) {
-                    Ok(stamp) => break stamp,
-                    Err(ClockWait::Bound(stamp)) => {
+                    Ok(timestamp) => break timestamp,
+                    Err(ClockWait::Bound(timestamp)) => {
                         bound_ms = clock.next_bound_ms(now_ms, 500);
-                        break stamp;
+                        break timestamp;
                     }
                     Err(ClockWait::Ahead { wait_ms }) => now_ms += wait_ms,
                 }
             };
-            assert!(stamp.unix_ms() <= now_ms + 250, "life {life}");
+            assert!(timestamp.unix_ms() <= now_ms + 250, "life {life}");
         }
     }
 
@@ -375,8 +378,8 @@ mod tests {
         // One second of ticks per second, more than a busy store needs, while staying an hour ahead.
         clock.reserve(NOW, 1).unwrap();
         for second in 1..100 {
-            let stamp = clock.reserve(NOW + second * 1000, 4096 * 1000).unwrap();
-            assert!(stamp.unix_ms() >= NOW + 3_600_000 + (second - 1) * 1000);
+            let timestamp = clock.reserve(NOW + second * 1000, 4096 * 1000).unwrap();
+            assert!(timestamp.unix_ms() >= NOW + 3_600_000 + (second - 1) * 1000);
         }
         // Ticks beyond the elapsed time count as borrowing, as usual.
         clock.reserve(NOW + 99_000, 4096 * 200).unwrap();
@@ -411,7 +414,7 @@ mod tests {
                 if let Ok(first) = clock.reserve(NOW + at, count) {
                     prop_assert!(first > last, "{:?} after {:?}", first, last);
                     prop_assert_eq!(first.store_bits(), 9);
-                    last = (1..count).fold(first, |stamp, _| stamp.next());
+                    last = (1..count).fold(first, |timestamp, _| timestamp.next());
                 } else {
                     clock.raise_bound(clock.next_bound_ms(NOW + at, 100));
                 }
