@@ -134,7 +134,7 @@ async fn from_strong_to_eventual_one_retry_is_enough() {
     all_at(&net, EVENTUAL);
     put(&client).await.unwrap();
     let last = net.seen().pop().unwrap();
-    assert_eq!(epoch_sent(&last), 2, "what the refusal told is passed on at once");
+    assert_eq!(epoch_sent(&last), 2, "the epoch from the error is sent at once");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Cluster membership and bootstrap.
 //!
-//! Holds a store's identity, its promise, the bootstrap config (`BootstrapConfig`) and the current [`roster`], and validates other stores with
+//! Holds a store's identity, its promise, the bootstrap config and the current [`roster`], and validates other stores with
 //! [`handshake`]. This module does no I/O: it returns a [`Step`] for anything that must be persisted first.
 //!
 //! # Bootstrap

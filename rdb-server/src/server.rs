@@ -114,7 +114,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Binds, opens and serves. Joining the cluster goes on in the background; see [`Store::ready`]
+    /// Binds, opens and serves. Joining the cluster continues in the background; see [`Store::ready`]
     /// and [`Store::failed`].
     pub fn start(options: StoreOptions) -> BoxFuture<'static, Result<Store, StartError>> {
         Box::pin(Store::serve(options))

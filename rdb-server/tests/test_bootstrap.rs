@@ -205,7 +205,7 @@ async fn alternating_coordinator_directories_form_one_cluster() {
             clusters_of(&one) == clusters
         });
         cluster.kill_all(&[0, 1, 2]);
-        cluster.node_mut(0).set_data_dir(known.expect("the planner began it").clone());
+        cluster.node_mut(0).set_data_dir(known.expect("the coordinator created it").clone());
         for store in 0..3 {
             cluster.launch(store);
         }
@@ -497,7 +497,7 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
     ]);
     one.launch(2);
     let store = Plain::on(&one, 0).await;
-    eventually(LONG_TIMEOUT, "the refusal is in a log", async || {
+    eventually(LONG_TIMEOUT, "the rejection is logged", async || {
         let rejection = "belongs to cluster";
         let found = one.log(2).contains(rejection) || other.log(0).contains(rejection);
         ensure(found, "nothing in the logs")

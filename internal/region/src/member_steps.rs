@@ -71,7 +71,7 @@ impl fmt::Display for Health {
     }
 }
 
-/// What a leader knows of its region.
+/// A leader's view of its region.
 #[derive(Clone, Debug)]
 pub struct Region {
     me: StoreId,

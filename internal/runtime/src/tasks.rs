@@ -27,7 +27,7 @@ tokio::task_local! {
     static STORE: Tasks;
 }
 
-/// The place where blocking disk I/O runs.
+/// Selects where blocking disk I/O runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blocking {
     /// On the blocking thread pool.

@@ -22,7 +22,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 /// The first byte of a TLS handshake record.
 const HANDSHAKE_RECORD: u8 = 0x16;
-/// What an HTTP/2 client sends first (RFC 9113, section 3.4).
+/// The start of an HTTP/2 client's connection preface (RFC 9113, section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The time that a rejected caller has to read the alert. Closing a socket with unread data would discard it.
 const LINGER: Duration = Duration::from_millis(500);

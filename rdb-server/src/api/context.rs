@@ -27,7 +27,7 @@ pub enum Caller {
     Local,
 }
 
-/// What a caller presented. It holds no secret.
+/// The credentials that a caller presented, without the secret.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     pub(crate) origin: Option<Arc<Origin>>,

@@ -39,7 +39,7 @@ pub(super) fn superseded(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Err
     })
 }
 
-/// What this store knows of other clusters.
+/// This store's record of handshakes with other clusters.
 #[derive(Debug, Default)]
 pub(super) struct ForeignClusters {
     separate_from: Vec<String>,

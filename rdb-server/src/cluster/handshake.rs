@@ -321,7 +321,7 @@ mod tests {
         let coordinator = first(1, "u1", Some("u1"));
         let two = first(2, "u2", None);
         let Verdict::Promise(to) = validate(&two, &coordinator, End::Caller) else {
-            panic!("the planner answers at its address")
+            panic!("the coordinator answers at its address")
         };
         assert_eq!(to.store_uuid, "u1");
         assert!(matches!(validate(&two, &coordinator, End::Called), Verdict::Wait));

@@ -428,7 +428,7 @@ impl SwitchMachine {
             fence.join(&held.vector);
             cutoff_ms = cutoff_ms.max(held.expired_through_ms);
         }
-        // Of the replicas with all of an origin's writes, picks the one whose log goes back furthest.
+        // Among the replicas with all of an origin's writes, picks the one whose log goes back furthest.
         let has = |origin, last| {
             let holders = held.iter().filter(|(_, held)| held.vector.get(origin) == last);
             let holder = holders.min_by_key(|(_, held)| held.truncated.get(origin));

@@ -58,7 +58,7 @@ impl CallError {
             (code, reason, "flaredb"),
             "{self:?}"
         );
-        assert!(!self.message.is_empty(), "a refusal says what, why and what to do: {self:?}");
+        assert!(!self.message.is_empty(), "an error has no message: {self:?}");
         self
     }
 

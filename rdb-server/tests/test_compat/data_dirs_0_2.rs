@@ -151,7 +151,7 @@ async fn transactions(client: &Client) -> Result<Vec<TxnResponse>, ClientError> 
     Ok(responses)
 }
 
-/// What the stores agree on. Names each field, because messages may gain fields.
+/// The state that the stores agree on. Names each field, because messages may gain fields.
 async fn listing(clients: &[Client]) -> String {
     let (client, mut text) = (&clients[0], String::new());
     for response in transactions(client).await.unwrap() {

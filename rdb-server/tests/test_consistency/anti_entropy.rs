@@ -86,7 +86,7 @@ async fn both_sides_of_a_partition_outgrow_their_logs_and_sync_from_each_other()
         one.put(&format!("one/{number:03}"), &large).await.unwrap();
         three.put(&format!("three/{number:03}"), &large).await.unwrap();
     }
-    eventually(LONG_TIMEOUT, "both sides have buried what expired", async || {
+    eventually(LONG_TIMEOUT, "both sides have expired the records", async || {
         for store in [0, 2] {
             let report = report(&cluster, store, id).await?;
             if report.keys != 100 {

@@ -159,7 +159,7 @@ async fn expired_keys_never_come_back() {
     let got = stores[2].get("soon").await.unwrap();
     assert!(got.found, "it has not expired yet");
     let lifetime_ms = got.expires_at_ms - rdb_types::Timestamp(put.version).unix_ms() as i64;
-    assert_eq!(lifetime_ms, 1500, "the lifetime counts from the write's own stamp");
+    assert_eq!(lifetime_ms, 1500, "the lifetime counts from the write's own timestamp");
 
     // Keys expire without further writes. An expired key stays absent on every store.
     for (number, store) in stores.iter().enumerate() {

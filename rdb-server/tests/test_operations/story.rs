@@ -57,7 +57,7 @@ pub(crate) const CONTRACT: &[(&str, &[&str])] = &[
 const MAY_STAY_CONSTANT: &[(&str, &[&str])] = &[
     ("flaredb_build_info", &["1"]),
     ("flaredb_clock_max_skew_ms", &["500"]),
-    // test_consistency/damage.rs covers corruption.
+    // test_consistency/corruption.rs covers corruption.
     ("flaredb_storage_damaged_reads_total", &["0"]),
     // rdb-storage/tests/recovery.rs covers a lost directory.
     ("flaredb_storage_background_errors_total", &["0"]),

@@ -236,7 +236,7 @@ async fn a_ca_is_removed_or_expires() {
     let error = put(&secure.client(0, &credentials_of(files)), "shop", "k").await.unwrap_err();
     assert!(error.message.contains("signed by a CA that expired at"), "{error}");
 
-    // A damaged certificate file does not hold up the removal.
+    // A corrupt certificate file does not hold up the removal.
     check(&secure, &port, trust_other(in_a_year()).await, None, async || {
         replace(&secure.ca.path("store-1.crt"), "damaged");
         replace(&bundle, &own);

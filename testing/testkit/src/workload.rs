@@ -81,7 +81,7 @@ impl WorkloadOptions {
     }
 }
 
-/// What the clients observed, apart from the register calls.
+/// The clients' observations, apart from the register calls.
 #[derive(Debug, Default)]
 pub struct Observed {
     /// The outcome of each unique key.

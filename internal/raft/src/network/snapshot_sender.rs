@@ -8,7 +8,7 @@
 //! - An acknowledged chunk is not resent while the receiver has it. After a disconnect, the
 //!   transfer resumes at the receiver's offset.
 //! - A chunk is resent after `snapshot_chunk_timeout`. This includes the last one, which is
-//!   answered only after installation. A duplicate that arrives during installation is told so and
+//!   answered only after installation. A duplicate that arrives during installation gets a reply that says so, and
 //!   restarts nothing.
 //! - The transfer ends when the snapshot is installed, the receiver has a higher vote, openraft
 //!   cancels it, or it makes no progress for `snapshot_stall`. After a stall, the next attempt has

@@ -133,7 +133,7 @@ async fn a_stream_without_hello_is_closed() {
         }
         other => panic!("{other:?}"),
     }
-    assert!(answers.message().await.unwrap().is_none(), "the stream goes on after a refusal");
+    assert!(answers.message().await.unwrap().is_none(), "the stream continues after a rejection");
     assert!(server.seen().is_empty());
 }
 

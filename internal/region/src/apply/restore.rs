@@ -12,7 +12,7 @@
 //!
 //! - A restore removes only records that an unfinished restore wrote.
 //! - Until it finishes, only its own puts are applied.
-//! - A repeated or delayed step never damages a finished restore.
+//! - A repeated or delayed step never corrupts a finished restore.
 
 use super::{Applier, done, refuse};
 use crate::layout;

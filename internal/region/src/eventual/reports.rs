@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - A report counts only in this replica's epoch, and only if the sender's log is not ahead of this replica's.
-//! - A write is *causally stable* (`causally_stable`) once every replica has reported it and the local vector has caught up
+//! - A write is *causally stable* once every replica has reported it and the local vector has caught up
 //!   with all those reports. No older write can then be in flight to this replica. It is not enough that all
 //!   replicas have seen a tombstone: an older write could still arrive.
 

@@ -155,7 +155,7 @@ impl Supervisor {
     }
 }
 
-/// Only Linux tells. Elsewhere, assume so whenever there is a terminal.
+/// Only Linux reports the sender. Elsewhere, assume so whenever there is a terminal.
 fn is_from_kernel(info: &libc::siginfo_t) -> bool {
     !cfg!(target_os = "linux") || info.si_code > 0
 }

@@ -6,7 +6,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{RegionId, Timestamp};
 use std::fmt;
 
-/// `REGION-STAMP-KEY`: the region id, the timestamp as 16 hex digits, and the key in hex.
+/// `REGION-TIMESTAMP-KEY`: the region id, the timestamp as 16 hex digits, and the key in hex.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ConflictId {
     pub(super) region: RegionId,

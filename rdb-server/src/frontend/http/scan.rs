@@ -33,14 +33,14 @@ const DEFAULT_LIMIT: i64 = 1000;
 /// The longest listing. It is streamed, so this only keeps numbers small.
 const MAX_LIMIT: i64 = 1_000_000_000;
 
-/// What is listed.
+/// The parameters of a listing.
 #[derive(Debug, Default)]
 struct ScanParams {
     namespace: String,
     prefix: Bytes,
     start: Bytes,
     end: Bytes,
-    /// The last key of the listing before.
+    /// The last key of the previous listing.
     after: Option<Bytes>,
     limit: u32,
     reverse: bool,
@@ -221,7 +221,7 @@ struct Writer {
     written: usize,
     last: Option<Bytes>,
     more: bool,
-    /// Of all pages together.
+    /// Covers all pages.
     receipt: kv::Receipt,
     /// The session's token of the request.
     before: Bytes,

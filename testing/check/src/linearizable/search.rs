@@ -1,35 +1,34 @@
 //! Looks for an order of one key's calls: Wing and Gong's search, with memoised states as Lowe
 //! describes it ("Testing for linearizability", 2017), and fewer choices.
 //!
-//! The calls not yet given a place stand in a linked list of invocations and returns, in the order
-//! of time. Whatever comes next in the order must be invoked before the first return in that list
-//! (else the call that returned would have to come first); these calls are *open*. The search takes
-//! one of them, takes it out of the list, goes on, and puts it back when that led nowhere.
+//! The invocations and returns of the unordered calls form a linked list, sorted by time. The next call in the order must
+//! be invoked before the first return in that list, or the call that returned would have to precede it. Such calls are
+//! *open*. The search picks one, unlinks it and continues. It relinks the call when it backtracks.
 //!
-//! A **state** is the set of calls placed, the content of the register, and how many unknown calls
+//! A **state** is the set of ordered calls, the content of the register, and how many unknown calls
 //! of each class were used. No state is explored twice: its future depends on nothing else.
 //!
-//! Choices that need not be made, and why none of them changes the verdict:
+//! Four rules prune the search without changing the verdict:
 //!
-//! 1. *An open call that changes nothing and agrees with the register is placed at once.* Given any
-//!    order that goes on from here, that call can be moved to its front: it agrees with the register
+//! 1. *An open call that changes nothing and agrees with the register is ordered at once.* Given any
+//!    order that continues from here, that call can be moved to its front: it agrees with the register
 //!    here, it is open here, and as it changes nothing, no other call notices.
-//! 2. *An unknown call is used only right before a certain call that could not be placed without
-//!    it.* Take any order, and in it the unknown calls that stand between two certain calls; let the
-//!    register be at `s` before them. If the certain call can be placed at `s` already, then either
+//! 2. *An unknown call is used only right before a certain call that could not be ordered without
+//!    it.* Take any order, and in it the unknown calls that lie between two certain calls; let the
+//!    register be at `s` before them. If the certain call can be ordered at `s` already, then either
 //!    it is a write, which hides what they did: leave them out. Or it must see `v = s`, and does so
-//!    without them, too: leave them out. Or it must see anything but `v`: move them behind it, as an
+//!    without them, too: leave them out. Or it must see anything but `v`: move them after it, as an
 //!    unknown call can always happen later. If it must see `v` and `s` differs, then all that is
 //!    needed is a *chain* of unknown calls from `s`, or from the last one that sets the register
 //!    whatever it held, through contents each different, to `v`: the rest can be left out. If it
 //!    must see anything but `v = s`, then the first one that leaves `v` is needed, and the rest can
-//!    move behind the certain call. Repeat with the next certain call; behind the last one nothing
+//!    move after the certain call. Repeat with the next certain call; after the last one nothing
 //!    is needed. What remains is an order that this search considers.
 //! 3. *A state that used no fewer unknown calls of any class than another with the same set and
 //!    register is dropped.* Whatever follows from it follows from the other.
 //! 4. *A state is dropped when some call still has to see a content that the register does not hold
 //!    and nothing left could give it.* Where all values written are distinct, this is what keeps the
-//!    search from overwriting a value that somebody has yet to read.
+//!    search from overwriting a value that a remaining call must read.
 
 use super::memo::{Known, Supply};
 use super::model::{Action, Content, Event, Maybe, Model};

@@ -433,7 +433,7 @@ fn removals_are_tracked_per_key_while_a_store_is_missing() {
     replica.missing = vec![3];
     replica.open();
     let eventual = replica.namespace().epoch;
-    for (at_ms, key) in [(1, &b"gone"[..]), (2, b"buried"), (3, b"dropped")] {
+    for (at_ms, key) in [(1, &b"gone"[..]), (2, b"deleted"), (3, b"dropped")] {
         replica.write_here(at_ms, put(key, b"in the eventual time"));
     }
     replica.begin();
@@ -445,23 +445,23 @@ fn removals_are_tracked_per_key_while_a_store_is_missing() {
     // A second eventual period replaces a record with a tombstone, and is sealed.
     replica.open();
     assert!(touched(&replica, b"gone") && !touched(&replica, b"never there"));
-    replica.write_here(2000, op(Kind::Delete, b"buried", b""));
+    replica.write_here(2000, op(Kind::Delete, b"deleted", b""));
     replica.begin();
     replica.seal(0);
     for sweeps in 0..3u64 {
-        for key in [&b"gone"[..], b"buried"] {
+        for key in [&b"gone"[..], b"deleted"] {
             assert!(touched(&replica, key), "{key:?} after {sweeps} sweeps");
         }
         assert!(!touched(&replica, b"never there") && !touched(&replica, b"dropped"));
         replica.write(3000 + sweeps, put(b"another", b"v"));
     }
-    assert!(replica.region.get(b"buried").is_none(), "it is swept");
+    assert!(replica.region.get(b"deleted").is_none(), "it is swept");
     // Writes quarantined by the last seal are concurrent with that period.
     let last = replica.namespace().before_last_seal();
     assert!(!replica.is_touched_since((last, timestamp(2500)), b"gone"));
     // They count as touched only if the deletion is newer.
-    assert!(!replica.is_touched_since((last, timestamp(2500)), b"buried"));
-    assert!(replica.is_touched_since((last, timestamp(1500)), b"buried"));
+    assert!(!replica.is_touched_since((last, timestamp(2500)), b"deleted"));
+    assert!(replica.is_touched_since((last, timestamp(1500)), b"deleted"));
     // Deleting an absent key is recorded too, as is a strong record's expiry in an eventual period.
     replica.write(3100, op(Kind::Delete, b"absent", b""));
     let short = WriteOp { ttl_ms: 100, ..put(b"short", b"v") };
