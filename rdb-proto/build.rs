@@ -4,6 +4,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "src/kv.proto",
         "src/raft_server.proto",
+        "src/peer.proto",
+        "src/storage.proto",
         "src/admin.proto",
         "src/auth.proto",
         "src/backup.proto",

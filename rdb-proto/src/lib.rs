@@ -1,7 +1,7 @@
 //! Generated protobuf messages and gRPC services.
 //!
-//! [`kv`] is the key-value API, [`raft`] the namespace API and the protocol between stores, and
-//! [`admin`] the operator API. [`convert`] maps messages to and from domain types.
+//! [`kv`] is the key-value API, [`raft`] the namespace API and [`admin`] the operator API. [`convert`] maps messages to
+//! and from domain types.
 
 /// The generated modules, nested like their packages because generated code uses relative paths.
 #[allow(
@@ -53,7 +53,8 @@ pub use flaredb::auth::v1 as auth;
 pub use flaredb::backup::v1 as backup;
 /// `flaredb.kv.v1`: the key-value API for applications.
 pub use flaredb::kv::v1 as kv;
-/// `flaredb.raft.v1`: mode endpoints, the protocol between stores, and log entry formats.
+/// `flaredb.raft.v1`: the mode endpoints of `raft_server.proto`, and the internal messages of `peer.proto` and
+/// `storage.proto`.
 pub use flaredb::raft::v1 as raft;
 /// `flaredb.scrub.v1`: on-demand scrubs.
 pub use flaredb::scrub::v1 as scrub;

@@ -1,4 +1,4 @@
-//! The gRPC services of `raft_server.proto`: the mode endpoints and the peer stream.
+//! The gRPC services of `raft_server.proto` and `peer.proto`: the mode endpoints and the peer stream.
 //!
 //! [`ModeService`] exposes namespaces, mode state and mismatches, replication lag, quorum status
 //! and conflicts to clients. Like every front end it only calls [`crate::api`]. [`peer_service`]
