@@ -16,9 +16,14 @@ retired=(
   'the lead:leadership'
   'fresh[ _]copy:snapshot resync'
   'judg(e|es|ed|ing):check, evaluate'
+  'stamp(s|ed|ing)?:timestamp'
+  'refusals?:rejection, error'
+  'bur(y|ies|ied):expire, garbage-collect'
+  'planner:coordinator'
 )
 # Names in released interfaces, protos and flags.
-kept='fresh_copy_needed|region::fresh_copy|mode_switch_under_way|donor = |eventual::keeper|faults\.mend\(|fn mend\(&self, a|Faults::mend|\.judged|judged[:"]|(args|self)\.patience|patience: u32|alias = "patience"'
+kept='fresh_copy_needed|region::fresh_copy|mode_switch_under_way|donor = |eventual::keeper|faults\.mend\(|fn mend\(&self, a|Faults::mend|judged"|(args|self)\.patience|patience: u32|alias = "patience"'
+kept+='|as [Ss]tamp;|HybridClock, Stamp,|FarFutureStampMerged|planner = |Refusal[{]status'
 
 status=0
 for entry in "${retired[@]}"; do
