@@ -26,6 +26,7 @@ case "$name $*" in
   'rocksdb.sh ') log && mkdir -p "$HOME/.cache/flaredb/rocksdb" ;;
   'apt-get '*--simulate*) printf 'Inst %s (1)\nInst upgraded [1] (2)\n' "${!#}" ;;
   'apt-get download '*) log "$@" && touch package.deb ;;
+  'apt-get '*' jq') [[ -z ${FAKE_TERMINATE:-} ]] || kill -TERM "$FAKE_TERMINATE" ;&
   'apt-get '*) log "offline=${SYSTEMD_OFFLINE:-} $*" && [[ -z ${FAKE_FAILURE:-} ]] ;;
   'dpkg-deb '*) program "$3/usr/bin/etcd" && program "$3/usr/bin/promtool" ;;
   'dpkg-query '*) printf '/lib/systemd/system/%s.service\n' "${@:2}" ;;
@@ -115,6 +116,11 @@ expect 'could not install jq'
 run FAKE_UID=1000 scripts/test-setup.sh || fail "the set-up needs root"
 expect 'missing: jq'
 reject '^CALL apt-get'
+
+# A signal during an installation ends the set-up, but only after the new units are disabled.
+! run bash -c 'FAKE_TERMINATE=$$ exec scripts/test-setup.sh' || fail "the set-up ignored SIGTERM"
+expect '^CALL systemctl disable --quiet jq.service$'
+reject '^CALL apt-get .* procps$'
 
 # Removing the cache spares other programs' files.
 touch "$work/home/.cache/other"

@@ -22,6 +22,10 @@
 # ---- the plan ----------------------------------------------------------------------------------
 
 plan_lines=() plan_commands=() plan_unavailable=()
+# The exit status, once a signal has arrived.
+interrupted=
+
+exit_if_interrupted() { [[ -z $interrupted ]] || exit "$interrupted"; }
 
 may_install() { [[ ${FLAREDB_NO_INSTALL:-0} == 0 ]]; }
 
@@ -41,9 +45,14 @@ install_wanted() {
     for line in "${plan_lines[@]}"; do echo "$me:   $line"; done
   fi
   if may_install; then
+    # A signal ends the script after the current step. Steps use `timeout --foreground`, so that Ctrl-C reaches them too.
+    trap interrupted=130 INT
+    trap interrupted=143 TERM
     for i in "${!plan_lines[@]}"; do
       eval "${plan_commands[i]}" </dev/null || echo "$me: could not install ${plan_lines[i]}"
+      exit_if_interrupted
     done
+    trap - INT TERM
   fi
   plan_lines=() plan_commands=() plan_unavailable=()
 }
@@ -76,8 +85,10 @@ want_unpacked() {
 # with_fresh_lists COMMAND...: retries after refreshing apt's package lists, which may be stale or absent
 with_fresh_lists() {
   "$@" 2>/dev/null && return
+  exit_if_interrupted
   echo "$me: apt-get update"
-  timeout 120s apt-get update -qq >/dev/null 2>&1 || true
+  timeout --foreground 120s apt-get update -qq >/dev/null 2>&1 || true
+  exit_if_interrupted
   "$@"
 }
 
@@ -86,6 +97,7 @@ apt_install() {
   # An upgraded dependency has its old version in brackets, and is not matched.
   added=$("${apt[@]}" --simulate "$1" | sed -n 's/^Inst \([^ ]*\) (.*/\1/p') || return 1
   # These variables stop systemd, SysV init and needrestart from starting or restarting services.
+  # Without --foreground, Ctrl-C does not reach apt, so dpkg finishes and the new units are disabled.
   log=$(SYSTEMD_OFFLINE=1 RUNLEVEL=1 NEEDRESTART_SUSPEND=1 DEBIAN_FRONTEND=noninteractive timeout 600s "${apt[@]}" -qq "$1" 2>&1) \
     || status=$?
   disable_units "$added"
@@ -107,7 +119,7 @@ disable_units() {
 apt_unpack() (
   mkdir -p "$tools/bin" && scratch=$(mktemp -d "$tools/.unpacking.XXXXXX") || exit 1
   trap 'rm -rf "$scratch"' EXIT
-  cd "$scratch" && timeout 120s apt-get download -qq "$1" >/dev/null && dpkg-deb -x ./*.deb files \
+  cd "$scratch" && timeout --foreground 120s apt-get download -qq "$1" >/dev/null && dpkg-deb -x ./*.deb files \
     && mv "files/usr/bin/$2" "$tools/bin/"
 )
 
@@ -131,7 +143,7 @@ want_conda() {
 
 conda_install() {
   local program
-  once "$1" timeout 300s micromamba create --quiet --yes --prefix "$1" --override-channels --channel conda-forge "$2" || return 1
+  once "$1" timeout --foreground 300s micromamba create --quiet --yes --prefix "$1" --override-channels --channel conda-forge "$2" || return 1
   for program in "${@:3}"; do
     [[ -x $1/bin/${program%=*} ]] && ln -sf "$1/bin/${program%=*}" "$tools/bin/${program#*=}" || return 1
   done
@@ -154,7 +166,7 @@ create_venv() {
   local pip=("$1/bin/python" -m pip --disable-pip-version-check --no-input) constraints=()
   [[ ! -e $2 ]] || constraints=(--constraint "$2")
   python3 -m venv "$1" \
-    && PIP_USER=0 timeout 300s "${pip[@]}" install --quiet --only-binary :all: "${constraints[@]}" "${@:3}" \
+    && PIP_USER=0 timeout --foreground 300s "${pip[@]}" install --quiet --only-binary :all: "${constraints[@]}" "${@:3}" \
     && { [[ -e $2 ]] || "${pip[@]}" freeze >"$2"; }
 }
 
@@ -175,7 +187,7 @@ npm_install() {
 
 # create_node_modules DIRECTORY LOCK PACKAGE...
 create_node_modules() {
-  local npm=(timeout 300s npm --prefix "$1" --loglevel error --no-audit --no-fund --ignore-scripts) package dependencies=
+  local npm=(timeout --foreground 300s npm --prefix "$1" --loglevel error --no-audit --no-fund --ignore-scripts) package dependencies=
   for package in "${@:3}"; do dependencies+="${dependencies:+, }\"${package%@*}\": \"${package##*@}\""; done
   mkdir -p "$1" && printf '{ "name": "tools", "dependencies": { %s } }\n' "$dependencies" >"$1/package.json" || return 1
   if [[ -e $2 ]]; then
