@@ -40,7 +40,7 @@ impl ModeCache {
     /// Records the mode and epoch of a receipt.
     pub(crate) fn note(&self, namespace: &str, receipt: &Receipt) {
         let mode = convert::mode(receipt.mode);
-        self.learn(namespace, receipt.region_id, receipt.epoch, mode);
+        self.record_epoch(namespace, receipt.region_id, receipt.epoch, mode);
     }
 
     /// Records the mode and epoch that a rejection reports, if any.
@@ -56,13 +56,13 @@ impl ModeCache {
                     Some(state) => state.parse().ok(),
                     None => None,
                 };
-                self.learn(namespace, region, epoch, mode);
+                self.record_epoch(namespace, region, epoch, mode);
             }
             // The region is new to the cache, so the request carried another region's epoch.
-            Some(Reason::StaleReplica) if !self.knows(namespace, region) => {
-                self.learn(namespace, region, epoch, None);
+            Some(Reason::StaleReplica) if !self.has_region(namespace, region) => {
+                self.record_epoch(namespace, region, epoch, None);
             }
-            // The store confirmed with its leader that no higher epoch exists. The cluster was restored from a copy, or
+            // The store confirmed with its leader that no higher epoch exists. The cluster was restored from older data, or
             // is a different cluster.
             Some(Reason::StaleReplica) if rejection.metadata.contains_key("confirmed") => {
                 self.0.write().remove(namespace);
@@ -71,22 +71,22 @@ impl ModeCache {
         }
     }
 
-    fn learn(&self, namespace: &str, region: u64, epoch: u64, mode: Option<Mode>) {
-        let known = |of: &Namespace| {
-            let known = of.regions.get(&region);
+    fn record_epoch(&self, namespace: &str, region: u64, epoch: u64, mode: Option<Mode>) {
+        let is_up_to_date = |cached: &Namespace| {
+            let known = cached.regions.get(&region);
             known.is_some_and(|known| {
-                known.epoch > epoch || (*known == Region { epoch, mode } && of.mode == mode)
+                known.epoch > epoch || (*known == Region { epoch, mode } && cached.mode == mode)
             })
         };
-        if self.0.read().get(namespace).is_some_and(known) {
+        if self.0.read().get(namespace).is_some_and(is_up_to_date) {
             return;
         }
         let mut namespaces = self.0.write();
         if namespaces.len() >= MAX_NAMESPACES && !namespaces.contains_key(namespace) {
             namespaces.clear();
         }
-        let of = namespaces.entry(namespace.to_owned()).or_default();
-        let known = of.regions.entry(region).or_default();
+        let cached = namespaces.entry(namespace.to_owned()).or_default();
+        let known = cached.regions.entry(region).or_default();
         // Responses can arrive out of order. The mode of the higher epoch wins.
         if epoch < known.epoch {
             return;
@@ -96,13 +96,13 @@ impl ModeCache {
             false => mode.or(known.mode),
         };
         known.epoch = epoch;
-        of.mode = mode.or(of.mode);
+        cached.mode = mode.or(cached.mode);
     }
 
-    fn knows(&self, namespace: &str, region: u64) -> bool {
+    fn has_region(&self, namespace: &str, region: u64) -> bool {
         let namespaces = self.0.read();
-        let of = namespaces.get(namespace);
-        of.is_some_and(|of| of.regions.contains_key(&region))
+        let cached = namespaces.get(namespace);
+        cached.is_some_and(|cached| cached.regions.contains_key(&region))
     }
 
     /// Whether the namespace is known to be eventual, so that every replica accepts writes.
@@ -113,14 +113,14 @@ impl ModeCache {
     /// The mode of a namespace, or `None` if it is unknown.
     pub(crate) fn mode(&self, namespace: &str) -> Option<Mode> {
         let namespaces = self.0.read();
-        namespaces.get(namespace).and_then(|of| of.mode)
+        namespaces.get(namespace).and_then(|cached| cached.mode)
     }
 
     /// Whether the namespace is eventual in any region, so that a replica may hold a write that no other has. Regions
     /// differ during a switch.
     pub(crate) fn may_be_eventual(&self, namespace: &str) -> bool {
         let namespaces = self.0.read();
-        let regions = namespaces.get(namespace).map(|of| of.regions.values());
+        let regions = namespaces.get(namespace).map(|cached| cached.regions.values());
         let mut regions = regions.into_iter().flatten();
         regions.any(|region| region.mode == Some(Mode::Eventual))
     }
@@ -128,7 +128,7 @@ impl ModeCache {
     /// The lowest known epoch, which is safe to send whichever region serves the request. 0 if none is known.
     pub(crate) fn seen_epoch(&self, namespace: &str) -> u64 {
         let namespaces = self.0.read();
-        let regions = namespaces.get(namespace).map(|of| of.regions.values());
+        let regions = namespaces.get(namespace).map(|cached| cached.regions.values());
         let epochs = regions.into_iter().flatten().map(|region| region.epoch);
         epochs.min().unwrap_or(0)
     }
@@ -136,7 +136,7 @@ impl ModeCache {
     /// The epoch that all known regions share. 0 if they differ or none is known.
     pub(crate) fn common_epoch(&self, namespace: &str) -> u64 {
         let namespaces = self.0.read();
-        let regions = namespaces.get(namespace).map(|of| of.regions.values());
+        let regions = namespaces.get(namespace).map(|cached| cached.regions.values());
         let mut epochs = regions.into_iter().flatten().map(|region| region.epoch);
         let first = epochs.next().unwrap_or(0);
         if epochs.all(|epoch| epoch == first) { first } else { 0 }
@@ -145,17 +145,19 @@ impl ModeCache {
     /// The namespaces that are known to be eventual.
     pub(crate) fn eventual(&self) -> Vec<String> {
         let namespaces = self.0.read();
-        let eventual = namespaces.iter().filter(|(_, of)| of.mode == Some(Mode::Eventual));
+        let eventual = namespaces.iter().filter(|(_, cached)| cached.mode == Some(Mode::Eventual));
         eventual.map(|(name, _)| name.clone()).collect()
     }
 }
 
 /// The session tokens and newest versions of one session, per namespace.
 #[derive(Default)]
-pub(crate) struct SessionState(Mutex<BTreeMap<String, Regions>>);
+pub(crate) struct SessionState(Mutex<BTreeMap<String, NamespaceSession>>);
 
+/// A session's state in one namespace.
 #[derive(Default)]
-struct Regions {
+struct NamespaceSession {
+    /// Session tokens by region id.
     tokens: BTreeMap<u64, Bytes>,
     /// The newest version that was read or written.
     newest: u64,
@@ -164,48 +166,50 @@ struct Regions {
 }
 
 impl SessionState {
-    /// Merges the session token of a receipt. `asked` is the token that the request carried, or empty.
-    pub(crate) fn note(&self, namespace: &str, receipt: &Receipt, asked: &[u8]) {
+    /// Merges the session token of a receipt. `sent_token` is the token that the request carried, or empty.
+    pub(crate) fn note(&self, namespace: &str, receipt: &Receipt, sent_token: &[u8]) {
         if receipt.session.is_empty() {
             return;
         }
         let mut namespaces = self.0.lock();
-        let of = namespaces.entry(namespace.to_owned()).or_default();
-        of.last = receipt.region_id;
-        let token = of.tokens.entry(receipt.region_id).or_default();
-        *token = joined(token, asked, &receipt.session);
+        let cached = namespaces.entry(namespace.to_owned()).or_default();
+        cached.last = receipt.region_id;
+        let token = cached.tokens.entry(receipt.region_id).or_default();
+        *token = joined(token, sent_token, &receipt.session);
     }
 
     /// Records a version that was read or written.
     pub(crate) fn saw(&self, namespace: &str, version: u64) {
         if version > 0 {
             let mut namespaces = self.0.lock();
-            let of = namespaces.entry(namespace.to_owned()).or_default();
-            of.newest = of.newest.max(version);
+            let cached = namespaces.entry(namespace.to_owned()).or_default();
+            cached.newest = cached.newest.max(version);
         }
     }
 
     /// The newest version that was read or written, or 0. The next write gets a newer version on any store.
     pub(crate) fn newest(&self, namespace: &str) -> u64 {
-        self.0.lock().get(namespace).map_or(0, |of| of.newest)
+        self.0.lock().get(namespace).map_or(0, |cached| cached.newest)
     }
 
-    /// Continues the session with the token `fresh`, after a write that `asked` depends on was quarantined.
-    pub(crate) fn lost(&self, namespace: &str, asked: &[u8], fresh: &Bytes) {
+    /// Continues the session with the token `fresh`, after a write that `sent_token` depends on was quarantined.
+    pub(crate) fn lost(&self, namespace: &str, sent_token: &[u8], fresh: &Bytes) {
         let Some(region) = SessionToken::decode(fresh).map(|token| token.region().0) else {
             return;
         };
         let mut namespaces = self.0.lock();
-        let of = namespaces.entry(namespace.to_owned()).or_default();
-        let token = of.tokens.entry(region).or_default();
-        *token = joined(token, asked, fresh);
+        let cached = namespaces.entry(namespace.to_owned()).or_default();
+        let token = cached.tokens.entry(region).or_default();
+        *token = joined(token, sent_token, fresh);
     }
 
     /// The token for a read in `region`, or by default in the region that responded last. Empty if there is none.
     pub(crate) fn token(&self, namespace: &str, region: Option<u64>) -> Bytes {
         let namespaces = self.0.lock();
-        let of = namespaces.get(namespace);
-        of.and_then(|of| of.tokens.get(&region.unwrap_or(of.last)).cloned()).unwrap_or_default()
+        let cached = namespaces.get(namespace);
+        cached
+            .and_then(|cached| cached.tokens.get(&region.unwrap_or(cached.last)).cloned())
+            .unwrap_or_default()
     }
 }
 
@@ -288,13 +292,13 @@ mod tests {
         SessionToken::new(RegionId(2), NamespaceId(5), Epoch(epoch))
     }
 
-    fn after(seal: u64, parts: &[(u64, u64)]) -> SessionToken {
+    fn token_after_seal(seal: u64, parts: &[(u64, u64)]) -> SessionToken {
         let store = |id| StoreId::new(id).unwrap();
         let vector = parts.iter().map(|(id, at)| (store(*id), *at)).collect();
         token(seal + 1).with_writes(Epoch(seal), &vector)
     }
 
-    fn answer(token: &SessionToken) -> Receipt {
+    fn receipt_with(token: &SessionToken) -> Receipt {
         Receipt { session: token.encode(), ..receipt(Mode::Eventual, 2, 1) }
     }
 
@@ -303,11 +307,11 @@ mod tests {
         let seen = SessionState::default();
         assert!(seen.token("n", None).is_empty());
         // Responses from two stores, each missing a write that the other has.
-        seen.note("n", &answer(&after(0, &[(1, 9)])), b"");
-        seen.note("n", &answer(&after(0, &[(1, 3), (2, 4)])), b"");
-        let together = after(0, &[(1, 9), (2, 4)]).encode();
-        assert_eq!(seen.token("n", None), together);
-        assert_eq!(seen.token("n", Some(2)), together);
+        seen.note("n", &receipt_with(&token_after_seal(0, &[(1, 9)])), b"");
+        seen.note("n", &receipt_with(&token_after_seal(0, &[(1, 3), (2, 4)])), b"");
+        let merged = token_after_seal(0, &[(1, 9), (2, 4)]).encode();
+        assert_eq!(seen.token("n", None), merged);
+        assert_eq!(seen.token("n", Some(2)), merged);
         assert!(seen.token("n", Some(3)).is_empty());
         assert!(seen.token("other", None).is_empty());
     }
@@ -325,24 +329,24 @@ mod tests {
     #[test]
     fn session_keeps_pre_switch_writes_until_a_store_checks_them() {
         let seen = SessionState::default();
-        seen.note("n", &answer(&after(0, &[(3, 7)])), b"");
+        seen.note("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
         // A later strong write keeps the dependency, because no store has checked the first write yet.
-        seen.note("n", &answer(&token(3).at_revision(1)), b"");
-        let asked = seen.token("n", None);
-        assert!(SessionToken::decode(&asked).unwrap().writes(Epoch(0)).is_some());
-        seen.note("n", &answer(&token(3).at_revision(2)), &asked);
+        seen.note("n", &receipt_with(&token(3).at_revision(1)), b"");
+        let sent_token = seen.token("n", None);
+        assert!(SessionToken::decode(&sent_token).unwrap().writes(Epoch(0)).is_some());
+        seen.note("n", &receipt_with(&token(3).at_revision(2)), &sent_token);
         assert_eq!(seen.token("n", None), token(3).at_revision(2).encode());
     }
 
     #[test]
     fn session_keeps_other_dependencies_after_a_lost_write() {
         let seen = SessionState::default();
-        seen.note("n", &answer(&after(0, &[(3, 7)])), b"");
-        seen.note("n", &answer(&token(3).at_revision(4)), b"");
-        let asked = seen.token("n", None);
+        seen.note("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
+        seen.note("n", &receipt_with(&token(3).at_revision(4)), b"");
+        let sent_token = seen.token("n", None);
         // Meanwhile, another call of the session gets a response.
-        seen.note("n", &answer(&token(3).at_revision(6)), b"");
-        seen.lost("n", &asked, &token(3).at_revision(4).encode());
+        seen.note("n", &receipt_with(&token(3).at_revision(6)), b"");
+        seen.lost("n", &sent_token, &token(3).at_revision(4).encode());
         assert_eq!(seen.token("n", None), token(3).at_revision(6).encode());
     }
 }

@@ -54,7 +54,7 @@ impl Client {
             timeout: options.timeout,
             cursor: Cursor::new(namespace, options),
             stream: None,
-            begun: false,
+            established: false,
             done: false,
         };
         stream::unfold(
@@ -71,7 +71,7 @@ struct Watch {
     cursor: Cursor,
     stream: Option<(Arc<Node>, Streaming<kv::WatchResponse>)>,
     /// Whether the watch has received a message.
-    begun: bool,
+    established: bool,
     done: bool,
 }
 
@@ -83,7 +83,7 @@ impl Watch {
         let message = self.read().await;
         match &message {
             Ok(message) => {
-                self.begun = true;
+                self.established = true;
                 self.cursor.advance(message);
             }
             Err(_) => self.done = true,
@@ -126,28 +126,28 @@ impl Watch {
     ) -> Result<((Arc<Node>, Streaming<kv::WatchResponse>), kv::WatchResponse), ClientError> {
         let call = Call {
             // An established watch waits for a restarting store instead of failing.
-            until_deadline: self.begun,
+            until_deadline: self.established,
             ..Call::read("watch", &self.cursor.namespace, self.timeout)
         };
         let request = self.cursor.request();
-        let gone = Mutex::new(Compacted::default());
-        let begun = self
+        let compacted = Mutex::new(Compacted::default());
+        let opened = self
             .client
             .run(call, |node, deadline, _| {
-                let (request, gone) = (request.clone(), &gone);
+                let (request, compacted) = (request.clone(), &compacted);
                 async move {
-                    let begun = begin_at(&node, request, deadline).await;
-                    begun.map_err(|failure| {
-                        let alone = self.client.is_pinned();
-                        let others = self.client.endpoints().len();
-                        gone.lock().heard(node.address(), failure, alone, others)
+                    let opened = begin_at(&node, request, deadline).await;
+                    opened.map_err(|failure| {
+                        let pinned = self.client.is_pinned();
+                        let endpoint_count = self.client.endpoints().len();
+                        compacted.lock().record(node.address(), failure, pinned, endpoint_count)
                     })
                 }
             })
             .await;
-        begun.map_err(|error| match gone.into_inner().last {
+        opened.map_err(|error| match compacted.into_inner().last {
             // No reachable store retains the changes.
-            Some(gone) => error_of(gone, error.attempts),
+            Some(failure) => error_of(failure, error.attempts),
             None => error,
         })
     }
@@ -207,20 +207,26 @@ fn error_of(failure: Failure, attempts: u32) -> ClientError {
 /// The stores that returned `COMPACTED`.
 #[derive(Default)]
 struct Compacted {
-    said: BTreeSet<String>,
+    addresses: BTreeSet<String>,
     last: Option<Failure>,
 }
 
 impl Compacted {
     /// Records an attempt's failure, and returns the failure for the retry policy. `COMPACTED` is made retryable until
     /// every store has returned it.
-    fn heard(&mut self, address: &str, failure: Failure, alone: bool, others: usize) -> Failure {
+    fn record(
+        &mut self,
+        address: &str,
+        failure: Failure,
+        pinned: bool,
+        endpoint_count: usize,
+    ) -> Failure {
         if failure.reason != Some(Reason::Compacted) {
             return failure;
         }
-        self.said.insert(address.to_owned());
+        self.addresses.insert(address.to_owned());
         self.last = Some(failure.clone());
-        if alone || self.said.len() >= others {
+        if pinned || self.addresses.len() >= endpoint_count {
             return failure;
         }
         Failure { code: Code::Unavailable, reason: Some(Reason::StaleReplica), ..failure }
@@ -318,15 +324,15 @@ mod tests {
 
     #[test]
     fn compacted_is_final_only_after_all_stores_return_it() {
-        let compacted = || refused(Code::OutOfRange, "COMPACTED");
-        let mut gone = Compacted::default();
+        let compacted_error = || refused(Code::OutOfRange, "COMPACTED");
+        let mut compacted = Compacted::default();
         for address in ["a:1", "b:1", "a:1"] {
-            let next = gone.heard(address, compacted(), false, 3);
+            let next = compacted.record(address, compacted_error(), false, 3);
             assert_eq!(next.reason, Some(Reason::StaleReplica));
         }
-        let last = gone.heard("c:1", compacted(), false, 3);
+        let last = compacted.record("c:1", compacted_error(), false, 3);
         assert_eq!(last.reason, Some(Reason::Compacted));
-        let pinned = Compacted::default().heard("a:1", compacted(), true, 3);
+        let pinned = Compacted::default().record("a:1", compacted_error(), true, 3);
         assert_eq!(pinned.reason, Some(Reason::Compacted));
     }
 }

@@ -202,7 +202,7 @@ impl StoreCore {
             .iter()
             .filter_map(|(id, address)| Some((StoreId::new(u64::from(*id))?, address.clone())))
             .collect();
-        let list = match &bootstrap {
+        let initial_members = match &bootstrap {
             Some(bootstrap) => {
                 joining::check_not_alone(bootstrap, roster.as_ref(), &config, &member)?;
                 if !peers.is_empty() {
@@ -212,8 +212,8 @@ impl StoreCore {
             }
             None => Some(first_members(me, &peers)),
         };
-        let kept = StoredMembership {
-            promised: stored_promise(engine.as_ref(), &member, list.as_ref())?,
+        let stored = StoredMembership {
+            promised: stored_promise(engine.as_ref(), &member, initial_members.as_ref())?,
             bootstrap,
             roster,
             seen: incarnations::seen(engine.as_ref())?,
@@ -229,16 +229,16 @@ impl StoreCore {
             join: config.cluster.join.clone(),
             separate_from: config.cluster.separate_from.clone(),
         };
-        let cluster = Cluster::new(member.clone(), configured, kept, persist)
+        let cluster = Cluster::new(member.clone(), configured, stored, persist)
             .ok_or_else(|| StartError::Disk("the store has no id".into()))?;
-        if list.is_some() && !config.cluster.join.is_empty() {
+        if initial_members.is_some() && !config.cluster.join.is_empty() {
             cluster.wait_to_join("no response from the --join addresses yet".to_owned());
         }
         let contacts = Arc::new(Contacts::new());
         let transport: SharedTransport =
             ContactTracker::new(connect(me, &cluster), contacts.clone());
-        let live: LiveConfig = Arc::new(ArcSwap::from_pointee(config.clone()));
-        let reloader = Reloader::new(live.clone());
+        let live_config: LiveConfig = Arc::new(ArcSwap::from_pointee(config.clone()));
+        let reloader = Reloader::new(live_config.clone());
         let (failed, _) = watch::channel(None);
         let (policies, metrics) = (Arc::<PolicyTable>::default(), Metrics::new());
         let desired_state = Arc::<DesiredState>::default();
@@ -263,7 +263,7 @@ impl StoreCore {
                 keep_after_snapshot: config.raft.snapshot_after / 4,
                 ..RaftSettings::default()
             },
-            config: live.clone(),
+            config: live_config.clone(),
             tasks: tasks.clone(),
             fatal: failed.clone(),
             max_batch: config.raft.max_batch as usize,
@@ -278,7 +278,7 @@ impl StoreCore {
         let namespaces = Namespaces::new(manager.clone());
         Ok(Arc::new(StoreCore {
             me,
-            config: live,
+            config: live_config,
             data_dir,
             engine,
             committer,
@@ -306,7 +306,7 @@ impl StoreCore {
         &self.config
     }
 
-    /// Whether it keeps its data in a directory.
+    /// Whether the store keeps its data in a directory.
     pub(crate) fn has_data_dir(&self) -> bool {
         self.data_dir.is_some()
     }
@@ -403,13 +403,14 @@ impl StoreCore {
         tracing::info!(cluster = %bootstrap.cluster_id, members = self.cluster.others().len() + 1, regions = bootstrap.regions.len(), "member of the cluster");
         // Start before the regions open: no timestamp may be issued until the clock knows that there are other stores.
         self.compare_clocks();
-        let bootstraps = self.engine.get(Family::Region, &layout::row("bootstraps"))?.is_some();
+        // Only the store that bootstrapped the cluster initializes the Raft groups.
+        let is_coordinator = self.engine.get(Family::Region, &layout::row("bootstraps"))?.is_some();
         for descriptor in &bootstrap.regions {
             let peer = self.manager.open(descriptor.clone()).await?;
             if peer.id() == RegionId::META {
                 self.report_replacement();
             }
-            if bootstraps {
+            if is_coordinator {
                 peer.initialize(Cluster::nodes(&bootstrap)).await?;
             }
         }
@@ -429,11 +430,11 @@ impl StoreCore {
             Ok(())
         };
         tokio::select! {
-                   biased;
-                   registered = registered => registered,
-                   () = self.follow_metadata() => Ok(()),
-        () = self.sync_auth() => Ok(()),
-               }
+            biased;
+            registered = registered => registered,
+            () = self.follow_metadata() => Ok(()),
+            () = self.sync_auth() => Ok(()),
+        }
     }
 
     /// Whether this store leads the meta region, as far as it knows.

@@ -36,9 +36,9 @@ use std::collections::BTreeSet;
 pub enum Change {
     /// Only the attempt was recorded.
     AttemptRecorded,
-    /// Every replica accepts writes from now on.
+    /// The namespace became eventual: every replica accepts writes.
     Opened,
-    /// No replica accepts writes from now on.
+    /// A seal began: no replica accepts writes until it ends.
     Begun,
     /// The eventual period has ended. The namespace is strong from here on, unless the seal reopens it.
     Sealed,
@@ -54,13 +54,13 @@ pub fn take(
 ) -> Result<Change, Error> {
     let namespace = NamespaceId(step.namespace_id);
     if step.attempt < state.attempt {
-        return Err(stale(
+        return Err(stale_step_error(
             namespace,
             format!("attempt {} was superseded by attempt {}", step.attempt, state.attempt),
         ));
     }
     if step.expected_epoch != state.epoch.0 {
-        return Err(stale(
+        return Err(stale_step_error(
             namespace,
             format!(
                 "it was meant for epoch {}, and this is epoch {}",
@@ -74,12 +74,13 @@ pub fn take(
             Change::Opened
         }
         (Some(Step::BeginSeal(begin)), Mode::Eventual, None) => {
-            let missing = stores_from_wire(&begin.accept_missing)
-                .ok_or_else(|| stale(namespace, "it contains an invalid store id".to_owned()))?;
+            let missing = stores_from_wire(&begin.accept_missing).ok_or_else(|| {
+                stale_step_error(namespace, "it contains an invalid store id".to_owned())
+            })?;
             let participants: BTreeSet<StoreId> =
                 members.all.difference(&missing).copied().collect();
             if !members.is_quorum(&participants) {
-                return Err(stale(
+                return Err(stale_step_error(
                     namespace,
                     "its participants are not a quorum of the voters".to_owned(),
                 ));
@@ -89,12 +90,15 @@ pub fn take(
         }
         (Some(Step::Seal(seal)), _, Some(sealing)) => {
             if stores_from_wire(&seal.participants).as_ref() != Some(&sealing.participants) {
-                return Err(stale(namespace, "its participants do not match".to_owned()));
+                return Err(stale_step_error(
+                    namespace,
+                    "its participants do not match".to_owned(),
+                ));
             }
             let (Some(fence), Some(digest)) =
                 (convert::vector(&seal.fence), Digest::from_bytes(&seal.digest))
             else {
-                return Err(stale(namespace, "it has no fence or digest".to_owned()));
+                return Err(stale_step_error(namespace, "it has no fence or digest".to_owned()));
             };
             state.mode = Mode::Strong;
             state.sealing = None;
@@ -120,13 +124,13 @@ pub fn take(
         }
         (Some(Step::AbortSeal(_)), _, None) => Change::AttemptRecorded,
         (Some(_), mode, _) => {
-            return Err(stale(
+            return Err(stale_step_error(
                 namespace,
                 format!("it does not fit a namespace that is {mode} in epoch {}", state.epoch),
             ));
         }
         (None, _, _) => {
-            return Err(stale(
+            return Err(stale_step_error(
                 namespace,
                 "this build does not know that step: upgrade this store".to_owned(),
             ));
@@ -149,9 +153,9 @@ pub fn check_can_seal(
     seal: &raft::Seal,
     own: &EventualState,
 ) -> Result<(), String> {
-    let takes_part =
+    let is_participant =
         state.sealing.as_ref().is_some_and(|sealing| sealing.participants.contains(&me));
-    if !takes_part {
+    if !is_participant {
         return Err("the namespace became strong without this store".to_owned());
     }
     let fence = convert::vector(&seal.fence).unwrap_or_default();
@@ -181,7 +185,7 @@ pub fn fence_after<'s>(earlier: &NamespaceState, later: &'s NamespaceState) -> O
     later.fences.iter().find(|fence| fence.epoch > last)
 }
 
-fn stale(namespace: NamespaceId, why: String) -> Error {
+fn stale_step_error(namespace: NamespaceId, why: String) -> Error {
     Error::new(Reason::StaleEpoch, format!("the mode switch step was rejected: {why}"))
         .with("namespace", namespace)
         .outcome(Outcome::NotApplied)

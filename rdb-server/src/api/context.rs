@@ -30,6 +30,7 @@ pub enum Caller {
 /// The credentials that a caller presented, without the secret.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
+    /// The connection that the request came on, with its TLS identity. Unrelated to the origin of an eventual write.
     pub(crate) origin: Option<Arc<Origin>>,
     pub(super) secret_hash: Option<[u8; 32]>,
 }
@@ -75,7 +76,7 @@ pub struct RequestContext {
     pub(super) deadline: Option<Instant>,
     /// Empty if the request has no session.
     pub(super) session: Bytes,
-    /// Where the responses that a batch stream buffers are charged.
+    /// The connection's buffer account, which is charged for a batch stream's buffered responses.
     pub(super) account: Option<Arc<Account>>,
 }
 

@@ -1,7 +1,7 @@
 //! Adds, lists and removes stores, and changes their roles.
 //!
-//! An operation checks the change against the stores that respond, and records it in the store table. The regions then
-//! follow by themselves (`crate::store::membership`).
+//! An operation checks the change against the stores that respond, and records it in the store table. A background task then
+//! changes each region's Raft group to match (`crate::store::membership`).
 
 mod view;
 
@@ -120,9 +120,13 @@ impl Api {
             }
             let leave = view.removal(store, request.accept_missing)?;
             response.missing.clone_from(&leave.accept_missing);
-            let commit = (!request.dry_run).then_some(deadline);
-            let after =
-                self.change_member(&view.tables, request.store_id, Change::Leave(leave), commit);
+            let commit_deadline = (!request.dry_run).then_some(deadline);
+            let after = self.change_member(
+                &view.tables,
+                request.store_id,
+                Change::Leave(leave),
+                commit_deadline,
+            );
             response.warnings = warnings(&after.await?);
             Ok(response)
         };
@@ -162,6 +166,7 @@ impl Api {
         self.run(context, call, work).await
     }
 
+    /// The metadata tables, confirmed with a quorum.
     async fn current_tables(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
         let tables = self.namespaces.refresh_versions(deadline).await.map_err(|mut error| {
             if error.reason == Reason::NoQuorum {
@@ -177,6 +182,7 @@ impl Api {
         }
     }
 
+    /// Polls the stores, and combines their statuses with the tables.
     async fn members(&self, tables: Arc<MetaState>) -> View {
         View {
             statuses: self.stores.statuses(&tables).await,
@@ -191,13 +197,13 @@ impl Api {
         tables: &MetaState,
         store_id: u32,
         change: Change,
-        commit: Option<Instant>,
+        commit_deadline: Option<Instant>,
     ) -> Result<MetaState, Error> {
         let change = raft::ChangeMember { store_id, change: Some(change) };
         let mut after = tables.clone();
         after.change_member(&change)?;
         after.all_know(WIRE_MINOR_MEMBERSHIP, "change the members")?;
-        let Some(deadline) = commit else {
+        let Some(deadline) = commit_deadline else {
             return Ok(after);
         };
         let meta = self.regions.require(RegionId::META)?;

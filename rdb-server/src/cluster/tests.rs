@@ -12,13 +12,13 @@ fn peers() -> Configured {
     Configured { peers: (1..=3).map(peer).collect(), ..Configured::default() }
 }
 
-/// A store of the list 1, 2, 3 with this disk.
+/// A new store with this disk UUID, whose configured peers are 1, 2 and 3.
 fn store(id: u32, uuid: &str) -> Arc<Cluster> {
-    let kept = StoredMembership {
+    let stored = StoredMembership {
         incarnations: incarnations::started(IncarnationHistory::default(), 1),
         ..StoredMembership::default()
     };
-    Cluster::new(member(id, uuid), peers(), kept, Box::new(|_| ())).unwrap()
+    Cluster::new(member(id, uuid), peers(), stored, Box::new(|_| ())).unwrap()
 }
 
 /// Runs a handshake as on the wire. `Ok` means that requests are served.
@@ -26,13 +26,16 @@ pub(super) fn dial(caller: &Cluster, called: &Cluster) -> Result<(), Error> {
     let greeting = called.accept(&caller.hello(called.me))?;
     let checked = caller.check_reply(called.me, &greeting.reply);
     if checked.is_ok() {
-        assert!(greeting.served, "one end talks to a wall");
+        assert!(
+            greeting.served,
+            "the caller accepted the handshake, but the callee does not serve it"
+        );
     }
     checked
 }
 
 /// Simulates persisting the store's next step.
-fn write(store: &Cluster) {
+fn persist_next_step(store: &Cluster) {
     match store.next_step() {
         Ok(Step::Promise(to)) => store.promised(to),
         Ok(Step::Adopt(bootstrap, roster)) => store.joined(bootstrap, roster),
@@ -40,28 +43,28 @@ fn write(store: &Cluster) {
     }
 }
 
-fn dial_and_write(caller: &Cluster, called: &Cluster) {
+fn dial_and_persist(caller: &Cluster, called: &Cluster) {
     let _ = dial(caller, called);
-    write(caller);
+    persist_next_step(caller);
 }
 
 /// Restarts a store from its persisted state, or from a copy of it.
-fn started_again(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
+fn restart_as(store: &Cluster, incarnation: u64) -> Arc<Cluster> {
     let handshake = store.handshake_for(0);
-    let kept = StoredMembership {
+    let stored = StoredMembership {
         promised: handshake.promised.filter(|to| to.store_id != handshake.member.store_id),
         bootstrap: handshake.bootstrap,
         roster: handshake.roster,
         incarnations: incarnations::started(handshake.incarnations, incarnation),
         seen: store.state.lock().seen.clone(),
     };
-    let note = Box::new(|_| ());
-    Cluster::new(handshake.member, peers(), kept, note).unwrap()
+    let persist = Box::new(|_| ());
+    Cluster::new(handshake.member, peers(), stored, persist).unwrap()
 }
 
 fn restarted(store: &Cluster) -> Arc<Cluster> {
     let count = store.handshake_for(0).incarnations.count;
-    started_again(store, count + 1)
+    restart_as(store, count + 1)
 }
 
 /// Stores 1, 2 and 3 of one cluster.
@@ -78,7 +81,8 @@ fn cluster() -> [Arc<Cluster>; 3] {
     })
 }
 
-fn begins(coordinator: &Cluster, cluster_id: &str) -> Option<BootstrapConfig> {
+/// Bootstraps a cluster, if that is the coordinator's next step.
+fn try_bootstrap(coordinator: &Cluster, cluster_id: &str) -> Option<BootstrapConfig> {
     let Ok(Step::Bootstrap(members)) = coordinator.next_step() else {
         return None;
     };
@@ -105,8 +109,8 @@ fn smallest_id_bootstraps_once_all_have_promised() {
     assert!(matches!(two.next_step(), Ok(Step::Promise(to)) if to.store_uuid == "u1"));
     assert_eq!(two.hello(one.me).promised, None);
     let _ = dial(&one, &two);
-    dial_and_write(&two, &one);
-    dial_and_write(&three, &one);
+    dial_and_persist(&two, &one);
+    dial_and_persist(&three, &one);
     let _ = dial(&one, &two);
     match one.next_step() {
         Ok(Step::Ask { missing, .. }) => assert_eq!(missing, [3]),
@@ -115,14 +119,14 @@ fn smallest_id_bootstraps_once_all_have_promised() {
     let _ = dial(&one, &three);
     let _ = dial(&two, &three);
     assert!(matches!(two.next_step(), Ok(Step::Ask { .. })));
-    let bootstrap = begins(&one, "c").unwrap();
+    let bootstrap = try_bootstrap(&one, "c").unwrap();
     let disks: Vec<_> = bootstrap.members.iter().map(|it| it.store_uuid.as_str()).collect();
     assert_eq!(disks, ["u1", "u2", "u3"]);
     // No store is served before it has joined. Store 3 learns of the cluster from store 2.
     assert!(dial(&one, &two).is_err());
-    dial_and_write(&two, &one);
+    dial_and_persist(&two, &one);
     assert!(dial(&one, &two).is_ok() && dial(&two, &one).is_ok());
-    dial_and_write(&three, &two);
+    dial_and_persist(&three, &two);
     assert!(dial(&three, &one).is_ok());
 }
 
@@ -133,13 +137,13 @@ fn only_the_current_listener_counts_as_agreed() {
         let two = store(2, uuid);
         let _ = dial(&one, &two);
         assert!(matches!(one.next_step(), Ok(Step::Ask { missing, .. }) if missing.contains(&2)));
-        dial_and_write(&two, &one);
+        dial_and_persist(&two, &one);
         let _ = dial(&one, &two);
         assert!(matches!(one.next_step(), Ok(Step::Ask { missing, .. }) if missing == [3]));
     }
-    dial_and_write(&three, &one);
+    dial_and_persist(&three, &one);
     let _ = dial(&one, &three);
-    let bootstrap = begins(&one, "c").unwrap();
+    let bootstrap = try_bootstrap(&one, "c").unwrap();
     assert_eq!(bootstrap.members[1].store_uuid, "new");
 }
 
@@ -148,7 +152,7 @@ fn only_the_current_listener_counts_as_agreed() {
 #[test]
 fn no_two_bootstrap_configs_share_a_disk() {
     let disks = [(1, "1a"), (1, "1b"), (2, "2a"), (2, "2b"), (3, "3")];
-    let (mut begun, mut divided) = (0, 0);
+    let (mut bootstrapped, mut split_brains) = (0, 0);
     for seed in 0..600u64 {
         let mut all = disks.map(|(id, uuid)| store(id, uuid));
         let mut configs: Vec<BootstrapConfig> = Vec::new();
@@ -162,24 +166,24 @@ fn no_two_bootstrap_configs_share_a_disk() {
             let (a, b) = (draw(disks.len()), draw(disks.len()));
             let _ = dial(&all[a], &all[b]);
             // The process keeps running, or crashes before or after the write.
-            let ends = draw(4);
-            if ends != 0 {
-                write(&all[a]);
-                configs.extend(begins(&all[a], &format!("of {}", disks[a].1)));
+            let crash_point = draw(4);
+            if crash_point != 0 {
+                persist_next_step(&all[a]);
+                configs.extend(try_bootstrap(&all[a], &format!("of {}", disks[a].1)));
             }
-            if ends <= 1 {
+            if crash_point <= 1 {
                 all[a] = restarted(&all[a]);
             }
         }
-        begun += usize::from(!configs.is_empty());
-        divided += usize::from(configs.len() > 1);
+        bootstrapped += usize::from(!configs.is_empty());
+        split_brains += usize::from(configs.len() > 1);
     }
-    assert!(begun > 100, "the walk begins clusters: {begun}");
-    assert_eq!(divided, 0, "store 3 has one disk");
+    assert!(bootstrapped > 100, "too few seeds bootstrapped a cluster: {bootstrapped}");
+    assert_eq!(split_brains, 0, "store 3 has one disk");
 }
 
 #[test]
-fn a_wiped_store_finds_a_cluster_instead_of_planning_one() {
+fn wiped_store_finds_the_cluster_instead_of_bootstrapping() {
     let known = BootstrapConfig {
         cluster_id: "c".into(),
         members: vec![member(1, "old"), member(2, "u2"), member(3, "u3")],
@@ -214,7 +218,7 @@ fn joining_overrides_an_earlier_fatal_verdict() {
 }
 
 #[test]
-fn a_wrong_address_is_named() {
+fn dialling_the_wrong_store_reports_both_ids() {
     let (one, two) = (store(1, "u1"), store(2, "u2"));
     let error = two.accept(&one.hello(StoreId::new(3).unwrap())).map(|_| ()).unwrap_err();
     assert!(
@@ -230,12 +234,12 @@ fn an_older_copy_of_a_disk_is_refused_at_both_ends_and_its_store_ends() {
     for dials in [true, false] {
         let [one, two, three] = cluster();
         assert!(dial(&two, &three).is_ok() && dial(&three, &two).is_ok());
-        let copied = started_again(&two, 77);
+        let copied = restart_as(&two, 77);
         let two = restarted(&two);
         assert!(dial(&two, &three).is_ok());
         // Store 3 has persisted the incarnation that it saw.
         let three = restarted(&three);
-        let heard = if dials {
+        let rejection = if dials {
             dial(&copied, &three).unwrap_err()
         } else {
             dial(&three, &copied).unwrap_err()
@@ -245,10 +249,10 @@ fn an_older_copy_of_a_disk_is_refused_at_both_ends_and_its_store_ends() {
             "store 3 has seen start 2",
             "Never start it again",
         ] {
-            assert!(heard.message.contains(part), "{part:?} in {heard}");
+            assert!(rejection.message.contains(part), "{part:?} in {rejection}");
         }
-        assert_eq!(copied.outdated(), Some(heard.clone()), "dials: {dials}");
-        assert!(copied.next_step().is_err(), "it goes on");
+        assert_eq!(copied.outdated(), Some(rejection.clone()), "dials: {dials}");
+        assert!(copied.next_step().is_err(), "the outdated copy must stop");
         assert_eq!(three.outdated(), None);
         // The original directory is still accepted by all stores.
         let two = restarted(&two);
@@ -268,7 +272,7 @@ fn a_copy_from_before_the_cluster_began_is_an_older_copy_too() {
 }
 
 #[test]
-fn a_store_that_does_not_count_its_starts_is_accepted() {
+fn store_without_incarnations_is_accepted() {
     let [_, two, three] = cluster();
     let two = restarted(&two);
     assert!(dial(&two, &three).is_ok());

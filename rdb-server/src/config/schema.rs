@@ -79,13 +79,13 @@ pub struct ClusterConfig {
     /// The initial members as configured, from store id to `host:port`. This store may be omitted; [`Config::members`]
     /// adds it.
     pub peers: BTreeMap<u16, String>,
-    /// `host:port` of members of a cluster to join. A member looks there for stores that have moved.
+    /// `host:port` of members of a cluster to join. After joining, they are used to find stores whose address changed.
     pub join: Vec<String>,
     /// With `join`: a dead store to remove.
     pub replace: Option<u16>,
     /// With `join`: whether this store joins as a replica that does not vote.
     pub non_voting: bool,
-    /// Ids of clusters that cannot stop this store, although they list its id and address.
+    /// Ids of other clusters that still list this store's id and address. Their handshakes do not stop this store.
     pub separate_from: Vec<String>,
     /// For tests: the keys at which bootstrap splits the keyspace into regions.
     pub bootstrap_split: Vec<SplitKey>,
@@ -205,7 +205,8 @@ pub struct TlsConfig {
 /// `[auth]`
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AuthConfig {
-    /// A file whose secret enables auth and becomes the root token, once.
+    /// Enables auth, with the secret in this file as the root token. Each secret is applied once, so a new one replaces
+    /// a lost root token.
     pub root_token_file: Option<PathBuf>,
     /// The time for which the store uses tokens that it cannot confirm with a quorum. Zero means no limit.
     pub max_grant_age: Duration,
@@ -249,7 +250,7 @@ impl Default for RespConfig {
 /// `[log]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogConfig {
-    /// `off`, `error`, `warn`, `info`, `debug` or `trace`, and `target=level` after commas.
+    /// `off`, `error`, `warn`, `info`, `debug` or `trace`, optionally followed by comma-separated `target=level` pairs.
     pub level: String,
     /// The format of log lines.
     pub format: LogFormat,

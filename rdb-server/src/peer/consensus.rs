@@ -17,9 +17,11 @@ use tokio_util::sync::CancellationToken;
 /// A region's Raft node, log and state machine.
 pub(super) struct Consensus {
     pub(super) raft: Replica<RegionMachine>,
+    /// The summary of the applied state, which the state machine publishes.
     pub(super) cell: Arc<SummaryCell>,
     pub(super) log: RaftLogStore,
     pub(super) snapshots_in_flight: InFlightSnapshots,
+    /// The quorum state that the leader shares with its followers.
     pub(super) view: Arc<QuorumView>,
     pub(super) network: RegionNetwork,
 }
@@ -71,6 +73,7 @@ impl Consensus {
             },
             {
                 let corruption = corruption.clone();
+                // Reports a failed read of data that was being sent to another store.
                 Arc::new(move |error| corruption.met(ReadKind::Sent, error))
             },
         );

@@ -47,6 +47,7 @@ impl Peer {
             is_behind && !voters.contains(store) && !self.is_silent(*store)
         };
         if self.raft.status().followers().iter().any(is_catching_up) {
+            // Recording an instant snapshot transfer retains the log for a few more seconds.
             self.snapshots_in_flight.begin().arrived();
         }
     }

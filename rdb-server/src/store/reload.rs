@@ -39,7 +39,7 @@ pub struct Reloaded {
 pub struct Reloader {
     config: LiveConfig,
     /// Locked for a whole reload, so the later of two concurrent reloads wins.
-    read: Mutex<Option<ReadConfig>>,
+    source: Mutex<Option<ReadConfig>>,
     config_applied: Notify,
     log_level: OnceLock<Arc<LogLevel>>,
     security: OnceLock<Arc<Security>>,
@@ -50,7 +50,7 @@ impl Reloader {
     pub fn new(config: LiveConfig) -> Arc<Reloader> {
         Arc::new(Reloader {
             config,
-            read: Mutex::new(None),
+            source: Mutex::new(None),
             config_applied: Notify::new(),
             log_level: OnceLock::new(),
             security: OnceLock::new(),
@@ -59,7 +59,7 @@ impl Reloader {
 
     /// Sets the source of new configurations.
     pub fn reads(&self, read: ReadConfig) {
-        *self.read.lock() = Some(read);
+        *self.source.lock() = Some(read);
     }
 
     /// Sets the handle that changes the log level. Only the first call has an effect.
@@ -100,7 +100,7 @@ impl Reloader {
     /// # Errors
     /// The configuration is unreadable or invalid. The message lists all problems.
     pub fn reload(&self) -> Result<Reloaded, Error> {
-        let read = self.read.lock();
+        let read = self.source.lock();
         let Some(read) = read.as_ref() else {
             let text = "this store is embedded and configured by its host process, so it has no configuration to reload";
             return Err(Error::new(Reason::Refused, text));

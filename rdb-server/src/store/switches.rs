@@ -22,25 +22,25 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The polling interval while no switch is running. A metadata change ends the wait at once.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The polling interval for the regions during a switch.
-const BUSY: Duration = Duration::from_millis(30);
+const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// The interval between status queries to other stores during a switch. The local replicas' state is usually
 /// sufficient.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a meta region command.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const META_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A switch attempt, and when this store first saw it as the meta region's leader.
-struct Seen {
+struct ObservedAttempt {
     attempt: u64,
     since: Instant,
 }
 
 /// The latest region reports of the other stores.
-struct Others<'a> {
+struct RemoteReports<'a> {
     stores: Stores,
-    asking: Option<BoxFuture<'a, Vec<RegionReport>>>,
+    query: Option<BoxFuture<'a, Vec<RegionReport>>>,
     answered_at: Option<Instant>,
     reports: Vec<RegionReport>,
 }
@@ -60,15 +60,19 @@ impl StoreCore {
             self.update_roster();
             self.policies.set(self.namespaces.policies());
             self.desired_state.set(self.namespaces.desired_state());
-            self.namespaces.changed(seen, IDLE).await;
+            self.namespaces.changed(seen, IDLE_POLL_INTERVAL).await;
         }
     }
 
     /// Completes or aborts running switches while this store leads the meta region.
     pub(super) async fn drive_switches(&self) {
-        let mut others =
-            Others { stores: self.stores(), asking: None, answered_at: None, reports: Vec::new() };
-        let mut seen: BTreeMap<NamespaceId, Seen> = BTreeMap::new();
+        let mut others = RemoteReports {
+            stores: self.stores(),
+            query: None,
+            answered_at: None,
+            reports: Vec::new(),
+        };
+        let mut seen: BTreeMap<NamespaceId, ObservedAttempt> = BTreeMap::new();
         loop {
             let index = self.namespaces.applied_index();
             let tables = self.namespaces.tables();
@@ -78,14 +82,14 @@ impl StoreCore {
                 self.drive(row, &tables, &mut seen, &others.reports).await;
             }
             if switching.is_empty() {
-                others.rest();
-                self.namespaces.changed(index, IDLE).await;
+                others.reset();
+                self.namespaces.changed(index, IDLE_POLL_INTERVAL).await;
             } else {
-                others.ask_if_due(&tables);
+                others.query_if_due(&tables);
                 tokio::select! {
                     biased;
-                    () = others.answer() => {}
-                    () = self.namespaces.changed(index, BUSY) => {}
+                    () = others.wait_for_reports() => {}
+                    () = self.namespaces.changed(index, SWITCH_POLL_INTERVAL) => {}
                 }
             }
         }
@@ -109,7 +113,7 @@ impl StoreCore {
         &self,
         row: &NamespaceRow,
         tables: &MetaState,
-        seen: &mut BTreeMap<NamespaceId, Seen>,
+        seen: &mut BTreeMap<NamespaceId, ObservedAttempt>,
         others: &[RegionReport],
     ) {
         let id = NamespaceId(row.id);
@@ -118,8 +122,8 @@ impl StoreCore {
         let since = known.map_or(now, |seen| seen.since);
         if known.is_none() {
             let attempt = row.attempt;
-            seen.insert(id, Seen { attempt, since });
-            announce(row);
+            seen.insert(id, ObservedAttempt { attempt, since });
+            log_start(row);
         }
         let own = self.manager.data_reports();
         let expected = data_regions(tables.cluster.as_ref());
@@ -136,7 +140,7 @@ impl StoreCore {
             why: why.clone(),
             waiting_for,
         };
-        match self.namespaces.settle(settle, now + TIMEOUT).await {
+        match self.namespaces.settle(settle, now + META_COMMAND_TIMEOUT).await {
             // Another leader acted first, or the local metadata was stale.
             Ok(after) if !is_end_of(row, &after, !why.is_empty()) => {}
             Ok(_) if !why.is_empty() => {
@@ -171,32 +175,32 @@ impl StoreCore {
     }
 }
 
-impl Others<'_> {
-    fn ask_if_due(&mut self, tables: &Arc<MetaState>) {
+impl RemoteReports<'_> {
+    fn query_if_due(&mut self, tables: &Arc<MetaState>) {
         let fresh = self.answered_at.is_some_and(|at| at.elapsed() < STATUS_POLL_INTERVAL);
-        if self.asking.is_some() || fresh {
+        if self.query.is_some() || fresh {
             return;
         }
         let (stores, tables) = (self.stores.clone(), tables.clone());
-        let asked = async move {
+        let fetch_reports = async move {
             let statuses = stores.statuses(&tables).await.into_values();
             statuses.flatten().flat_map(|status| status.regions).collect()
         };
-        self.asking = Some(asked.boxed());
+        self.query = Some(fetch_reports.boxed());
     }
 
     /// Waits for the pending query and stores its reports.
-    async fn answer(&mut self) {
-        let Some(asking) = &mut self.asking else {
+    async fn wait_for_reports(&mut self) {
+        let Some(query) = &mut self.query else {
             return pending().await;
         };
-        self.reports = asking.await;
-        self.asking = None;
+        self.reports = query.await;
+        self.query = None;
         self.answered_at = Some(Instant::now());
     }
 
-    fn rest(&mut self) {
-        self.asking = None;
+    fn reset(&mut self) {
+        self.query = None;
         self.reports.clear();
     }
 }
@@ -210,7 +214,7 @@ fn is_end_of(before: &NamespaceRow, after: &NamespaceRow, aborted: bool) -> bool
     }
 }
 
-fn announce(row: &NamespaceRow) {
+fn log_start(row: &NamespaceRow) {
     let (mode, target) = (text_of(row.mode), text_of(row.target));
     if being_undone(row) {
         let end = row.last_switch.clone().unwrap_or_default();

@@ -49,7 +49,7 @@ const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 /// Time before a store that stopped itself is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 /// Clients that make bank transfers.
-const TELLERS: u64 = 4;
+const BANK_CLIENTS: u64 = 4;
 /// Faults begin when the cluster has had time to form.
 const FIRST_FAULT_MS: u64 = 2_000;
 
@@ -163,10 +163,12 @@ pub fn run(options: &RunOptions) -> std::io::Result<Report> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     no_panic::listen();
-    let ran = AssertUnwindSafe(async { World::new(options).run().await }).catch_unwind();
-    let Ok(mut report) = runtime.block_on(ran) else {
-        let (seed, heard) = (options.seed, no_panic::heard().join("; "));
-        return Err(std::io::Error::other(format!("seed {seed}: the simulator panicked: {heard}")));
+    let simulation = AssertUnwindSafe(async { World::new(options).run().await }).catch_unwind();
+    let Ok(mut report) = runtime.block_on(simulation) else {
+        let (seed, panics) = (options.seed, no_panic::heard().join("; "));
+        return Err(std::io::Error::other(format!(
+            "seed {seed}: the simulator panicked: {panics}"
+        )));
     };
     drop(runtime);
     let panics =
@@ -296,12 +298,12 @@ impl World {
             if self.findings.any() {
                 break;
             }
-            let left_out = self.options.without.contains(&number);
-            if !left_out && (switched || !planned.fault.is_about_switches()) {
-                let at = |position: StoreId| {
+            let is_omitted = self.options.without.contains(&number);
+            if !is_omitted && (switched || !planned.fault.is_about_switches()) {
+                let store_at = |position: StoreId| {
                     self.ids[usize::from(position.get()).min(self.ids.len()) - 1]
                 };
-                let fault = planned.fault.for_stores(at);
+                let fault = planned.fault.for_stores(store_at);
                 self.trace.note(format_args!("fault {number}: {fault:?}"));
                 self.inject(&fault).await;
             }
@@ -363,7 +365,7 @@ impl World {
                 tasks.spawn(client.run(Strong::new(self.ledger.clone())));
             }
         }
-        for number in (count..count + TELLERS).filter(|_| self.options.bank) {
+        for number in (count..count + BANK_CLIENTS).filter(|_| self.options.bank) {
             let mut client = env.client(&strong::PROFILE, number, Duration::ZERO);
             let workload = Bank::new(&mut client, self.ledger.clone());
             tasks.spawn(client.run(workload));
@@ -384,13 +386,13 @@ impl World {
         self.advance(until, |_| false).await;
     }
 
-    /// Advances time until `until` or until `enough` holds. Meanwhile it restarts stores that are due, cleans up those
+    /// Advances time until `until` or until `should_stop` holds. Meanwhile it restarts stores that are due, cleans up those
     /// that stopped, and runs the observers.
-    async fn advance(&mut self, until: Instant, enough: impl Fn(&Findings) -> bool) {
+    async fn advance(&mut self, until: Instant, should_stop: impl Fn(&Findings) -> bool) {
         let mut next_check = Instant::now();
         loop {
             let now = Instant::now();
-            if now >= until || enough(&self.findings) {
+            if now >= until || should_stop(&self.findings) {
                 return;
             }
             if now >= next_check {
@@ -429,7 +431,7 @@ impl World {
     async fn handle_fatal_error(&mut self, id: StoreId) -> bool {
         let process = self.stores.get(&id).and_then(|store| store.process());
         let why = process.and_then(|process| process.core.failure().borrow().clone());
-        let why = why.map(|ending| ending.why).unwrap_or_default();
+        let why = why.map(|fatal| fatal.why).unwrap_or_default();
         if self.departs(id, &why).await {
             return true;
         }
@@ -451,7 +453,8 @@ impl World {
                 && !self.corrupted.contains(id)
             {
                 self.observer.observe(*id, &process.core, store.disk.engine.as_ref());
-                self.eventual.observe(*id, process, self.far_ahead.len() < 2);
+                let most_clocks_correct = self.far_ahead.len() < 2;
+                self.eventual.observe(*id, process, most_clocks_correct);
                 self.switches.observe(process);
                 self.vote_observer.observe(&process.core);
             }

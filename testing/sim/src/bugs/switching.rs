@@ -14,7 +14,7 @@ use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 
 /// Decodes an operation that writes a region's namespace row.
-fn step(op: Op<'_>) -> Option<(RegionId, NamespaceId, RegionNamespaceRow)> {
+fn namespace_row(op: Op<'_>) -> Option<(RegionId, NamespaceId, RegionNamespaceRow)> {
     let Op::Put { family: Family::Region, key, value } = op else {
         return None;
     };
@@ -41,6 +41,7 @@ pub(super) fn rewrite(bug: Bug, batch: &WriteBatch) -> Option<WriteBatch> {
     match bug {
         // Local records that are absent from the snapshot survive.
         Bug::CopyMergedAcrossSeal => {
+            // Region id 0 prefixes the store's own rows, which a snapshot install writes.
             let installs = batch.ops().any(|op| {
                 matches!(op, Op::Put { family: Family::Region, key, .. } if key.get(..8) == Some(&[0; 8]))
             });
@@ -49,22 +50,23 @@ pub(super) fn rewrite(bug: Bug, batch: &WriteBatch) -> Option<WriteBatch> {
             installs.then(|| batch.ops().filter(|op| !clears(op)).collect())
         }
         Bug::IdsForgottenAtSeal => {
-            let sealed: Vec<_> = batch.ops().filter_map(step).collect();
+            let sealed: Vec<_> = batch.ops().filter_map(namespace_row).collect();
             let sealed = sealed.into_iter().filter(|(_, _, row)| {
                 row.mode == rdb_proto::convert::mode_to_wire(Mode::Strong) && !row.fences.is_empty()
             });
-            let mut more = batch.clone();
+            let mut rewritten = batch.clone();
             for (region, namespace, _) in sealed {
                 for generation in 0..4 {
+                    // Eventual request ids are stored under this variant of the region id.
                     let region = layout::beside(region);
                     let range =
                         KeyRange::prefix(&rows::request_id(region, generation, namespace, &[]));
                     if let Some(end) = range.end {
-                        more.delete_range(Family::RequestIds, range.start, end);
+                        rewritten.delete_range(Family::RequestIds, range.start, end);
                     }
                 }
             }
-            Some(more)
+            Some(rewritten)
         }
         _ => None,
     }
@@ -73,10 +75,10 @@ pub(super) fn rewrite(bug: Bug, batch: &WriteBatch) -> Option<WriteBatch> {
 /// Whether to skip the sync of these batches: they begin a seal and touch no Raft state.
 pub(super) fn skips_sync(bug: Bug, unsynced: &[WriteBatch]) -> bool {
     let ops = || unsynced.iter().flat_map(WriteBatch::ops);
-    let of_raft = |op: Op<'_>| matches!(op.family(), Family::RaftLog | Family::RaftState);
+    let is_raft_op = |op: Op<'_>| matches!(op.family(), Family::RaftLog | Family::RaftState);
     bug == Bug::ReportBeforeSync
-        && ops().filter_map(step).any(|(_, _, row)| row.sealing.is_some())
-        && !ops().any(of_raft)
+        && ops().filter_map(namespace_row).any(|(_, _, row)| row.sealing.is_some())
+        && !ops().any(is_raft_op)
 }
 
 /// Alters a row as it is read, so that a restart loses the record that a seal has begun.
@@ -85,7 +87,7 @@ pub(super) fn read(bug: Bug, family: Family, key: &[u8], value: Bytes) -> Bytes 
         return value;
     }
     let op = Op::Put { family, key, value: &value };
-    match step(op) {
+    match namespace_row(op) {
         Some((_, _, row)) if row.sealing.is_some() => {
             RegionNamespaceRow { sealing: None, ..row }.encode_to_vec().into()
         }
@@ -101,19 +103,19 @@ fn affected_request(bug: Bug, envelope: &Envelope) -> Option<SealRequestKey> {
     let peer_request::Body::AskSealing(ask) = &envelope.body else {
         return None;
     };
-    let counts = match bug {
+    let is_affected = match bug {
         // Promises are forged too, or the seal would abort.
         Bug::DrainOneShort => true,
         Bug::PromiseCountedTwice => ask.promise,
         _ => false,
     };
-    counts.then_some((envelope.region, ask.namespace_id, ask.epoch, ask.promise))
+    is_affected.then_some((envelope.region, ask.namespace_id, ask.epoch, ask.promise))
 }
 
 /// The seal replies and epochs that stores have reported.
 #[derive(Default)]
 pub(super) struct Reported {
-    answers: Mutex<BTreeMap<SealRequestKey, (StoreId, SealingReply)>>,
+    replies: Mutex<BTreeMap<SealRequestKey, (StoreId, SealingReply)>>,
     epochs: Mutex<BTreeMap<(StoreId, RegionId, u32), u64>>,
 }
 
@@ -121,8 +123,8 @@ impl Reported {
     /// Returns another store's earlier reply, to be counted for this receiver as well.
     pub(super) fn earlier_reply(&self, bug: Bug, envelope: &Envelope) -> Option<SealingReply> {
         let scope = affected_request(bug, envelope)?;
-        let answers = self.answers.lock();
-        let (first, reply) = answers.get(&scope)?;
+        let replies = self.replies.lock();
+        let (first, reply) = replies.get(&scope)?;
         (*first != envelope.to).then(|| reply.clone())
     }
 
@@ -131,14 +133,14 @@ impl Reported {
         let Some(scope) = affected_request(bug, envelope) else {
             return;
         };
-        let mut answers = self.answers.lock();
+        let mut replies = self.replies.lock();
         match answer {
             Ok(peer_response::Body::Sealing(reply)) => {
-                let first = answers.entry(scope).or_insert_with(|| (envelope.to, reply.clone()));
+                let first = replies.entry(scope).or_insert_with(|| (envelope.to, reply.clone()));
                 reply.clone_from(&first.1);
             }
             answer => {
-                if let Some((_, reply)) = answers.get(&scope) {
+                if let Some((_, reply)) = replies.get(&scope) {
                     *answer = Ok(peer_response::Body::Sealing(reply.clone()));
                 }
             }

@@ -72,7 +72,11 @@ impl PeerService {
     }
 
     /// Verifies the caller's `Hello` and certificate.
-    fn accept(&self, hello: &Hello, certified: Option<u16>) -> Result<(StoreId, Greeting), Error> {
+    fn accept(
+        &self,
+        hello: &Hello,
+        certificate_store_id: Option<u16>,
+    ) -> Result<(StoreId, Greeting), Error> {
         let claimed = hello.from.as_ref().map_or(0, |member| member.store_id);
         let Some(from) = StoreId::new(u64::from(claimed)) else {
             return Err(Error::invalid(
@@ -80,9 +84,9 @@ impl PeerService {
                 format!("{claimed} is not a store id; ids are 1 to {}", StoreId::MAX),
             ));
         };
-        if let Some(certified) = certified.filter(|id| *id != from.get()) {
+        if let Some(certificate_store_id) = certificate_store_id.filter(|id| *id != from.get()) {
             let text = format!(
-                "the caller claims to be store {from}, but has the certificate of store {certified}"
+                "the caller claims to be store {from}, but has the certificate of store {certificate_store_id}"
             );
             return Err(Error::permission_denied(text));
         }
@@ -99,16 +103,17 @@ impl Peer for PeerService {
         request: Request<Streaming<PeerRequest>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let permit = request.extensions().get::<Arc<Permit>>().cloned();
-        let certified = match permit.as_ref().and_then(|permit| permit.origin()?.identity()) {
-            Some(Identity::Store(id)) => Some(*id),
-            _ if self.require_certificate => {
-                return Err(Error::permission_denied(
-                    "the peer service requires a store's certificate",
-                )
-                .to_status(false));
-            }
-            _ => None,
-        };
+        let certificate_store_id =
+            match permit.as_ref().and_then(|permit| permit.origin()?.identity()) {
+                Some(Identity::Store(id)) => Some(*id),
+                _ if self.require_certificate => {
+                    return Err(Error::permission_denied(
+                        "the peer service requires a store's certificate",
+                    )
+                    .to_status(false));
+                }
+                _ => None,
+            };
         let mut requests = request.into_inner();
         let first = tokio::select! {
             biased;
@@ -127,7 +132,7 @@ impl Peer for PeerService {
                 "the first message of a stream between stores must be Hello",
             ));
         };
-        let (accepted, body) = match self.accept(&hello, certified) {
+        let (accepted, body) = match self.accept(&hello, certificate_store_id) {
             Ok((from, Greeting { reply, served })) => {
                 (served.then_some(from), peer_response::Body::Hello(reply))
             }
@@ -166,6 +171,7 @@ struct InboundStream {
     /// A future yields `None` on timeout. The caller then treats the outcome as unknown, and an error that arrived just
     /// before its own timeout would contradict that.
     running: FuturesUnordered<BoxFuture<'static, Option<PeerResponse>>>,
+    /// The reply to `Hello`, until it is sent.
     first: Option<PeerResponse>,
     /// Set when the caller stops sending. The stream ends with it once all requests are answered.
     end: Option<Result<(), Status>>,
