@@ -4,6 +4,7 @@
 //! This crate does no I/O and does not depend on the wire protocol. Time and randomness are passed
 //! in as arguments.
 
+pub mod collection;
 pub mod counter;
 pub mod digest;
 pub mod expiry;

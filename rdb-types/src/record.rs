@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! byte 0       format (1)
-//! byte 1       flags: 1 tombstone, 2 has an expiry
+//! byte 1       flags: 1 tombstone, 2 has an expiry; bits 2 to 4 hold the kind
 //! bytes 2..10  timestamp
 //!      10..18  sequence number at the origin store (eventual; otherwise 0)
 //!      18..26  namespace epoch at the time of the write
@@ -14,12 +14,14 @@
 //!
 //! Integers are big endian. `decode` is the inverse of `encode` and rejects unknown formats.
 
+use crate::collection::Kind;
 use crate::{Epoch, Timestamp};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const FORMAT: u8 = 1;
 const TOMBSTONE: u8 = 1;
 const EXPIRES: u8 = 2;
+const KIND_SHIFT: u8 = 2;
 const FIXED_BYTES: usize = 2 + 5 * 8;
 
 /// The value and metadata stored under a key.
@@ -27,6 +29,8 @@ const FIXED_BYTES: usize = 2 + 5 * 8;
 pub struct Record {
     /// Whether this record marks a deletion. Strong namespaces keep no tombstones.
     pub tombstone: bool,
+    /// Whether the value is a string, or part of a [collection](crate::collection).
+    pub kind: Kind,
     /// The version.
     pub timestamp: Timestamp,
     /// The write's sequence number at its origin, or 0 for writes that came through the Raft log.
@@ -71,7 +75,9 @@ impl Record {
         let mut out = BytesMut::with_capacity(FIXED_BYTES + expiry_bytes + self.value.len());
         out.put_u8(FORMAT);
         let expires = if self.expires_at_ms != 0 { EXPIRES } else { 0 };
-        out.put_u8(expires | if self.tombstone { TOMBSTONE } else { 0 });
+        out.put_u8(
+            (self.kind as u8) << KIND_SHIFT | expires | if self.tombstone { TOMBSTONE } else { 0 },
+        );
         out.put_u64(self.timestamp.0);
         out.put_u64(self.origin_sequence);
         out.put_u64(self.epoch.0);
@@ -95,10 +101,10 @@ impl Record {
         }
         bytes.advance(1);
         let flags = bytes.get_u8();
-        if flags & !(TOMBSTONE | EXPIRES) != 0 {
-            return Err(RecordError::Flags(flags));
-        }
+        let kind =
+            Kind::from_number((flags >> KIND_SHIFT).into()).ok_or(RecordError::Flags(flags))?;
         let mut record = Record {
+            kind,
             tombstone: flags & TOMBSTONE != 0,
             timestamp: Timestamp(bytes.get_u64()),
             origin_sequence: bytes.get_u64(),
@@ -137,10 +143,12 @@ mod tests {
     proptest! {
         #[test]
         fn encoding_round_trips(
-            tombstone in any::<bool>(), numbers in any::<[u64; 6]>(), value in prop::collection::vec(any::<u8>(), 0..64),
+            tombstone in any::<bool>(), kind in prop::sample::select(&Kind::ALL[..]),
+            numbers in any::<[u64; 6]>(), value in prop::collection::vec(any::<u8>(), 0..64),
         ) {
             let record = Record {
                 tombstone,
+                kind,
                 timestamp: Timestamp(numbers[0]),
                 origin_sequence: numbers[1],
                 epoch: Epoch(numbers[2]),

@@ -1,56 +1,65 @@
-//! The state that data commands work on: a snapshot, the writes made on top of it, and the read set.
-//!
-//! Invariant: if [`Changes::reads`] and [`Changes::counts`] still hold, every read would give the same result.
+//! A running transaction: a snapshot, and the changes made on top of it.
 
-use crate::reply::Abort;
-use crate::storage::{Budget, MAX_BYTES, MAX_KEYS, Server, Storage, Value};
+use crate::changes::{Changes, Read};
+use crate::reply::{Abort, Outcome, wrong_type};
+use crate::storage::{Budget, MAX_BYTES, MAX_COMMIT_BYTES, MAX_KEYS, Server, Storage, Value};
 use bytes::Bytes;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use rdb_types::collection::Kind;
 use rdb_types::{Expiry, Record};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-/// The part of a key's state that a command depended on.
-#[derive(Clone, Copy, Debug)]
-pub enum Read {
-    /// Its version, or 0 if it was missing.
-    Version(u64),
-    /// Only whether it exists.
-    Exists(bool),
+/// The state of a blocking command that found nothing to return.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// The command is worth repeating when one of these keys is written and has this type.
+    pub keys: Vec<Bytes>,
+    /// See `keys`.
+    pub kind: Kind,
+    /// `None` waits forever.
+    pub timeout: Option<Duration>,
+    /// The command to repeat. It can differ from the first, whose `$` has become an id.
+    pub repeat: Vec<Bytes>,
 }
 
-/// The reads and writes of a transaction.
-#[derive(Debug, Default)]
-pub struct Changes {
-    /// The keys that were read from the snapshot.
-    pub reads: BTreeMap<Bytes, Read>,
-    /// The number of keys under each prefix that was listed.
-    pub counts: BTreeMap<Bytes, u64>,
-    /// `None` deletes the key.
-    pub writes: BTreeMap<Bytes, Option<Value>>,
-    /// A key that was read although its expiry time has passed on this store's clock.
-    pub overdue: Option<Bytes>,
-}
-
-/// A running transaction.
+/// The state that commands work on.
 pub struct Db<'a> {
     pub(crate) server: &'a dyn Server,
     pub(crate) storage: &'a dyn Storage,
     pub(crate) budget: &'a dyn Budget,
     /// This store's clock when the transaction started.
     pub(crate) now_ms: i64,
-    changes: Changes,
+    pub(crate) changes: &'a mut Changes,
+    pub(crate) rng: SmallRng,
+    /// Set by a blocking command that replied as after a timeout. Only a command outside `MULTI` and scripts then waits.
+    pub wait: Option<Wait>,
+    /// The size of the changes that earlier transactions made.
+    inherited_bytes: usize,
     held_bytes: usize,
 }
 
 impl<'a> Db<'a> {
-    /// Starts a transaction on a snapshot.
-    pub fn new(server: &'a dyn Server, storage: &'a dyn Storage, budget: &'a dyn Budget) -> Db<'a> {
-        let now_ms = server.unix_ms();
-        Db { server, storage, budget, now_ms, changes: Changes::default(), held_bytes: 0 }
-    }
-
-    /// Ends the transaction, and returns what the caller must commit.
-    pub fn into_changes(self) -> Changes {
-        self.changes
+    /// Starts a transaction that sees the writes already in `changes`, and adds its own after a savepoint.
+    pub fn new(
+        server: &'a dyn Server,
+        storage: &'a dyn Storage,
+        budget: &'a dyn Budget,
+        changes: &'a mut Changes,
+    ) -> Db<'a> {
+        changes.savepoint();
+        Db {
+            now_ms: server.unix_ms(),
+            rng: SmallRng::seed_from_u64(server.seed()),
+            inherited_bytes: changes.written_bytes(),
+            server,
+            storage,
+            budget,
+            changes,
+            wait: None,
+            held_bytes: 0,
+        }
     }
 
     /// Counts memory against the limit.
@@ -61,7 +70,14 @@ impl<'a> Db<'a> {
 
     /// Checks the limits and reserves the memory, with `bytes` more in use.
     pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Abort> {
-        if self.held_bytes + bytes > MAX_BYTES
+        let written = self.changes.written_bytes();
+        if written > MAX_COMMIT_BYTES && self.storage.is_strong() {
+            let limit = MAX_COMMIT_BYTES >> 20;
+            let text = format!("the command or transaction writes more than {limit} MiB: split it");
+            return Err(Abort::Rejected(text));
+        }
+        let bytes = bytes + self.held_bytes + written.saturating_sub(self.inherited_bytes);
+        if bytes > MAX_BYTES
             || self.changes.reads.len() + self.changes.counts.len() > MAX_KEYS
             || self.changes.writes.len() > MAX_KEYS
         {
@@ -71,7 +87,7 @@ impl<'a> Db<'a> {
             );
             return Err(Abort::Rejected(text));
         }
-        self.budget.reserve(self.held_bytes + bytes)
+        self.budget.reserve(bytes)
     }
 
     /// Conditional and read-modify-write commands call this first.
@@ -94,15 +110,13 @@ impl<'a> Db<'a> {
         Ok(())
     }
 
-    /// Reads the stored value, ignoring this transaction's writes.
+    /// Reads the stored value, ignoring the uncommitted writes.
     pub fn read(&mut self, key: &Bytes) -> Result<Option<Value>, Abort> {
         let record = self.storage.get(key)?;
-        self.note(
-            key,
-            record.as_ref(),
-            Read::Version(record.as_ref().map_or(0, |it| it.timestamp.0)),
-        )?;
+        let version = record.as_ref().map_or(0, |it| it.timestamp.0);
+        self.note(key, record.as_ref(), Read::Version(version))?;
         Ok(record.map(|record| Value {
+            kind: record.kind,
             bytes: record.value,
             expiry: match record.expires_at_ms {
                 0 => Expiry::Never,
@@ -111,21 +125,35 @@ impl<'a> Db<'a> {
         }))
     }
 
-    pub(crate) fn get(&mut self, key: &Bytes) -> Result<Option<Value>, Abort> {
+    /// The value of a key of any type.
+    pub(crate) fn get_any(&mut self, key: &Bytes) -> Result<Option<Value>, Abort> {
         match self.changes.writes.get(key) {
-            Some(written) => Ok(written.clone()),
+            Some(written) => self.storage.check_read(key).map(|()| written.clone()),
             None => self.read(key),
         }
     }
 
-    pub(crate) fn bytes(&mut self, key: &Bytes) -> Result<Option<Bytes>, Abort> {
+    /// The value of a key, which must be missing or have this type.
+    pub(crate) fn get_as(&mut self, key: &Bytes, kind: Kind) -> Outcome<Option<Value>> {
+        match self.get_any(key)? {
+            Some(value) if value.kind != kind => wrong_type(),
+            found => Ok(found),
+        }
+    }
+
+    /// The value of a string.
+    pub(crate) fn get(&mut self, key: &Bytes) -> Outcome<Option<Value>> {
+        self.get_as(key, Kind::String)
+    }
+
+    pub(crate) fn bytes(&mut self, key: &Bytes) -> Outcome<Option<Bytes>> {
         Ok(self.get(key)?.map(|value| value.bytes))
     }
 
     /// Unlike [`Db::get`], this does not conflict with a change of the value.
     pub(crate) fn exists(&mut self, key: &Bytes) -> Result<bool, Abort> {
         if let Some(written) = self.changes.writes.get(key) {
-            return Ok(written.is_some());
+            return self.storage.check_read(key).map(|()| written.is_some());
         }
         let record = self.storage.get(key)?;
         self.note(key, record.as_ref(), Read::Exists(record.is_some()))?;
@@ -155,15 +183,25 @@ impl<'a> Db<'a> {
         Ok(keys)
     }
 
-    /// Stores a value, or deletes the key if the value has already expired.
+    /// Stores a string, or deletes the key if it has already expired.
     pub(crate) fn put(&mut self, key: &Bytes, bytes: Bytes, expiry: Expiry) -> Result<(), Abort> {
+        self.expire(key, Value { kind: Kind::String, bytes, expiry }, expiry)
+    }
+
+    /// Stores the key's value with a new expiry, or deletes the key if that has passed.
+    pub(crate) fn expire(
+        &mut self,
+        key: &Bytes,
+        value: Value,
+        expiry: Expiry,
+    ) -> Result<(), Abort> {
         if self.expires_at(expiry).is_some_and(|at_ms| at_ms <= self.now_ms) {
             return self.delete(key);
         }
-        self.write(key, Some(Value { bytes, expiry }))
+        self.write(key, Some(Value { expiry, ..value }))
     }
 
-    /// Stores a value and keeps the expiry of `old`.
+    /// Stores a string and keeps the expiry of `old`.
     pub(crate) fn update(
         &mut self,
         key: &Bytes,
@@ -171,21 +209,21 @@ impl<'a> Db<'a> {
         bytes: impl Into<Bytes>,
     ) -> Result<(), Abort> {
         let expiry = old.map_or(Expiry::Default, |old| old.expiry);
-        self.write(key, Some(Value { bytes: bytes.into(), expiry }))
+        self.write(key, Some(Value { kind: Kind::String, bytes: bytes.into(), expiry }))
     }
 
+    /// Deletes a key of any type.
     pub(crate) fn delete(&mut self, key: &Bytes) -> Result<(), Abort> {
         self.write(key, None)
     }
 
-    fn write(&mut self, key: &Bytes, value: Option<Value>) -> Result<(), Abort> {
+    pub(crate) fn write(&mut self, key: &Bytes, value: Option<Value>) -> Result<(), Abort> {
+        if value.as_ref().is_some_and(|value| value.kind.is_collection()) {
+            self.require_strong()?;
+        }
         self.storage.check_write(key, value.as_ref())?;
-        let size =
-            |value: &Option<Value>| key.len() + value.as_ref().map_or(0, |it| it.bytes.len());
-        let added = size(&value);
-        self.held_bytes -=
-            self.changes.writes.insert(key.clone(), value).map_or(0, |old| size(&old));
-        self.hold(added)
+        self.changes.write(key, value);
+        self.check_size(0)
     }
 
     /// The Unix time of an expiry in milliseconds, or `None` for never.

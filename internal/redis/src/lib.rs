@@ -6,17 +6,24 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`parse`], [`reply`], [`output`] | requests and replies in RESP2 and RESP3 |
-//! | [`table`] | each command's arity, keys and handler |
-//! | [`args`], [`glob`] | arguments and patterns |
+//! | [`command`], [`table`] | each command's arity, keys and handler |
+//! | [`args`], [`float`], [`glob`] | arguments, numbers and patterns |
 //! | [`commands`] | the data commands |
 //! | [`script`], [`script_cache`] | Lua |
-//! | [`storage`], [`db`] | the traits that a store implements, and the state of a running transaction |
+//! | [`db`], [`changes`] | a running transaction, and its reads and writes |
+//! | [`collection`], [`members`] | the headers and rows of collections |
+//! | [`storage`] | the traits that a store implements |
 //! | [`memory`] | those traits over a map, for tests |
 
 pub mod args;
+pub mod changes;
+mod collection;
+pub mod command;
 pub mod commands;
 pub mod db;
+pub mod float;
 pub mod glob;
+mod members;
 pub mod memory;
 pub mod output;
 pub mod parse;

@@ -1,13 +1,16 @@
 //! A strong namespace in a map, on which commands run without a store.
 
+use crate::changes::Changes;
 use crate::db::Db;
-use crate::reply::{Abort, Failure, Reply};
+use crate::reply::{Abort, Outcome, Reply};
 use crate::script_cache::Scripts;
 use crate::storage::{Budget, MAX_BYTES, Records, Server, Storage, Value};
 use crate::table;
 use bytes::Bytes;
+use rdb_types::collection::{Header, Kind, row_key};
 use rdb_types::{Expiry, Record, Timestamp};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 /// The records, and a clock that only its owner moves.
@@ -16,6 +19,7 @@ pub struct Memory {
     /// The time in Unix milliseconds.
     pub now_ms: i64,
     records: BTreeMap<Bytes, Record>,
+    rows: BTreeMap<Bytes, Record>,
     version: u64,
     scripts: Scripts,
 }
@@ -23,33 +27,46 @@ pub struct Memory {
 impl Memory {
     /// Runs a command and commits its writes.
     pub fn execute(&mut self, args: &[Bytes]) -> Reply {
-        let mut db = Db::new(self, self, self);
-        let outcome =
-            table::find(args).and_then(|it| it.run(&mut db, args).map_err(Failure::Abort));
-        let writes = db.into_changes().writes;
-        if outcome.is_ok() {
-            self.version += 1;
-            for (key, value) in writes {
-                match value {
-                    Some(value) => self.records.insert(key, self.record(value)),
-                    None => self.records.remove(&key),
-                };
-            }
-        }
-        outcome.into()
+        self.transact(|db| Ok(table::find(args)?.run(db, args)?)).into()
     }
 
-    fn record(&self, value: Value) -> Record {
-        let at_ms = match value.expiry {
-            Expiry::Default | Expiry::Never => 0,
-            Expiry::After(ttl_ms) => self.now_ms + ttl_ms,
-            Expiry::At(at_ms) => at_ms,
-        };
-        Record {
-            timestamp: Timestamp(self.version),
-            expires_at_ms: at_ms.unsigned_abs(),
-            value: value.bytes,
-            ..Record::default()
+    /// Runs a transaction, and commits its writes unless it fails.
+    pub fn transact<T>(&mut self, run: impl FnOnce(&mut Db) -> Outcome<T>) -> Outcome<T> {
+        let mut changes = Changes::default();
+        let result = run(&mut Db::new(self, self, self, &mut changes))?;
+        self.commit(changes);
+        Ok(result)
+    }
+
+    /// Like a store that has not swept yet, it keeps discarded rows and those of a deleted collection.
+    fn commit(&mut self, mut changes: Changes) {
+        self.version += 1;
+        let timestamp = Timestamp(self.version);
+        for (key, value) in changes.writes {
+            let Some(Value { kind, mut bytes, expiry }) = value else {
+                self.records.remove(&key);
+                continue;
+            };
+            let rows = changes.rows.remove(&key).unwrap_or_default();
+            if let Some(header) = Header::decode(bytes.clone()).filter(|_| rows.is_new) {
+                bytes = Header { cleared_at: Timestamp(self.version - 1), ..header }.encode();
+            }
+            for (subkey, value) in rows.writes {
+                let row = |value| Record { kind: Kind::Row, timestamp, value, ..Record::default() };
+                match value {
+                    Some(value) => self.rows.insert(row_key(&key, &subkey), row(value)),
+                    None => self.rows.remove(&row_key(&key, &subkey)),
+                };
+            }
+            let expires_at_ms = match expiry {
+                Expiry::Default | Expiry::Never => 0,
+                Expiry::After(ttl_ms) => (self.now_ms + ttl_ms).unsigned_abs(),
+                Expiry::At(at_ms) => at_ms.unsigned_abs(),
+            };
+            self.records.insert(
+                key,
+                Record { kind, timestamp, expires_at_ms, value: bytes, ..Record::default() },
+            );
         }
     }
 
@@ -71,6 +88,10 @@ impl Storage for Memory {
         None
     }
 
+    fn check_read(&self, _: &[u8]) -> Result<(), Abort> {
+        Ok(())
+    }
+
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort> {
         Ok(self.records.get(key).filter(|record| self.is_live(record)).cloned())
     }
@@ -81,6 +102,17 @@ impl Storage for Memory {
         let rows = rows.take_while(move |(key, _)| key.starts_with(&prefix));
         let live = rows.filter(|(_, record)| self.is_live(record));
         Ok(Box::new(live.map(|(key, record)| Ok((key.clone(), record.clone())))))
+    }
+
+    fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort> {
+        Ok(self.rows.get(&row_key(owner, subkey)).cloned())
+    }
+
+    fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_> {
+        let subkey_at = row_key(owner, &[]).len();
+        let rows = self.rows.range(row_key(owner, &subkeys.start)..row_key(owner, &subkeys.end));
+        let rows = rows.map(move |(key, row)| Ok((key.slice(subkey_at..), row.clone())));
+        if is_reverse { Box::new(rows.rev()) } else { Box::new(rows) }
     }
 
     fn check_write(&self, _: &Bytes, _: Option<&Value>) -> Result<(), Abort> {
@@ -105,6 +137,10 @@ impl Budget for Memory {
 impl Server for Memory {
     fn unix_ms(&self) -> i64 {
         self.now_ms
+    }
+
+    fn seed(&self) -> u64 {
+        self.version
     }
 
     fn max_value_bytes(&self) -> u64 {

@@ -1,7 +1,7 @@
 //! Splits a connection's input into commands.
 //!
 //! A request is a flat array of strings, or an inline line. This parser is incremental and checks each length before
-//! the data arrives. The library's decoder does neither, recurses into nested arrays, and knows no inline commands.
+//! the data arrives. The decoder of the `redis-protocol` crate does neither, and knows no inline commands.
 //!
 //! Invariant: a command takes at most `max_bytes` of memory, counting [`ARGUMENT_BYTES`] for each argument.
 

@@ -1,17 +1,16 @@
 //! Replies and errors, and their encoding in RESP2 and RESP3.
 
+use crate::float;
 use crate::output::Output;
 use bytes::Bytes;
-use redis_protocol::resp2::types::BytesFrame as Resp2;
-use redis_protocol::resp3::types::{BytesFrame as Resp3, VerbatimStringFormat};
-use redis_protocol::{resp2, resp3};
+use std::fmt::{Display, Write};
 use std::sync::Arc;
 
 /// A value of at least this size is sent from its own buffer.
 const SHARED_BYTES: usize = 16 << 10;
 
 /// A reply, independent of the protocol version.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     /// A simple string.
     Status(String),
@@ -25,12 +24,26 @@ pub enum Reply {
     Verbatim(String),
     /// A missing value.
     Nil,
-    /// The reply of an `EXEC` whose watched keys changed.
-    Aborted,
+    /// A missing array, such as the reply of an aborted `EXEC`.
+    NilArray,
+    /// A floating-point number. RESP2 sends it as a string.
+    Double(f64),
+    /// RESP2 sends it as 0 or 1.
+    Boolean(bool),
+    /// Decimal digits. RESP2 sends them as a string.
+    BigNumber(String),
     /// A list of replies.
     Array(Vec<Reply>),
-    /// Named replies, which RESP2 flattens.
-    Map(Vec<(&'static str, Reply)>),
+    /// An array in no particular order.
+    Set(Vec<Reply>),
+    /// An array that answers no command.
+    Push(Vec<Reply>),
+    /// A map in RESP3, and a flat array in RESP2.
+    Map(Vec<(Reply, Reply)>),
+    /// An array of pairs in RESP3, and a flat array in RESP2.
+    Pairs(Vec<(Reply, Reply)>),
+    /// A map in RESP3, and an array of pairs in RESP2.
+    NestedMap(Vec<(Reply, Reply)>),
 }
 
 /// Why a command failed.
@@ -51,7 +64,7 @@ pub enum Abort {
     Storage(Arc<dyn std::error::Error + Send + Sync>),
 }
 
-impl std::fmt::Display for Abort {
+impl Display for Abort {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Abort::Rejected(text) => text.fmt(f),
@@ -64,8 +77,14 @@ impl std::fmt::Display for Abort {
 pub type Outcome<T = Reply> = Result<T, Failure>;
 
 /// An `ERR` failure.
-pub fn err<T>(text: impl std::fmt::Display) -> Outcome<T> {
+pub fn err<T>(text: impl Display) -> Outcome<T> {
     Err(Failure::Command(format!("ERR {text}")))
+}
+
+/// The failure for a key of another type.
+pub fn wrong_type<T>() -> Outcome<T> {
+    let text = "WRONGTYPE Operation against a key holding the wrong kind of value";
+    Err(Failure::Command(text.to_owned()))
 }
 
 /// The failure for unknown or misplaced options.
@@ -116,6 +135,12 @@ impl From<usize> for Reply {
     }
 }
 
+impl From<u64> for Reply {
+    fn from(count: u64) -> Reply {
+        Reply::Integer(count as i64)
+    }
+}
+
 impl From<Option<Bytes>> for Reply {
     fn from(value: Option<Bytes>) -> Reply {
         value.map_or(Reply::Nil, Reply::Bulk)
@@ -138,83 +163,100 @@ impl Reply {
         Reply::Array(values.into_iter().map(Reply::Bulk).collect())
     }
 
+    /// A map with fixed names.
+    pub fn named(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+        Reply::Map(
+            fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect(),
+        )
+    }
+
     /// The approximate size in memory.
     pub fn size(&self) -> usize {
         size_of::<Reply>()
             + match self {
-                Reply::Status(text) | Reply::Error(text) | Reply::Verbatim(text) => text.len(),
+                Reply::Status(text)
+                | Reply::Error(text)
+                | Reply::Verbatim(text)
+                | Reply::BigNumber(text) => text.len(),
                 Reply::Bulk(value) => value.len(),
-                Reply::Array(items) => items.iter().map(Reply::size).sum(),
-                Reply::Integer(_) | Reply::Nil | Reply::Aborted | Reply::Map(_) => 0,
+                Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => {
+                    items.iter().map(Reply::size).sum()
+                }
+                Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::NestedMap(pairs) => {
+                    pairs.iter().map(|(a, b)| a.size() + b.size()).sum()
+                }
+                Reply::Integer(_)
+                | Reply::Double(_)
+                | Reply::Boolean(_)
+                | Reply::Nil
+                | Reply::NilArray => 0,
             }
     }
 
     /// Appends the reply to `output`.
-    ///
-    /// The library encodes only whole frames, by copying. Arrays and large values are therefore framed here.
     pub fn encode(self, is_resp3: bool, output: &mut Output) {
-        let tail = output.tail();
-        let encoded = match self {
-            // The library has no null array.
-            Reply::Aborted if !is_resp3 => return tail.extend_from_slice(b"*-1\r\n"),
-            Reply::Array(items) => {
-                tail.extend_from_slice(format!("*{}\r\n", items.len()).as_bytes());
-                return items.into_iter().for_each(|item| item.encode(is_resp3, output));
+        match self.for_protocol(is_resp3) {
+            Reply::Status(text) => line(output, '+', one_line(text)),
+            Reply::Error(text) => line(output, '-', one_line(text)),
+            Reply::Integer(number) => line(output, ':', number),
+            Reply::Bulk(value) => blob(output, '$', value),
+            Reply::Verbatim(text) => blob(output, '=', format!("txt:{text}").into()),
+            Reply::Double(number) => line(output, ',', float::format(number)),
+            Reply::Boolean(is_true) => line(output, '#', if is_true { 't' } else { 'f' }),
+            Reply::BigNumber(digits) => line(output, '(', one_line(digits)),
+            Reply::Nil | Reply::NilArray if is_resp3 => line(output, '_', ""),
+            Reply::Nil => line(output, '$', -1),
+            Reply::NilArray => line(output, '*', -1),
+            Reply::Array(items) => aggregate(output, '*', items, is_resp3),
+            Reply::Set(items) => aggregate(output, '~', items, is_resp3),
+            Reply::Push(items) => aggregate(output, '>', items, is_resp3),
+            Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::NestedMap(pairs) => {
+                line(output, '%', pairs.len());
+                flatten(pairs).for_each(|item| item.encode(is_resp3, output));
             }
-            Reply::Bulk(value) if value.len() >= SHARED_BYTES => {
-                tail.extend_from_slice(format!("${}\r\n", value.len()).as_bytes());
-                output.push(value);
-                return output.tail().extend_from_slice(b"\r\n");
-            }
-            _ if is_resp3 => {
-                resp3::encode::complete::extend_encode(tail, &self.into_resp3(), false)
-            }
-            _ => resp2::encode::extend_encode(tail, &self.into_resp2(), false),
+        }
+    }
+
+    /// Replaces the outermost type with one that the protocol version has. `Pairs` and `NestedMap` never remain.
+    pub fn for_protocol(self, is_resp3: bool) -> Reply {
+        let nested = |pairs: Vec<(Reply, Reply)>| {
+            Reply::Array(pairs.into_iter().map(|(a, b)| Reply::Array(vec![a, b])).collect())
         };
-        assert!(encoded.is_ok(), "the output grows to fit a reply: {encoded:?}");
-    }
-
-    fn into_resp2(self) -> Resp2 {
-        match self {
-            Reply::Status(text) => Resp2::SimpleString(one_line(text).into()),
-            Reply::Error(text) => Resp2::Error(one_line(text).into()),
-            Reply::Integer(number) => Resp2::Integer(number),
-            Reply::Bulk(value) => Resp2::BulkString(value),
-            Reply::Verbatim(text) => Resp2::BulkString(text.into()),
-            Reply::Nil | Reply::Aborted => Resp2::Null,
-            Reply::Array(items) => Resp2::Array(items.into_iter().map(Reply::into_resp2).collect()),
-            Reply::Map(pairs) => {
-                let items = pairs.into_iter().flat_map(|(name, value)| [Reply::text(name), value]);
-                Resp2::Array(items.map(Reply::into_resp2).collect())
+        match (self, is_resp3) {
+            (Reply::Pairs(pairs), true) | (Reply::NestedMap(pairs), false) => nested(pairs),
+            (Reply::NestedMap(pairs), true) => Reply::Map(pairs),
+            (Reply::Map(pairs) | Reply::Pairs(pairs), false) => {
+                Reply::Array(flatten(pairs).collect())
             }
+            (Reply::Set(items) | Reply::Push(items), false) => Reply::Array(items),
+            (Reply::Verbatim(text) | Reply::BigNumber(text), false) => Reply::Bulk(text.into()),
+            (Reply::Double(number), false) => Reply::Bulk(float::format(number).into()),
+            (Reply::Boolean(is_true), false) => is_true.into(),
+            (reply, _) => reply,
         }
     }
+}
 
-    fn into_resp3(self) -> Resp3 {
-        let attributes = None;
-        match self {
-            Reply::Status(text) => Resp3::SimpleString { data: one_line(text).into(), attributes },
-            Reply::Error(text) => Resp3::SimpleError { data: one_line(text).into(), attributes },
-            Reply::Integer(data) => Resp3::Number { data, attributes },
-            Reply::Bulk(data) => Resp3::BlobString { data, attributes },
-            Reply::Verbatim(text) => Resp3::VerbatimString {
-                data: text.into(),
-                format: VerbatimStringFormat::Text,
-                attributes,
-            },
-            Reply::Nil | Reply::Aborted => Resp3::Null,
-            Reply::Array(items) => Resp3::Array {
-                data: items.into_iter().map(Reply::into_resp3).collect(),
-                attributes,
-            },
-            Reply::Map(pairs) => {
-                let pairs = pairs
-                    .into_iter()
-                    .map(|(name, value)| (Reply::text(name).into_resp3(), value.into_resp3()));
-                Resp3::Map { data: pairs.collect(), attributes }
-            }
-        }
+fn flatten(pairs: Vec<(Reply, Reply)>) -> impl Iterator<Item = Reply> {
+    pairs.into_iter().flat_map(|(first, second)| [first, second])
+}
+
+fn line(output: &mut Output, prefix: char, text: impl Display) {
+    let _ = write!(output.tail(), "{prefix}{text}\r\n"); // the buffer grows
+}
+
+fn blob(output: &mut Output, prefix: char, value: Bytes) {
+    line(output, prefix, value.len());
+    match value.len() {
+        ..SHARED_BYTES => output.tail().extend_from_slice(&value),
+        _ => output.push(value),
     }
+    output.tail().extend_from_slice(b"\r\n");
+}
+
+fn aggregate(output: &mut Output, prefix: char, items: Vec<Reply>, is_resp3: bool) {
+    line(output, prefix, items.len());
+    items.into_iter().for_each(|item| item.encode(is_resp3, output));
 }
 
 /// A line break in a caller's text would start a reply of its own.

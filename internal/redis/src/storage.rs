@@ -3,7 +3,9 @@
 use crate::reply::Abort;
 use crate::script_cache::Scripts;
 use bytes::Bytes;
+use rdb_types::collection::Kind;
 use rdb_types::{Expiry, Record};
+use std::ops::Range;
 use std::time::Duration;
 
 /// The most bytes that a command or transaction holds in writes and replies.
@@ -11,19 +13,25 @@ pub const MAX_BYTES: usize = 64 << 20;
 /// The most keys that a command or transaction reads, and the most that it writes.
 pub const MAX_KEYS: usize = 1 << 16;
 
+/// The most bytes of keys, values and rows that a transaction writes in a strong namespace.
+pub const MAX_COMMIT_BYTES: usize = 15 << 20;
+
 /// Records in key order.
 pub type Records<'a> = Box<dyn Iterator<Item = Result<(Bytes, Record), Abort>> + 'a>;
 
-/// A string and its expiry.
+/// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// The string.
+    /// Never `Row`.
+    pub kind: Kind,
+    /// A string, or the encoded [`Header`](rdb_types::collection::Header) of a collection. The store sets a written
+    /// header's timestamps.
     pub bytes: Bytes,
     /// A stored value has `Never` or `At`.
     pub expiry: Expiry,
 }
 
-/// A snapshot of one namespace, as one caller may see it. Each method checks the caller's grants.
+/// A snapshot of one namespace, as one caller may see it.
 pub trait Storage {
     /// Whether the namespace is strong.
     fn is_strong(&self) -> bool;
@@ -31,10 +39,16 @@ pub trait Storage {
     fn require_strong(&self) -> Result<(), Abort>;
     /// The namespace's default time to live.
     fn default_ttl_ms(&self) -> Option<i64>;
-    /// The live record of a key.
+    /// Checks the grant to read a key.
+    fn check_read(&self, key: &[u8]) -> Result<(), Abort>;
+    /// The live record of a key, if the caller may read it.
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort>;
-    /// The live records whose keys start with `prefix`.
+    /// The live records whose keys start with `prefix`, if the caller may list them. Rows are left out.
     fn scan(&self, prefix: &[u8]) -> Result<Records<'_>, Abort>;
+    /// A row of a collection whose header the caller has read, even if that header hides it.
+    fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort>;
+    /// Like [`Storage::row`], for a range of subkeys that is not empty. It yields subkeys.
+    fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_>;
     /// Checks the grant and the sizes of a write without making it. `None` is a delete.
     fn check_write(&self, key: &Bytes, value: Option<&Value>) -> Result<(), Abort>;
 }
@@ -53,7 +67,9 @@ pub trait Budget {
 pub trait Server {
     /// The clock, in Unix milliseconds.
     fn unix_ms(&self) -> i64;
-    /// The size limit of a value.
+    /// A seed for the random choices of one transaction.
+    fn seed(&self) -> u64;
+    /// The size limit of a value, and of an element.
     fn max_value_bytes(&self) -> u64;
     /// The script cache.
     fn scripts(&self) -> &Scripts;

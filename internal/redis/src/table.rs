@@ -1,67 +1,21 @@
-//! The command table: each command's arity, keys and handler.
+//! The command table.
 
 use crate::args::word;
+use crate::command::{
+    ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, not_from_script, other, read, write,
+};
 use crate::commands::{expiry, keys, keyspace, server, strings};
 use crate::db::Db;
-use crate::reply::{Abort, Failure, Outcome, Reply, err, quoted, wrong_arity};
+use crate::reply::{Abort, Outcome, Reply, err, quoted, wrong_arity};
 use crate::script;
-use crate::storage::Server;
 use bytes::Bytes;
-use rdb_types::counter::parse_integer;
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-type DataFn = fn(&mut Db, &[Bytes]) -> Outcome;
+/// The commands of each module. The first holds those that need no module of their own.
+static TABLES: &[&[Command]] = &[GENERAL];
 
-/// How a command runs. Each function gets the arguments with the command's name first.
-#[derive(Clone, Copy)]
-pub enum Handler {
-    /// Runs on the keys that it names.
-    Data(DataFn),
-    /// Runs on all keys. The function is used in transactions; otherwise the session works in pages.
-    Whole(DataFn),
-    /// Needs no keys and no session.
-    Plain(fn(&dyn Server, &[Bytes]) -> Outcome),
-    /// Runs on the session, and never in a transaction.
-    Session,
-    /// Starts or ends a transaction, and is never queued.
-    Control,
-}
-
-/// A row of the table.
-pub struct Command {
-    /// In lower case.
-    pub name: &'static str,
-    /// The number of arguments including the name. A negative number is a minimum.
-    pub arity: i64,
-    /// The first key, the last (-1 for the last argument) and the step between them.
-    pub keys: [i64; 3],
-    /// Whether it may write.
-    pub writes: bool,
-    /// How it runs.
-    pub handler: Handler,
-}
-
-const NONE: [i64; 3] = [0, 0, 0];
-const ONE: [i64; 3] = [1, 1, 1];
-const TWO: [i64; 3] = [1, 2, 1];
-const ALL: [i64; 3] = [1, -1, 1];
-const PAIRS: [i64; 3] = [1, -1, 2];
-
-const fn read(name: &'static str, arity: i64, keys: [i64; 3], run: DataFn) -> Command {
-    Command { name, arity, keys, writes: false, handler: Handler::Data(run) }
-}
-
-const fn write(name: &'static str, arity: i64, keys: [i64; 3], run: DataFn) -> Command {
-    Command { writes: true, ..read(name, arity, keys, run) }
-}
-
-const fn other(name: &'static str, arity: i64, handler: Handler) -> Command {
-    Command { name, arity, keys: NONE, writes: false, handler }
-}
-
-/// Every supported command.
-pub static COMMANDS: &[Command] = &[
+static GENERAL: &[Command] = &[
     read("get", 2, ONE, strings::get),
     read("mget", -2, ALL, strings::mget),
     read("strlen", 2, ONE, strings::strlen),
@@ -102,8 +56,8 @@ pub static COMMANDS: &[Command] = &[
     other("keys", 2, Handler::Whole(keyspace::keys)),
     other("dbsize", 1, Handler::Whole(keyspace::dbsize)),
     Command { writes: true, ..other("flushdb", -1, Handler::Whole(keyspace::flushdb)) },
-    write("eval", -3, NONE, eval),
-    write("evalsha", -3, NONE, eval),
+    write("eval", -3, NONE, eval).with_keys(counted_keys::<2>),
+    write("evalsha", -3, NONE, eval).with_keys(counted_keys::<2>),
     other("script", -2, Handler::Session),
     other("multi", 1, Handler::Control),
     other("exec", 1, Handler::Control),
@@ -153,10 +107,15 @@ const OUT_OF_SCOPE: [(&str, &str); 6] = [
     ),
 ];
 
+/// Every supported command.
+pub fn all() -> impl Iterator<Item = &'static Command> {
+    TABLES.iter().copied().flatten()
+}
+
 /// Finds a command by its name, in any case.
 pub fn named(name: &[u8]) -> Option<&'static Command> {
     static BY_NAME: LazyLock<HashMap<&str, &Command>> =
-        LazyLock::new(|| COMMANDS.iter().map(|it| (it.name, it)).collect());
+        LazyLock::new(|| all().map(|it| (it.name, it)).collect());
     BY_NAME.get(&*word(name)).copied()
 }
 
@@ -190,40 +149,6 @@ fn call_from_script(db: &mut Db, args: &[Bytes]) -> Result<Reply, Abort> {
     }
 }
 
-fn not_from_script() -> Outcome {
-    err("This Redis command is not allowed from script")
-}
-
 fn eval(db: &mut Db, args: &[Bytes]) -> Outcome {
     script::eval(db, args, call_from_script)
-}
-
-impl Command {
-    /// Runs the command in a transaction. Its own errors become replies.
-    pub fn run(&self, db: &mut Db, args: &[Bytes]) -> Result<Reply, Abort> {
-        let outcome = match self.handler {
-            Handler::Data(run) | Handler::Whole(run) => run(db, args),
-            Handler::Plain(run) => run(db.server, args),
-            _ => not_from_script(),
-        };
-        match outcome {
-            Err(Failure::Abort(abort)) => Err(abort),
-            outcome => Ok(outcome.into()),
-        }
-    }
-
-    /// Whether it runs a script.
-    pub fn is_script(&self) -> bool {
-        self.name.starts_with("eval")
-    }
-
-    /// The keys that the arguments name.
-    pub fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
-        let [first, last, step] = match self.is_script() {
-            true => [3, parse_integer(&args[2]).unwrap_or(0).max(0).saturating_add(2), 1],
-            false => self.keys,
-        };
-        let end = usize::try_from(last).map_or(args.len(), |last| last.saturating_add(1));
-        args.iter().take(end).skip(first.max(1) as usize).step_by(step.max(1) as usize)
-    }
 }

@@ -337,6 +337,7 @@ impl<'a> Applier<'a> {
             };
             let record = Record {
                 tombstone: false,
+                kind: rdb_types::collection::Kind::String,
                 timestamp,
                 origin_sequence: 0,
                 epoch: rdb_types::Epoch(epoch),

@@ -61,6 +61,10 @@ impl Server for Shared {
         self.api.unix_ms()
     }
 
+    fn seed(&self) -> u64 {
+        rand::RngExt::random(&mut tasks::random())
+    }
+
     fn max_value_bytes(&self) -> u64 {
         self.api.max_value_bytes()
     }

@@ -67,6 +67,21 @@ impl Snapshot {
         (global, &self.parts[after.saturating_sub(1)])
     }
 
+    /// The live records of a range, including the rows of collections.
+    pub(crate) fn scan_stored(&self, range: &KeyRange, is_reverse: bool) -> Entries<'_, Error> {
+        let rows = self.view.scan(Family::Data, &global_range(self.namespace, range), is_reverse);
+        Box::new(rows.filter_map(|row| {
+            let entry = self.parts[0].peer.corruption().check(ReadKind::Scan, row).and_then(
+                |(key, value)| {
+                    let key =
+                        GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
+                    Ok(self.part(&key).1.live(ReadKind::Scan, value)?.map(|record| (key, record)))
+                },
+            );
+            entry.transpose()
+        }))
+    }
+
     pub(crate) fn mark(&self, key: &[u8]) -> Result<KeyMark, Error> {
         Ok(KeyMark {
             namespace: self.namespace,
@@ -127,16 +142,6 @@ impl Records for Snapshot {
     }
 
     fn scan(&self, range: &KeyRange) -> Entries<'_, Error> {
-        let rows = self.view.scan(Family::Data, &global_range(self.namespace, range), false);
-        Box::new(rows.filter_map(|row| {
-            let entry = self.parts[0].peer.corruption().check(ReadKind::Scan, row).and_then(
-                |(key, value)| {
-                    let key =
-                        GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
-                    Ok(self.part(&key).1.live(ReadKind::Scan, value)?.map(|record| (key, record)))
-                },
-            );
-            entry.transpose()
-        }))
+        self.scan_stored(range, false)
     }
 }

@@ -80,7 +80,7 @@ pub(crate) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
     if given.contains(&true) {
         db.require_strong()?;
     }
-    let Some(old) = db.get(&args[1])? else {
+    let Some(old) = db.get_any(&args[1])? else {
         return Ok(false.into());
     };
     let (before, after) = (db.expires_at(old.expiry), db.expires_at(expiry));
@@ -89,22 +89,22 @@ pub(crate) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
         Some(_) => nx || (gt && after <= before) || (lt && after >= before),
     };
     if !is_skipped {
-        db.put(&args[1], old.bytes, expiry)?;
+        db.expire(&args[1], old, expiry)?;
     }
     Ok((!is_skipped).into())
 }
 
 pub(crate) fn persist(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let Some(old) = db.get(&args[1])?.filter(|old| db.expires_at(old.expiry).is_some()) else {
+    let Some(old) = db.get_any(&args[1])?.filter(|old| db.expires_at(old.expiry).is_some()) else {
         return Ok(false.into());
     };
-    db.put(&args[1], old.bytes, Expiry::Never)?;
+    db.expire(&args[1], old, Expiry::Never)?;
     Ok(true.into())
 }
 
 pub(crate) fn ttl(db: &mut Db, args: &[Bytes]) -> Outcome {
     let Unit { milliseconds, is_absolute } = Unit::of(&word(&args[0]));
-    Ok(Reply::Integer(match db.get(&args[1])?.map(|value| db.expires_at(value.expiry)) {
+    Ok(Reply::Integer(match db.get_any(&args[1])?.map(|value| db.expires_at(value.expiry)) {
         None => -2,
         Some(None) => -1,
         Some(Some(at_ms)) => {

@@ -6,6 +6,7 @@ use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
 use rdb_types::Expiry;
+use rdb_types::collection::Kind;
 
 pub(crate) fn get(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(db.bytes(&args[1])?.into())
@@ -14,7 +15,8 @@ pub(crate) fn get(db: &mut Db, args: &[Bytes]) -> Outcome {
 pub(crate) fn mget(db: &mut Db, args: &[Bytes]) -> Outcome {
     let (mut values, mut bytes) = (Vec::new(), 0);
     for key in &args[1..] {
-        let value = Reply::from(db.bytes(key)?);
+        let string = db.get_any(key)?.filter(|value| value.kind == Kind::String);
+        let value = Reply::from(string.map(|value| value.bytes));
         bytes += value.size();
         db.check_size(bytes)?;
         values.push(value);
@@ -128,7 +130,7 @@ pub(crate) fn set(db: &mut Db, args: &[Bytes]) -> Outcome {
         _ if !is_allowed => return Ok(old.into()),
         Some(expiry) => db.put(key, set.value, expiry)?,
         None => {
-            let old = db.get(key)?;
+            let old = db.get_any(key)?;
             db.update(key, old.as_ref(), set.value)?;
         }
     }

@@ -47,13 +47,12 @@ pub(super) fn argument(value: &Value) -> Option<Bytes> {
 }
 
 pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
-    Ok(match reply {
+    Ok(match reply.for_protocol(false) {
         Reply::Status(text) => Value::Table(lua.create_table_from([("ok", text)])?),
         Reply::Error(text) => Value::Table(lua.create_table_from([("err", text)])?),
         Reply::Integer(number) => Value::Number(number as f64),
         Reply::Bulk(bytes) => Value::String(lua.create_string(bytes)?),
-        Reply::Verbatim(text) => Value::String(lua.create_string(text)?),
-        Reply::Nil | Reply::Aborted => Value::Boolean(false),
+        Reply::Nil | Reply::NilArray => Value::Boolean(false),
         Reply::Array(items) => {
             let table = lua.create_table()?;
             for item in items {
@@ -61,7 +60,7 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
             }
             Value::Table(table)
         }
-        Reply::Map(_) => unreachable!("no command that a script may call replies with a map"),
+        other => unreachable!("RESP2 has no {other:?}"),
     })
 }
 

@@ -611,6 +611,7 @@ fn missing_namespace_error(region: RegionId, namespace: NamespaceId) -> Error {
 fn record_of(entry: &OriginEntry) -> Record {
     Record {
         tombstone: entry.deletion,
+        kind: rdb_types::collection::Kind::String,
         timestamp: Timestamp(entry.timestamp),
         origin_sequence: entry.sequence,
         epoch: Epoch(entry.epoch),

@@ -11,7 +11,9 @@ use rdb_proto::kv::TxnResponse;
 use rdb_region::txn::{Entries, Records};
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
+use rdb_types::collection::row_key;
 use rdb_types::{Mode, Reason, Record};
+use std::ops::Range;
 use std::sync::Arc;
 
 pub(crate) struct Snapshot {
@@ -97,6 +99,30 @@ impl Snapshot {
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Record>, Error> {
         check_key(key, LARGEST_KEY.as_bytes())?;
         self.check(Operation::Get, key)?.map_or(Ok(None), |records| records.get(key))
+    }
+
+    /// Checks the grant to read a key.
+    pub(crate) fn check_read(&self, key: &[u8]) -> Result<(), Error> {
+        self.check(Operation::Get, key).map(drop)
+    }
+
+    /// A row of a collection. The caller's grant was checked when it read the header.
+    pub(crate) fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Error> {
+        self.records.as_ref().map_or(Ok(None), |records| records.get(&row_key(owner, subkey)))
+    }
+
+    /// Like [`Snapshot::row`], for a range of subkeys.
+    pub(crate) fn rows(
+        &self,
+        owner: &[u8],
+        subkeys: &Range<Bytes>,
+        is_reverse: bool,
+    ) -> Entries<'_, Error> {
+        let keys = KeyRange::new(row_key(owner, &subkeys.start), row_key(owner, &subkeys.end));
+        let subkey_at = keys.start.len() - subkeys.start.len();
+        let rows = self.records.as_ref().map(|records| records.scan_stored(&keys, is_reverse));
+        let rows = rows.into_iter().flatten();
+        Box::new(rows.map(move |row| row.map(|(key, row)| (key.slice(subkey_at..), row))))
     }
 
     /// The records whose keys start with `prefix`.

@@ -13,10 +13,11 @@ use crate::api::{KeyMark, MAX_TIMEOUT, RequestContext, Snapshot, Write};
 use bytes::Bytes;
 use rand::RngExt;
 use rdb_proto::kv::{Compare, TxnRequest};
-use rdb_redis::db::{Changes, Db};
+use rdb_redis::changes::Changes;
+use rdb_redis::command::Command;
+use rdb_redis::db::Db;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
-use rdb_redis::table::Command;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::Reason;
@@ -61,7 +62,7 @@ impl KeyLocks {
             .commands
             .iter()
             .filter(|(command, args)| command.writes && !is_blind(command.name, args));
-        let keys = updates.flat_map(|(command, args)| command.keys_of(args));
+        let keys = updates.flat_map(|(command, args)| command.keys_of(args).into_owned());
         let in_order: BTreeSet<usize> =
             keys.map(|key| self.0.hash_one((namespace, key)) as usize % LOCKS).collect();
         let mut guards = Vec::with_capacity(in_order.len());
@@ -85,11 +86,12 @@ impl Job {
         reservation: &Reservation,
         deadline: Instant,
     ) -> Result<(Option<Vec<Reply>>, Changes), Error> {
-        let mut db = Db::new(shared, snapshot, reservation);
+        let mut changes = Changes::default();
+        let mut db = Db::new(shared, snapshot, reservation, &mut changes);
         for (key, mark) in &self.watched {
             db.read(key).map_err(from_abort)?;
             if !snapshot.is_strong() || snapshot.has_changed(key, *mark)? {
-                return Ok((None, db.into_changes()));
+                return Ok((None, changes));
             }
         }
         let replies = self.commands.iter().map(|(command, args)| {
@@ -101,7 +103,7 @@ impl Job {
             db.hold(reply.size()).map(|()| reply).map_err(from_abort)
         });
         let replies = replies.collect::<Result<_, _>>()?;
-        Ok((Some(replies), db.into_changes()))
+        Ok((Some(replies), changes))
     }
 
     fn may_be_slow(&self) -> bool {

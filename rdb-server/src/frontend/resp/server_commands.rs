@@ -5,10 +5,11 @@ use super::failure::{Failure, Outcome, err};
 use super::session::Session;
 use bytes::Bytes;
 use rdb_redis::args::word;
+use rdb_redis::command::Command;
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::{Reply, quoted, syntax_error, unknown_subcommand};
 use rdb_redis::script;
-use rdb_redis::table::{self, COMMANDS, Command};
+use rdb_redis::table;
 use rdb_runtime::permits::Kind;
 use rdb_types::counter::parse_integer;
 
@@ -86,7 +87,7 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
     }
     session.shared.api.connect(&session.context())?;
     (session.is_resp3, session.name) = (is_resp3, name);
-    Ok(Reply::Map(vec![
+    Ok(Reply::named([
         ("server", Reply::text("redis")),
         ("version", Reply::text(REDIS_VERSION)),
         ("proto", Reply::Integer(2 + i64::from(is_resp3))),
@@ -140,17 +141,17 @@ fn command(args: &[Bytes]) -> Outcome {
         )
     };
     match (args.get(1).map(|it| word(it)).as_deref(), args.get(2..).unwrap_or_default()) {
-        (None | Some("info"), []) => Ok(Reply::Array(COMMANDS.iter().map(describe).collect())),
+        (None | Some("info"), []) => Ok(Reply::Array(table::all().map(describe).collect())),
         (Some("info"), names) if names.len() > MAX_DESCRIBED => {
             err(format_args!("COMMAND INFO takes at most {MAX_DESCRIBED} names"))
         }
         (Some("info"), names) => Ok(Reply::Array(
             names.iter().map(|name| table::named(name).map_or(Reply::Nil, describe)).collect(),
         )),
-        (Some("count"), []) => Ok(COMMANDS.len().into()),
-        (Some("list"), []) => Ok(Reply::bulks(COMMANDS.iter().map(|command| command.name.into()))),
+        (Some("count"), []) => Ok(table::all().count().into()),
+        (Some("list"), []) => Ok(Reply::bulks(table::all().map(|command| command.name.into()))),
         (Some("getkeys"), call @ [_, ..]) => {
-            Ok(Reply::bulks(table::find(call)?.keys_of(call).cloned()))
+            Ok(Reply::bulks(table::find(call)?.keys_of(call).iter().cloned()))
         }
         // Without `COMMAND DOCS`, redis-cli uses its built-in help.
         _ => Ok(unknown_subcommand(args)?),
@@ -180,7 +181,7 @@ fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
     let wanted = settings
         .into_iter()
         .filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
-    Ok(Reply::Map(wanted.map(|(name, value)| (name, Reply::text(value))).collect()))
+    Ok(Reply::named(wanted.map(|(name, value)| (name, Reply::text(value)))))
 }
 
 pub(super) fn info(shared: &Shared) -> Vec<(&'static str, String)> {

@@ -6,11 +6,12 @@ use super::reservation::Reservation;
 use super::{Shared, direct, server_commands};
 use crate::api::{Caller, Credentials, RequestContext};
 use bytes::Bytes;
+use rdb_redis::command::{Command, Handler};
 use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Args, Invalid};
 use rdb_redis::reply::Reply;
 use rdb_redis::storage::MAX_KEYS;
-use rdb_redis::table::{self, Command, Handler};
+use rdb_redis::table;
 use rdb_tls::Origin;
 use rdb_types::NamespaceName;
 use std::collections::VecDeque;
@@ -272,7 +273,7 @@ impl Session {
             ));
         };
         let replies = atomic::run(self, Job { watched, ..Job::of(commands) }).await?;
-        Ok(replies.map_or(Reply::Aborted, Reply::Array))
+        Ok(replies.map_or(Reply::NilArray, Reply::Array))
     }
 
     pub(super) async fn select(&mut self, database: &[u8]) -> Outcome {

@@ -6,10 +6,11 @@ use crate::api::{Snapshot, Write};
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
-use rdb_redis::db::{Changes, Read};
+use rdb_redis::changes::{Changes, Read};
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::{Budget, Records, Storage, Value};
 use rdb_types::{Expiry, Record};
+use std::ops::Range;
 
 impl Storage for Snapshot {
     fn is_strong(&self) -> bool {
@@ -24,12 +25,24 @@ impl Storage for Snapshot {
         self.default_ttl_ms()
     }
 
+    fn check_read(&self, key: &[u8]) -> Result<(), Abort> {
+        self.check_read(key).map_err(to_abort)
+    }
+
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort> {
         self.get(key).map_err(to_abort)
     }
 
     fn scan(&self, prefix: &[u8]) -> Result<Records<'_>, Abort> {
         Ok(Box::new(self.scan(prefix).map_err(to_abort)?.map(|found| found.map_err(to_abort))))
+    }
+
+    fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort> {
+        self.row(owner, subkey).map_err(to_abort)
+    }
+
+    fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_> {
+        Box::new(self.rows(owner, subkeys, is_reverse).map(|found| found.map_err(to_abort)))
     }
 
     fn check_write(&self, key: &Bytes, value: Option<&Value>) -> Result<(), Abort> {
@@ -73,7 +86,7 @@ fn write_of(key: Bytes, value: Option<Value>) -> Write {
 }
 
 fn ops_of(key: Bytes, value: Option<Value>) -> Vec<TxnOp> {
-    let Some(Value { bytes: value, expiry }) = value else {
+    let Some(Value { bytes: value, expiry, .. }) = value else {
         return vec![TxnOp::delete(key)];
     };
     let put = |ttl_ms| Op::Put(Put { key: key.clone(), value, ttl_ms }).into();

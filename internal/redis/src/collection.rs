@@ -1,0 +1,221 @@
+//! Reads and writes the header and rows of a collection in a transaction.
+//!
+//! A command opens a [`Collection`], changes rows and `count`, and saves it. It must report its own errors before its
+//! first write, because they undo nothing.
+
+use crate::db::Db;
+use crate::reply::{Abort, Outcome};
+use crate::storage::Value;
+use bytes::Bytes;
+use rdb_types::collection::{Header, Kind};
+use rdb_types::{Expiry, Timestamp};
+use std::cmp::Ordering;
+use std::ops::Range;
+
+/// The first byte of a subkey. No two types share one.
+pub(crate) mod tag {
+    pub(crate) const HASH_FIELD: u8 = b'h';
+    pub(crate) const LIST_ITEM: u8 = b'l';
+    pub(crate) const SET_MEMBER: u8 = b's';
+    pub(crate) const SORTED_MEMBER: u8 = b'z';
+    pub(crate) const SORTED_BY_SCORE: u8 = b'i';
+    pub(crate) const STREAM_ENTRY: u8 = b'x';
+    pub(crate) const STREAM_GROUP: u8 = b'g';
+    pub(crate) const STREAM_CONSUMER: u8 = b'c';
+    pub(crate) const STREAM_PENDING: u8 = b'p';
+
+    /// The subkeys with a tag.
+    pub(crate) fn all(tag: u8) -> std::ops::Range<bytes::Bytes> {
+        vec![tag].into()..vec![tag + 1].into()
+    }
+}
+
+/// Subkeys and values, in order.
+pub(crate) type RowIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Abort>> + 'a>;
+
+/// A copy of a collection's header.
+#[derive(Clone, Debug)]
+pub(crate) struct Collection {
+    pub(crate) key: Bytes,
+    pub(crate) kind: Kind,
+    pub(crate) count: u64,
+    /// The type's own fields. They are empty in a new collection.
+    pub(crate) fields: Bytes,
+    pub(crate) expiry: Expiry,
+    cleared_at: Timestamp,
+}
+
+/// The error for a header or row that cannot be decoded.
+pub(crate) fn corrupt(what: &str) -> Abort {
+    Abort::Rejected(format!("the stored {what} is corrupt"))
+}
+
+impl Collection {
+    /// Decodes the value of a key that is not a string.
+    pub(crate) fn of(key: &Bytes, value: Value) -> Result<Collection, Abort> {
+        let Header { cleared_at, count, fields, .. } =
+            Header::decode(value.bytes).ok_or_else(|| corrupt("header"))?;
+        Ok(Collection {
+            key: key.clone(),
+            kind: value.kind,
+            count,
+            fields,
+            expiry: value.expiry,
+            cleared_at,
+        })
+    }
+}
+
+impl Db<'_> {
+    /// Opens the collection at a key, which must be missing or have this type.
+    pub(crate) fn open(&mut self, key: &Bytes, kind: Kind) -> Outcome<Option<Collection>> {
+        Ok(self.get_as(key, kind)?.map(|value| Collection::of(key, value)).transpose()?)
+    }
+
+    /// Starts an empty collection, which replaces the key's value of any type. It must be saved.
+    pub(crate) fn create(&mut self, key: &Bytes, kind: Kind) -> Result<Collection, Abort> {
+        self.require_strong()?;
+        self.changes.create(key);
+        let (fields, cleared_at) = (Bytes::new(), Timestamp::default());
+        Ok(Collection {
+            key: key.clone(),
+            kind,
+            count: 0,
+            fields,
+            expiry: Expiry::Default,
+            cleared_at,
+        })
+    }
+
+    /// Opens a collection for writing. If the key is missing, the new collection must be saved.
+    pub(crate) fn open_or_create(&mut self, key: &Bytes, kind: Kind) -> Outcome<Collection> {
+        self.require_strong()?;
+        match self.open(key, kind)? {
+            Some(collection) => Ok(collection),
+            None => Ok(self.create(key, kind)?),
+        }
+    }
+
+    /// Writes the header, or deletes the key if the collection is empty and no stream. Each of its rows must then
+    /// have been deleted or discarded; [`Db::delete`] needs neither.
+    pub(crate) fn save(&mut self, collection: &Collection) -> Result<(), Abort> {
+        self.require_strong()?;
+        let Collection { key, kind, count, fields, expiry, cleared_at } = collection.clone();
+        if count == 0 && kind != Kind::Stream {
+            self.storage.check_write(&key, None)?;
+            self.changes.delete_emptied(&key);
+            return self.check_size(0);
+        }
+        let bytes = Header { cleared_at, count, fields, ..Header::default() }.encode();
+        self.write(&key, Some(Value { kind, bytes, expiry }))
+    }
+
+    pub(crate) fn row(&self, of: &Collection, subkey: &[u8]) -> Result<Option<Bytes>, Abort> {
+        if let Some(rows) = self.changes.rows.get(&of.key) {
+            match rows.writes.get(subkey) {
+                Some(written) => return Ok(written.clone()),
+                None if rows.is_new => return Ok(None),
+                None => {}
+            }
+        }
+        let stored = self.storage.row(&of.key, subkey)?;
+        Ok(stored.filter(|row| row.timestamp > of.cleared_at).map(|row| row.value))
+    }
+
+    /// Reads a range lazily. Deleted rows slow it down until they are compacted, so the range should be tight. A caller
+    /// that keeps the rows counts them with [`Db::check_size`].
+    pub(crate) fn rows(
+        &self,
+        of: &Collection,
+        subkeys: Range<Bytes>,
+        is_reverse: bool,
+    ) -> RowIter<'_> {
+        if subkeys.is_empty() {
+            return Box::new(std::iter::empty());
+        }
+        let (changed, cleared_at) = (self.changes.rows.get(&of.key), of.cleared_at);
+        let is_stored = changed.is_none_or(|rows| !rows.is_new);
+        let stored = is_stored.then(|| self.storage.rows(&of.key, &subkeys, is_reverse));
+        let stored = stored.into_iter().flatten();
+        let mut stored = stored
+            .filter(move |row| !row.as_ref().is_ok_and(|(_, row)| row.timestamp <= cleared_at))
+            .peekable();
+        let mut written = changed.map(|rows| rows.writes.range(subkeys)).unwrap_or_default();
+        let mut written =
+            std::iter::from_fn(
+                move || if is_reverse { written.next_back() } else { written.next() },
+            )
+            .peekable();
+        Box::new(std::iter::from_fn(move || {
+            loop {
+                let order = match (stored.peek(), written.peek()) {
+                    (Some(Ok((old, _))), Some((new, _))) if is_reverse => (**new).cmp(old),
+                    (Some(Ok((old, _))), Some((new, _))) => old.cmp(*new),
+                    (None, Some(_)) => Ordering::Greater,
+                    _ => Ordering::Less,
+                };
+                match order {
+                    Ordering::Less => {
+                        return Some(stored.next()?.map(|(key, row)| (key, row.value)));
+                    }
+                    Ordering::Equal => drop(stored.next()),
+                    Ordering::Greater => {}
+                }
+                if let (subkey, Some(value)) = written.next()? {
+                    return Some(Ok((subkey.clone(), value.clone())));
+                }
+            }
+        }))
+    }
+
+    /// Reads up to `limit` rows of a range, within the memory limit.
+    pub(crate) fn collect_rows(
+        &self,
+        of: &Collection,
+        subkeys: Range<Bytes>,
+        is_reverse: bool,
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, Abort> {
+        let mut bytes = 0;
+        let rows = self.rows(of, subkeys, is_reverse).take(limit).map(|row| {
+            let (subkey, value) = row?;
+            bytes += subkey.len() + value.len() + size_of::<Bytes>();
+            self.check_size(bytes).map(|()| (subkey, value))
+        });
+        rows.collect()
+    }
+
+    /// Fails if a field, member or item is over the size limit of a value.
+    pub(crate) fn check_element(&self, element: &[u8]) -> Result<(), Abort> {
+        let (bytes, limit) = (element.len(), self.server.max_value_bytes());
+        match bytes as u64 <= limit {
+            true => Ok(()),
+            false => {
+                Err(Abort::Rejected(format!("an element has {bytes} bytes; the limit is {limit}")))
+            }
+        }
+    }
+
+    pub(crate) fn put_row(
+        &mut self,
+        of: &Collection,
+        subkey: Bytes,
+        value: Bytes,
+    ) -> Result<(), Abort> {
+        self.changes.write_row(&of.key, subkey, Some(value));
+        self.check_size(0)
+    }
+
+    pub(crate) fn delete_row(&mut self, of: &Collection, subkey: Bytes) -> Result<(), Abort> {
+        self.changes.write_row(&of.key, subkey, None);
+        self.check_size(0)
+    }
+
+    /// Removes a range of rows at a cost that does not depend on its size. They can still be read for a while, so the
+    /// header must exclude them. A subkey in the range may be written again.
+    pub(crate) fn discard_rows(&mut self, of: &Collection, subkeys: Range<Bytes>) {
+        if !subkeys.is_empty() {
+            self.changes.discard(&of.key, subkeys);
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! The description of a command: its arity, keys and handler.
+
+use crate::db::Db;
+use crate::reply::{Abort, Failure, Outcome, Reply, err};
+use crate::storage::Server;
+use bytes::Bytes;
+use rdb_types::counter::parse_integer;
+use std::borrow::Cow;
+
+type DataFn = fn(&mut Db, &[Bytes]) -> Outcome;
+type FindKeys = fn(&[Bytes]) -> &[Bytes];
+
+/// How a command runs. Each function gets the arguments with the command's name first.
+#[derive(Clone, Copy)]
+pub enum Handler {
+    /// Runs on the keys that it names.
+    Data(DataFn),
+    /// Runs on all keys. The function is used in transactions; otherwise the session works in pages.
+    Whole(DataFn),
+    /// Needs no keys and no session.
+    Plain(fn(&dyn Server, &[Bytes]) -> Outcome),
+    /// Runs on the session, and never in a transaction.
+    Session,
+    /// Starts or ends a transaction, and is never queued.
+    Control,
+}
+
+/// A row of the table.
+pub struct Command {
+    /// In lower case.
+    pub name: &'static str,
+    /// The number of arguments including the name. A negative number is a minimum.
+    pub arity: i64,
+    /// The first key, the last (negative to count from the end) and the step between them.
+    pub keys: [i64; 3],
+    /// Finds further keys.
+    pub find_keys: Option<FindKeys>,
+    /// Whether it may write.
+    pub writes: bool,
+    /// How it runs.
+    pub handler: Handler,
+}
+
+pub(crate) const NONE: [i64; 3] = [0, 0, 0];
+pub(crate) const ONE: [i64; 3] = [1, 1, 1];
+pub(crate) const TWO: [i64; 3] = [1, 2, 1];
+pub(crate) const ALL: [i64; 3] = [1, -1, 1];
+pub(crate) const PAIRS: [i64; 3] = [1, -1, 2];
+
+pub(crate) const fn read(name: &'static str, arity: i64, keys: [i64; 3], run: DataFn) -> Command {
+    Command { name, arity, keys, find_keys: None, writes: false, handler: Handler::Data(run) }
+}
+
+pub(crate) const fn write(name: &'static str, arity: i64, keys: [i64; 3], run: DataFn) -> Command {
+    Command { writes: true, ..read(name, arity, keys, run) }
+}
+
+pub(crate) const fn other(name: &'static str, arity: i64, handler: Handler) -> Command {
+    Command { name, arity, keys: NONE, find_keys: None, writes: false, handler }
+}
+
+pub(crate) fn not_from_script() -> Outcome {
+    err("This Redis command is not allowed from script")
+}
+
+impl Command {
+    /// Runs the command in a transaction. Its own errors become replies.
+    pub fn run(&self, db: &mut Db, args: &[Bytes]) -> Result<Reply, Abort> {
+        let outcome = match self.handler {
+            Handler::Data(run) | Handler::Whole(run) => run(db, args),
+            Handler::Plain(run) => run(db.server, args),
+            _ => not_from_script(),
+        };
+        match outcome {
+            Err(Failure::Abort(abort)) => Err(abort),
+            outcome => Ok(outcome.into()),
+        }
+    }
+
+    /// Whether it runs a script.
+    pub fn is_script(&self) -> bool {
+        self.name.starts_with("eval")
+    }
+
+    /// Sets the function that finds keys whose positions depend on the arguments.
+    pub(crate) const fn with_keys(self, find: FindKeys) -> Command {
+        Command { find_keys: Some(find), ..self }
+    }
+
+    /// The keys that the arguments name. Their number has been checked.
+    pub fn keys_of<'a>(&self, args: &'a [Bytes]) -> Cow<'a, [Bytes]> {
+        let [first, last, step] = self.keys;
+        let end = usize::try_from(last).ok().map(|last| last + 1);
+        let end = end.unwrap_or_else(|| args.len().saturating_add_signed(last as isize + 1));
+        let fixed = args.get(first.max(1) as usize..end).unwrap_or_default();
+        match self.find_keys {
+            Some(find) => [fixed, find(args)].concat().into(),
+            None if step > 1 => fixed.iter().step_by(step as usize).cloned().collect(),
+            None => fixed.into(),
+        }
+    }
+}
+
+/// The keys that follow a count at position `AT`.
+pub(crate) fn counted_keys<const AT: usize>(args: &[Bytes]) -> &[Bytes] {
+    let count = parse_integer(&args[AT]).and_then(|count| usize::try_from(count).ok());
+    count.and_then(|count| args[AT + 1..].get(..count)).unwrap_or_default()
+}

@@ -1,0 +1,162 @@
+//! The stored form of hashes, lists, sets, sorted sets and streams.
+//!
+//! A collection is a header, which is the record at the user's key, and rows, which are records of the same namespace.
+//!
+//! ```text
+//! header value   cleared_at u64, expiry timestamp u64, count u64, the type's own fields
+//! row key        PREFIX, the owner with each 00 written as 00 ff, 00 01, subkey
+//! ```
+//!
+//! Integers are big endian. `rdb-redis` defines each type's subkeys and fields.
+//!
+//! # Invariants
+//!
+//! - A row is visible only if its owner is a live header, and its timestamp is above that header's `cleared_at`.
+//! - Row keys sort by (owner, subkey), and the rows of one owner are contiguous.
+
+use crate::Timestamp;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+/// The start of every row key. It is not UTF-8, and sorts after almost every other key.
+pub const PREFIX: &[u8; 16] = b"\xff\xff\xff\xff\x00flare\x00rows\x01";
+
+const ESCAPED_ZERO: u8 = 0xff;
+const END_OF_OWNER: u8 = 1;
+
+/// The kind of a record. The numbers are stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Kind {
+    /// A plain value, or a tombstone.
+    #[default]
+    String = 0,
+    /// The header of a hash.
+    Hash = 1,
+    /// The header of a list.
+    List = 2,
+    /// The header of a set.
+    Set = 3,
+    /// The header of a sorted set.
+    SortedSet = 4,
+    /// The header of a stream.
+    Stream = 5,
+    /// A record under [`PREFIX`] that belongs to the store, and is no user's key.
+    Row = 6,
+}
+
+impl Kind {
+    /// Every kind, by number.
+    pub const ALL: [Kind; 7] =
+        [Kind::String, Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream, Kind::Row];
+
+    /// The kind with a stored number.
+    pub fn from_number(number: u32) -> Option<Kind> {
+        Kind::ALL.get(number as usize).copied()
+    }
+
+    /// The name, as in the reply of the Redis command `TYPE`.
+    pub fn as_str(self) -> &'static str {
+        ["string", "hash", "list", "set", "zset", "stream", "row"][self as usize]
+    }
+
+    /// Whether records of this kind are headers.
+    pub fn is_collection(self) -> bool {
+        !matches!(self, Kind::String | Kind::Row)
+    }
+}
+
+/// The value of a collection's header.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Header {
+    /// Rows with this timestamp or an older one belong to an earlier value of the key.
+    pub cleared_at: Timestamp,
+    /// The timestamp of the write that last set or removed the expiry.
+    pub expiry_timestamp: Timestamp,
+    /// The number of elements. Only a stream can have none.
+    pub count: u64,
+    /// The type's own fields.
+    pub fields: Bytes,
+}
+
+impl Header {
+    /// The stored form.
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(3 * 8 + self.fields.len());
+        out.put_u64(self.cleared_at.0);
+        out.put_u64(self.expiry_timestamp.0);
+        out.put_u64(self.count);
+        out.put_slice(&self.fields);
+        out.freeze()
+    }
+
+    /// Returns `None` if the value is too short.
+    pub fn decode(mut value: Bytes) -> Option<Header> {
+        Some(Header {
+            cleared_at: Timestamp(value.try_get_u64().ok()?),
+            expiry_timestamp: Timestamp(value.try_get_u64().ok()?),
+            count: value.try_get_u64().ok()?,
+            fields: value,
+        })
+    }
+}
+
+/// The key of a row. With an empty subkey, it is the prefix of all of the owner's rows.
+pub fn row_key(owner: &[u8], subkey: &[u8]) -> Bytes {
+    let mut key = Vec::with_capacity(PREFIX.len() + owner.len() + 2 + subkey.len());
+    key.extend_from_slice(PREFIX);
+    for &byte in owner {
+        key.push(byte);
+        key.extend((byte == 0).then_some(ESCAPED_ZERO));
+    }
+    key.extend_from_slice(&[0, END_OF_OWNER]);
+    key.extend_from_slice(subkey);
+    key.into()
+}
+
+/// Splits a row's key into its owner and its subkey. Returns `None` for any key that [`row_key`] cannot produce.
+pub fn parse_row_key(key: &Bytes) -> Option<(Bytes, Bytes)> {
+    let (mut rest, mut owner) = (key.strip_prefix(PREFIX)?, Vec::new());
+    loop {
+        rest = match rest {
+            [0, END_OF_OWNER, subkey @ ..] => {
+                return Some((owner.into(), key.slice(key.len() - subkey.len()..)));
+            }
+            [byte @ 0, ESCAPED_ZERO, rest @ ..] | [byte @ 1..=0xff, rest @ ..] => {
+                owner.push(*byte);
+                rest
+            }
+            _ => return None,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn part() -> impl Strategy<Value = Vec<u8>> {
+        prop::collection::vec(prop::sample::select(&[0, 1, 2, 0xff][..]), 0..4)
+    }
+
+    proptest! {
+        #[test]
+        fn row_keys_sort_by_owner_then_subkey_and_parse_back(a in (part(), part()), b in (part(), part())) {
+            let (left, right) = (row_key(&a.0, &a.1), row_key(&b.0, &b.1));
+            prop_assert_eq!(left.cmp(&right), a.cmp(&b));
+            prop_assert_eq!(right.starts_with(&row_key(&a.0, &[])), a.0 == b.0);
+            prop_assert_eq!(parse_row_key(&left), Some((a.0.into(), a.1.into())));
+        }
+    }
+
+    #[test]
+    fn a_header_round_trips_and_a_short_one_is_rejected() {
+        let header = Header {
+            cleared_at: Timestamp(1),
+            expiry_timestamp: Timestamp(2),
+            count: 3,
+            fields: "f".into(),
+        };
+        assert_eq!(Header::decode(header.encode().slice(..23)), None);
+        assert_eq!(Header::decode(header.encode()), Some(header));
+    }
+}
