@@ -35,6 +35,8 @@ pub struct Db<'a> {
     pub(crate) rng: SmallRng,
     /// Set by a blocking command that replied as after a timeout. Only a command outside `MULTI` and scripts then waits.
     pub wait: Option<Wait>,
+    /// Whether the caller speaks RESP3, which changes how a script returns `false`.
+    pub is_resp3: bool,
     /// The size of the changes that earlier transactions made.
     inherited_bytes: usize,
     held_bytes: usize,
@@ -58,6 +60,7 @@ impl<'a> Db<'a> {
             budget,
             changes,
             wait: None,
+            is_resp3: false,
             held_bytes: 0,
         }
     }

@@ -60,6 +60,8 @@ pub enum Failure {
 pub enum Abort {
     /// It exceeded a limit, or its script could not run. The text has no error code.
     Rejected(String),
+    /// Its script ran longer than [`Server::script_timeout`](crate::storage::Server::script_timeout), which was this.
+    TimeLimit(std::time::Duration),
     /// The store's own error, which only the store interprets.
     Storage(Arc<dyn std::error::Error + Send + Sync>),
 }
@@ -68,6 +70,10 @@ impl Display for Abort {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Abort::Rejected(text) => text.fmt(f),
+            Abort::TimeLimit(limit) => write!(
+                f,
+                "the script exceeded its time limit of {limit:?} (resp.script_timeout); nothing was applied"
+            ),
             Abort::Storage(error) => error.fmt(f),
         }
     }

@@ -32,10 +32,15 @@ pub(crate) fn eval(db: &mut Db, args: &[Bytes], dispatch: Dispatch) -> Outcome {
     sandbox::run(db, dispatch, &source, keys, arguments)
 }
 
+/// Checks a script and caches it, and returns its digest. [`Scripts::find`] is the inverse.
+pub fn load(scripts: &Scripts, source: &Bytes) -> Outcome<String> {
+    scripts.load(source, sandbox::check)
+}
+
 /// Runs `SCRIPT`.
 pub fn manage(scripts: &Scripts, args: &[Bytes]) -> Outcome {
     match (&*word(&args[1]), &args[2..]) {
-        ("load", [source]) => scripts.load(source, sandbox::check).map(Reply::text),
+        ("load", [source]) => load(scripts, source).map(Reply::text),
         ("exists", digests @ [_, ..]) => Ok(Reply::Array(
             digests.iter().map(|digest| scripts.find(digest).is_some().into()).collect(),
         )),

@@ -59,7 +59,8 @@ impl Scripts {
         *self.cache.lock() = Cache::default();
     }
 
-    pub(crate) fn find(&self, digest: &[u8]) -> Option<Bytes> {
+    /// The source of a script. The digest is hexadecimal, in any case.
+    pub fn find(&self, digest: &[u8]) -> Option<Bytes> {
         let digest = std::str::from_utf8(digest).ok()?.to_ascii_lowercase();
         self.cache.lock().sources.get(&digest).cloned()
     }

@@ -49,7 +49,7 @@ impl Limits {
         match self.failure.get() {
             Some(error) => Err(mlua::Error::runtime(error)),
             None if self.started.elapsed() > self.timeout => {
-                self.exceeded(format!("time limit of {:?} (resp.script_timeout)", self.timeout))
+                self.fail(Abort::TimeLimit(self.timeout))
             }
             None => Ok(()),
         }

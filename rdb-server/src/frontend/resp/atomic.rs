@@ -41,6 +41,7 @@ pub(super) struct Job {
     pub(super) watched: Watched,
     /// Whether a conflict or a lack of memory is an error, because the caller can run the commands one by one.
     pub(super) is_optional: bool,
+    pub(super) is_resp3: bool,
 }
 
 /// Locks by key hash. They only avoid conflicts; correctness does not depend on them.
@@ -75,7 +76,7 @@ impl KeyLocks {
 
 impl Job {
     pub(super) fn of(commands: Vec<(&'static Command, Args)>) -> Job {
-        Job { commands, watched: Watched::new(), is_optional: false }
+        Job { commands, watched: Watched::new(), is_optional: false, is_resp3: false }
     }
 
     /// Returns no replies if a watched key has changed.
@@ -88,6 +89,7 @@ impl Job {
     ) -> Result<(Option<Vec<Reply>>, Changes), Error> {
         let mut changes = Changes::default();
         let mut db = Db::new(shared, snapshot, reservation, &mut changes);
+        db.is_resp3 = self.is_resp3;
         for (key, mark) in &self.watched {
             db.read(key).map_err(from_abort)?;
             if !snapshot.is_strong() || snapshot.has_changed(key, *mark)? {
@@ -122,6 +124,7 @@ fn too_contended() -> Failure {
 /// Returns the replies, or `None` if a watched key has changed.
 pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply>>> {
     let Session { shared, namespace, .. } = session;
+    let job = Job { is_resp3: session.is_resp3, ..job };
     let (context, deadline, job) =
         (session.context(), shared.api.default_deadline(), Arc::new(job));
     let _guards = timeout_at(deadline, shared.locks.lock(namespace, &job))

@@ -30,7 +30,7 @@ pub(super) fn to_abort(error: Error) -> Abort {
 pub(super) fn from_abort(abort: Abort) -> Error {
     let wrapped = match &abort {
         Abort::Storage(error) => error.downcast_ref::<Error>().cloned(),
-        Abort::Rejected(_) => None,
+        Abort::Rejected(_) | Abort::TimeLimit(_) => None,
     };
     wrapped.unwrap_or_else(|| Error::invalid("command", abort.to_string()))
 }
