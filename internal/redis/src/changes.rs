@@ -37,6 +37,24 @@ pub struct Rows {
     pub writes: BTreeMap<Bytes, Option<Bytes>>,
 }
 
+/// A pub/sub message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// Whether it comes from `SPUBLISH`, whose channels are separate from those of `PUBLISH`.
+    pub is_shard: bool,
+    /// The channel's name.
+    pub channel: Bytes,
+    /// The content.
+    pub payload: Bytes,
+}
+
+impl Message {
+    /// The approximate size in memory.
+    pub fn size(&self) -> usize {
+        size_of::<Message>() + self.channel.len() + self.payload.len()
+    }
+}
+
 /// The read set and the write set.
 #[derive(Debug, Default)]
 pub struct Changes {
@@ -50,6 +68,8 @@ pub struct Changes {
     pub rows: BTreeMap<Bytes, Rows>,
     /// A key that was read although its expiry time has passed on this store's clock.
     pub overdue: Option<Bytes>,
+    /// The messages to send once the writes are committed, in order. There may be some even without writes.
+    pub published: Vec<Message>,
     written_bytes: usize,
     /// Reverses the writes since the savepoint, and the size that they had then.
     undo: (Vec<Undo>, usize),
@@ -61,6 +81,7 @@ enum Undo {
     AllRows(Bytes, Option<Rows>),
     Row(Bytes, Bytes, Option<Option<Bytes>>),
     Discard(Bytes),
+    Publish,
     Flags(Bytes, (bool, bool)),
 }
 
@@ -105,9 +126,16 @@ impl Changes {
                     let rows = self.rows.entry(owner).or_default();
                     (rows.is_new, rows.is_emptied) = before;
                 }
+                Undo::Publish => drop(self.published.pop()),
                 Undo::Discard(owner) => drop(self.rows.entry(owner).or_default().discarded.pop()),
             }
         }
+    }
+
+    /// Adds a message to the latest transaction.
+    pub fn publish(&mut self, message: Message) {
+        self.published.push(message);
+        self.undo.0.push(Undo::Publish);
     }
 
     pub(crate) fn write(&mut self, key: &Bytes, value: Option<Value>) {

@@ -184,6 +184,7 @@ impl MetaState {
             regions: bootstrap.regions.clone(),
             default_mode: bootstrap.default_mode,
             last_backup_ms: 0,
+            numbered_databases: bootstrap.numbered_databases,
         };
         self.put_cluster(&mut rows, row);
         rows
@@ -486,7 +487,7 @@ mod tests {
                 policies: None,
             }],
             default_mode: 1,
-            recoveries: Vec::new(),
+            ..Default::default()
         }
     }
 

@@ -443,6 +443,8 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::Status(_) => "status",
         Body::Scrub(_) => "scrub",
         Body::LogLevel(_) => "log_level",
+        Body::Relay(_) => "relay",
+        Body::ListClients(_) => "list-clients",
         Body::PushOrigins(_) => "push-origins",
         Body::Reports(_) => "reports",
         Body::CompareRange(_) => "compare-range",
