@@ -49,7 +49,7 @@ impl Client {
         namespaces: Vec<String>,
         stale: bool,
     ) -> Result<BackupBlocks, ClientError> {
-        let request = backup::CreateRequest { namespaces, stale };
+        let request = backup::CreateRequest { namespaces, stale, max_format: 0 };
         self.backup(Call::read(CREATING, "", None), request, |mut client, request| async move {
             client.create(request).await
         })

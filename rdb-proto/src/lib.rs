@@ -28,6 +28,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.scrub.v1");
         }
     }
+    pub mod collections {
+        pub mod v1 {
+            tonic::include_proto!("flaredb.collections.v1");
+        }
+    }
     pub mod auth {
         pub mod v1 {
             tonic::include_proto!("defaults/flaredb.auth.v1");
@@ -51,6 +56,8 @@ pub use flaredb::admin::v1 as admin;
 pub use flaredb::auth::v1 as auth;
 /// `flaredb.backup.v1`: backup and restore, and the contents of a backup file.
 pub use flaredb::backup::v1 as backup;
+/// `flaredb.collections.v1`: reading and loading collections.
+pub use flaredb::collections::v1 as collections;
 /// `flaredb.kv.v1`: the key-value API for applications.
 pub use flaredb::kv::v1 as kv;
 /// `flaredb.raft.v1`: the mode endpoints of `raft_server.proto`, and the internal messages of `peer.proto` and

@@ -92,6 +92,7 @@ impl Api {
                     .collect(),
                 skipped_namespaces: skipped.into_iter().map(|row| row.name).collect(),
                 stale_store: if stale { self.store_id.get().into() } else { 0 },
+                format: 0,
             };
             let revisions = regions.iter().map(Region::revision);
             let revision = revisions.max().unwrap_or(0);
@@ -212,6 +213,7 @@ impl Sender {
             value: entry.value,
             expires_at_ms: entry.expires_at_ms.unsigned_abs(),
             version: entry.version,
+            ..backup::Record::default()
         });
         let records = records.collect();
         self.send(Kind::Records(backup::Records { records })).await

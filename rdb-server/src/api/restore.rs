@@ -52,6 +52,7 @@ impl Api {
                 max_key_bytes: config.limits.max_key.as_bytes(),
                 max_value_bytes: config.limits.max_value.as_bytes(),
                 max_request_bytes: config.limits.max_request.as_bytes(),
+                max_format: 0,
             })
         };
         let operation =

@@ -77,6 +77,7 @@ impl Checker {
                     namespaces: self.namespaces.len() as u64,
                     records: self.namespaces.iter().map(|summary| summary.records).sum(),
                     conflicts: self.namespaces.iter().map(|summary| summary.conflicts).sum(),
+                    rows: 0,
                 };
                 if counted != *trailer {
                     return Err("its totals do not match its contents".to_owned());
@@ -191,7 +192,7 @@ mod tests {
             Kind::Namespace(Namespace { name: "cart".into(), mode: 2, ..Namespace::default() }),
             records("a"),
             records("b"),
-            Kind::Trailer(Trailer { namespaces: 1, records: 2, conflicts: 0 }),
+            Kind::Trailer(Trailer { namespaces: 1, records: 2, conflicts: 0, rows: 0 }),
         ]
     }
 
