@@ -1,0 +1,6 @@
+//! Cases for lists.
+
+use super::*;
+
+pub(super) const CASES: Cases =
+    Cases { name: "lists", kind: "list", contents: &[], words: &[], templates: &[] };

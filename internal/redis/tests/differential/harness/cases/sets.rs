@@ -1,0 +1,6 @@
+//! Cases for sets.
+
+use super::*;
+
+pub(super) const CASES: Cases =
+    Cases { name: "sets", kind: "set", contents: &[], words: &[], templates: &[] };

@@ -1,0 +1,35 @@
+//! Cases for strings.
+
+use super::*;
+
+pub(super) const CASES: Cases = Cases {
+    name: "strings",
+    kind: "string",
+    contents: &[(exact, "GET $key")],
+    words: &[("offset", &["0", "1", "7", "-1", "x"])],
+    templates: &[(exact, EXACT)],
+};
+
+const EXACT: &[&str] = &[
+    "GET $key",
+    "GET [$key] [$key]",
+    "SET $key $value",
+    "SET $key $value",
+    "SET $key $value",
+    "SET $key $value [NX] [XX] [GET] [KEEPTTL]",
+    "SET $key $value [NX] [GET] EX $seconds",
+    "SET $key $value PX $ms [XX]",
+    "SET $key $value {EXAT $time|PXAT $mstime} [GET]",
+    "SET $key $value {EX $seconds PX $ms|[EX] [BAD]}",
+    "SET $key $value IFEQ $value [GET]",
+    "{SETNX|GETSET|APPEND} $key $value",
+    "{SETEX $key $seconds|PSETEX $key $ms} $value",
+    "{GETDEL|STRLEN|INCR|DECR} $key",
+    "GETEX $key [EX $seconds|PXAT $mstime] [PERSIST]",
+    "MGET $key [$key] [$key]",
+    "{MSET|MSETNX} $key $value $key [$value]",
+    "{INCRBY|DECRBY} $key $int",
+    "INCRBYFLOAT float $float",
+    "GETRANGE $key $int $int",
+    "SETRANGE $key $offset $value",
+];
