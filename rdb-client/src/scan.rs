@@ -253,6 +253,7 @@ impl Cursor {
             reverse: options.reverse,
             keys_only: options.keys_only,
             read: Some(read),
+            knows_types: false,
         }
     }
 

@@ -3,7 +3,9 @@
 //! Invalid input yields `None` or an error, never a panic.
 
 use crate::{kv, raft};
-use rdb_types::{Mode, Policies, Skipped, StoreId, VersionVector};
+use prost::bytes::Bytes;
+use rdb_types::collection::Kind;
+use rdb_types::{Mode, Policies, Record, Skipped, StoreId, VersionVector};
 
 /// Decodes a mode. Returns `None` if it is unspecified or unknown.
 pub fn mode(wire: i32) -> Option<Mode> {
@@ -19,6 +21,25 @@ pub fn mode_to_wire(mode: Mode) -> i32 {
     match mode {
         Mode::Strong => kv::Mode::Strong as i32,
         Mode::Eventual => kv::Mode::Eventual as i32,
+    }
+}
+
+/// Decodes the type of a value. Returns `None` if it is unknown.
+pub fn value_type(wire: i32) -> Option<Kind> {
+    Kind::from_number(u32::try_from(wire).ok()?).filter(|kind| *kind != Kind::Row)
+}
+
+/// A live record as clients see it. A collection has a number of elements in place of a value.
+pub fn key_value(key: Bytes, record: Record) -> kv::KeyValue {
+    kv::KeyValue {
+        key,
+        version: record.timestamp.0,
+        revision: record.revision,
+        create_revision: record.create_revision,
+        expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),
+        r#type: record.kind as i32,
+        elements: record.header().map_or(0, |header| header.count),
+        value: if record.kind.is_collection() { Bytes::new() } else { record.value },
     }
 }
 

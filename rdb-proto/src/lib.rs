@@ -87,7 +87,8 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 4 | membership changes |
 /// | 5 | tokens and quotas |
 /// | 6 | transactions |
-pub const WIRE_MINOR: u32 = 6;
+/// | 7 | collections, Redis commands at the leader, and pub/sub |
+pub const WIRE_MINOR: u32 = 7;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
 /// The first minor version whose stores apply `UpdateNamespaceCommand.only`.
@@ -100,6 +101,8 @@ pub const WIRE_MINOR_MEMBERSHIP: u32 = 4;
 pub const WIRE_MINOR_SECURITY: u32 = 5;
 /// The first minor version whose stores apply transactions.
 pub const WIRE_MINOR_TRANSACTIONS: u32 = 6;
+/// The first minor version whose stores apply writes of collections.
+pub const WIRE_MINOR_COLLECTIONS: u32 = 7;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.

@@ -3,6 +3,7 @@
 use crate::kv::compare::{Relation, Target};
 use crate::kv::txn_op::{self, Op};
 use crate::kv::{Compare, TxnOp, TxnRequest};
+use crate::raft::{CollectionWrite, CollectionWrites, write_op::Kind};
 use prost::bytes::Bytes;
 use rdb_types::key::prefix_end;
 use std::time::Duration;
@@ -182,10 +183,40 @@ impl TxnRequest {
     }
 }
 
+impl CollectionWrite {
+    /// Whether the transaction puts a header at the key. Otherwise it deletes the key.
+    pub fn is_header(&self) -> bool {
+        self.r#type() != crate::kv::ValueType::String
+    }
+
+    /// Whether it may add data, judged without the stored rows. A removal may rewrite a few small rows, as `XACK` does
+    /// those of the group and the consumer.
+    pub fn may_grow(&self) -> bool {
+        const REWRITTEN_BYTES_PER_REMOVAL: usize = 256;
+        let sizes =
+            self.rows.iter().filter_map(|row| Some(row.subkey.len() + row.value.as_ref()?.len()));
+        let (puts, bytes) = (sizes.clone().count(), sizes.sum::<usize>());
+        let removals = self.rows.len() - puts + self.discarded.len();
+        self.is_new || puts > 2 * removals || bytes > REWRITTEN_BYTES_PER_REMOVAL * removals
+    }
+}
+
 impl crate::raft::WriteOp {
+    /// Whether this write is a transaction, with or without collections.
+    pub fn is_txn(&self) -> bool {
+        matches!(self.kind(), Kind::Txn | Kind::Collections)
+    }
+
     /// Decodes the transaction, if this write is one.
     pub fn txn(&self) -> Option<TxnRequest> {
-        let is_txn = self.kind() == crate::raft::write_op::Kind::Txn;
-        is_txn.then(|| prost::Message::decode(self.value.clone()).ok())?
+        self.is_txn().then(|| prost::Message::decode(self.value.clone()).ok())?
+    }
+
+    /// Decodes the transaction's writes of collections. Returns `None` if they are malformed.
+    pub fn collections(&self) -> Option<Vec<CollectionWrite>> {
+        if self.kind() != Kind::Collections {
+            return Some(Vec::new());
+        }
+        prost::Message::decode(self.value.clone()).ok().map(|all: CollectionWrites| all.writes)
     }
 }

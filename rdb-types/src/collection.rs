@@ -20,6 +20,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 /// The start of every row key. It is not UTF-8, and sorts after almost every other key.
 pub const PREFIX: &[u8; 16] = b"\xff\xff\xff\xff\x00flare\x00rows\x01";
 
+/// The size of `cleared_at`, with which a stored header begins.
+pub(crate) const CLEARED_AT_BYTES: usize = 8;
+
 const ESCAPED_ZERO: u8 = 0xff;
 const END_OF_OWNER: u8 = 1;
 

@@ -4,8 +4,11 @@
 //! is independent of order, and an overwrite subtracts the old hash and adds the new one. Two
 //! replicas at the same checkpoint have equal digests exactly when their records are equal, barring
 //! hash collisions. The digest does not resist deliberate collisions.
+//!
+//! The hash of a collection's header or row also covers its kind. That of a header leaves out `cleared_at`.
 
 use crate::Record;
+use crate::collection::{CLEARED_AT_BYTES, Kind};
 use std::fmt;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -22,7 +25,11 @@ impl Digest {
         hash.update(key);
         hash.update(&record.timestamp.0.to_le_bytes());
         hash.update(&record.expires_at_ms.to_le_bytes());
-        hash.update(&record.value);
+        if record.kind != Kind::String {
+            hash.update(&[record.kind as u8]);
+        }
+        let skipped = if record.kind.is_collection() { CLEARED_AT_BYTES } else { 0 };
+        hash.update(record.value.get(skipped..).unwrap_or_default());
         hash.digest128()
     }
 
@@ -72,6 +79,7 @@ impl fmt::Display for Digest {
 mod tests {
     use super::*;
     use crate::Timestamp;
+    use crate::collection::Header;
     use bytes::Bytes;
     use proptest::prelude::*;
 
@@ -91,6 +99,18 @@ mod tests {
         assert_ne!(base, Digest::of(b"k", &record(1, b"w")));
         assert_ne!(base, Digest::of(b"k", &Record { expires_at_ms: 5, ..record(1, b"v") }));
         assert_ne!(Digest::of(b"ab", &record(1, b"c")), Digest::of(b"a", &record(1, b"bc")));
+    }
+
+    #[test]
+    fn the_hash_of_a_header_covers_its_kind_but_not_cleared_at() {
+        let of = |kind, cleared_at, count| {
+            let header = Header { cleared_at: Timestamp(cleared_at), count, ..Header::default() };
+            Digest::of(b"k", &Record { kind, ..record(1, &header.encode()) })
+        };
+        assert_eq!(of(Kind::Hash, 1, 1), of(Kind::Hash, 2, 1));
+        assert_ne!(of(Kind::Hash, 1, 1), of(Kind::Hash, 1, 2));
+        assert_ne!(of(Kind::Hash, 1, 1), of(Kind::Set, 1, 1));
+        assert_ne!(of(Kind::String, 1, 1), of(Kind::String, 2, 1));
     }
 
     proptest! {

@@ -14,7 +14,7 @@
 //!
 //! Integers are big endian. `decode` is the inverse of `encode` and rejects unknown formats.
 
-use crate::collection::Kind;
+use crate::collection::{Header, Kind};
 use crate::{Epoch, Timestamp};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -127,6 +127,16 @@ impl Record {
     /// expired record never reappears and all replicas agree.
     pub fn is_expired(&self, now: Timestamp) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= now.unix_ms()
+    }
+
+    /// The header, if the record is a collection's.
+    pub fn header(&self) -> Option<Header> {
+        self.kind.is_collection().then(|| Header::decode(self.value.clone()))?
+    }
+
+    /// The record's contribution to its namespace's `keys`.
+    pub fn key_count(&self) -> u64 {
+        u64::from(self.kind != Kind::Row)
     }
 
     /// The record's contribution to its namespace's `bytes`.

@@ -36,6 +36,8 @@ pub struct NamespaceState {
     pub keys: u64,
     /// Bytes of keys and values.
     pub bytes: u64,
+    /// Number of collections. `None` if the namespace never had one, so that keys under the rows' prefix are a user's.
+    pub collections: Option<u64>,
     /// The highest switch attempt that the region has seen. Steps of lower attempts have no effect.
     pub attempt: u64,
     /// Set during a seal. The namespace is then eventual, but accepts no writes.
@@ -108,6 +110,7 @@ impl NamespaceState {
             digest: Digest::default(),
             keys: 0,
             bytes: 0,
+            collections: None,
             attempt: 0,
             sealing: None,
             fences: Vec::new(),
@@ -180,6 +183,7 @@ impl NamespaceState {
             digest: Bytes::copy_from_slice(&self.digest.to_bytes()),
             keys: self.keys,
             bytes: self.bytes,
+            collections: self.collections,
             attempt: self.attempt,
             sealing: self.sealing.as_ref().map(|sealing| raft::Sealing {
                 participants: stores_to_wire(&sealing.participants),
@@ -227,6 +231,7 @@ impl NamespaceState {
             digest: Digest::from_bytes(&row.digest)?,
             keys: row.keys,
             bytes: row.bytes,
+            collections: row.collections,
             attempt: row.attempt,
             sealing,
             fences: fences.collect::<Option<_>>()?,

@@ -10,6 +10,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use rdb_proto::convert::key_value;
 use rdb_proto::kv::compare::{Relation, Target};
 use rdb_proto::kv::txn_op::{Op, Range};
 use rdb_proto::kv::{Compare, KeyValue, TxnRequest, TxnResponse, TxnResult};
@@ -207,7 +208,7 @@ impl<R: Records> Evaluation<'_, R> {
             if range.keys_only || !is_result {
                 record.value = Bytes::new();
             }
-            let entry = entry(key, record);
+            let entry = key_value(key, record);
             used.result_bytes += if is_result { entry.encoded_len() } else { 0 };
             let may_stop = range.limit > 0 && !entries.is_empty();
             if may_stop && (entries.len() == range.limit as usize || used.check().is_err()) {
@@ -248,7 +249,7 @@ impl<R: Records> Evaluation<'_, R> {
             |txn: &mut Self, key: &[u8]| txn.get(key).inspect(|old| result.existed = old.is_some());
         match op {
             Op::Get(get) => {
-                let found = read(self, &get.key)?.map(|record| entry(get.key.clone(), record));
+                let found = read(self, &get.key)?.map(|record| key_value(get.key.clone(), record));
                 self.used.result_bytes += found.as_ref().map_or(0, Message::encoded_len);
                 self.used.check()?;
                 result.entries.extend(found);
@@ -338,15 +339,4 @@ pub fn add(value: Option<&[u8]>, by: i64) -> Result<i64, Error> {
     let old = value.map_or(Some(0), parse_integer);
     let old = old.ok_or_else(|| failed("value is not an integer or out of range"))?;
     old.checked_add(by).ok_or_else(|| failed("increment or decrement would overflow"))
-}
-
-fn entry(key: Bytes, record: Record) -> KeyValue {
-    KeyValue {
-        key,
-        value: record.value,
-        version: record.timestamp.0,
-        revision: record.revision,
-        create_revision: record.create_revision,
-        expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),
-    }
 }

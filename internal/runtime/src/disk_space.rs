@@ -289,8 +289,12 @@ fn grows(op: &WriteOp) -> bool {
         write_op::Kind::Put | write_op::Kind::CasPut => true,
         write_op::Kind::Delete | write_op::Kind::CasDelete => false,
         // A transaction's reads are stored with its request id.
-        write_op::Kind::Txn => {
-            op.txn().is_some_and(|txn| txn.ops().any(|op| op.stores() || !op.writes()))
+        write_op::Kind::Txn | write_op::Kind::Collections => {
+            let (txn, collections) =
+                (op.txn().unwrap_or_default(), op.collections().unwrap_or_default());
+            let headers = collections.iter().filter(|it| it.is_header()).count();
+            txn.ops().filter(|op| op.stores() || !op.writes()).count() > headers
+                || collections.iter().any(|it| it.may_grow())
         }
     }
 }

@@ -100,6 +100,13 @@ impl Error {
         Error::invalid(field, message).kind(Kind::NotFound)
     }
 
+    /// The operation needs a string, and the key holds a collection of this kind.
+    pub fn wrong_type(kind: rdb_types::collection::Kind) -> Error {
+        let name = kind.as_str();
+        let text = format!("the key holds a {name}, not a string: use the Redis commands for it");
+        Error::invalid("key", text).kind(Kind::WrongType).with("type", name)
+    }
+
     /// The caller has no valid token.
     pub fn unauthenticated(message: impl Into<String>) -> Error {
         Error::new(Reason::Refused, message)

@@ -185,7 +185,7 @@ pub(super) fn fits(route: &Route, row: &NamespaceRow, op: &WriteOp) -> Result<()
 pub(crate) fn strong_only(op: &WriteOp) -> Option<&'static str> {
     match op.kind() {
         write_op::Kind::CasPut | write_op::Kind::CasDelete => Some("compare-and-swap"),
-        write_op::Kind::Txn => Some("a transaction"),
+        write_op::Kind::Txn | write_op::Kind::Collections => Some("a transaction"),
         write_op::Kind::Put | write_op::Kind::Delete => None,
     }
 }

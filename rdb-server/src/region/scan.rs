@@ -230,14 +230,10 @@ impl ScanCursor {
             let Some(global) = GlobalKey::from_bytes(key.clone()) else {
                 continue;
             };
-            let entry = KeyValue {
-                key: global.user_key(),
-                value: if self.keys_only { Bytes::new() } else { record.value },
-                version: record.timestamp.0,
-                revision: record.revision,
-                create_revision: record.create_revision,
-                expires_at_ms: i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX),
-            };
+            let mut entry = convert::key_value(global.user_key(), record);
+            if self.keys_only {
+                entry.value = Bytes::new();
+            }
             bytes += entry_bytes;
             page.entries.push(entry);
             if page.entries.len() == self.left {

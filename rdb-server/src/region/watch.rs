@@ -325,6 +325,7 @@ fn event(change: Change) -> watch_response::Event {
             revision: change.revision,
             create_revision: change.create_revision,
             expires_at_ms: i64::try_from(change.expires_at_ms).unwrap_or(i64::MAX),
+            ..KeyValue::default()
         }),
     }
 }

@@ -7,7 +7,7 @@ use super::route::{Route, await_route, fits, look, not_installed, reach};
 use crate::peer::strong::result_of;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
-use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind, write_result::Applied};
+use rdb_proto::raft::{NamespaceRow, WriteOp, write_result::Applied};
 use rdb_region::session::SessionToken;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Epoch, Mode, NamespaceId, Reason};
@@ -194,7 +194,7 @@ fn changed_to<T>(result: Result<T, &Error>) -> Option<u64> {
 
 /// Answers the retry of a transaction that was applied before its namespace became eventual. Otherwise returns `error`.
 fn replay(route: &Route, op: &WriteOp, error: Error) -> Result<Written, Error> {
-    if op.kind() != Kind::Txn || error.reason != Reason::WrongMode {
+    if !op.is_txn() || error.reason != Reason::WrongMode {
         return Err(error);
     }
     let applied = route.peer.logged_response(op)?.ok_or(error)?;

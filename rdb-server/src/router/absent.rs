@@ -17,7 +17,7 @@ pub(super) fn stores(op: &WriteOp, mode: Mode) -> bool {
         Kind::Put => true,
         Kind::CasPut => mode == Mode::Strong && op.expected_version == 0,
         Kind::Delete | Kind::CasDelete => false,
-        Kind::Txn => {
+        Kind::Txn | Kind::Collections => {
             mode == Mode::Strong
                 && evaluate(op).is_ok_and(|(_, writes)| writes.values().any(Option::is_some))
         }
@@ -52,7 +52,7 @@ pub(super) fn answer(
         applied: Applied {
             swapped: compares && op.expected_version == 0,
             txn: match op.kind() {
-                Kind::Txn => evaluate(op)?.0.encode_to_vec().into(),
+                Kind::Txn | Kind::Collections => evaluate(op)?.0.encode_to_vec().into(),
                 _ => Default::default(),
             },
             ..Applied::default()

@@ -241,7 +241,7 @@ impl<'a> EventualApplier<'a> {
         let deletion = match Kind::try_from(op.kind) {
             Ok(Kind::Put) => false,
             Ok(Kind::Delete) => true,
-            Ok(Kind::CasPut | Kind::CasDelete | Kind::Txn) | Err(_) => {
+            Ok(Kind::CasPut | Kind::CasDelete | Kind::Txn | Kind::Collections) | Err(_) => {
                 return Ok(Err(Error::new(
                     Reason::WrongMode,
                     "compare-and-swap needs a strong namespace",

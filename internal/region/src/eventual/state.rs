@@ -36,6 +36,8 @@ pub struct EventualState {
     pub keys: u64,
     /// The size of their keys and values.
     pub bytes: u64,
+    /// The number of collections among them.
+    pub collections: u64,
     /// The expiry watermark: records that expire by this Unix time are dead. It never decreases, so a clock change
     /// cannot revive a record.
     pub expired_through_ms: u64,
@@ -168,6 +170,7 @@ impl EventualState {
             digest: Digest::from_bytes(&row.digest).ok_or_else(|| corrupt_row("no digest"))?,
             keys: row.keys,
             bytes: row.bytes,
+            collections: row.collections,
             expired_through_ms: row.expired_through_ms,
             gc_watermark: read(&row.gc_watermark)?,
             partial: read(&row.partial)?,
@@ -226,6 +229,7 @@ impl EventualState {
             digest: Bytes::copy_from_slice(&self.digest.to_bytes()),
             keys: self.keys,
             bytes: self.bytes,
+            collections: self.collections,
             expired_through_ms: self.expired_through_ms,
             gc_watermark: vector_to_wire(&self.gc_watermark),
             partial: vector_to_wire(&self.partial),
@@ -289,6 +293,7 @@ mod tests {
             digest: Digest(77),
             keys: 2,
             bytes: 30,
+            collections: 1,
             expired_through_ms: 5,
             gc_watermark: at(3),
             partial: at(12),

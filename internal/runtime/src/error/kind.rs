@@ -18,6 +18,8 @@ pub enum Kind {
     PermissionDenied,
     /// The operation needs a strong namespace.
     NeedsStrong,
+    /// The operation needs a string, and the key holds a collection.
+    WrongType,
 }
 
 /// How a kind appears to clients and to other stores.
@@ -37,6 +39,12 @@ static FORMS: &[Form] = &[
     denial(Kind::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),
     denial(Kind::NoCredentials, Code::Unauthenticated, "UNAUTHENTICATED"),
     denial(Kind::PermissionDenied, Code::PermissionDenied, "PERMISSION_DENIED"),
+    Form {
+        kind: Kind::WrongType,
+        marker: ("wrong_type", "true"),
+        code: Code::FailedPrecondition,
+        name: Some("WRONG_TYPE"),
+    },
 ];
 
 const fn denial(kind: Kind, code: Code, name: &'static str) -> Form {

@@ -186,7 +186,7 @@ impl Group {
                 .map(|(op, _)| match Kind::try_from(op.kind) {
                     Ok(Kind::Delete) => Operation::Delete,
                     Ok(Kind::CasPut | Kind::CasDelete) => Operation::CompareAndSwap,
-                    Ok(Kind::Txn) => Operation::Txn,
+                    Ok(Kind::Txn | Kind::Collections) => Operation::Txn,
                     Ok(Kind::Put) | Err(_) => Operation::Put,
                 })
                 .collect(),
@@ -219,7 +219,7 @@ fn write_response(kind: Kind, written: Written) -> batch_response::Result {
             version: applied.version,
             receipt,
         }),
-        Kind::Txn => unreachable!("a batch carries no transactions"),
+        Kind::Txn | Kind::Collections => unreachable!("a batch carries no transactions"),
         Kind::CasPut | Kind::CasDelete => {
             let new_version =
                 if applied.swapped && kind == Kind::CasPut { applied.version } else { 0 };

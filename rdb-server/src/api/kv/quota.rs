@@ -224,7 +224,9 @@ fn stored_by(write: &WriteOp) -> Vec<Stored> {
     match write.kind() {
         Kind::Put | Kind::CasPut => vec![stored(&write.key, write.value.len(), false)],
         Kind::Delete | Kind::CasDelete => Vec::new(),
-        Kind::Txn => write.txn().unwrap_or_default().ops().filter_map(of_txn).collect(),
+        Kind::Txn | Kind::Collections => {
+            write.txn().unwrap_or_default().ops().filter_map(of_txn).collect()
+        }
     }
 }
 

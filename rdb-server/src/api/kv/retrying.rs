@@ -163,7 +163,7 @@ impl Api {
             writes.into_iter().map(|write| check(caller, write)).collect()
         });
         let response = |done| match done {
-            Done::Written(Kind::Txn, written) => response_of(written),
+            Done::Written(Kind::Txn | Kind::Collections, written) => response_of(written),
             Done::Written(_, written) => Ok(kv::TxnResponse {
                 succeeded: true,
                 results: vec![kv::TxnResult {

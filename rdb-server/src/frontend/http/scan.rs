@@ -82,6 +82,7 @@ impl ScanParams {
             reverse: self.reverse,
             keys_only: self.keys_only,
             read: Some(read),
+            knows_types: false,
         };
         let Some(after) = &self.after else {
             return scan;

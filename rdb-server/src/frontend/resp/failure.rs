@@ -69,6 +69,9 @@ fn describe(error: &Error) -> String {
         _ if error.kind == Some(Kind::NoCredentials) => {
             "NOAUTH Authentication required. Send AUTH with a token's secret.".to_owned()
         }
+        _ if error.kind == Some(Kind::WrongType) => {
+            "WRONGTYPE Operation against a key holding the wrong kind of value".to_owned()
+        }
         (tonic::Code::Unauthenticated, _) => format!("NOAUTH {text}"),
         (tonic::Code::PermissionDenied, _) => format!("NOPERM {text}"),
         (_, Reason::InvalidArgument | Reason::Refused) => format!("ERR {text}"),

@@ -365,6 +365,7 @@ impl TxnRange {
             prefix: optional("prefix", self.prefix, self.prefix_base64)?.unwrap_or_default(),
             limit: self.limit,
             keys_only: self.keys_only,
+            knows_types: false,
         })
     }
 }
