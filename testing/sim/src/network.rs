@@ -440,6 +440,8 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::ReadIndex(_) => "read-index",
         Body::Write(_) => "write",
         Body::Propose(_) => "propose",
+        Body::RunJobs(_) => "run-jobs",
+        Body::SyncWaiters(_) => "sync-waiters",
         Body::Status(_) => "status",
         Body::Scrub(_) => "scrub",
         Body::LogLevel(_) => "log_level",
