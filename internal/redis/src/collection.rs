@@ -21,7 +21,7 @@ pub(crate) mod tag {
     pub(crate) const SORTED_BY_SCORE: u8 = b'i';
     pub(crate) const STREAM_ENTRY: u8 = b'x';
     pub(crate) const STREAM_GROUP: u8 = b'g';
-    pub(crate) const STREAM_CONSUMER: u8 = b'c';
+    pub(crate) const STREAM_CONSUMER: u8 = b'n';
     pub(crate) const STREAM_PENDING: u8 = b'p';
 
     /// The subkeys with a tag.

@@ -4,4 +4,5 @@ pub(crate) mod expiry;
 pub(crate) mod keys;
 pub mod keyspace;
 pub(crate) mod server;
+pub(crate) mod streams;
 pub mod strings;

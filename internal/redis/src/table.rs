@@ -4,7 +4,7 @@ use crate::args::word;
 use crate::command::{
     ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, not_from_script, other, read, write,
 };
-use crate::commands::{expiry, keys, keyspace, server, strings};
+use crate::commands::{expiry, keys, keyspace, server, streams, strings};
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err, quoted, wrong_arity};
 use crate::script;
@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 /// The commands of each module. The first holds those that need no module of their own.
-static TABLES: &[&[Command]] = &[GENERAL];
+static TABLES: &[&[Command]] = &[GENERAL, streams::COMMANDS];
 
 static GENERAL: &[Command] = &[
     read("get", 2, ONE, strings::get),
@@ -80,7 +80,7 @@ static GENERAL: &[Command] = &[
 ];
 
 /// Unsupported Redis commands, by feature.
-const OUT_OF_SCOPE: [(&str, &str); 6] = [
+const OUT_OF_SCOPE: [(&str, &str); 5] = [
     (
         "hashes",
         "hdel hexists hexpire hget hgetall hgetdel hgetex hincrby hincrbyfloat hkeys hlen hmget hmset hpersist hpexpire hpttl hrandfield hscan hset hsetex hsetnx hstrlen httl hvals",
@@ -96,10 +96,6 @@ const OUT_OF_SCOPE: [(&str, &str); 6] = [
     (
         "sorted sets",
         "bzmpop bzpopmax bzpopmin zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion zunionstore",
-    ),
-    (
-        "streams",
-        "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim",
     ),
     (
         "pub/sub",
