@@ -210,27 +210,40 @@ pub(crate) fn incr(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::Integer(sum))
 }
 
-pub(crate) fn incrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let float = |text: &[u8]| {
-        let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
-        number
-            .filter(|number| !number.is_nan())
-            .map_or_else(|| err("value is not a valid float"), Ok)
-    };
-    db.require_strong()?;
-    let old = db.get(&args[1])?;
-    let terms = [old.as_ref().map_or(Ok(0.0), |old| float(&old.bytes))?, float(&args[2])?];
-    let sum = terms[0] + terms[1];
+pub(super) fn parse_float(text: &[u8]) -> Outcome<f64> {
+    let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
+    number.filter(|number| !number.is_nan()).map_or_else(|| err("value is not a valid float"), Ok)
+}
+
+/// The sum as `INCRBYFLOAT` stores it.
+pub(super) fn add_floats(old: f64, by: f64) -> Outcome<Bytes> {
+    let sum = old + by;
     if !sum.is_finite() {
         return err("increment would produce NaN or Infinity");
     }
     // A sum has no more decimals than its terms. Rounding to them makes 0.1 + 0.2 give 0.3, as in Redis.
     let decimals =
         |term: f64| term.to_string().split_once('.').map_or(0, |(_, fraction)| fraction.len());
-    let decimals = decimals(terms[0]).max(decimals(terms[1])).min(17);
-    let text = (float(format!("{sum:.decimals$}").as_bytes())? + 0.0).to_string();
-    db.update(&args[1], old.as_ref(), text.clone())?;
-    Ok(Reply::text(text))
+    let decimals = decimals(old).max(decimals(by)).min(17);
+    Ok((parse_float(format!("{sum:.decimals$}").as_bytes())? + 0.0).to_string().into())
+}
+
+pub(crate) fn incrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
+    db.require_strong()?;
+    let old = db.get(&args[1])?;
+    let before = old.as_ref().map_or(Ok(0.0), |old| parse_float(&old.bytes))?;
+    let sum = add_floats(before, parse_float(&args[2])?)?;
+    db.update(&args[1], old.as_ref(), sum.clone())?;
+    Ok(Reply::Bulk(sum))
+}
+
+/// Fails, before a string is extended, if it would be over the size limit.
+pub(super) fn check_length(db: &Db, bytes: usize) -> Result<(), Abort> {
+    let limit = db.server.max_value_bytes();
+    match bytes as u64 <= limit {
+        true => Ok(()),
+        false => Err(Abort::Rejected(format!("value has {bytes} bytes; the limit is {limit}"))),
+    }
 }
 
 pub(crate) fn append(db: &mut Db, args: &[Bytes]) -> Outcome {
@@ -252,10 +265,8 @@ pub(crate) fn setrange(db: &mut Db, args: &[Bytes]) -> Outcome {
     if part.is_empty() {
         return Ok(value.len().into());
     }
-    let (end, limit) = (offset + part.len(), db.server.max_value_bytes());
-    if end as u64 > limit {
-        return Err(Abort::Rejected(format!("value has {end} bytes; the limit is {limit}")).into());
-    }
+    let end = offset + part.len();
+    check_length(db, end)?;
     let length = value.len().max(end);
     value.resize(length, 0);
     value[offset..end].copy_from_slice(part);

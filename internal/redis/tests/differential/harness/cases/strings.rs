@@ -30,6 +30,6 @@ const EXACT: &[&str] = &[
     "{MSET|MSETNX} $key $value $key [$value]",
     "{INCRBY|DECRBY} $key $int",
     "INCRBYFLOAT float $float",
-    "GETRANGE $key $int $int",
+    "{GETRANGE|SUBSTR} $key $int $int",
     "SETRANGE $key $offset $value",
 ];

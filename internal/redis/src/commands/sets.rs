@@ -1,0 +1,284 @@
+//! Commands on sets. Each member is a row of [`members`] with an empty value.
+
+use crate::args::{integer, word};
+use crate::collection::{Collection, tag, tag::SET_MEMBER};
+use crate::command::{ALL, Command, NONE, ONE, TWO, counted_keys, read, write};
+use crate::db::Db;
+use crate::members::{self, Member, Scan};
+use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
+use bytes::Bytes;
+use rdb_types::collection::Kind;
+use std::collections::BTreeSet;
+
+pub(crate) static COMMANDS: &[Command] = &[
+    read("scard", 2, ONE, scard),
+    read("sismember", 3, ONE, sismember),
+    read("smismember", -3, ONE, smismember),
+    read("smembers", 2, ONE, |db, args| reply(db, args, union)),
+    read("srandmember", -2, ONE, srandmember),
+    read("sscan", -3, ONE, sscan),
+    read("sunion", -2, ALL, |db, args| reply(db, args, union)),
+    read("sinter", -2, ALL, |db, args| reply(db, args, intersection)),
+    read("sdiff", -2, ALL, |db, args| reply(db, args, difference)),
+    read("sintercard", -3, NONE, sintercard).with_keys(counted_keys::<1>),
+    write("sadd", -3, ONE, |db, args| Ok(add(db, &args[1], &args[2..])?.into())),
+    write("srem", -3, ONE, |db, args| Ok(remove(db, &args[1], SET, &args[2..])?.into())),
+    write("smove", 4, TWO, smove),
+    write("spop", -2, ONE, spop),
+    write("sunionstore", -3, ALL, |db, args| store(db, args, union)),
+    write("sinterstore", -3, ALL, |db, args| store(db, args, intersection)),
+    write("sdiffstore", -3, ALL, |db, args| store(db, args, difference)),
+];
+
+const SET: (Kind, u8) = (Kind::Set, SET_MEMBER);
+
+/// The subkeys of a result, computed as they are read. A union can repeat one.
+type Subkeys<'a> = Box<dyn Iterator<Item = Result<Bytes, Abort>> + 'a>;
+/// Combines sets. `None` is a missing key.
+type Operation = for<'a> fn(&'a Db, &'a [Option<Collection>]) -> Subkeys<'a>;
+
+fn contains(db: &Db, set: Option<&Collection>, member: &[u8]) -> Result<bool, Abort> {
+    set.map_or(Ok(false), |set| Ok(db.row(set, &members::subkey(SET_MEMBER, member))?.is_some()))
+}
+
+/// Adds members, and returns the number of new ones.
+fn add(db: &mut Db, key: &Bytes, names: &[Bytes]) -> Outcome<u64> {
+    let (mut set, mut added) = (db.open_or_create(key, Kind::Set)?, 0);
+    for name in names {
+        db.check_element(name)?;
+        let subkey = members::subkey(SET_MEMBER, name);
+        if db.row(&set, &subkey)?.is_none() {
+            db.put_row(&set, subkey, Bytes::new())?;
+            added += 1;
+        }
+    }
+    if added > 0 {
+        set.count += added;
+        db.save(&set)?;
+    }
+    Ok(added)
+}
+
+/// Removes members of a set or fields of a hash, and returns the number that existed.
+pub(super) fn remove(
+    db: &mut Db,
+    key: &Bytes,
+    (kind, tag): (Kind, u8),
+    names: &[Bytes],
+) -> Outcome<u64> {
+    db.require_strong()?;
+    let Some(mut collection) = db.open(key, kind)? else {
+        return Ok(0);
+    };
+    let mut removed = 0;
+    for subkey in names.iter().map(|name| members::subkey(tag, name)) {
+        if db.row(&collection, &subkey)?.is_some() {
+            db.delete_row(&collection, subkey)?;
+            removed += 1;
+        }
+    }
+    if removed > 0 {
+        collection.count = collection.count.saturating_sub(removed);
+        db.save(&collection)?;
+    }
+    Ok(removed)
+}
+
+fn scard(db: &mut Db, args: &[Bytes]) -> Outcome {
+    Ok(db.open(&args[1], Kind::Set)?.map_or(0, |set| set.count).into())
+}
+
+fn sismember(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let set = db.open(&args[1], Kind::Set)?;
+    Ok(contains(db, set.as_ref(), &args[2])?.into())
+}
+
+fn smismember(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let set = db.open(&args[1], Kind::Set)?;
+    let found = args[2..].iter().map(|name| contains(db, set.as_ref(), name).map(Reply::from));
+    Ok(Reply::Array(found.collect::<Result<_, _>>()?))
+}
+
+fn smove(db: &mut Db, args: &[Bytes]) -> Outcome {
+    db.require_strong()?;
+    let Some(source) = db.open(&args[1], Kind::Set)? else {
+        return Ok(false.into());
+    };
+    db.open(&args[2], Kind::Set)?;
+    let is_member = contains(db, Some(&source), &args[3])?;
+    if is_member && args[1] != args[2] {
+        remove(db, &args[1], SET, &args[3..])?;
+        add(db, &args[2], &args[3..])?;
+    }
+    Ok(is_member.into())
+}
+
+fn names(members: Vec<Member>) -> Vec<Bytes> {
+    members.into_iter().map(|(name, _)| name).collect()
+}
+
+fn set_reply(names: Vec<Bytes>) -> Reply {
+    Reply::Set(names.into_iter().map(Reply::Bulk).collect())
+}
+
+/// The count of `SRANDMEMBER` or `HRANDFIELD`, which can be negated.
+pub(super) fn random_count(arg: &[u8]) -> Outcome<i64> {
+    const MAX: i64 = i64::MAX;
+    match integer(arg)? {
+        i64::MIN => err(format_args!("value is out of range, value must between -{MAX} and {MAX}")),
+        count => Ok(count),
+    }
+}
+
+fn srandmember(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let count = match &args[2..] {
+        [] => 1,
+        [count] => random_count(count)?,
+        _ => return syntax_error(),
+    };
+    let mut chosen = match db.open(&args[1], Kind::Set)? {
+        Some(set) => names(members::random(db, &set, SET_MEMBER, count.unsigned_abs(), count < 0)?),
+        None => Vec::new(),
+    };
+    Ok(if args.len() == 2 { chosen.pop().into() } else { Reply::bulks(chosen) })
+}
+
+fn spop(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let count = match &args[2..] {
+        [] => 1,
+        [count] => at_least(0, count, "value is out of range, must be positive")?,
+        _ => return syntax_error(),
+    };
+    db.require_strong()?;
+    let mut chosen = Vec::new();
+    if let Some(set) = db.open(&args[1], Kind::Set)? {
+        chosen = names(members::random(db, &set, SET_MEMBER, count, false)?);
+        // A delete costs one write at any size. The store must then search for the rows, which a queue avoids.
+        match count >= set.count && set.count > 1024 {
+            true => db.delete(&args[1])?,
+            false => drop(remove(db, &args[1], SET, &chosen)?),
+        }
+    }
+    Ok(if args.len() == 2 { chosen.pop().into() } else { set_reply(chosen) })
+}
+
+fn at_least(least: u64, arg: &[u8], complaint: &str) -> Outcome<u64> {
+    let number = integer(arg).ok().and_then(|number| u64::try_from(number).ok());
+    number.filter(|number| *number >= least).map_or_else(|| err(complaint), Ok)
+}
+
+fn sscan(db: &mut Db, args: &[Bytes]) -> Outcome {
+    Scan::cursor(args)?;
+    let Some(set) = db.open(&args[1], Kind::Set)? else {
+        return Ok(Scan::reply(0, []));
+    };
+    let (cursor, page) = Scan::parse(args)?.page(db, &set, SET_MEMBER)?;
+    Ok(Scan::reply(cursor, names(page)))
+}
+
+/// Opens the first key, and each distinct one after it.
+fn open_all(db: &mut Db, keys: &[Bytes]) -> Outcome<Vec<Option<Collection>>> {
+    let others = BTreeSet::from_iter(&keys[1..]);
+    keys[..1].iter().chain(others).map(|key| db.open(key, Kind::Set)).collect()
+}
+
+fn subkeys<'a>(db: &'a Db, set: &Collection) -> Subkeys<'a> {
+    let rows = db.rows(set, tag::all(SET_MEMBER), false).take(set.count as usize);
+    Box::new(rows.map(|row| Ok(row?.0)))
+}
+
+/// The subkeys of `set` that are in all of `others`, or in none.
+fn filter<'a>(
+    db: &'a Db,
+    set: &Collection,
+    others: Vec<&'a Collection>,
+    is_in: bool,
+) -> Subkeys<'a> {
+    let check = move |subkey: Result<Bytes, Abort>| {
+        let subkey = subkey?;
+        for other in &others {
+            if db.row(other, &subkey)?.is_some() != is_in {
+                return Ok(None);
+            }
+        }
+        Ok(Some(subkey))
+    };
+    Box::new(subkeys(db, set).map(check).filter_map(Result::transpose))
+}
+
+fn union<'a>(db: &'a Db, sets: &'a [Option<Collection>]) -> Subkeys<'a> {
+    Box::new(sets.iter().flatten().flat_map(|set| subkeys(db, set)))
+}
+
+fn intersection<'a>(db: &'a Db, sets: &'a [Option<Collection>]) -> Subkeys<'a> {
+    let sets: Option<Vec<&Collection>> = sets.iter().map(Option::as_ref).collect();
+    let mut sets = sets.unwrap_or_default();
+    sets.sort_by_key(|set| set.count);
+    match sets.split_first() {
+        Some((smallest, others)) => filter(db, smallest, others.to_vec(), true),
+        None => Box::new(std::iter::empty()),
+    }
+}
+
+fn difference<'a>(db: &'a Db, sets: &'a [Option<Collection>]) -> Subkeys<'a> {
+    match sets {
+        [Some(first), others @ ..] => filter(db, first, others.iter().flatten().collect(), false),
+        _ => Box::new(std::iter::empty()),
+    }
+}
+
+/// The distinct subkeys of an operation's result, within the memory limit.
+fn compute(db: &mut Db, keys: &[Bytes], operation: Operation) -> Outcome<BTreeSet<Bytes>> {
+    let sets = open_all(db, keys)?;
+    let (mut result, mut bytes) = (BTreeSet::new(), 0);
+    for subkey in operation(db, &sets) {
+        let subkey = subkey?;
+        let size = subkey.len() + size_of::<Bytes>();
+        if result.insert(subkey) {
+            bytes += size;
+            db.check_size(bytes)?;
+        }
+    }
+    Ok(result)
+}
+
+fn reply(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
+    let rows = compute(db, &args[1..], operation)?.into_iter().map(|it| (it, Bytes::new()));
+    let mut names = Vec::from_iter(rows.map(|row| members::member_of(row).0));
+    names.sort_unstable();
+    Ok(set_reply(names))
+}
+
+fn store(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
+    db.require_strong()?;
+    let result = compute(db, &args[2..], operation)?;
+    let count = result.len() as u64;
+    if count > 0 {
+        let mut set = db.create(&args[1], Kind::Set)?;
+        result.into_iter().try_for_each(|subkey| db.put_row(&set, subkey, Bytes::new()))?;
+        set.count = count;
+        db.save(&set)?;
+    } else if db.exists(&args[1])? {
+        db.delete(&args[1])?;
+    }
+    Ok(count.into())
+}
+
+fn sintercard(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let count = at_least(1, &args[1], "numkeys should be greater than 0")?;
+    let Some((keys, options)) = args[2..].split_at_checked(count as usize) else {
+        return err("Number of keys can't be greater than number of args");
+    };
+    let mut limit = 0;
+    for option in options.chunks(2) {
+        match option {
+            [name, value] if word(name) == "limit" => {
+                limit = at_least(0, value, "LIMIT can't be negative")? as usize
+            }
+            _ => return syntax_error(),
+        }
+    }
+    let sets = open_all(db, keys)?;
+    let common = intersection(db, &sets).take(if limit == 0 { usize::MAX } else { limit });
+    Ok(common.map(|subkey| subkey.map(|_| 1)).sum::<Result<u64, _>>()?.into())
+}
