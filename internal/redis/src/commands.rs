@@ -1,8 +1,12 @@
 //! The commands that can run in a transaction. Each gets its arguments with the command's name first.
 
+pub(crate) mod bits;
 pub(crate) mod expiry;
+pub(crate) mod hashes;
 pub(crate) mod keys;
 pub mod keyspace;
+pub(crate) mod lcs;
 pub(crate) mod server;
+pub(crate) mod sets;
 pub(crate) mod streams;
 pub mod strings;

@@ -4,7 +4,7 @@ use crate::args::word;
 use crate::command::{
     ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, not_from_script, other, read, write,
 };
-use crate::commands::{expiry, keys, keyspace, server, streams, strings};
+use crate::commands::{bits, expiry, hashes, keys, keyspace, lcs, server, sets, streams, strings};
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err, quoted, wrong_arity};
 use crate::script;
@@ -13,13 +13,15 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 /// The commands of each module. The first holds those that need no module of their own.
-static TABLES: &[&[Command]] = &[GENERAL, streams::COMMANDS];
+static TABLES: &[&[Command]] =
+    &[GENERAL, bits::COMMANDS, hashes::COMMANDS, lcs::COMMANDS, sets::COMMANDS, streams::COMMANDS];
 
 static GENERAL: &[Command] = &[
     read("get", 2, ONE, strings::get),
     read("mget", -2, ALL, strings::mget),
     read("strlen", 2, ONE, strings::strlen),
     read("getrange", 4, ONE, strings::getrange),
+    read("substr", 4, ONE, strings::getrange),
     write("set", -3, ONE, strings::set),
     write("setex", 4, ONE, strings::set),
     write("psetex", 4, ONE, strings::set),
@@ -80,27 +82,21 @@ static GENERAL: &[Command] = &[
 ];
 
 /// Unsupported Redis commands, by feature.
-const OUT_OF_SCOPE: [(&str, &str); 5] = [
+const OUT_OF_SCOPE: &[(&str, &str)] = &[
+    ("HyperLogLog", "pfadd pfcount pfdebug pfmerge pfselftest"),
     (
-        "hashes",
-        "hdel hexists hexpire hget hgetall hgetdel hgetex hincrby hincrbyfloat hkeys hlen hmget hmset hpersist hpexpire hpttl hrandfield hscan hset hsetex hsetnx hstrlen httl hvals",
+        "geospatial indexes",
+        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",
     ),
+    ("SORT", "sort sort_ro"),
+    ("functions", "fcall fcall_ro function"),
     (
-        "lists",
-        "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop rpoplpush rpush rpushx",
+        "per-field expiry",
+        "hexpire hexpireat hexpiretime hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
     ),
-    (
-        "sets",
-        "sadd scard sdiff sdiffstore sinter sintercard sinterstore sismember smembers smismember smove spop srandmember srem sscan sunion sunionstore",
-    ),
-    (
-        "sorted sets",
-        "bzmpop bzpopmax bzpopmin zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion zunionstore",
-    ),
-    (
-        "pub/sub",
-        "psubscribe publish pubsub punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe",
-    ),
+    ("Redis Cluster", "asking cluster readwrite"),
+    ("Redis's serialization format", "dump migrate restore restore-asking"),
+    ("moving keys between databases", "move swapdb"),
 ];
 
 /// Every supported command.
@@ -125,7 +121,7 @@ pub fn find(args: &[Bytes]) -> Outcome<&'static Command> {
             let (name, shown) = (word(&args[0]), quoted(&args[0]));
             match OUT_OF_SCOPE.iter().find(|(_, names)| names.split(' ').any(|it| it == name)) {
                 Some((kind, _)) => err(format_args!(
-                    "unsupported command {shown}: FlareDB stores strings and does not support {kind}"
+                    "unsupported command {shown}: FlareDB does not support {kind}"
                 )),
                 None if name == "flushall" => err(format_args!(
                     "unknown command {shown}: use FLUSHDB, which empties one namespace"

@@ -37,18 +37,8 @@ async fn connection_commands_and_databases() {
         ("GET item", "$-1"),
         ("SET item x", "+OK"),
         ("GET ", "-ERR the key is empty"),
-        (
-            "HSET h a 1",
-            "-ERR unsupported command 'HSET': FlareDB stores strings and does not support hashes",
-        ),
-        (
-            "lpush l a",
-            "-ERR unsupported command 'lpush': FlareDB stores strings and does not support lists",
-        ),
-        (
-            "SUBSCRIBE c",
-            "-ERR unsupported command 'SUBSCRIBE': FlareDB stores strings and does not support pub/sub",
-        ),
+        ("PFADD h a", "-ERR unsupported command 'PFADD': FlareDB does not support HyperLogLog"),
+        ("sort l", "-ERR unsupported command 'sort': FlareDB does not support SORT"),
         ("x\r\n+OK", "-ERR unknown command 'x  +OK'"),
         ("QUIT", "+OK"),
     ];

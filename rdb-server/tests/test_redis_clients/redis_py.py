@@ -122,7 +122,7 @@ class RedisPy(unittest.TestCase):
         self.assertRaisesRegex(ResponseError, "^WRONGMODE", cart.lock("lock").acquire)
 
     def test_an_unsupported_type(self) -> None:
-        self.assertRaisesRegex(ResponseError, "does not support hashes", self.redis.hset, "h", "field", 1)
+        self.assertRaisesRegex(ResponseError, "does not support HyperLogLog", self.redis.pfadd, "h", "a")
 
 
 if __name__ == "__main__":

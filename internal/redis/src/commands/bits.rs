@@ -87,12 +87,13 @@ impl Span {
             return syntax_error();
         }
         let number = |at: usize, default| args.get(at).map_or(Ok(default), |arg| integer(arg));
-        let (start, end) = (number(0, 0)?, number(1, -1)?);
-        match args.get(2).map(|unit| word(unit)).as_deref() {
-            None | Some("byte") => Ok(Span { start, end, unit_bits: 8 }),
-            Some("bit") => Ok(Span { start, end, unit_bits: 1 }),
-            _ => syntax_error(),
-        }
+        let start = number(0, 0)?;
+        let unit_bits = match args.get(2).map(|unit| word(unit)).as_deref() {
+            None | Some("byte") => 8,
+            Some("bit") => 1,
+            _ => return syntax_error(),
+        };
+        Ok(Span { start, end: number(1, -1)?, unit_bits })
     }
 
     fn bits(&self, bytes: &[u8]) -> Range<usize> {
@@ -128,10 +129,6 @@ fn bitpos(db: &mut Db, args: &[Bytes]) -> Outcome {
         bit @ (0 | 1) => bit == 0,
         _ => return err("The bit argument must be 1 or 0."),
     };
-    // Valkey checks the unit before the end.
-    if let [start, _, unit] = &args[3..] {
-        Span::parse(&[start.clone(), start.clone(), unit.clone()])?;
-    }
     let span = Span::parse(&args[3..])?;
     let Some(bytes) = db.bytes(&args[1])? else {
         return Ok(Reply::Integer(if is_clear { 0 } else { -1 }));

@@ -23,7 +23,7 @@ pub(crate) fn exists(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(crate) fn key_type(db: &mut Db, args: &[Bytes]) -> Outcome {
-    Ok(Reply::Status(if db.exists(&args[1])? { "string" } else { "none" }.to_owned()))
+    Ok(Reply::Status(db.get_any(&args[1])?.map_or("none", |value| value.kind.as_str()).to_owned()))
 }
 
 pub(crate) fn rename(db: &mut Db, args: &[Bytes]) -> Outcome {

@@ -72,7 +72,8 @@ fn lcs(db: &mut Db, args: &[Bytes]) -> Outcome {
     }
     let cells = a.len().saturating_mul(b.len());
     if cells > MAX_CELLS {
-        let text = format!("the product of the lengths is {cells}; the limit of LCS is {MAX_CELLS}");
+        let text =
+            format!("the product of the lengths is {cells}; the limit of LCS is {MAX_CELLS}");
         return Err(Abort::Rejected(text).into());
     }
     db.check_size(cells / 8 + b.len() * size_of::<u32>())?;
@@ -86,7 +87,8 @@ fn lcs(db: &mut Db, args: &[Bytes]) -> Outcome {
         return Ok(Reply::Bulk(common.copied().collect()));
     }
     let matches = runs.iter().filter(|run| run.length as i64 >= shortest).map(|run| {
-        let range = |start: usize| Reply::Array(vec![start.into(), (start + run.length - 1).into()]);
+        let range =
+            |start: usize| Reply::Array(vec![start.into(), (start + run.length - 1).into()]);
         let length = wants_run_lengths.then(|| run.length.into());
         Reply::Array(run.starts.map(range).into_iter().chain(length).collect())
     });

@@ -1,5 +1,6 @@
 //! The case files, and the word classes that they share.
 
+mod bits;
 mod hashes;
 mod keys;
 mod lists;
@@ -13,6 +14,7 @@ use super::frame::*;
 
 pub(super) const FILES: &[Cases] = &[
     strings::CASES,
+    bits::CASES,
     keys::CASES,
     scripts::CASES,
     hashes::CASES,

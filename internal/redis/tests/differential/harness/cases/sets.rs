@@ -20,10 +20,7 @@ pub(super) const CASES: Cases = Cases {
         (unordered_page, &["SSCAN $key {0|0|x} [MATCH $glob] [COUNT $int] [[NOVALUES|MATCH]]"]),
         (
             shape,
-            &[
-                "SRANDMEMBER $key [$count [[x]]]",
-                "SPOP $key [$count [[x]]] ; SCARD @1 ; DEL @1",
-            ],
+            &["SRANDMEMBER $key [$count [[x]]]", "SPOP $key [$count [[x]]] ; SCARD @1 ; DEL @1"],
         ),
     ],
 };
