@@ -133,6 +133,7 @@ fn normalize(step: &[Command], replies: Vec<Frame>) -> Vec<Frame> {
     let apply = |command: &Command, reply: Frame| match reply.error() {
         // A script words these differently in each version of Valkey.
         Some(text) if command.args[0] == b"EVAL" && is_usage_error(text) => Frame::text("usage"),
+        _ if command.args[0] == b"EVAL" => (command.normalize)(without_overflow(reply)),
         _ => (command.normalize)(reply),
     };
     let mut queued = Vec::new();
@@ -148,6 +149,16 @@ fn normalize(step: &[Command], replies: Vec<Frame>) -> Vec<Frame> {
             (_, reply) => apply(command, reply),
         });
     replies.collect()
+}
+
+/// Lua rounds the largest integers up to 2^63. What Valkey makes of that depends on the processor.
+fn without_overflow(reply: Frame) -> Frame {
+    match reply {
+        Frame::Line(b':', text) if text == i64::MIN.to_string() => {
+            Frame::Line(b':', i64::MAX.to_string())
+        }
+        other => other.map(without_overflow),
+    }
 }
 
 fn is_usage_error(text: &str) -> bool {
