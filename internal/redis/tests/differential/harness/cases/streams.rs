@@ -10,7 +10,9 @@ pub(super) const CASES: Cases = Cases {
     kind: "stream",
     contents: &[(info, "XINFO STREAM $key FULL COUNT 0"), (info, "XINFO STREAM $key")],
     words: &[
-        ("stream", &["a", "a", "a", "a", "a", "a", "a", "b", "\0\u{ff}\r\n"]),
+        // Errors quote the key, and Valkey ends it at a zero byte.
+        ("key", &["a", "a", "b", "a:1"]),
+        ("stream", &["a", "a", "a", "a", "a", "a", "a", "b"]),
         ("group", &["g", "g", "g", "g", "g", "h", ""]),
         ("consumer", &["c", "c", "d", "", "\0\u{ff}"]),
         ("id", &["0", "0-1", "1", "1-0", "1-1", "1-1", "1-2", "1-2", "1-3", "1-4", "1-5", "2", "2-1", "3-0"]),
