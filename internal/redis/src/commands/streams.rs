@@ -12,6 +12,8 @@ pub(crate) mod group;
 pub(crate) mod id;
 mod pending;
 pub(crate) mod stream;
+#[cfg(test)]
+mod tests;
 mod xgroup;
 mod xinfo;
 mod xread;

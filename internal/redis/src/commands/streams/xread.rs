@@ -142,7 +142,7 @@ fn read(db: &mut Db, request: &Request, ids: &mut [Bytes]) -> Outcome<Vec<(Reply
         let state = stream.as_ref().map(|it| it.state.clone()).unwrap_or_default();
         let after = match &arg[..] {
             b"$" => state.last,
-            b"+" => state.top.previous().unwrap_or(state.last),
+            b"+" => state.last.previous().unwrap_or_default(),
             b">" => {
                 return err(
                     "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
