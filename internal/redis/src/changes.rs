@@ -184,7 +184,8 @@ impl Changes {
             return;
         }
         let dropped = before.iter().flat_map(|before| &before.writes);
-        self.written_bytes -= dropped.map(|(key, it)| write_bytes(key, it.as_ref())).sum::<usize>();
+        self.written_bytes -=
+            dropped.map(|(key, it)| owner.len() + write_bytes(key, it.as_ref())).sum::<usize>();
         self.rows.extend(rows.map(|rows| (owner.clone(), rows)));
         self.undo.0.push(Undo::AllRows(owner.clone(), before));
     }
@@ -197,7 +198,8 @@ impl Changes {
     }
 
     pub(crate) fn write_row(&mut self, owner: &Bytes, subkey: Bytes, value: Option<Bytes>) {
-        let size = |value: &Option<Bytes>| write_bytes(&subkey, value.as_ref());
+        // The stored key of each row repeats its owner.
+        let size = |value: &Option<Bytes>| owner.len() + write_bytes(&subkey, value.as_ref());
         let (mut added, rows) = (size(&value), self.rows_of(owner));
         let before = if value.is_none() && rows.is_new && !rows.is_emptied {
             added = 0;

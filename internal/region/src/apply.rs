@@ -18,6 +18,7 @@ use crate::layout;
 use crate::meta;
 use crate::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
 use crate::state::{NamespaceState, RegionState};
+use crate::sweep::{self, Sweep};
 use bytes::Bytes;
 use foldhash::HashMap;
 use rdb_proto::convert;
@@ -30,6 +31,7 @@ use rdb_proto::raft::{
 use rdb_raft::{LogId, Membership, StoredMembership};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
+use rdb_types::collection::Kind as RecordKind;
 use rdb_types::{GlobalKey, NamespaceId, Reason, Record, RequestId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,6 +54,10 @@ pub struct Applier<'a> {
     batch: WriteBatch,
     /// Records that entries of this batch wrote (`None`: deleted), by global key.
     fresh: HashMap<GlobalKey, Option<Record>>,
+    /// Like `fresh`, for the keys under the prefix of the rows. They are sorted, because sweeps read ranges of them.
+    fresh_rows: BTreeMap<Bytes, Option<Record>>,
+    /// The work that the current entry may still spend on removing rows.
+    sweep_budget: usize,
     /// While an entry's writes are applied: a range of global keys in which the view has no record.
     vacant: Option<KeyRange>,
     fresh_ids: FreshIds,
@@ -77,6 +83,8 @@ impl<'a> Applier<'a> {
             view,
             batch: WriteBatch::new(),
             fresh: HashMap::default(),
+            fresh_rows: BTreeMap::new(),
+            sweep_budget: 0,
             vacant: None,
             fresh_ids: FreshIds::default(),
             touched: BTreeSet::new(),
@@ -94,6 +102,7 @@ impl<'a> Applier<'a> {
         self.entries += 1;
         self.nth = 0;
         self.result_bytes = 0;
+        self.sweep_budget = collections::ENTRY_BUDGET;
         self.state.applied = Some(log_id);
         if let Some(membership) = membership {
             self.state.membership = StoredMembership::new(Some(log_id), membership);
@@ -299,7 +308,7 @@ impl<'a> Applier<'a> {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
         let applied = match Kind::try_from(op.kind).map_err(|_| newer("write"))? {
-            Kind::Txn => self.txn(op, (timestamp, time))?,
+            Kind::Txn | Kind::Collections => self.txn(op, (timestamp, time))?,
             _ => Ok(self.write_key(op, global, (timestamp, time))?),
         };
         if let (Some(asked), Ok(applied)) = (asked, &applied) {
@@ -337,7 +346,7 @@ impl<'a> Applier<'a> {
             };
             let record = Record {
                 tombstone: false,
-                kind: rdb_types::collection::Kind::String,
+                kind: RecordKind::String,
                 timestamp,
                 origin_sequence: 0,
                 epoch: rdb_types::Epoch(epoch),
@@ -347,7 +356,7 @@ impl<'a> Applier<'a> {
                 value: op.value.clone(),
             };
             self.changed(ChangeKind::Put, &global, &record);
-            self.replace(&global, stored, Some(record));
+            self.replace_whole(&global, stored, Some(record))?;
             applied = Applied { version: timestamp.0, revision, swapped: compares, ..applied };
         } else {
             if existed {
@@ -360,7 +369,7 @@ impl<'a> Applier<'a> {
                 // The record expired, but no tick has removed it yet.
                 self.changed(ChangeKind::Expire, &global, expired);
             }
-            self.replace(&global, stored, None);
+            self.replace_whole(&global, stored, None)?;
             applied = Applied { revision: self.state.revision, swapped: compares, ..applied };
         }
         Ok(applied)
@@ -393,6 +402,9 @@ impl<'a> Applier<'a> {
             .with("epoch", state.epoch)
             .with("state", state.mode));
         }
+        if state.collections.is_some() && !op.is_txn() && layout::is_row(global.as_bytes()) {
+            return Err(collections::reserved_key());
+        }
         Ok(())
     }
 
@@ -417,7 +429,11 @@ impl<'a> Applier<'a> {
         &self,
         global: &GlobalKey,
     ) -> Result<Option<Record>, StorageError> {
-        if let Some(fresh) = self.fresh.get(global) {
+        let fresh = match layout::is_row(global.as_bytes()) {
+            true => self.fresh_rows.get(global.as_bytes()),
+            false => self.fresh.get(global),
+        };
+        if let Some(fresh) = fresh {
             return Ok(fresh.clone());
         }
         let vacant = self.vacant.as_ref();
@@ -441,21 +457,28 @@ impl<'a> Applier<'a> {
     fn replace(&mut self, global: &GlobalKey, old: Option<Record>, new: Option<Record>) {
         let region = self.state.id();
         let namespace = global.namespace();
-        let key = global.user_key();
+        let (key, is_row) = (global.user_key(), layout::is_row(global.as_bytes()));
         if let Some(state) = self.state.namespaces.get_mut(&namespace) {
             if let Some(old) = &old {
                 state.digest.remove(&key, old);
-                state.keys -= 1;
+                state.keys -= old.key_count();
+                if old.kind.is_collection() {
+                    state.collections = state.collections.map(|count| count.saturating_sub(1));
+                }
                 state.bytes -= old.size_bytes(&key);
             }
             if let Some(new) = &new {
                 state.digest.add(&key, new);
-                state.keys += 1;
+                state.keys += new.key_count();
+                if new.kind != RecordKind::String {
+                    *state.collections.get_or_insert(0) += new.key_count();
+                }
                 state.bytes += new.size_bytes(&key);
             }
             self.touched.insert(namespace);
             // Record the removal even of an absent key, because a quarantined write may exist for it.
-            if new.is_none() && (old.is_some() || state.removals_noted.is_some()) {
+            let is_key = !is_row || state.collections.is_none();
+            if is_key && new.is_none() && (old.is_some() || state.removals_noted.is_some()) {
                 let at = (state.epoch, self.state.last_timestamp);
                 self.note_removal(global, at);
             }
@@ -483,7 +506,10 @@ impl<'a> Applier<'a> {
             }
             None => {}
         }
-        self.fresh.insert(global.clone(), new);
+        match is_row {
+            true => self.fresh_rows.insert(global.as_bytes().clone(), new),
+            false => self.fresh.insert(global.clone(), new),
+        };
     }
 
     fn tick(&mut self, timestamp: Timestamp) -> Result<Answer, StorageError> {
@@ -491,6 +517,7 @@ impl<'a> Applier<'a> {
         self.state.last_timestamp = now;
         let region = self.state.id();
         debug_assert!(self.fresh.is_empty(), "a tick starts its batch");
+        self.sweep_budget = sweep::SLICE;
         let mut due = Vec::new();
         for first in expiring::firsts(self.view, region) {
             let (namespace, at_ms) = first?;
@@ -517,9 +544,13 @@ impl<'a> Applier<'a> {
             };
             match self.record(&global)? {
                 Some(record) if record.expires_at_ms == expires_at_ms && record.is_expired(now) => {
+                    if let Some(sweep) = Sweep::of_marker(&global, &record) {
+                        self.continue_sweep(&global, record, sweep)?;
+                        continue;
+                    }
                     bytes += record.value.len();
                     self.changed(ChangeKind::Expire, &global, &record);
-                    self.replace(&global, Some(record), None);
+                    self.replace_whole(&global, Some(record), None)?;
                 }
                 // The index row has no matching record, so delete only the row.
                 _ => self.batch.delete(Family::Expiry, stored),
@@ -636,6 +667,9 @@ pub(crate) fn was_deleted(namespace: NamespaceId) -> Error {
     )
     .with("namespace", namespace)
 }
+
+mod collections;
+pub use collections::reserved_key;
 
 mod switch;
 

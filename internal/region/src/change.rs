@@ -1,7 +1,7 @@
 //! A visible change to a key, and its position in the region's change order.
 
 use bytes::Bytes;
-use rdb_types::{Dot, Epoch, Mode, Record};
+use rdb_types::{Dot, Epoch, Mode, Record, collection};
 use std::sync::Arc;
 
 /// The kind of a change.
@@ -87,7 +87,9 @@ impl Pair {
 pub struct Change {
     /// Put, delete or expiry.
     pub kind: Kind,
-    /// The key, and the value of a put.
+    /// The type of the value that was put or has expired.
+    pub value_type: collection::Kind,
+    /// The key, and the value of a put, which for a collection is its header.
     pub pair: Pair,
     /// The version of the new record, the deletion or the expired record.
     pub version: u64,
@@ -117,6 +119,7 @@ impl Change {
         };
         Change {
             kind,
+            value_type: record.kind,
             pair: Pair::new(key, value),
             version: record.timestamp.0,
             revision: record.revision,

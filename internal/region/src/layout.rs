@@ -21,6 +21,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use eventual as own;
 use rdb_proto::raft::RegionDescriptor;
 use rdb_storage::{Family, KeyRange};
+use rdb_types::collection::PREFIX;
+use rdb_types::key::PREFIX_BYTES;
 use rdb_types::{Dot, GlobalKey, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
 
@@ -259,6 +261,21 @@ pub fn global_range(namespace: NamespaceId, keys: &KeyRange) -> KeyRange {
         start: global(&keys.start),
         end: keys.end.as_ref().map(global).or_else(|| GlobalKey::namespace_end(namespace)),
     }
+}
+
+/// The global keys of a namespace's rows of collections.
+pub fn rows(namespace: NamespaceId) -> KeyRange {
+    global_range(namespace, &KeyRange::prefix(PREFIX))
+}
+
+/// Whether a global key is in [`rows`].
+pub(crate) fn is_row(global: &[u8]) -> bool {
+    global.get(PREFIX_BYTES..).is_some_and(|key| key.starts_with(PREFIX))
+}
+
+/// The parts of a range of global keys that hold users' keys, in order. A scan of these never passes a row.
+pub fn user_ranges(namespace: NamespaceId, range: KeyRange, has_rows: bool) -> Vec<KeyRange> {
+    subtract_ranges(range, has_rows.then(|| rows(namespace)).into_iter())
 }
 
 #[cfg(test)]

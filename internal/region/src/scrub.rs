@@ -205,7 +205,7 @@ impl Recount {
         if is_live {
             let key = global.get(PREFIX_BYTES..).unwrap_or_default();
             self.digest.add(key, record);
-            self.keys += 1;
+            self.keys += record.key_count();
         }
     }
 

@@ -16,6 +16,7 @@ use rdb_proto::kv::txn_op::{Op, Range};
 use rdb_proto::kv::{Compare, KeyValue, TxnRequest, TxnResponse, TxnResult};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::KeyRange;
+use rdb_types::collection::Kind;
 use rdb_types::counter::parse_integer;
 use rdb_types::{Epoch, Record, Timestamp};
 use std::cmp::Ordering;
@@ -109,6 +110,15 @@ pub fn spans_regions() -> Error {
     rejected("key", "the keys of a transaction must be in one region".to_owned())
 }
 
+/// The error of a scan for values that meets a collection, and whose caller would take it for an empty string.
+pub fn needs_types(kind: Kind) -> Error {
+    let message = format!(
+        "the range holds a {}, which has no string value: set knows_types or keys_only, or upgrade the client",
+        kind.as_str()
+    );
+    Error { message, ..Error::wrong_type(kind) }
+}
+
 fn rejected(field: &str, text: String) -> Error {
     Error::invalid(field, text).outcome(Outcome::NotApplied)
 }
@@ -186,6 +196,14 @@ impl<R: Records> Evaluation<'_, R> {
         Ok(record)
     }
 
+    fn get_string(&mut self, key: &[u8]) -> Result<Option<Record>, R::Error> {
+        let record = self.get(key)?;
+        match record.as_ref().map(|record| record.kind).filter(|kind| kind.is_collection()) {
+            Some(kind) => Err(Error::wrong_type(kind).outcome(Outcome::NotApplied).into()),
+            None => Ok(record),
+        }
+    }
+
     /// Reads a range, and returns whether its limit left keys out.
     fn scan(&mut self, range: &Range, is_result: bool) -> Result<(Vec<KeyValue>, bool), R::Error> {
         let (start, end) = range.bounds();
@@ -200,21 +218,26 @@ impl<R: Records> Evaluation<'_, R> {
         self.used.read_bytes += newer.clone().map(|(key, _)| key.len() + 64).sum::<usize>();
         self.used.check()?;
         for found in overlay(self.records.scan(&bounds), newer) {
-            let (key, mut record) = found?;
+            let (key, record) = found?;
             let mut used = self.used;
             used.read_bytes += key.len() + record.value.len();
             used.range_keys += 1;
             used.range_key_bytes += key.len();
-            if range.keys_only || !is_result {
-                record.value = Bytes::new();
+            let has_values = is_result && !range.keys_only;
+            let kind = record.kind;
+            let mut entry = key_value(key, record);
+            if !has_values {
+                entry.value = Bytes::new();
             }
-            let entry = key_value(key, record);
             used.result_bytes += if is_result { entry.encoded_len() } else { 0 };
             let may_stop = range.limit > 0 && !entries.is_empty();
             if may_stop && (entries.len() == range.limit as usize || used.check().is_err()) {
                 return Ok((entries, true));
             }
             used.check()?;
+            if has_values && !range.knows_types && kind.is_collection() {
+                return Err(needs_types(kind).outcome(Outcome::NotApplied).into());
+            }
             self.used = used;
             entries.push(entry);
         }
@@ -227,7 +250,7 @@ impl<R: Records> Evaluation<'_, R> {
             Some(Target::Version(version)) => {
                 Some(self.get(key)?.map_or(0, |it| it.timestamp.0).cmp(version))
             }
-            Some(Target::Value(value)) => self.get(key)?.map(|it| it.value.cmp(value)),
+            Some(Target::Value(value)) => self.get_string(key)?.map(|it| it.value.cmp(value)),
             Some(Target::Exists(exists)) => Some(self.get(key)?.is_some().cmp(exists)),
             Some(Target::Count(count)) => {
                 let range = Range { prefix: key.clone(), ..Range::default() };
@@ -245,8 +268,11 @@ impl<R: Records> Evaluation<'_, R> {
 
     fn run(&mut self, op: &Op) -> Result<TxnResult, R::Error> {
         let mut result = TxnResult::default();
-        let mut read =
-            |txn: &mut Self, key: &[u8]| txn.get(key).inspect(|old| result.existed = old.is_some());
+        let needs_string = matches!(op, Op::Get(_) | Op::Increment(_) | Op::Append(_));
+        let mut read = |txn: &mut Self, key: &[u8]| {
+            let old = if needs_string { txn.get_string(key) } else { txn.get(key) };
+            old.inspect(|old| result.existed = old.is_some())
+        };
         match op {
             Op::Get(get) => {
                 let found = read(self, &get.key)?.map(|record| key_value(get.key.clone(), record));
@@ -291,7 +317,10 @@ impl<R: Records> Evaluation<'_, R> {
                     Some(_) if (1..=self.commit.timestamp.unix_ms()).contains(&at_ms) => {
                         self.writes.insert(set.key.clone(), None);
                     }
-                    Some(old) => self.put(&set.key, Some(&old), old.value.clone(), at_ms),
+                    Some(old) => {
+                        let new = self.record(Some(&old), old.value.clone(), at_ms);
+                        self.writes.insert(set.key.clone(), Some(Record { kind: old.kind, ..new }));
+                    }
                     None => {}
                 }
             }
@@ -315,9 +344,13 @@ impl<R: Records> Evaluation<'_, R> {
     }
 
     fn put(&mut self, key: &Bytes, old: Option<&Record>, value: Bytes, expires_at_ms: u64) {
+        self.writes.insert(key.clone(), Some(self.record(old, value, expires_at_ms)));
+    }
+
+    fn record(&self, old: Option<&Record>, value: Bytes, expires_at_ms: u64) -> Record {
         let Commit { timestamp, revision, epoch, .. } = self.commit;
         let create_revision = old.map_or(revision, |old| old.create_revision);
-        let record = Record {
+        Record {
             timestamp,
             epoch,
             revision,
@@ -325,8 +358,7 @@ impl<R: Records> Evaluation<'_, R> {
             expires_at_ms,
             value,
             ..Record::default()
-        };
-        self.writes.insert(key.clone(), Some(record));
+        }
     }
 }
 

@@ -96,6 +96,7 @@ impl Applier<'_> {
             digest: state.digest,
             keys: state.keys,
             bytes: state.bytes,
+            collections: state.collections.unwrap_or(0),
             expired_through_ms: state.expired_through_ms,
             partial: VersionVector::new(),
             log_bytes: 0,
@@ -114,6 +115,7 @@ impl Applier<'_> {
             return Ok(());
         };
         (state.keys, state.bytes) = (own.keys, own.bytes);
+        state.collections = state.collections.map(|_| own.collections);
         // A store left out of the seal may return with writes to quarantine, so removals must be recorded.
         let needs_removal_notes =
             seal.participants.len() < members.all.len() || state.quarantined.rows > 0;
@@ -140,6 +142,7 @@ impl Applier<'_> {
             digest: Digest::default(),
             keys: 0,
             bytes: 0,
+            collections: 0,
             partial: VersionVector::new(),
             // Sequence numbers are never reused.
             sequence_bound: own.sequence_bound.max(own.vector.get(me)),

@@ -2,16 +2,17 @@
 //!
 //! Invariant: its changes are adjacent in the history and share one revision and one version.
 
+use super::collections::{self, Collections};
 use super::{Applier, ChangeKind, newer};
 use crate::layout;
-use crate::txn::{self, Commit, Entries, Records};
-use bytes::Bytes;
+use crate::txn::{self, Commit, Entries, Records, Writes};
 use prost::Message;
+use rdb_proto::kv::{TxnRequest, TxnResponse};
 use rdb_proto::raft::{WriteOp, write_result::Applied};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_storage::{Family, KeyRange, StorageError};
+use rdb_storage::{KeyRange, StorageError};
+use rdb_types::collection::{Kind, PREFIX};
 use rdb_types::{Epoch, GlobalKey, NamespaceId, Reason, Record, Timestamp};
-use std::collections::BTreeMap;
 
 /// The results of a log entry travel in one message between stores, so its large ones share this budget.
 const ENTRY_RESULT_BYTES: usize = 8 << 20;
@@ -36,9 +37,32 @@ struct Current<'a> {
 }
 
 impl Current<'_> {
+    fn evaluate(
+        &self,
+        request: &TxnRequest,
+        collections: &Collections,
+        commit: Commit,
+    ) -> Result<(TxnResponse, Writes), Stop> {
+        let (response, mut writes) = txn::evaluate(self, request, commit)?;
+        let had_rows = self.applier.has_rows(self.namespace);
+        if !had_rows && (collections.is_empty() || writes.is_empty()) {
+            return Ok((response, writes));
+        }
+        if !had_rows {
+            self.applier.admit_first_collection(self.namespace, self)?;
+        }
+        if writes.keys().any(|key| key.starts_with(PREFIX)) {
+            return Err(collections::reserved_key().into());
+        }
+        collections::complete_headers(self, &mut writes, collections, commit.timestamp)?;
+        Ok((response, writes))
+    }
+
     fn is_live(&self, record: &Record) -> bool {
         let state = self.applier.state.namespaces.get(&self.namespace);
-        state.is_none_or(|state| state.counts(record)) && !record.is_expired(self.time)
+        state.is_none_or(|state| state.counts(record))
+            && record.kind != Kind::Row
+            && !record.is_expired(self.time)
     }
 }
 
@@ -52,16 +76,10 @@ impl Records for Current<'_> {
 
     fn scan(&self, range: &KeyRange) -> Entries<'_, Stop> {
         let range = layout::global_range(self.namespace, range);
-        let fresh = self.applier.fresh.iter().filter(|(key, _)| range.contains(key.as_bytes()));
-        let fresh: BTreeMap<_, _> =
-            fresh.map(|(key, record)| (key.user_key(), record.clone())).collect();
-        let stored = self.applier.view.scan(Family::Data, &range, false).map(|row| {
-            let (key, value) = row?;
-            let key = GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
-            Ok((key, self.applier.decode(value)?))
-        });
-        let all =
-            txn::overlay(Box::new(stored.map(|row| row.map_err(Stop::Storage))), fresh.into_iter());
+        let ranges =
+            layout::user_ranges(self.namespace, range, self.applier.has_rows(self.namespace));
+        let all = ranges.into_iter().flat_map(|range| self.applier.scan(&range));
+        let all = all.map(|row| row.map_err(Stop::Storage));
         Box::new(all.filter(|row| row.as_ref().map_or(true, |(_, record)| self.is_live(record))))
     }
 }
@@ -73,6 +91,9 @@ impl Applier<'_> {
         (timestamp, time): (Timestamp, Timestamp),
     ) -> Result<Result<Applied, Error>, StorageError> {
         let request = op.txn().ok_or_else(|| newer("transaction"))?;
+        let collections = op.collections().ok_or_else(|| newer("write of collections"))?;
+        let mut collections: Collections =
+            collections.into_iter().map(|it| (it.key.clone(), it)).collect();
         let namespace = NamespaceId(op.namespace_id);
         let region_end = &self.state.descriptor.end;
         if !region_end.is_empty() {
@@ -90,7 +111,7 @@ impl Applier<'_> {
             max_value_bytes: op.max_value_bytes,
         };
         let current = Current { applier: self, namespace, time };
-        let (mut response, writes) = match txn::evaluate(&current, &request, commit) {
+        let (mut response, writes) = match current.evaluate(&request, &collections, commit) {
             Ok(evaluated) => evaluated,
             Err(Stop::Rejected(error)) => return Ok(Err(error)),
             Err(Stop::Storage(error)) => return Err(error),
@@ -121,7 +142,8 @@ impl Applier<'_> {
                 None if is_visible => self.changed(ChangeKind::Delete, &global, &deletion),
                 None => {}
             }
-            self.replace(&global, old, new);
+            let written = collections.remove(&global.user_key()).unwrap_or_default();
+            self.replace_with_rows(&global, (old, new), written, commit)?;
         }
         Ok(Ok(Applied {
             version: response.version,

@@ -14,7 +14,10 @@
 
 mod anti_entropy;
 mod causality;
+mod collections;
 mod gc;
+
+pub use collections::read_only;
 
 use super::checkpoints::Checkpoints;
 use super::conflicts::{self, ConflictChanges};
@@ -32,6 +35,7 @@ use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{OriginEntry, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, StorageError, View, WriteBatch};
+use rdb_types::collection::Kind as RecordKind;
 use rdb_types::key::PREFIX_BYTES;
 use rdb_types::merge::{Winner, winner};
 use rdb_types::{
@@ -261,11 +265,12 @@ impl<'a> EventualApplier<'a> {
         let Some(state) = self.states.get_mut(&namespace) else {
             return Ok(Err(missing_namespace_error(self.region, namespace)));
         };
+        let live = current.as_ref().filter(|it| state.is_live(it) && !it.is_expired(timestamp));
+        if let Some(header) = live.filter(|record| record.kind.is_collection()) {
+            return Ok(Err(read_only(header.kind)));
+        }
         state.epoch = epoch;
-        let sequence = state.vector.get(me) + 1;
-        let existed = current
-            .as_ref()
-            .is_some_and(|record| state.is_live(record) && !record.is_expired(timestamp));
+        let (sequence, existed) = (state.vector.get(me) + 1, live.is_some());
         // If this store's clock was once ahead, anything that expires by `expired_through_ms` is already dead here.
         let from_ms = timestamp.unix_ms().max(now_ms).max(state.expired_through_ms);
         let expires_at_ms = match (op.ttl_ms, op.expires_at_ms) {
@@ -308,6 +313,7 @@ impl<'a> EventualApplier<'a> {
         // The caller guarantees the highest timestamp, so the write wins. Otherwise it loses here, as on every other
         // replica.
         if winner(current.as_ref(), &record) == Winner::Incoming {
+            self.abandon_rows(&global, current.as_ref())?;
             self.replace(global, current, Some(record));
         }
         self.reserve(namespace, 0);
@@ -457,7 +463,8 @@ impl<'a> EventualApplier<'a> {
         // The record has expired and been removed here, as it will be on the sender.
         let is_over = conflicts::dot(&incoming).is_none()
             && self.states.get(&namespace).is_some_and(|state| !state.is_live(&incoming));
-        if is_over {
+        // Every replica began the period with the same collections. One that is missing here was removed by expiry.
+        if is_over || incoming.kind != RecordKind::String {
             return Ok(());
         }
         let unseen =
@@ -476,6 +483,7 @@ impl<'a> EventualApplier<'a> {
                     };
                     self.conflict(namespace, key, current, &incoming, reason)?;
                 }
+                self.abandon_rows(&global, current.as_ref())?;
                 self.replace(global, current, Some(incoming));
             }
             // A sync resent a write that was applied here. Its conflicts were checked when it was overwritten.
@@ -511,7 +519,7 @@ impl<'a> EventualApplier<'a> {
             Some(new) if was_live => Some((ChangeKind::Expire, new)),
             _ => None,
         };
-        if let Some((kind, record)) = kind {
+        if let Some((kind, record)) = kind.filter(|(_, record)| record.kind != RecordKind::Row) {
             let at = At::Own { dot: conflicts::dot(record), expired_ms: 0 };
             let change = Change::new(kind, key, record, state.last_seal, at);
             self.changes.push((namespace, change));
@@ -520,13 +528,9 @@ impl<'a> EventualApplier<'a> {
             let Some(record) = record else { continue };
             let live = state.is_live(record);
             if live && counts {
-                state.digest.add(key, record);
-                state.keys += 1;
-                state.bytes += record.size_bytes(key);
+                state.count(key, record);
             } else if live {
-                state.digest.remove(key, record);
-                state.keys = state.keys.saturating_sub(1);
-                state.bytes = state.bytes.saturating_sub(record.size_bytes(key));
+                state.uncount(key, record);
             }
             let index = if live && record.expires_at_ms > 0 {
                 Some((rows::expiring(region, record.expires_at_ms, &global), Bytes::new()))
@@ -580,6 +584,22 @@ impl<'a> EventualApplier<'a> {
 }
 
 impl EventualState {
+    /// Adds a live record to the digest and the counts.
+    fn count(&mut self, key: &[u8], record: &Record) {
+        self.digest.add(key, record);
+        self.keys += record.key_count();
+        self.bytes += record.size_bytes(key);
+        self.collections += u64::from(record.kind.is_collection());
+    }
+
+    /// The inverse of [`EventualState::count`].
+    fn uncount(&mut self, key: &[u8], record: &Record) {
+        self.digest.remove(key, record);
+        self.keys = self.keys.saturating_sub(record.key_count());
+        self.bytes = self.bytes.saturating_sub(record.size_bytes(key));
+        self.collections = self.collections.saturating_sub(record.kind.is_collection().into());
+    }
+
     /// Scales `log_bytes` after a truncation from `entries` entries, assuming that the rest are of average size.
     fn estimate_log(&mut self, entries: u64) {
         let left = self.log_entries() as f64 / entries.max(1) as f64;
@@ -611,7 +631,7 @@ fn missing_namespace_error(region: RegionId, namespace: NamespaceId) -> Error {
 fn record_of(entry: &OriginEntry) -> Record {
     Record {
         tombstone: entry.deletion,
-        kind: rdb_types::collection::Kind::String,
+        kind: RecordKind::String,
         timestamp: Timestamp(entry.timestamp),
         origin_sequence: entry.sequence,
         epoch: Epoch(entry.epoch),

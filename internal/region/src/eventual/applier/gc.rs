@@ -11,6 +11,7 @@ use super::{EventualApplier, corrupt};
 use crate::change::{At, Change, Kind as ChangeKind};
 use crate::eventual::{EventualState, conflicts};
 use crate::layout::eventual as layout;
+use crate::sweep::{self, Sweep};
 use crate::{layout as rows, removals};
 use rdb_storage::{Family, StorageError};
 use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, StoreId, VersionVector};
@@ -79,19 +80,34 @@ impl EventualApplier<'_> {
         }));
         // Advance to the last expiry, not to the current time. Replicas with the same records then report the same
         // value, whenever they ran.
-        let Some(reached) = due.last().map(|(at_ms, _)| *at_ms) else {
+        if due.is_empty() {
             return Ok(true);
-        };
-        self.checkpoints.before(namespace, state, reached);
-        for (at_ms, global) in due {
-            let current = self.record(&global)?;
-            match current {
-                // The record still counts as live here, so expiring it removes it from the digest.
-                Some(record) if record.expires_at_ms == at_ms && !record.tombstone => {
-                    self.expire_records(&global, &record);
-                }
-                _ => self.batch.delete(Family::Expiry, rows::expiring(self.region, at_ms, &global)),
+        }
+        let (mut reached, mut swept) = (0, 0);
+        while let Some((at_ms, global)) = due.pop_first() {
+            if swept >= sweep::SLICE && at_ms > reached {
+                all = false;
+                break;
             }
+            reached = at_ms;
+            if let Some(state) = self.states.get(&namespace) {
+                self.checkpoints.before(namespace, state, at_ms);
+            }
+            let is_due = |record: &Record| record.expires_at_ms == at_ms && !record.tombstone;
+            let Some(record) = self.record(&global)?.filter(is_due) else {
+                self.batch.delete(Family::Expiry, rows::expiring(self.region, at_ms, &global));
+                continue;
+            };
+            let (cost, marker) = match Sweep::of_marker(&global, &record) {
+                Some(sweep) => self.continue_sweep(global, record, sweep)?,
+                None => {
+                    // The record still counts as live here, so expiring it removes it from the digest.
+                    self.expire_records(&global, &record);
+                    (0, self.abandon_rows(&global, Some(&record))?)
+                }
+            };
+            swept += cost;
+            due.extend(marker.filter(|(at_ms, _)| *at_ms <= limit_ms));
         }
         if let Some(state) = self.change(namespace) {
             state.expired_through_ms = reached;
@@ -141,9 +157,7 @@ impl EventualApplier<'_> {
         let Some(state) = self.change(namespace).filter(|state| state.is_live(record)) else {
             return;
         };
-        state.digest.remove(&key, record);
-        state.keys = state.keys.saturating_sub(1);
-        state.bytes = state.bytes.saturating_sub(record.size_bytes(&key));
+        state.uncount(&key, record);
         let at = At::Own { dot: conflicts::dot(record), expired_ms: record.expires_at_ms };
         let change = Change {
             epoch: state.epoch.max(record.epoch),
