@@ -42,6 +42,8 @@ pub struct ScanSpec {
     pub reverse: bool,
     /// Omit the values.
     pub keys_only: bool,
+    /// Return collections, which otherwise fail a scan for values.
+    pub knows_types: bool,
     /// Consistency and session options.
     pub options: kv::ReadOptions,
     /// The longest time that the reader may go without taking a page.

@@ -141,8 +141,13 @@ impl Api {
                     ..Default::default()
                 })
             }
-            Err(failed) if failed.error.reason != Reason::NamespaceNotFound => Err(failed),
-            // Reads and writes differ in an eventual or unknown namespace. A swap that expects an
+            Err(failed)
+                if failed.error.reason != Reason::NamespaceNotFound
+                    && failed.error.kind != Some(rdb_runtime::error::Kind::WrongType) =>
+            {
+                Err(failed)
+            }
+            // Reads and writes differ for a collection, and in an eventual or unknown namespace. A swap that expects an
             // impossible version gets the answer of a write, and changes nothing.
             _ => {
                 let probe = kv::CompareAndSwapRequest {
@@ -249,7 +254,7 @@ impl Api {
         let result = match admitted.and_then(|admitted| Ok((self.validate(op)?, admitted))) {
             Ok((op, (caller, deadline))) => {
                 match self.execute(context, &caller, op.into_group(), deadline).await.pop() {
-                    Some((_, result)) => result.map(Done::into_response),
+                    Some((_, result)) => result.and_then(Done::into_response),
                     None => Err(ApiError::idempotent(Error::new(Reason::NotReady, "no response"))),
                 }
             }

@@ -62,6 +62,13 @@ impl Peer {
         }
     }
 
+    /// Whether the namespace has ever had a collection, so that the prefix of the rows holds no user's key.
+    pub(crate) fn has_rows(&self, namespace: NamespaceId) -> bool {
+        self.cell.with(|summary| {
+            summary.namespaces.get(&namespace).is_some_and(|state| state.collections.is_some())
+        })
+    }
+
     /// Calls [`removals::removed_in`] for a key for which [`Peer::current_record`] finds nothing.
     ///
     /// # Errors

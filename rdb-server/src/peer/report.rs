@@ -32,6 +32,7 @@ impl Peer {
                     digest: state.digest.to_bytes().to_vec().into(),
                     keys: state.keys,
                     bytes: state.bytes,
+                    collections: state.collections.unwrap_or(0),
                     checkpoint: summary
                         .checkpoints
                         .get(&(*id, state.epoch))

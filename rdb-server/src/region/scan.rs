@@ -13,10 +13,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 use rdb_proto::convert;
 use rdb_proto::kv::{self, KeyValue, Receipt};
 use rdb_proto::raft::NamespaceRow;
+use rdb_region::layout::user_ranges;
 use rdb_region::session::SessionToken;
 use rdb_region::state::time_and_revision;
+use rdb_region::txn::needs_types;
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
+use rdb_types::collection::Kind;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, Timestamp, VersionVector};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,6 +39,8 @@ pub(crate) struct ScanShape {
     pub(crate) limit: usize,
     pub(crate) reverse: bool,
     pub(crate) keys_only: bool,
+    /// Whether a scan for values may return collections.
+    pub(crate) knows_types: bool,
 }
 
 impl Region {
@@ -55,6 +60,8 @@ impl Region {
         };
         let look = look(&route, namespace, readable.token.as_ref());
         Ok(Part {
+            namespace,
+            has_rows: route.peer.has_rows(namespace),
             range,
             installs,
             revision: 0,
@@ -89,6 +96,9 @@ pub(super) fn freeze<'p>(
 pub(crate) struct Part {
     /// The region.
     pub(super) peer: Arc<Peer>,
+    namespace: NamespaceId,
+    /// Whether the rows of collections must be skipped. It may lag the snapshot, so check each record's kind too.
+    pub(super) has_rows: bool,
     /// Global keys that are still to be read.
     pub(super) range: KeyRange,
     /// See [`Peer::begin_read`] and [`Peer::begin_eventual_read`].
@@ -130,6 +140,7 @@ pub(crate) struct ScanCursor {
     left: usize,
     reverse: bool,
     keys_only: bool,
+    knows_types: bool,
 }
 
 struct Page {
@@ -161,6 +172,7 @@ impl ScanCursor {
             left: if shape.limit == 0 { usize::MAX } else { shape.limit },
             reverse: shape.reverse,
             keys_only: shape.keys_only,
+            knows_types: shape.knows_types,
         }
     }
 
@@ -204,7 +216,13 @@ impl ScanCursor {
         }
         let (mut bytes, mut read) = (0, 0);
         let corruption = part.peer.corruption();
-        for item in self.view.scan(Family::Data, &part.range, self.reverse) {
+        let mut ranges = user_ranges(part.namespace, part.range.clone(), part.has_rows);
+        if self.reverse {
+            ranges.reverse();
+        }
+        for item in
+            ranges.iter().flat_map(|range| self.view.scan(Family::Data, range, self.reverse))
+        {
             let (key, value) = corruption.check(ReadKind::Scan, item)?;
             if read >= READ_BYTES {
                 page.rest = Some(from(&part.range, key, self.reverse));
@@ -213,6 +231,9 @@ impl ScanCursor {
             read += key.len() + value.len();
             let record =
                 Record::decode(value).map_err(|error| corruption.record(ReadKind::Scan, &error))?;
+            if record.kind == Kind::Row {
+                continue;
+            }
             let is_there = !record.tombstone && !record.is_expired(part.now);
             let value_bytes = if self.keys_only { 0 } else { record.value.len() };
             let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
@@ -230,6 +251,9 @@ impl ScanCursor {
             let Some(global) = GlobalKey::from_bytes(key.clone()) else {
                 continue;
             };
+            if record.kind.is_collection() && !self.keys_only && !self.knows_types {
+                return Err(needs_types(record.kind));
+            }
             let mut entry = convert::key_value(global.user_key(), record);
             if self.keys_only {
                 entry.value = Bytes::new();

@@ -1,16 +1,20 @@
 //! A range of a namespace at one moment, for reading several keys and evaluating read-only transactions.
 
 use super::scan::{Part, freeze};
+use super::write::check_reserved;
 use crate::peer::corruption::ReadKind;
 use bytes::Bytes;
 use rdb_proto::convert;
 use rdb_proto::kv::{self, Receipt};
+use rdb_proto::raft::WriteOp;
+use rdb_region::eventual::applier::read_only;
 use rdb_region::history::Begin;
 use rdb_region::history::ring::Keys;
-use rdb_region::layout::global_range;
+use rdb_region::layout::{global_range, user_ranges};
 use rdb_region::txn::{self, Commit, Entries, Records};
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
+use rdb_types::collection::Kind;
 use rdb_types::{GlobalKey, Mode, NamespaceId, Record};
 use std::sync::Arc;
 
@@ -67,9 +71,34 @@ impl Snapshot {
         (global, &self.parts[after.saturating_sub(1)])
     }
 
+    /// Checks what the region will check about the key of a put or delete.
+    pub(crate) fn check_write(&self, op: &WriteOp) -> Result<(), Error> {
+        let has_rows = self.part(&op.key).1.has_rows;
+        check_reserved(op, has_rows, |key| Ok(self.get(key)?.is_some()))?;
+        if !has_rows || self.is_strong() {
+            return Ok(());
+        }
+        let header = self.get(&op.key)?.filter(|record| record.kind.is_collection());
+        header.map_or(Ok(()), |header| Err(read_only(header.kind)))
+    }
+
+    /// A live record, which may be the row of a collection.
+    pub(crate) fn get_stored(&self, key: &[u8]) -> Result<Option<Record>, Error> {
+        let (global, part) = self.part(key);
+        let stored = self.view.get(Family::Data, global.as_bytes());
+        match part.peer.corruption().check(ReadKind::Record, stored)? {
+            Some(stored) => part.live(ReadKind::Record, stored),
+            None => Ok(None),
+        }
+    }
+
     /// The live records of a range, including the rows of collections.
     pub(crate) fn scan_stored(&self, range: &KeyRange, is_reverse: bool) -> Entries<'_, Error> {
-        let rows = self.view.scan(Family::Data, &global_range(self.namespace, range), is_reverse);
+        self.scan_global(&global_range(self.namespace, range), is_reverse)
+    }
+
+    fn scan_global(&self, range: &KeyRange, is_reverse: bool) -> Entries<'_, Error> {
+        let rows = self.view.scan(Family::Data, range, is_reverse);
         Box::new(rows.filter_map(|row| {
             let entry = self.parts[0].peer.corruption().check(ReadKind::Scan, row).and_then(
                 |(key, value)| {
@@ -133,15 +162,13 @@ impl Records for Snapshot {
     type Error = Error;
 
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Error> {
-        let (global, part) = self.part(key);
-        let stored = self.view.get(Family::Data, global.as_bytes());
-        match part.peer.corruption().check(ReadKind::Record, stored)? {
-            Some(stored) => part.live(ReadKind::Record, stored),
-            None => Ok(None),
-        }
+        Ok(self.get_stored(key)?.filter(|record| record.kind != Kind::Row))
     }
 
     fn scan(&self, range: &KeyRange) -> Entries<'_, Error> {
-        self.scan_stored(range, false)
+        let has_rows = self.parts.iter().any(|part| part.has_rows);
+        let ranges = user_ranges(self.namespace, global_range(self.namespace, range), has_rows);
+        let all = ranges.into_iter().flat_map(|range| self.scan_global(&range, false));
+        Box::new(all.filter(|found| !found.as_ref().is_ok_and(|(_, it)| it.kind == Kind::Row)))
     }
 }

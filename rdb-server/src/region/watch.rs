@@ -9,7 +9,7 @@ use crate::peer_manager::watches::leaving;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use rdb_proto::kv::{KeyValue, watch_response};
+use rdb_proto::kv::watch_response;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::change::{Change, Kind};
 use rdb_region::history::Begin;
@@ -18,7 +18,9 @@ use rdb_region::history::ring::{Cursor, Ended, Keys};
 use rdb_region::session::{self, SessionToken, Token};
 use rdb_runtime::error::Error;
 use rdb_runtime::watch;
-use rdb_types::{Epoch, Mode, NamespaceId, Reason, RegionId, WatchCursor, WatchToken};
+use rdb_types::{
+    Epoch, Mode, NamespaceId, Reason, Record, RegionId, Timestamp, WatchCursor, WatchToken,
+};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -316,17 +318,18 @@ fn event(change: Change) -> watch_response::Event {
         Kind::Expire => Type::Expire,
     };
     let (key, value) = change.pair.split();
+    let record = Record {
+        kind: change.value_type,
+        timestamp: Timestamp(change.version),
+        revision: change.revision,
+        create_revision: change.create_revision,
+        expires_at_ms: change.expires_at_ms,
+        value,
+        ..Record::default()
+    };
     watch_response::Event {
         r#type: kind as i32,
-        kv: Some(KeyValue {
-            key,
-            value,
-            version: change.version,
-            revision: change.revision,
-            create_revision: change.create_revision,
-            expires_at_ms: i64::try_from(change.expires_at_ms).unwrap_or(i64::MAX),
-            ..KeyValue::default()
-        }),
+        kv: Some(rdb_proto::convert::key_value(key, record)),
     }
 }
 

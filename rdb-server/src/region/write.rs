@@ -7,10 +7,12 @@ use super::route::{Route, await_route, fits, look, not_installed, reach};
 use crate::peer::strong::result_of;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
-use rdb_proto::raft::{NamespaceRow, WriteOp, write_result::Applied};
+use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind, write_result::Applied};
+use rdb_region::apply::reserved_key;
 use rdb_region::session::SessionToken;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Epoch, Mode, NamespaceId, Reason};
+use rdb_types::collection::PREFIX;
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use tokio::time::Instant;
@@ -66,7 +68,7 @@ impl Region {
                     continue;
                 }
             };
-            match fits(&route, row, &op) {
+            match fits(&route, row, &op).and_then(|()| check_keys(&route, id, &op)) {
                 Err(error) => answers[at] = Some(replay(&route, &op, error)),
                 Ok(()) => {
                     op.epoch = route.epoch;
@@ -182,6 +184,44 @@ impl Region {
             }
         };
         tokio::time::timeout_at(deadline, applied).await.map_err(|_| not_installed(peer, row))
+    }
+}
+
+/// Rejects a write under the prefix of the rows of collections. Apply cannot do that in a namespace without collections,
+/// because older stores would disagree.
+fn check_keys(route: &Route, namespace: NamespaceId, op: &WriteOp) -> Result<(), Error> {
+    let mentions_prefix =
+        |bytes: &[u8]| bytes.windows(PREFIX.len()).any(|it| it[0] == PREFIX[0] && it == PREFIX);
+    if !(op.key.starts_with(PREFIX) || (op.kind() == Kind::Txn && mentions_prefix(&op.value))) {
+        return Ok(());
+    }
+    let exists = |key: &[u8]| {
+        let global = GlobalKey::new(namespace, key);
+        let record = route.peer.current_record(namespace, global.as_bytes());
+        Ok(record
+            .map_err(|error| error.outcome(Outcome::NotApplied))?
+            .is_some_and(|it| !it.tombstone))
+    };
+    check_reserved(op, route.peer.has_rows(namespace), exists)
+}
+
+/// Under the prefix of the rows, only a key that an earlier release has stored may be written.
+pub(super) fn check_reserved(
+    op: &WriteOp,
+    has_rows: bool,
+    exists: impl Fn(&[u8]) -> Result<bool, Error>,
+) -> Result<(), Error> {
+    let check = |key: &[u8], stores: bool| match key.starts_with(PREFIX)
+        && (has_rows || (stores && !exists(key)?))
+    {
+        true => Err(reserved_key()),
+        false => Ok(()),
+    };
+    match op.txn() {
+        Some(txn) => {
+            txn.ops().filter(|op| op.stores()).try_for_each(|op| check(&op.bounds().0, true))
+        }
+        None => check(&op.key, matches!(op.kind(), Kind::Put | Kind::CasPut)),
     }
 }
 

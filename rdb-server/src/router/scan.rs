@@ -111,6 +111,11 @@ impl Router {
 
 impl ScanSpec {
     fn shape(&self) -> ScanShape {
-        ScanShape { limit: self.limit, reverse: self.reverse, keys_only: self.keys_only }
+        ScanShape {
+            limit: self.limit,
+            reverse: self.reverse,
+            keys_only: self.keys_only,
+            knows_types: self.knows_types,
+        }
     }
 }

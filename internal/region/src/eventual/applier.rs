@@ -267,7 +267,7 @@ impl<'a> EventualApplier<'a> {
         };
         let live = current.as_ref().filter(|it| state.is_live(it) && !it.is_expired(timestamp));
         if let Some(header) = live.filter(|record| record.kind.is_collection()) {
-            return Ok(Err(read_only(header.kind)));
+            return Ok(Err(read_only(header.kind).with("namespace", namespace)));
         }
         state.epoch = epoch;
         let (sequence, existed) = (state.vector.get(me) + 1, live.is_some());

@@ -298,7 +298,7 @@ async fn catch_panic(
 
 fn response_of(results: Vec<OpResult>) -> kv::BatchResponse {
     let mut responses = results.into_iter().map(|(id, result)| {
-        let result = result.map(Done::into_response).unwrap_or_else(|failed| {
+        let result = result.and_then(Done::into_response).unwrap_or_else(|failed| {
             batch_response::Result::Failure(failed.error.to_failure(failed.idempotent))
         });
         kv::BatchResponse { id, result: Some(result), also: Vec::new() }

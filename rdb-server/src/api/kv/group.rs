@@ -5,6 +5,8 @@ use crate::region::{Found, Read, Written};
 use crate::router::Router;
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_runtime::error::Error;
+use rdb_types::collection;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -17,10 +19,14 @@ pub(super) enum Done {
 }
 
 impl Done {
-    pub(super) fn into_response(self) -> batch_response::Result {
+    /// Fails for a read of a collection.
+    pub(super) fn into_response(self) -> ApiResult<batch_response::Result> {
         match self {
-            Done::Read(found) => read_response(found),
-            Done::Written(kind, written) => write_response(kind, written),
+            Done::Read(Found { record: Some(record), .. }) if record.kind.is_collection() => {
+                Err(ApiError::idempotent(Error::wrong_type(record.kind)))
+            }
+            Done::Read(found) => Ok(read_response(found)),
+            Done::Written(kind, written) => Ok(write_response(kind, written)),
         }
     }
 }
@@ -160,8 +166,11 @@ impl Group {
         match self {
             Group::Reads { namespace, ids, reads } => {
                 let found = router.read(&namespace, reads, deadline).await.into_iter();
-                let results =
-                    found.map(|found| found.map(Done::Read).map_err(ApiError::idempotent));
+                let results = found.map(|found| {
+                    let mut found = found.map_err(ApiError::idempotent)?;
+                    found.record.take_if(|record| record.kind == collection::Kind::Row);
+                    Ok(Done::Read(found))
+                });
                 ids.into_iter().zip(results).collect()
             }
             Group::Writes { namespace, ids, ops } => {

@@ -4,6 +4,8 @@
 //! include those yet, so a put whose result depends on them waits for them. Replication never checks a quota, so puts
 //! through different stores can overshoot it.
 //!
+//! The elements of a collection count as bytes, and the collection as one key.
+//!
 //! Invariant: a size quota rejects only a put that would make the namespace larger.
 
 use super::group::{Group, OpResult};
@@ -16,7 +18,8 @@ use rdb_proto::kv::txn_op::Op;
 use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, write_op::Kind};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
-use std::collections::BTreeMap;
+use rdb_types::collection::row_key;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -25,6 +28,9 @@ const MARGIN: u64 = 32;
 
 /// The interval at which a put that waits for pending ones is checked again.
 const RECHECK: Duration = Duration::from_millis(2);
+
+/// The most rows of collections that are read to check one write exactly.
+const MAX_ROWS_READ: usize = 1024;
 
 /// A number of keys, and of bytes.
 type Size = [u64; 2];
@@ -113,6 +119,20 @@ impl Api {
         merged.collect()
     }
 
+    /// A lower bound on the present size of the rows that a write replaces or deletes.
+    async fn stored_bytes(
+        &self,
+        row: &NamespaceRow,
+        rows: &[(Bytes, u64)],
+        deadline: Instant,
+    ) -> u64 {
+        let reads = rows.iter().take(MAX_ROWS_READ);
+        let reads = reads.map(|(key, _)| Read { key: key.clone(), options: Default::default() });
+        let found = self.router.read(&row.name, reads.collect(), deadline).await;
+        let found = rows.iter().zip(found);
+        found.filter_map(|((key, _), found)| Some(found.ok()?.record?.size_bytes(key))).sum()
+    }
+
     /// Sets an error for each put that does not fit.
     async fn reserve(
         &self,
@@ -134,6 +154,8 @@ impl Api {
         if puts.is_empty() {
             return None;
         }
+        let rows = ops.iter().enumerate().map(|(at, (op, _))| (at, rows_of(op)));
+        let rows: Vec<_> = rows.filter(|(_, rows)| rows.iter().any(|row| row.1 > 0)).collect();
         let stored = || {
             let (keys, bytes, _) = self.count(row);
             [keys, bytes]
@@ -142,6 +164,9 @@ impl Api {
             let as_new =
                 |(at, put): &(usize, Stored)| (*at, [1, (put.key.len() + put.value_bytes) as u64]);
             let mut growth: Vec<(usize, Size)> = puts.iter().map(as_new).collect();
+            growth.extend(
+                rows.iter().map(|(at, rows)| (*at, [0, rows.iter().map(|row| row.1).sum()])),
+            );
             let (admitted, finished) = {
                 let mut usages = self.quotas.0.lock();
                 let usage = usages.entry(row.id).or_default();
@@ -157,6 +182,9 @@ impl Api {
                 let found = self.router.read(&row.name, reads.collect(), deadline).await;
                 for (((at, put), (_, size)), found) in puts.iter().zip(&mut growth).zip(found) {
                     match found.map(|found| found.record) {
+                        Ok(Some(old)) if put.is_header && old.kind.is_collection() => {
+                            *size = [0, 0]
+                        }
                         Ok(Some(old)) => {
                             let freed = if put.appends { 0 } else { old.value.len() };
                             *size = [0, put.value_bytes.saturating_sub(freed) as u64];
@@ -164,6 +192,9 @@ impl Api {
                         Ok(None) => {}
                         Err(error) => errors[*at] = Some(error.outcome(Outcome::NotApplied)),
                     }
+                }
+                for ((_, rows), (_, size)) in rows.iter().zip(&mut growth[puts.len()..]) {
+                    size[1] = size[1].saturating_sub(self.stored_bytes(row, rows, deadline).await);
                 }
             }
             growth.retain(|(at, _)| errors[*at].is_none());
@@ -207,12 +238,32 @@ struct Stored {
     key: Bytes,
     value_bytes: usize,
     appends: bool,
+    is_header: bool,
+}
+
+/// The keys of the rows of collections that a write changes, with their new sizes.
+fn rows_of(write: &WriteOp) -> Vec<(Bytes, u64)> {
+    let collections = write.collections().unwrap_or_default();
+    let rows = collections
+        .iter()
+        .flat_map(|it| it.rows.iter().map(|row| (row_key(&it.key, &row.subkey), &row.value)));
+    let with_size = |(key, value): (Bytes, &Option<Bytes>)| {
+        let bytes = value.as_ref().map_or(0, |value| key.len() + value.len());
+        (key, bytes as u64)
+    };
+    rows.map(with_size).collect()
 }
 
 /// For a transaction, counts both lists and ignores its deletes.
 fn stored_by(write: &WriteOp) -> Vec<Stored> {
-    let stored =
-        |key: &Bytes, value_bytes, appends| Stored { key: key.clone(), value_bytes, appends };
+    let headers = write.collections().unwrap_or_default().into_iter().map(|it| it.key);
+    let headers: BTreeSet<Bytes> = headers.collect();
+    let stored = |key: &Bytes, value_bytes, appends| Stored {
+        key: key.clone(),
+        value_bytes,
+        appends,
+        is_header: headers.contains(key),
+    };
     let of_txn = |op: &Op| match op {
         Op::Put(put) => Some(stored(&put.key, put.value.len(), false)),
         Op::Append(append) => Some(stored(&append.key, append.value.len(), true)),

@@ -15,7 +15,7 @@ use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_proto::kv::{self, batch_request::Op};
-use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Expiry, Reason, Record};
 use std::collections::BTreeSet;
@@ -33,6 +33,8 @@ pub(crate) enum Write {
     Put(Bytes, Bytes, Expiry),
     Delete(Bytes),
     Txn(kv::TxnRequest),
+    /// A transaction, some of whose puts and deletes are those of collections.
+    Collections(kv::TxnRequest, CollectionWrites),
 }
 
 /// Paces the attempts of one request.
@@ -139,17 +141,19 @@ impl Api {
             .map(|(write, _)| match write {
                 Write::Put(..) => Operation::Put,
                 Write::Delete(_) => Operation::Delete,
-                Write::Txn(_) => Operation::Txn,
+                Write::Txn(_) | Write::Collections(..) => Operation::Txn,
             })
             .collect();
         let mut support = Ok(());
         if operations.contains(&Operation::Txn) {
-            support = self
-                .await_txn_support(context.deadline.unwrap_or_else(|| self.default_deadline()))
-                .await;
+            let has_collections =
+                writes.iter().any(|(write, _)| matches!(write, Write::Collections(..)));
+            let kind = if has_collections { Kind::Collections } else { Kind::Txn };
+            let deadline = context.deadline.unwrap_or_else(|| self.default_deadline());
+            support = self.await_support(kind, deadline).await;
         }
         let check = |caller: &Principal, (write, epoch)| {
-            if let Write::Txn(_) = write {
+            if let Write::Txn(_) | Write::Collections(..) = write {
                 support.clone()?;
             }
             let op = WriteOp {
@@ -189,6 +193,10 @@ impl Api {
                 return self
                     .check_txn(context, caller, namespace, &request)
                     .map(|()| self.txn_op(request));
+            }
+            Write::Collections(request, collections) => {
+                self.check_txn(context, caller, namespace, &request)?;
+                return Ok(self.collections_op(request, &collections));
             }
             Write::Put(key, value, expiry) => (Operation::Put, Kind::Put, key, value, expiry),
             Write::Delete(key) => {

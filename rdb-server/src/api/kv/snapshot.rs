@@ -108,7 +108,9 @@ impl Snapshot {
 
     /// A row of a collection. The caller's grant was checked when it read the header.
     pub(crate) fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Error> {
-        self.records.as_ref().map_or(Ok(None), |records| records.get(&row_key(owner, subkey)))
+        self.records
+            .as_ref()
+            .map_or(Ok(None), |records| records.get_stored(&row_key(owner, subkey)))
     }
 
     /// Like [`Snapshot::row`], for a range of subkeys.
@@ -153,9 +155,11 @@ impl Snapshot {
         }
     }
 
-    /// Checks the grant and the sizes of a write without making it.
+    /// Checks the grant, the sizes and the key of a put or delete without making it.
     pub(crate) fn check_write(&self, write: Write) -> Result<(), Error> {
-        self.api.checked_write(&self.context, &self.caller, &self.namespace, write).map(drop)
+        let op = self.api.checked_write(&self.context, &self.caller, &self.namespace, write)?;
+        let checked = self.records.as_ref().map_or(Ok(()), |records| records.check_write(&op));
+        checked.map_err(|error| error.with("namespace", &self.namespace))
     }
 
     /// Applies writes that were computed from this snapshot. A put or delete gets `MODE_CHANGED` after a mode switch.

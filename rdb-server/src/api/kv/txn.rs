@@ -9,11 +9,11 @@ use crate::config::LARGEST_KEY;
 use crate::region::Written;
 use crate::telemetry::metrics::Timed;
 use prost::Message;
-use rdb_proto::WIRE_MINOR_TRANSACTIONS;
 use rdb_proto::kv::compare::{Relation, Target};
 use rdb_proto::kv::txn_op::{self, Op};
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
-use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
+use rdb_proto::{WIRE_MINOR_COLLECTIONS, WIRE_MINOR_TRANSACTIONS};
 use rdb_region::txn::{MAX_ITEMS, MAX_RESULT_BYTES};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, request_id};
@@ -59,7 +59,7 @@ impl Api {
         if !request.ops().all(Op::writes) {
             admit(MAX_RESULT_BYTES)?;
         }
-        self.await_txn_support(deadline).await?;
+        self.await_support(Kind::Txn, deadline).await?;
         let (namespace, seen_epoch) = (request.namespace.clone(), request.seen_epoch);
         let group = Group::Writes {
             namespace,
@@ -73,10 +73,11 @@ impl Api {
         }
     }
 
-    /// Fails if a store of the cluster could not apply a transaction.
-    pub(super) async fn await_txn_support(&self, deadline: Instant) -> Result<(), Error> {
-        let check = |tables: &rdb_region::meta::MetaState| {
-            tables.all_know(WIRE_MINOR_TRANSACTIONS, "run a transaction")
+    /// Fails if a store of the cluster could not apply a transaction of this kind.
+    pub(super) async fn await_support(&self, kind: Kind, deadline: Instant) -> Result<(), Error> {
+        let check = |tables: &rdb_region::meta::MetaState| match kind {
+            Kind::Collections => tables.all_know(WIRE_MINOR_COLLECTIONS, "write a collection"),
+            _ => tables.all_know(WIRE_MINOR_TRANSACTIONS, "run a transaction"),
         };
         let tables = self.namespaces.tables();
         if tables.cluster.is_some() && check(&tables).is_ok() {
@@ -99,6 +100,17 @@ impl Api {
             max_value_bytes: self.max_value_bytes(),
             ..WriteOp::default()
         }
+    }
+
+    /// Like [`Api::txn_op`], with the rows of the collections that the transaction writes.
+    pub(super) fn collections_op(
+        &self,
+        request: TxnRequest,
+        collections: &CollectionWrites,
+    ) -> WriteOp {
+        let op = self.txn_op(request);
+        let value = [&op.value[..], &collections.encode_to_vec()].concat().into();
+        WriteOp { kind: Kind::Collections.into(), value, ..op }
     }
 
     pub(super) fn check_txn(

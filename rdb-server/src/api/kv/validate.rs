@@ -184,6 +184,7 @@ impl Api {
             limit: scan.limit as usize,
             reverse: scan.reverse,
             keys_only: scan.keys_only,
+            knows_types: scan.knows_types,
             options,
             reader_timeout: page_timeout.map(PageTimeout).unwrap_or_default(),
         })

@@ -13,6 +13,7 @@ use rdb_redis::commands::strings::{Set, increment_of};
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_redis::table;
+use rdb_runtime::error::Error;
 use rdb_types::Expiry;
 use std::collections::VecDeque;
 
@@ -74,7 +75,10 @@ async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
             return replies;
         }
     }
-    let values = records.into_iter().map(|record| Ok(record?.map(|record| record.value).into()));
+    let values = records.into_iter().map(|record| match record? {
+        Some(record) if record.kind.is_collection() => Err(Error::wrong_type(record.kind).into()),
+        record => Ok(record.map(|record| record.value).into()),
+    });
     values.map(|outcome: Outcome| outcome.unwrap_or_else(Reply::from)).collect()
 }
 

@@ -78,7 +78,7 @@ fn describe(error: &Error) -> String {
         (_, Reason::WrongMode) => {
             let name = error.metadata.get("namespace").map_or("NAME", String::as_str);
             format!(
-                "WRONGMODE conditional and read-modify-write commands need a strong namespace, and {name} is eventual: SELECT a strong one, or run `flaredb ns set-mode {name} strong`"
+                "WRONGMODE writes to collections, and conditional and read-modify-write commands need a strong namespace, and {name} is eventual: SELECT a strong one, or run `flaredb ns set-mode {name} strong`"
             )
         }
         (_, reason) => format!("{} {text}", reason.as_str().replace('_', "")),

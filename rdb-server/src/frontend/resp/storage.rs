@@ -6,9 +6,11 @@ use crate::api::{Snapshot, Write};
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
-use rdb_redis::changes::{Changes, Read};
+use rdb_proto::raft::{CollectionWrite, CollectionWrites, collection_write};
+use rdb_redis::changes::{Changes, Read, Rows};
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::{Budget, Records, Storage, Value};
+use rdb_types::collection::Kind;
 use rdb_types::{Expiry, Record};
 use std::ops::Range;
 
@@ -65,7 +67,7 @@ impl Budget for Reservation {
 }
 
 /// The writes to make: one transaction in a strong namespace, and one for each key in an eventual one.
-pub(super) fn writes_of(changes: Changes, is_strong: bool) -> Vec<Write> {
+pub(super) fn writes_of(mut changes: Changes, is_strong: bool) -> Vec<Write> {
     if !is_strong || changes.writes.is_empty() {
         return changes.writes.into_iter().map(|(key, value)| write_of(key, value)).collect();
     }
@@ -74,8 +76,35 @@ pub(super) fn writes_of(changes: Changes, is_strong: bool) -> Vec<Write> {
         Read::Exists(exists) => Compare::exists(key, exists),
     });
     let counts = changes.counts.into_iter().map(|(prefix, count)| Compare::count(prefix, count));
+    let collections = changes.writes.iter().filter_map(|(key, value)| {
+        let kind = value.as_ref().map(|value| value.kind);
+        collection_write(key, kind, changes.rows.remove(key).unwrap_or_default())
+    });
+    let writes: Vec<_> = collections.collect();
     let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
-    vec![Write::Txn(TxnRequest::when(compares.chain(counts), ops))]
+    let txn = TxnRequest::when(compares.chain(counts), ops);
+    vec![match writes.is_empty() {
+        true => Write::Txn(txn),
+        false => Write::Collections(txn, CollectionWrites { writes }),
+    }]
+}
+
+/// `kind` is `None` for a delete. Returns `None` if an ordinary put or delete does all that is needed.
+fn collection_write(key: &Bytes, kind: Option<Kind>, rows: Rows) -> Option<CollectionWrite> {
+    let Rows { is_new, is_emptied, discarded, writes } = rows;
+    let discarded =
+        discarded.into_iter().map(|Range { start, end }| collection_write::Range { start, end });
+    kind.map_or(is_emptied, Kind::is_collection).then(|| CollectionWrite {
+        key: key.clone(),
+        r#type: kind.unwrap_or_default() as i32,
+        is_new,
+        is_emptied,
+        discarded: discarded.collect(),
+        rows: writes
+            .into_iter()
+            .map(|(subkey, value)| collection_write::Row { subkey, value })
+            .collect(),
+    })
 }
 
 fn write_of(key: Bytes, value: Option<Value>) -> Write {
