@@ -4,11 +4,12 @@ use crate::reply::{Outcome, err};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
+use xxhash_rust::xxh3::xxh3_64;
 
 const MAX_CACHED_BYTES: usize = 16 << 20;
 const MAX_SCRIPT_BYTES: usize = 256 << 10;
 /// The overhead of a cache entry, excluding its source.
-const ENTRY_BYTES: usize = 256;
+const ENTRY_BYTES: usize = 384;
 
 /// The scripts that a store knows.
 #[derive(Default)]
@@ -20,6 +21,8 @@ pub struct Scripts {
 #[derive(Default)]
 struct Cache {
     sources: HashMap<String, Bytes>,
+    /// Digests by a fast hash of the source, so that `EVAL` computes SHA-1 only for a new script.
+    digests: HashMap<u64, String>,
     order: VecDeque<String>,
     bytes: usize,
 }
@@ -30,27 +33,38 @@ pub(crate) fn sha1_hex(bytes: &[u8]) -> String {
 }
 
 impl Scripts {
-    /// Caches a script, and returns its digest. A new script must pass `check`.
-    pub(crate) fn load(&self, source: &Bytes, check: fn(&[u8]) -> Outcome<()>) -> Outcome<String> {
+    /// Caches a script, and returns its digest. A new script must pass `check`, which gets its digest and source.
+    pub(crate) fn load(
+        &self,
+        source: &[u8],
+        check: fn(&str, &[u8]) -> Outcome<()>,
+    ) -> Outcome<String> {
         if source.len() > MAX_SCRIPT_BYTES {
             return err(format_args!("a script may have {MAX_SCRIPT_BYTES} bytes"));
         }
-        let digest = sha1_hex(source);
-        if self.cache.lock().sources.contains_key(&digest) {
+        let hash = xxh3_64(source);
+        let known = self.cache.lock().digests.get(&hash).cloned();
+        if let Some(digest) =
+            known.filter(|it| self.find(it.as_bytes()).is_some_and(|it| it == source))
+        {
             return Ok(digest);
         }
-        check(source)?;
+        let digest = sha1_hex(source);
+        check(&digest, source)?;
         let cache = &mut *self.cache.lock();
         if !cache.sources.contains_key(&digest) {
-            cache.sources.insert(digest.clone(), source.clone());
+            // A slice of the request would keep its whole buffer alive.
+            cache.sources.insert(digest.clone(), Bytes::copy_from_slice(source));
+            cache.digests.insert(hash, digest.clone());
             cache.order.push_back(digest.clone());
             cache.bytes += source.len() + ENTRY_BYTES;
         }
         while cache.bytes > MAX_CACHED_BYTES
             && let Some(oldest) = cache.order.pop_front()
+            && let Some(source) = cache.sources.remove(&oldest)
         {
-            cache.bytes -=
-                cache.sources.remove(&oldest).map_or(0, |source| source.len() + ENTRY_BYTES);
+            cache.digests.remove(&xxh3_64(&source));
+            cache.bytes -= source.len() + ENTRY_BYTES;
         }
         Ok(digest)
     }

@@ -2,11 +2,11 @@
 
 use crate::args::word;
 use crate::command::{
-    ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, not_from_script, other, read, write,
+    ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, other, read, write,
 };
 use crate::commands::{bits, expiry, hashes, keys, keyspace, lcs, server, sets, streams, strings};
 use crate::db::Db;
-use crate::reply::{Abort, Outcome, Reply, err, quoted, wrong_arity};
+use crate::reply::{Outcome, Reply, err, quoted, wrong_arity};
 use crate::script;
 use bytes::Bytes;
 use std::collections::HashMap;
@@ -60,6 +60,8 @@ static GENERAL: &[Command] = &[
     Command { writes: true, ..other("flushdb", -1, Handler::Whole(keyspace::flushdb)) },
     write("eval", -3, NONE, eval).with_keys(counted_keys::<2>),
     write("evalsha", -3, NONE, eval).with_keys(counted_keys::<2>),
+    read("eval_ro", -3, NONE, eval).with_keys(counted_keys::<2>),
+    read("evalsha_ro", -3, NONE, eval).with_keys(counted_keys::<2>),
     other("script", -2, Handler::Session),
     other("multi", 1, Handler::Control),
     other("exec", 1, Handler::Control),
@@ -132,15 +134,6 @@ pub fn find(args: &[Bytes]) -> Outcome<&'static Command> {
     }
 }
 
-/// Runs the command of a `redis.call`.
-fn call_from_script(db: &mut Db, args: &[Bytes]) -> Result<Reply, Abort> {
-    match find(args) {
-        Ok(command) if command.is_script() => Ok(not_from_script().into()),
-        Ok(command) => command.run(db, args),
-        Err(failure) => Ok(Err(failure).into()),
-    }
-}
-
 fn eval(db: &mut Db, args: &[Bytes]) -> Outcome {
-    script::eval(db, args, call_from_script)
+    script::eval(db, args, find)
 }

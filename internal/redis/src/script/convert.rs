@@ -1,38 +1,21 @@
-//! Converts between replies and Lua values, by the rules of Redis for RESP2.
+//! Converts between replies and Lua values, by the rules of Redis.
+//!
+//! `is_resp3` is the script's own choice, made with `redis.setresp`. The caller's protocol matters only when the reply is encoded.
 
+use super::limits::{Limits, MAX_MEMORY_BYTES, raise};
+use crate::float;
 use crate::reply::Reply;
 use bytes::Bytes;
-use mlua::{Lua, Value};
+use mlua::{IntoLua, Lua, Table, Value};
 
-pub(super) const MAX_MEMORY_BYTES: usize = 32 << 20;
 const MAX_DEPTH: usize = 64;
 
-/// The error of host code that would exceed the script's memory limit.
-pub(super) fn needs_memory() -> mlua::Error {
-    mlua::Error::MemoryError("not enough memory".to_owned())
-}
-
-/// Bounds a walk over Lua tables, which may contain each other many times, or themselves.
-pub(super) struct Budget {
-    used: usize,
-    /// The script's memory limit.
-    limit: usize,
-}
-
-impl Budget {
-    pub(super) fn new(limit: usize) -> Budget {
-        Budget { used: 0, limit }
-    }
-
-    pub(super) fn visit(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
-        self.used += size_of::<Reply>() + value.as_string().map_or(0, |text| text.as_bytes().len());
-        if self.used > MAX_MEMORY_BYTES || depth > MAX_DEPTH {
-            return Err(mlua::Error::runtime("a value is too large or too deeply nested"));
-        }
-        match self.used > self.limit {
-            true => Err(needs_memory()),
-            false => Ok(()),
-        }
+/// The value of a number. mlua reports whole numbers as integers, although Lua 5.1 has none.
+pub(super) fn number(value: &Value) -> Option<f64> {
+    match value {
+        Value::Integer(number) => Some(*number as f64),
+        Value::Number(number) => Some(*number),
+        _ => None,
     }
 }
 
@@ -40,53 +23,141 @@ impl Budget {
 pub(super) fn argument(value: &Value) -> Option<Bytes> {
     match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
-        Value::Integer(number) => Some(number.to_string().into()),
-        Value::Number(number) => Some(number.to_string().into()),
-        _ => None,
+        Value::Integer(number) if number.unsigned_abs() <= 1 << 62 => {
+            Some(number.to_string().into())
+        }
+        // Adding zero turns -0 into 0.
+        _ => number(value).map(|number| float::format(number + 0.0).into()),
     }
 }
 
-pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
-    Ok(match reply.for_protocol(false) {
-        Reply::Status(text) => Value::Table(lua.create_table_from([("ok", text)])?),
-        Reply::Error(text) => Value::Table(lua.create_table_from([("err", text)])?),
-        Reply::Integer(number) => Value::Number(number as f64),
-        Reply::Bulk(bytes) => Value::String(lua.create_string(bytes)?),
-        Reply::Nil | Reply::NilArray => Value::Boolean(false),
-        Reply::Array(items) => {
+pub(super) fn to_lua(lua: &Lua, reply: Reply, is_resp3: bool) -> mlua::Result<Value> {
+    let convert = |reply| to_lua(lua, reply, is_resp3);
+    match reply.for_protocol(is_resp3) {
+        Reply::Status(text) => tagged(lua, "ok", text),
+        Reply::Error(text) => tagged(lua, "err", text),
+        Reply::Integer(number) => Ok(Value::Number(number as f64)),
+        Reply::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
+        Reply::Nil | Reply::NilArray if is_resp3 => Ok(Value::Nil),
+        Reply::Nil | Reply::NilArray => Ok(Value::Boolean(false)),
+        Reply::Boolean(is_true) => Ok(Value::Boolean(is_true)),
+        Reply::Double(number) => tagged(lua, "double", number),
+        Reply::BigNumber(digits) => tagged(lua, "big_number", digits),
+        Reply::Verbatim(text) => {
+            let fields = lua.create_table_from([("string", &*text), ("format", "txt")])?;
+            tagged(lua, "verbatim_string", fields)
+        }
+        Reply::Array(items) | Reply::Push(items) => {
+            let table = lua.create_table_with_capacity(items.len(), 0)?;
+            for (at, item) in items.into_iter().enumerate() {
+                table.raw_seti(at + 1, convert(item)?)?;
+            }
+            Ok(Value::Table(table))
+        }
+        Reply::Set(members) => {
             let table = lua.create_table()?;
-            for item in items {
-                table.raw_push(to_lua(lua, item)?)?;
-            }
-            Value::Table(table)
+            members.into_iter().try_for_each(|member| table.raw_set(convert(member)?, true))?;
+            tagged(lua, "set", table)
         }
-        other => unreachable!("RESP2 has no {other:?}"),
-    })
+        Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::NestedMap(pairs) => {
+            let table = lua.create_table()?;
+            for (key, value) in pairs {
+                table.raw_set(convert(key)?, convert(value)?)?;
+            }
+            tagged(lua, "map", table)
+        }
+    }
 }
 
-pub(super) fn to_reply(value: &Value, memory_limit: usize) -> mlua::Result<Reply> {
-    convert(value, 0, &mut Budget::new(memory_limit))
+fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> mlua::Result<Value> {
+    lua.create_table_from([(tag, value)]).map(Value::Table)
 }
 
-fn convert(value: &Value, depth: usize, budget: &mut Budget) -> mlua::Result<Reply> {
-    budget.visit(value, depth)?;
-    Ok(match value {
-        Value::Boolean(true) => Reply::Integer(1),
-        Value::Integer(number) => Reply::Integer(*number),
-        Value::Number(number) => Reply::Integer(*number as i64),
-        Value::String(_) => argument(value).into(),
-        Value::Table(table) => {
-            for (field, reply) in
-                [("err", Reply::Error as fn(String) -> Reply), ("ok", Reply::Status)]
-            {
-                let found = table.raw_get(field)?;
-                if let Value::String(text) = &found {
-                    return budget.visit(&found, depth).map(|()| reply(text.to_string_lossy()));
-                }
-            }
-            let items = table.sequence_values().map(|item| convert(&item?, depth + 1, budget));
-            Reply::Array(items.collect::<mlua::Result<_>>()?)
+pub(super) fn to_reply(value: &Value, is_resp3: bool, limits: &Limits) -> mlua::Result<Reply> {
+    Walk { is_resp3, limits, bytes: 0 }.reply(value, 0)
+}
+
+/// A bounded walk over Lua tables, which may contain each other many times, or themselves.
+struct Walk<'a> {
+    is_resp3: bool,
+    limits: &'a Limits,
+    bytes: usize,
+}
+
+impl Walk<'_> {
+    fn count(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+        self.bytes +=
+            size_of::<Reply>() + value.as_string().map_or(0, |text| text.as_bytes().len());
+        if self.bytes > MAX_MEMORY_BYTES || depth > MAX_DEPTH {
+            return raise("a value is too large or too deeply nested");
         }
-        _ => Reply::Nil,
-    })
+        self.limits.check_size(self.bytes)
+    }
+
+    fn reply(&mut self, value: &Value, depth: usize) -> mlua::Result<Reply> {
+        self.count(value, depth)?;
+        Ok(match value {
+            Value::Boolean(is_true) if self.is_resp3 => Reply::Boolean(*is_true),
+            Value::Boolean(true) => Reply::Integer(1),
+            Value::Integer(number) => Reply::Integer(*number),
+            Value::Number(number) => Reply::Integer(*number as i64),
+            Value::String(_) => argument(value).into(),
+            Value::Table(table) => self.table(table, depth)?,
+            _ => Reply::Nil,
+        })
+    }
+
+    fn text(&mut self, table: &Table, field: &str) -> mlua::Result<Option<String>> {
+        let found = table.raw_get(field)?;
+        let Value::String(text) = &found else { return Ok(None) };
+        self.count(&found, 0).map(|()| Some(text.to_string_lossy()))
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
+        self.limits.check()?;
+        if let Some(text) = self.text(table, "err")? {
+            return Ok(Reply::Error(text));
+        }
+        if let Some(text) = self.text(table, "ok")? {
+            return Ok(Reply::Status(text));
+        }
+        if let Some(number) = number(&table.raw_get("double")?) {
+            return Ok(Reply::Double(number));
+        }
+        if let Some(digits) = self.text(table, "big_number")? {
+            return Ok(Reply::BigNumber(digits.replace(['\r', '\n'], " ")));
+        }
+        if let Value::Table(fields) = table.raw_get("verbatim_string")?
+            && self.text(&fields, "format")?.is_some()
+            && let text @ Value::String(_) = fields.raw_get("string")?
+            && let Reply::Bulk(bytes) = self.reply(&text, depth)?
+        {
+            return Ok(
+                String::from_utf8(bytes.to_vec()).map_or(Reply::Bulk(bytes), Reply::Verbatim)
+            );
+        }
+        if let Value::Table(map) = table.raw_get("map")? {
+            let pairs = map.pairs().map(|pair| {
+                let (key, value) = pair?;
+                Ok((self.reply(&key, depth + 1)?, self.reply(&value, depth + 1)?))
+            });
+            return pairs.collect::<mlua::Result<_>>().map(Reply::Map);
+        }
+        if let Value::Table(set) = table.raw_get("set")? {
+            let members = set.pairs::<Value, Value>().map(|pair| self.reply(&pair?.0, depth + 1));
+            return members.collect::<mlua::Result<_>>().map(Reply::Set);
+        }
+        let items = table.sequence_values().map(|item| self.reply(&item?, depth + 1));
+        items.collect::<mlua::Result<_>>().map(Reply::Array)
+    }
+}
+
+/// The number of a table's entries and its largest key, if all keys are positive integers.
+pub(super) fn array_shape(table: &Table) -> mlua::Result<Option<(u64, u64)>> {
+    let (mut count, mut largest) = (0, 0);
+    for pair in table.pairs::<Value, Value>() {
+        let Value::Integer(key @ 1..) = pair?.0 else { return Ok(None) };
+        (count, largest) = (count + 1, largest.max(key.unsigned_abs()));
+    }
+    Ok(Some((count, largest)))
 }

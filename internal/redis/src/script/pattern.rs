@@ -4,36 +4,67 @@
 //! steps (Lua 5.1 manual, section 5.4.1), so a pattern that finishes here finishes there.
 
 use std::cell::Cell;
+use std::ops::Range;
 
 const MAX_DEPTH: usize = 200;
 const STEPS_PER_CHECK: usize = 4096;
 
 type Checked<T> = mlua::Result<T>;
 
-/// Searches from the 1-based position `start`, for the first match or for all. `check` ends the search with an error.
+/// The library function that will search. A `start` counts from 1, or from the end if it is negative.
+#[derive(Clone, Copy)]
+pub(super) enum Search {
+    Plain { start: i64 },
+    Find { start: i64 },
+    Match { start: i64 },
+    Gmatch,
+    Gsub { most: i64 },
+}
+
+/// The number of matches, and the bounds of the last.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Found {
+    pub(super) count: usize,
+    pub(super) last: Range<usize>,
+}
+
+/// Makes the search that Lua will make. `check` ends it with an error.
 pub(super) fn try_match(
     text: &[u8],
-    pattern: &[u8],
-    start: i64,
-    is_global: bool,
+    whole_pattern: &[u8],
+    search: Search,
     check: &dyn Fn() -> Checked<()>,
-) -> Checked<()> {
-    let (pattern, is_anchored) =
-        pattern.strip_prefix(b"^").map_or((pattern, false), |rest| (rest, true));
-    if pattern.contains(&0) {
-        return Err(mlua::Error::runtime("a pattern cannot contain a zero byte; use %z"));
-    }
+) -> Checked<Found> {
+    // Except in a plain search, Lua stops reading a pattern at a zero byte.
+    let pattern = whole_pattern.split(|byte| *byte == 0).next().unwrap_or_default();
+    let has_specials = pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
+    let (start, most, is_plain) = match search {
+        Search::Plain { start } => (start, 1, true),
+        Search::Find { start } => (start, 1, !has_specials),
+        Search::Match { start } => (start, 1, false),
+        Search::Gmatch => (1, i64::MAX, false),
+        Search::Gsub { most } => (1, most, false),
+    };
+    let is_anchored = pattern.starts_with(b"^") && !is_plain && !matches!(search, Search::Gmatch);
+    let pattern = &pattern[usize::from(is_anchored)..];
     let matcher = Matcher { text, check, steps: Cell::new(0) };
     let start = if start < 0 { start + text.len() as i64 } else { start - 1 };
-    let mut at = (start.max(0) as usize).min(text.len());
-    while at <= text.len() {
-        let end = matcher.end_of_match(at, pattern, &mut Vec::new(), 0)?;
-        if is_anchored || (end.is_some() && !is_global) {
+    let (mut at, mut found) = ((start.max(0) as usize).min(text.len()), Found::default());
+    while at <= text.len() && (found.count as i64) < most {
+        let end = if is_plain {
+            matcher.literal(at, whole_pattern)?
+        } else {
+            matcher.end_of_match(at, pattern, &mut Vec::new(), 0)?
+        };
+        if let Some(end) = end {
+            found = Found { count: found.count + 1, last: at..end };
+        }
+        if is_anchored {
             break;
         }
         at = end.unwrap_or(0).max(at + 1);
     }
-    Ok(())
+    Ok(found)
 }
 
 struct Matcher<'a> {
@@ -42,8 +73,13 @@ struct Matcher<'a> {
     steps: Cell<usize>,
 }
 
-/// The start of a capture, and its end once it is closed.
-type Capture = (usize, Option<usize>);
+#[derive(Clone, Copy)]
+enum Capture {
+    Open(usize),
+    Closed(usize, usize),
+    /// `()`, which no back-reference matches.
+    Position,
+}
 
 impl Matcher<'_> {
     fn step(&self, cost: usize) -> Checked<()> {
@@ -72,18 +108,20 @@ impl Matcher<'_> {
                 [] => return Ok(Some(at)),
                 [b'$'] => return Ok(Some(at).filter(|at| *at == self.text.len())),
                 [b'(', rest @ ..] => {
-                    captures.push((at, None));
-                    let end = self.end_of_match(at, rest, captures, depth + 1);
+                    let after_position = rest.strip_prefix(b")");
+                    captures.push(after_position.map_or(Capture::Open(at), |_| Capture::Position));
+                    let end =
+                        self.end_of_match(at, after_position.unwrap_or(rest), captures, depth + 1);
                     captures.pop();
                     return end;
                 }
                 [b')', rest @ ..] => {
-                    let Some(open) = captures.iter().rposition(|(_, end)| end.is_none()) else {
-                        return Ok(None);
-                    };
-                    captures[open].1 = Some(at);
+                    let open =
+                        captures.iter().enumerate().rfind(|(_, it)| matches!(it, Capture::Open(_)));
+                    let Some((index, &Capture::Open(start))) = open else { return Ok(None) };
+                    captures[index] = Capture::Closed(start, at);
                     let end = self.end_of_match(at, rest, captures, depth + 1);
-                    captures[open].1 = None;
+                    captures[index] = Capture::Open(start);
                     return end;
                 }
                 [b'%', b'b', open, close, rest @ ..] => {
@@ -99,17 +137,12 @@ impl Matcher<'_> {
                         .then_some((at, rest))
                 }
                 [b'%', digit @ b'1'..=b'9', rest @ ..] => {
-                    let Some((start, Some(end))) = captures.get(usize::from(digit - b'1')) else {
+                    let Some(&Capture::Closed(start, end)) =
+                        captures.get(usize::from(digit - b'1'))
+                    else {
                         return Ok(None);
                     };
-                    self.step(end - start)?;
-                    // Lua never matches a reference to a position capture, but does match an empty one.
-                    if start == end {
-                        return Err(mlua::Error::runtime("pattern too complex"));
-                    }
-                    self.text[at..]
-                        .starts_with(&self.text[*start..*end])
-                        .then_some((at + end - start, rest))
+                    self.literal(at, &self.text[start..end])?.zip(Some(rest))
                 }
                 _ => {
                     let (item, rest) = pattern.split_at(item_length(pattern));
@@ -122,6 +155,11 @@ impl Matcher<'_> {
             let Some(next) = next else { return Ok(None) };
             (at, pattern) = next;
         }
+    }
+
+    fn literal(&self, at: usize, bytes: &[u8]) -> Checked<Option<usize>> {
+        self.step(1 + bytes.len() / 16)?;
+        Ok(self.text[at..].starts_with(bytes).then_some(at + bytes.len()))
     }
 
     fn has(&self, at: usize, item: &[u8]) -> Checked<bool> {

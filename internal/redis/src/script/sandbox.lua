@@ -1,133 +1,76 @@
--- Sets up a script's globals, runs it, and returns its result. `host` holds the functions of sandbox.rs.
-local host, script = ...
-local error, next, pcall, rawget, select, tonumber, tostring, type = error, next, pcall, rawget, select, tonumber, tostring, type
-local string, table, unpack = string, table, unpack
+-- Makes the globals and libraries read-only, and defines `host.run`, which runs a script on them.
+--
+-- Scripts of different callers share this state. They see each shared table through an empty proxy with a protected
+-- metatable. No function returns the table behind a proxy, and those that bypass metatables refuse to write to a proxy.
+local host = ...
+local error, next, pairs, rawget, rawset, setmetatable = error, next, pairs, rawget, rawset, setmetatable
+local insert, tostring, type = table.insert, tostring, type
 
-for _, name in ipairs({ "coroutine", "dofile", "getfenv", "load", "loadfile", "loadstring", "newproxy", "print", "setfenv" }) do
-  _G[name] = nil
+-- The table behind each proxy.
+local contents = {}
+
+local function refuse()
+  error("Attempt to modify a readonly table", 2)
+end
+
+local function read_only(content)
+  local proxy = setmetatable({}, { __index = content, __newindex = refuse, __metatable = false })
+  contents[proxy] = content
+  return proxy
+end
+
+local globals = {}
+for name in string.gmatch([[_VERSION assert collectgarbage error gcinfo getmetatable ipairs pcall rawequal select
+    setmetatable tonumber tostring type unpack xpcall]], "%S+") do
+  globals[name] = _G[name]
+end
+for name in string.gmatch("bit cjson cmsgpack math redis string struct table", "%S+") do
+  globals[name] = read_only(_G[name])
 end
 string.dump, string.gfind = nil, nil
+getmetatable("").__metatable = read_only({ __index = globals.string })
+globals.server, globals._G = globals.redis, read_only(globals)
+host.globals = globals._G
 
--- A protected call must not swallow an exceeded limit.
-local function checked(ok, ...)
-  if not ok then
-    host.caught((...))
-  end
-  return ok, ...
+function globals.rawset(target, ...)
+  return (contents[target] and refuse or rawset)(target, ...)
 end
-
--- As in Redis, a caught error reply is a string.
-local function unwrapped(ok, ...)
-  if not ok and type((...)) == "table" and type(rawget((...), "err")) == "string" then
-    return false, rawget((...), "err")
-  end
-  return ok, ...
-end
-
-function _G.pcall(...)
-  return unwrapped(checked(pcall(...)))
-end
-
--- The real xpcall runs its handler without the hook that enforces the time limit.
-function _G.xpcall(body, handler)
-  local function handled(ok, ...)
-    if ok then
-      return ok, ...
-    end
-    return false, (select(2, checked(pcall(handler, (...)))))
-  end
-  return handled(checked(pcall(body)))
-end
-
--- The hook does not run inside library functions, so these bound the ones whose time memory does not bound.
-local function position(number)
-  if number ~= nil and not (tonumber(number) and tonumber(number) > -2 ^ 24 and tonumber(number) < 2 ^ 24) then
-    error("position out of range", 3)
-  end
-  return number
-end
-
-function _G.unpack(list, first, last)
-  return unpack(list, position(first), position(last))
-end
-
-local insert, rep, sort = table.insert, string.rep, table.sort
 
 function table.insert(list, ...)
-  if select("#", ...) > 1 then
-    position((...))
+  return (contents[list] and refuse or insert)(list, ...)
+end
+
+function globals.rawget(source, key)
+  return rawget(contents[source] or source, key)
+end
+
+function globals.next(source, key)
+  return next(contents[source] or source, key)
+end
+
+function globals.pairs(source)
+  if contents[source] then
+    return globals.next, source, nil
   end
-  position(#list)
-  return insert(list, ...)
+  return pairs(source)
 end
 
-local function less(a, b)
-  return a < b
-end
-
-function table.sort(list, before)
-  return sort(list, before and function(a, b) return before(a, b) end or less)
-end
-
-function string.rep(text, count)
-  return text == "" and "" or rep(text, count)
-end
-
-for name, is_global in next, { find = false, match = false, gmatch = true, gsub = true } do
-  local real = string[name]
-  string[name] = function(text, pattern, ...)
-    local start, is_plain = ...
-    local tried = pattern
-    if name == "find" and is_plain then
-      tried = string.gsub(string.gsub(pattern, "%p", "%%%0"), "%z", "%%z")
-    elseif name == "gmatch" and string.sub(pattern, 1, 1) == "^" then
-      tried = "%" .. pattern
-    end
-    host.try_pattern(text, tried, not is_global and position(start) or 1, is_global)
-    return real(text, pattern, ...)
-  end
-end
-
-local function ignore() end
-
--- The generator is shared by the whole process.
-math.randomseed(host.seed)
-math.randomseed = ignore
-
-redis = {
-  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
-  log = ignore,
-  pcall = host.command,
-  sha1hex = host.sha1hex,
-  replicate_commands = function() return true end,
-  status_reply = function(text) return { ok = text } end,
-  error_reply = function(text)
-    text = string.gsub(text, "^%-", "")
-    return { err = string.find(text, " ", 1, true) and text or "ERR " .. text }
-  end,
-  call = function(...)
-    local reply = host.command(...)
-    if type(reply) == "table" and reply.err then
-      error(reply)
-    end
-    return reply
-  end,
-}
-server = redis
-cjson = { encode = host.encode, decode = host.decode, null = host.null }
-
-setmetatable(_G, {
-  __metatable = false,
+setmetatable(globals, {
   __index = function(_, name)
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
   end,
-  __newindex = function()
-    error("Attempt to modify a readonly table", 2)
-  end,
 })
 
-local ok, result = checked(pcall(script))
-if ok or (type(result) == "table" and rawget(result, "err")) then
-  return result
+-- Returns the script's result, and whether it has chosen RESP3.
+function host.run(script, command, keys, arguments, seed)
+  host.reset(command, seed)
+  globals.KEYS, globals.ARGV = keys, arguments
+  local ok, result = host.protect_script(script)
+  globals.KEYS, globals.ARGV = nil, nil
+  if not ok and type(result) ~= "table" then
+    result = { err = "ERR " .. tostring(result) }
+  elseif not ok and type(rawget(result, "err")) ~= "string" then
+    result = { err = "ERR unknown error" }
+  end
+  return result, host.is_resp3()
 end
-return { err = "ERR " .. string.match(tostring(result), "^[^\n]*") }

@@ -1,0 +1,211 @@
+//! Tests the isolation between scripts, and their limits. The differential test covers the libraries.
+
+use crate::changes::Changes;
+use crate::db::Db;
+use crate::memory::Memory;
+use crate::reply::{Abort, Reply};
+use crate::script_cache::Scripts;
+use crate::storage::{Budget, MAX_BYTES, Server};
+use crate::table;
+use bytes::Bytes;
+use std::time::Duration;
+
+/// A server with its own time limit, seed and reservation.
+struct Setting {
+    memory: Memory,
+    timeout: Duration,
+    seed: u64,
+    reserved_bytes: usize,
+}
+
+impl Default for Setting {
+    fn default() -> Setting {
+        let timeout = Duration::from_secs(600);
+        Setting { memory: Memory::default(), timeout, seed: 0, reserved_bytes: MAX_BYTES }
+    }
+}
+
+impl Server for Setting {
+    fn unix_ms(&self) -> i64 {
+        0
+    }
+
+    fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    fn max_value_bytes(&self) -> u64 {
+        self.memory.max_value_bytes()
+    }
+
+    fn scripts(&self) -> &Scripts {
+        self.memory.scripts()
+    }
+
+    fn script_timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    fn info(&self) -> Vec<(&'static str, String)> {
+        Vec::new()
+    }
+}
+
+impl Budget for Setting {
+    fn reserved_bytes(&self) -> usize {
+        self.reserved_bytes
+    }
+
+    fn reserve(&self, _: usize) -> Result<(), Abort> {
+        Ok(())
+    }
+
+    fn demand(&self, bytes: usize) -> Abort {
+        self.memory.demand(bytes)
+    }
+}
+
+impl Setting {
+    fn eval(&self, script: &str) -> Result<Reply, Abort> {
+        let args = ["EVAL", script, "0"].map(|arg| Bytes::copy_from_slice(arg.as_bytes()));
+        let mut changes = Changes::default();
+        table::find(&args).unwrap().run(&mut Db::new(self, &self.memory, self, &mut changes), &args)
+    }
+}
+
+/// The reply or the abort, as text.
+fn eval(script: &str) -> String {
+    format!("{:?}", Setting::default().eval(script))
+}
+
+/// Lists everything that a script can reach or observe.
+const FINGERPRINT: &str = "
+    local seen, lines = {}, {}
+    local function visit(path, value)
+      lines[#lines + 1] = path .. '=' .. (type(value) == 'table' and #value or tostring(value))
+      if type(value) == 'table' and not seen[value] then
+        seen[value] = true
+        visit(path .. '^', getmetatable(value))
+        for key, item in pairs(value) do visit(path .. '.' .. tostring(key), item) end
+      end
+    end
+    visit('', {_G, getmetatable(''), ('').len, cjson.encode({1 / 3, {}}), math.random(), redis.call('get', 'a'),
+      {cjson.encode_sparse_array()}, (pcall(function() return _G.x end)), (pcall(function() return assert(string.x) end))})
+    table.sort(lines)
+    return table.concat(lines, ' ')";
+
+#[test]
+fn a_script_leaves_nothing_for_the_next() {
+    let before = eval(FINGERPRINT);
+    assert!(before.contains(".pack=function"), "{before}");
+    for change in [
+        "t.x = 1",
+        "t.len = nil t.call = nil t.type = nil t.__index = nil",
+        "rawset(t, 'x', 1)",
+        "table.insert(t, 1)",
+        "table.insert(t, 1, 1)",
+        "setmetatable(t, nil)",
+        "getmetatable(t).__index.x = 1",
+        "select(2, pairs(t)).x = 1",
+        "rawget(t, '__index').x = 1",
+        "select(2, next(t)).x = 1",
+    ] {
+        let script = format!(
+            "for _, t in ipairs{{_G, _G._G, string, redis, cjson, table, math, bit, struct, cmsgpack, getmetatable('')}} do
+               pcall(function() {change} end)
+             end"
+        );
+        assert_eq!(eval(&script), "Ok(Nil)");
+        assert_eq!(eval(FINGERPRINT), before, "{change}");
+    }
+    let settings = "cjson.encode_number_precision(2) cjson.encode_max_depth(1) cjson.encode_sparse_array(true)
+        redis.setresp(3) math.randomseed(1) KEYS[1] = 1 setmetatable(ARGV, {}) collectgarbage('stop') error('end')";
+    assert!(eval(settings).contains(": end"));
+    assert_eq!(eval(FINGERPRINT), before);
+}
+
+#[test]
+fn random_numbers_follow_the_seed() {
+    let draw =
+        |seed| Setting { seed, ..Setting::default() }.eval("return math.random(1e9)").unwrap();
+    assert_eq!(draw(1), draw(1));
+    assert_ne!(draw(1), draw(2));
+}
+
+#[test]
+fn library_calls_stop_at_the_time_limit() {
+    let setting = Setting { timeout: Duration::from_millis(20), ..Setting::default() };
+    for script in [
+        "while true do pcall(function() while true do end end) end",
+        "local t = sparse(20) while true do table.remove(t, 1) t[2^20] = 1 end",
+        "while true do table.insert({}, -2^21, 1) end",
+        "table.sort(sparse(29), function() return false end)",
+        "table.foreachi(sparse(29), redis.log)",
+        "local t = {} for i = 1, 1e5 do t[i] = '' end while true do table.concat(t) end",
+        "string.find(('a'):rep(1e4), '(a-)%1a-a-a-b')",
+        "local t = {} for i = 1, 40 do t = {t, t} end pcall(cjson.encode, t)",
+        "local t = {} for i = 1, 9 do t[i] = t end pcall(cmsgpack.pack, t)",
+    ] {
+        let outcome = setting.eval(&format!("{SPARSE} {script}"));
+        assert!(matches!(outcome, Err(Abort::TimeLimit(_))), "{script}: {outcome:?}");
+    }
+}
+
+/// Defines a function that returns a table of length 2^n with few entries.
+const SPARSE: &str = "local function sparse(n)
+      local t = {}
+      for i = 1, 70 do t['k' .. i] = 1 end
+      for i = n, 0, -1 do t[2^i] = 1 end
+      assert(#t == 2^n)
+      return t
+    end";
+
+#[test]
+fn excessive_input_is_an_error() {
+    for (script, part) in [
+        ("table.remove(sparse(29), 1)", "out of range"),
+        ("table.insert(sparse(29), 1, 1)", "out of range"),
+        ("table.concat(sparse(29))", "invalid value"),
+        ("('a'):rep(1e5):gsub('', ('%0'):rep(1e5))", "too long"),
+        ("local function f() ('a'):gsub('a', f) end f()", "stack overflow"),
+        ("cjson.decode(('['):rep(1e5))", "too many nested"),
+        ("local t = {} t.t = t cjson.encode(t)", "excessive nesting"),
+        ("cmsgpack.unpack(('\\145'):rep(1e5))", "Too many nested"),
+        ("cmsgpack.unpack('\\221\\255\\255\\255\\255')", "Missing bytes"),
+        ("cmsgpack.unpack(('\\160'):rep(1e4))", "too many return values"),
+        ("struct.unpack(('s'):rep(1e4), ('\\0'):rep(1e4))", "too many results"),
+        ("local s = ('x'):rep(2^23) pcall(cjson.encode, {s, s, s, s, s})", "memory limit"),
+        ("local s = ('x'):rep(2^23) pcall(cmsgpack.pack, s, s, s, s, s)", "memory limit"),
+        ("local s = ('x'):rep(2^23) pcall(struct.pack, 'sssss', s, s, s, s, s)", "memory limit"),
+    ] {
+        let reply = eval(&format!("{SPARSE}; {script}"));
+        assert!(reply.contains(part), "{script}: {reply}");
+    }
+}
+
+#[test]
+fn calls_with_as_many_arguments_as_lua_allows_do_not_panic() {
+    let script = "local t, passed = {}, 0
+        for i = 1, 8000 do t[i] = i % 2 == 0 and 'k' or {{'k'}} end
+        for n = 7975, 8000 do
+          for _, f in ipairs{redis.pcall, cmsgpack.pack} do
+            local ok, why = pcall(function() return f(unpack(t, 1, n)) end)
+            assert(ok or type(why) == 'string')
+            passed = passed + (ok and 1 or 0)
+          end
+        end
+        return passed > 0";
+    assert_eq!(eval(script), "Ok(Integer(1))");
+}
+
+#[test]
+fn the_memory_limit_applies_to_each_run() {
+    let setting = Setting { reserved_bytes: 0, ..Setting::default() };
+    for number in 0..20 {
+        let script = format!("return #('{number:02}'):rep(2^18)");
+        assert_eq!(setting.eval(&script).unwrap(), Reply::Integer(1 << 19));
+    }
+    let large = "return #('x'):rep(5 * 2^20)";
+    assert_eq!(eval(large), format!("Ok(Integer({}))", 5 << 20));
+    assert!(setting.eval(large).unwrap_err().to_string().contains("bytes of memory"));
+}
