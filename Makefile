@@ -9,7 +9,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down demo test verify fix bench bench-heal openapi api-check upgrade-check
-.PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short fuzz deb deb-test clean clean-cache
+.PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
 
 PREFIX ?= $(HOME)/.local
 # Some shells do not expand the tilde in PREFIX=~/dir.
@@ -29,7 +29,7 @@ build = $(if $(BUILT),,scripts/setup.sh && cargo build $(1))
 help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo '  ARGS="..."  passes arguments to demo, bench, api-check and chaos'
+	@echo '  ARGS="..."  passes arguments to demo, bench, api-check, chaos and fuzz-parsers'
 	@echo '  BUILT=DIR   uses prebuilt binaries for install, demo, bench, api-check, sim and chaos'
 	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
@@ -122,6 +122,9 @@ chaos-short: chaos-build ## run the control experiments, then each fault once wi
 
 fuzz: setup ## feed mutated input to each decoder (MINUTES=10 each; needs cargo-nextest)
 	FUZZ_SECONDS=$$((60 * $(or $(MINUTES),10))) cargo nextest run --workspace --profile fuzz fuzz_
+
+fuzz-parsers: setup ## fuzz the Redis, Lua and CSV parsers with coverage guidance (MINUTES=10 each)
+	MINUTES=$(or $(MINUTES),10) scripts/fuzz.sh $(ARGS)
 
 deb: ## build the Debian package (needs cargo-deb)
 	scripts/deb.sh

@@ -9,9 +9,10 @@
 #   want_conda PACKAGE=VERSION PROGRAM...     links programs from conda-forge; PROGRAM=NAME links one under another name
 #   want_pypi NAME PACKAGE==VERSION...        makes NAME a Python that can import the packages
 #   want_npm NAME PACKAGE@VERSION...          makes NAME a Node.js that can require the packages
+#   want_crate PROGRAM VERSION                builds a program from crates.io
 #
 # Only want_apt changes the system. The others write to the tools directory (scripts/tools.sh), where each set of versions
-# has its own directory. apt, micromamba, pip and npm all verify the checksums of their downloads.
+# has its own directory. apt, cargo, micromamba, pip and npm all verify the checksums of their downloads.
 #
 # scripts/locks/NAME.* pins the indirect dependencies from PyPI and npm. A missing lock file is written by the next
 # installation, so delete it when you change the packages, and commit the new one.
@@ -123,7 +124,17 @@ apt_unpack() (
     && mv "files/usr/bin/$2" "$tools/bin/"
 )
 
-# ---- conda-forge, PyPI and npm -----------------------------------------------------------------
+# ---- crates.io, conda-forge, PyPI and npm ------------------------------------------------------
+
+want_crate() {
+  local dir=$tools/$1-$2 found
+  found=$(command -v "$1") || found=
+  [[ -n $found && ($found != "$tools"/* || $found -ef $dir/bin/$1) ]] || want "$1 $2 from crates.io, in $tools" crate_install "$dir" "$@"
+}
+
+crate_install() {
+  once "$1" timeout --foreground 900s cargo install --quiet --locked --debug --root "$1" "$2@$3" && ln -sf "$1/bin/$2" "$tools/bin/$2"
+}
 
 want_conda() {
   local dir=$tools/${1/=/-} program found programs=()

@@ -58,6 +58,7 @@ step "Lua (luacheck)"
 if have luacheck; then
   # The sandbox exists to set globals and replace library functions.
   luacheck --std lua51 --no-max-line-length --globals redis server bit cjson cmsgpack struct math string table -- internal/redis/src/script
+  luacheck --std lua51 --no-max-line-length --read-globals ARGV cjson cmsgpack struct -- testing/properties/src
 else
   skipped "the Lua sandbox was not linted" "luacheck is not installed"
 fi

@@ -1,7 +1,7 @@
 //! Tries a Lua pattern under the script's time limit before Lua's own matcher gets it.
 //!
 //! That matcher backtracks in C, where nothing can interrupt it, and recurses without a limit. This one takes the same
-//! steps (Lua 5.1 manual, section 5.4.1), so a pattern that finishes here finishes there.
+//! steps (Lua 5.1 manual, section 5.4.1), so a pattern that finishes here finishes there. `testing/properties` compares the two.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -261,38 +261,4 @@ fn is_in_class(class: u8, byte: u8) -> bool {
         _ => return class == byte,
     };
     is_member != class.is_ascii_uppercase()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-    #[test]
-    fn matches_end_where_those_of_lua_end() {
-        let lua = mlua::Lua::new();
-        let find: mlua::Function = lua.load("string.find").eval().unwrap();
-        let items = [
-            "a", "b", ".", "%d", "%A", "[a-b]", "[^a]", "[]a]", "[%d-]", "*", "+", "-", "?", "(",
-            ")", "%1", "%bab", "%f[a]", "$", "%.",
-        ];
-        let (mut rng, mut matched) = (StdRng::seed_from_u64(1), 0);
-        for _ in 0..20_000 {
-            let mut draw = |from: &[&str], most| -> String {
-                (0..rng.random_range(1..=most))
-                    .map(|_| from[rng.random_range(0..from.len())])
-                    .collect()
-            };
-            let (pattern, text) = (draw(&items, 6), draw(&["a", "a", "b", "1", "-", "."], 8));
-            let matcher = Matcher { text: text.as_bytes(), check: &|| Ok(()), steps: Cell::new(0) };
-            let ours = matcher.end_of_match(0, pattern.as_bytes(), &mut Vec::new(), 0);
-            let theirs =
-                find.call::<(Option<usize>, Option<usize>)>((&*text, format!("^{pattern}")));
-            if let (Ok(ours), Ok((_, theirs))) = (ours, theirs) {
-                assert_eq!(ours, theirs, "{pattern:?} on {text:?}");
-                matched += usize::from(ours.is_some());
-            }
-        }
-        assert!(matched > 1000, "{matched}");
-    }
 }
