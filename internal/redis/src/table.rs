@@ -4,7 +4,9 @@ use crate::args::word;
 use crate::command::{
     ALL, Command, Handler, NONE, ONE, PAIRS, TWO, counted_keys, other, read, write,
 };
-use crate::commands::{bits, expiry, hashes, keys, keyspace, lcs, server, sets, streams, strings};
+use crate::commands::{
+    bits, expiry, hashes, keys, keyspace, lcs, lists, server, sets, sorted_sets, streams, strings,
+};
 use crate::db::Db;
 use crate::reply::{Outcome, Reply, err, quoted, wrong_arity};
 use crate::script;
@@ -13,8 +15,16 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 /// The commands of each module. The first holds those that need no module of their own.
-static TABLES: &[&[Command]] =
-    &[GENERAL, bits::COMMANDS, hashes::COMMANDS, lcs::COMMANDS, sets::COMMANDS, streams::COMMANDS];
+static TABLES: &[&[Command]] = &[
+    GENERAL,
+    bits::COMMANDS,
+    hashes::COMMANDS,
+    lcs::COMMANDS,
+    lists::COMMANDS,
+    sets::COMMANDS,
+    sorted_sets::COMMANDS,
+    streams::COMMANDS,
+];
 
 static GENERAL: &[Command] = &[
     read("get", 2, ONE, strings::get),

@@ -162,7 +162,7 @@ fn spop(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(if args.len() == 2 { chosen.pop().into() } else { set_reply(chosen) })
 }
 
-fn at_least(least: u64, arg: &[u8], complaint: &str) -> Outcome<u64> {
+pub(super) fn at_least(least: u64, arg: &[u8], complaint: &str) -> Outcome<u64> {
     let number = integer(arg).ok().and_then(|number| u64::try_from(number).ok());
     number.filter(|number| *number >= least).map_or_else(|| err(complaint), Ok)
 }
