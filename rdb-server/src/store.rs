@@ -369,6 +369,7 @@ impl StoreCore {
     /// Joins the cluster, opens the regions and runs until a fatal error occurs or the store's tasks are aborted.
     pub fn start(self: &Arc<Self>) -> JoinHandle<()> {
         self.monitor_disk();
+        self.mark_format();
         let core = self.clone();
         self.tasks.spawn(async move {
             let result = tokio::select! {

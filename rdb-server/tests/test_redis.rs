@@ -15,6 +15,8 @@ mod modes;
 mod protocol;
 #[path = "test_redis/scripts.rs"]
 mod scripts;
+#[path = "test_redis/storage.rs"]
+mod storage;
 mod support;
 #[path = "test_redis/transactions.rs"]
 mod transactions;

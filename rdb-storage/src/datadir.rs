@@ -313,12 +313,22 @@ impl DataDir {
         })
     }
 
+    /// Durably records that the database holds collections, so that releases which cannot read them reject the directory.
+    ///
+    /// # Errors
+    /// The write failed, and nothing was recorded.
+    pub fn mark_collections(&self) -> Result<(), DataDirError> {
+        self.update(|identity| {
+            identity.format_version = FORMAT_VERSION;
+            Ok(())
+        })
+    }
+
     fn update(
         &self,
         change: impl FnOnce(&mut StoreIdentity) -> Result<(), DataDirError>,
     ) -> Result<(), DataDirError> {
-        // The lock is held during the write, because concurrent updates would lose one. Only startup and joining call
-        // this.
+        // The lock is held during the write, because concurrent updates would lose one. Updates are rare.
         let mut identity = self.identity.lock();
         let mut changed = identity.clone();
         change(&mut changed)?;

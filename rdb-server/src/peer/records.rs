@@ -69,6 +69,12 @@ impl Peer {
         })
     }
 
+    /// Whether [`Peer::has_rows`] holds for any namespace.
+    pub(crate) fn has_any_rows(&self) -> bool {
+        self.cell
+            .with(|summary| summary.namespaces.values().any(|state| state.collections.is_some()))
+    }
+
     /// Calls [`removals::removed_in`] for a key for which [`Peer::current_record`] finds nothing.
     ///
     /// # Errors

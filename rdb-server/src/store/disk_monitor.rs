@@ -11,7 +11,7 @@ use futures::FutureExt;
 use rdb_runtime::disk_space::{self, Action, Level, SpaceMonitor};
 use rdb_runtime::error::Ending;
 use rdb_runtime::tasks::blocking;
-use rdb_storage::{Committer, Reserve, Space};
+use rdb_storage::{Committer, DataDir, Reserve, Space};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +36,29 @@ const BACKOFF: Duration = Duration::from_secs(5);
 const BACKOFF_FACTOR: u32 = 5;
 
 impl StoreCore {
+    /// Spawns a task that raises the data directory's format once a replica holds a collection. Until then, the store can
+    /// be downgraded. An older release also rejects each such record, but reports it as corruption.
+    pub(super) fn mark_format(self: &Arc<Self>) {
+        if !self.has_data_dir() {
+            return;
+        }
+        let core = self.clone();
+        self.tasks.spawn(async move {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                if !core.manager.data_peers().iter().any(|peer| peer.has_any_rows()) {
+                    continue;
+                }
+                let core = core.clone();
+                let mark = move || core.data_dir.as_ref().map(DataDir::mark_collections);
+                // A full disk is reported elsewhere. Try again.
+                if !matches!(blocking(mark).await, Ok(Some(Err(_)))) {
+                    return;
+                }
+            }
+        });
+    }
+
     /// Spawns the disk monitoring tasks.
     pub(super) fn monitor_disk(&self) {
         let mut watch = Watch {

@@ -22,11 +22,11 @@
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The newest format that this release reads and the one that it writes. It covers the whole
-/// directory, not this file alone.
-pub(super) const FORMAT_VERSION: u64 = 2;
+/// The newest format that this release reads. It covers the whole directory, not this file alone.
+/// Version 3 may hold collections.
+pub(super) const FORMAT_VERSION: u64 = 3;
 
-/// The oldest format that this release reads. Version 1 ordered the expiry index differently.
+/// The oldest format that this release reads, and that of a new directory. Version 1 ordered the expiry index differently.
 const OLDEST_VERSION: u64 = 2;
 
 const COMMENT: &str =
@@ -61,7 +61,7 @@ impl StoreIdentity {
     /// Creates an identity with a new UUID.
     pub(super) fn new(store_id: u32, created_unix_s: u64) -> Self {
         Self {
-            format_version: FORMAT_VERSION,
+            format_version: OLDEST_VERSION,
             store_id,
             store_uuid: Uuid::new_v4(),
             cluster_id: None,

@@ -323,7 +323,7 @@ impl EventualObserver {
             let global = GlobalKey::from_bytes(key).ok_or("no key")?;
             if state.is_live(&record) {
                 digest.add(&global.user_key(), &record);
-                keys += 1;
+                keys += record.key_count();
             }
             rows.insert(global.user_key(), record);
         }

@@ -84,7 +84,7 @@ impl Region {
             let (key, value) = item.unwrap();
             let user_key = GlobalKey::from_bytes(key).unwrap().user_key();
             let record = Record::decode(value).unwrap();
-            keys += 1;
+            keys += record.key_count();
             bytes += record.size_bytes(&user_key);
             digest.add(&user_key, &record);
         }
@@ -372,6 +372,7 @@ proptest! {
     }
 }
 
+mod collections;
 mod restore;
 mod switch;
 mod txn;

@@ -74,6 +74,8 @@ impl DryRun<'_> {
                 plan.writes_to_exchange = regions.iter().map(exchanged).sum();
                 plan.estimated_write_pause_us = self.pause(answers).as_micros() as u64;
                 plan.stops_working.extend(self.quarantine_warning());
+            } else {
+                plan.stops_working.extend(collections_warning(&regions));
             }
             plan.obstacles = self.obstacles(&regions, &unreachable);
         }
@@ -162,6 +164,16 @@ impl DryRun<'_> {
         }
         found
     }
+}
+
+fn collections_warning(regions: &[Region<'_>]) -> Option<String> {
+    let of = |region: &Region<'_>| region.namespaces.values().map(|it| it.collections).max();
+    let count: u64 = regions.iter().filter_map(of).sum();
+    (count > 0).then(|| {
+        format!(
+            "all writes to this namespace's Redis collections ({count}), including pops and deletes: they stay readable until they expire"
+        )
+    })
 }
 
 /// The features that stop and start working after a switch to `target`.

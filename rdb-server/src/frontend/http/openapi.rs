@@ -146,7 +146,7 @@ const COMMON_ERRORS: [(u16, &str); 13] = [
     (408, "The body did not arrive within `consistency.request_timeout`"),
     (
         409,
-        "The request conflicts with the state of the namespace or cluster: WRONG_MODE, ALREADY_EXISTS, SWITCH_IN_PROGRESS, CLOCK_SKEW, ...",
+        "The request conflicts with the state of the namespace or cluster: WRONG_MODE, WRONG_TYPE, ALREADY_EXISTS, SWITCH_IN_PROGRESS, CLOCK_SKEW, ...",
     ),
     (414, "The URL is longer than 65534 bytes; the response has no body"),
     (429, "OVERLOADED or QUOTA_EXCEEDED"),

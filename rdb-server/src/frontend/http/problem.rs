@@ -11,7 +11,7 @@ use crate::api::ApiError;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use rdb_runtime::error::{Error, Outcome, code};
+use rdb_runtime::error::{Error, Kind, Outcome, code};
 use rdb_types::Reason;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -272,6 +272,7 @@ impl From<ApiError> for Problem {
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             Code::PermissionDenied => StatusCode::FORBIDDEN,
             Code::NotFound => StatusCode::NOT_FOUND,
+            _ if error.kind == Some(Kind::WrongType) => StatusCode::CONFLICT,
             _ if of_value && error.metadata.contains_key("limit") => StatusCode::PAYLOAD_TOO_LARGE,
             _ => status_of(error.reason),
         };

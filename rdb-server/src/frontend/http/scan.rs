@@ -45,6 +45,7 @@ struct ScanParams {
     limit: u32,
     reverse: bool,
     keys_only: bool,
+    knows_types: bool,
     consistency: Option<Bytes>,
 }
 
@@ -63,6 +64,7 @@ impl ScanParams {
             limit: u32::try_from(limit.unwrap_or(DEFAULT_LIMIT)).unwrap_or(u32::MAX),
             reverse: query.flag("reverse")?,
             keys_only: query.flag("keys_only")?,
+            knows_types: query.flag("knows_types")?,
             consistency,
             namespace: call.namespace.clone(),
         };
@@ -82,7 +84,7 @@ impl ScanParams {
             reverse: self.reverse,
             keys_only: self.keys_only,
             read: Some(read),
-            knows_types: false,
+            knows_types: self.knows_types,
         };
         let Some(after) = &self.after else {
             return scan;
@@ -125,7 +127,11 @@ impl ScanParams {
                 text.push_str(&format!("&{name}={}", percent_encode(value)));
             }
         }
-        for (name, set) in [("reverse", self.reverse), ("keys_only", self.keys_only)] {
+        for (name, set) in [
+            ("reverse", self.reverse),
+            ("keys_only", self.keys_only),
+            ("knows_types", self.knows_types),
+        ] {
             if set {
                 text.push_str(&format!("&{name}=true"));
             }
@@ -152,6 +158,7 @@ impl ScanParams {
         ("limit" = Option<i64>, Query, minimum = 1, maximum = 1_000_000_000i64, description = "Maximum number of entries; default 1000"),
         ("reverse" = Option<bool>, Query, description = "Last key first"),
         ("keys_only" = Option<bool>, Query, description = "Omit the values"),
+        ("knows_types" = Option<bool>, Query, description = "List collections, with `value_type` and no value. Without this or `keys_only`, the listing fails with WRONG_TYPE at one"),
         ("consistency" = inline(Option<super::types::kv::Consistency>), Query, description = "Same as for reading a single key"),
         super::openapi::SessionHeader,
     ),

@@ -133,7 +133,7 @@ impl Replica {
             let (key, value) = item.unwrap();
             let record = Record::decode(value).unwrap();
             if self.namespace().counts(&record) {
-                keys += 1;
+                keys += record.key_count();
                 digest.add(&GlobalKey::from_bytes(key).unwrap().user_key(), &record);
             }
         }
@@ -624,3 +624,5 @@ fn a_reused_name_starts_at_the_given_epoch() {
     }));
     assert_eq!(region.state.namespaces[&NamespaceId(5)].epoch, Epoch(9));
 }
+
+mod collections;

@@ -80,6 +80,12 @@ pub struct Entry {
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
+    /// hash, list, set, zset or stream. Absent for a string. A collection has no `value`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_type: Option<&'static str>,
+    /// The number of elements of a collection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    elements: Option<Digits>,
     version: Digits,
     revision: Digits,
     create_revision: Digits,
@@ -91,13 +97,20 @@ impl Entry {
     /// Converts an entry, without its value if `keys_only` is set.
     pub fn of(entry: &kv::KeyValue, keys_only: bool) -> Entry {
         let (key, key_base64) = text_or_base64(&entry.key);
-        let (value, value_base64) =
-            if keys_only { (None, None) } else { text_or_base64(&entry.value) };
+        let collection =
+            rdb_proto::convert::value_type(entry.r#type).filter(|kind| kind.is_collection());
+        let (value, value_base64) = if keys_only || collection.is_some() {
+            (None, None)
+        } else {
+            text_or_base64(&entry.value)
+        };
         Entry {
             key,
             key_base64,
             value,
             value_base64,
+            value_type: collection.map(|kind| kind.as_str()),
+            elements: collection.map(|_| entry.elements.into()),
             version: entry.version.into(),
             revision: entry.revision.into(),
             create_revision: entry.create_revision.into(),

@@ -228,6 +228,9 @@ pub(crate) struct TxnRange {
     limit: u32,
     #[serde(default)]
     keys_only: bool,
+    /// Return collections. Without this or `keys_only`, the transaction fails with WRONG_TYPE at one.
+    #[serde(default)]
+    knows_types: bool,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -365,7 +368,7 @@ impl TxnRange {
             prefix: optional("prefix", self.prefix, self.prefix_base64)?.unwrap_or_default(),
             limit: self.limit,
             keys_only: self.keys_only,
-            knows_types: false,
+            knows_types: self.knows_types,
         })
     }
 }
