@@ -5,6 +5,7 @@ use prost::Message;
 use rdb_proto::kv::txn_op::Op;
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest, TxnResponse, ValueType};
 use rdb_proto::raft::{CollectionWrite, CollectionWrites, collection_write};
+use rdb_runtime::disk_space::{NoSpace, WriteFilter};
 use rdb_runtime::error::Kind as ErrorKind;
 use rdb_types::collection::{Header, PREFIX, parse_row_key, row_key};
 use std::ops::Range;
@@ -268,4 +269,25 @@ fn the_stored_rows_do_not_depend_on_how_entries_are_batched() {
     assert!(apart.rows_and_markers().1 > 0, "the deletes exceed the budget of an entry");
     assert_eq!(apart.recount(), together.recount());
     assert_eq!(together.sweep_all(3), [0; 0]);
+}
+
+#[test]
+fn a_full_disk_accepts_only_the_commits_that_shrink_a_collection() {
+    let popping = |mut write: CollectionWrite| {
+        write.rows.push(collection_write::Row { subkey: subkey(99), value: None });
+        write
+    };
+    let writes = [
+        (popping(hash("h", false, 0..0)), true),
+        (popping(hash("h", false, 0..2)), true),
+        (discarding(0..9, hash("h", false, 0..0)), true),
+        (popping(hash("h", false, 0..9)), false),
+        (hash("h", false, 0..1), false),
+        (hash("h", true, 0..0), false),
+    ];
+    for (write, is_accepted) in writes {
+        let full = NoSpace::here(StoreId::new(1).unwrap(), rdb_types::RegionId(2));
+        let (_, accepted) = WriteFilter::new(vec![commit(write.clone(), 1, None)], full);
+        assert_eq!(!accepted.is_empty(), is_accepted, "{write:?}");
+    }
 }
