@@ -1,7 +1,7 @@
 //! Commands on hashes. Each field is a row of [`members`], and holds its value.
 
 use super::strings::{add_floats, parse_float};
-use crate::args::{integer, word};
+use crate::args::{integer, negatable, word};
 use crate::collection::{Collection, tag::HASH_FIELD};
 use crate::command::{Command, ONE, read, write};
 use crate::db::Db;
@@ -85,7 +85,7 @@ fn hgetall(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn hrandfield(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let count = args.get(2).map(|count| super::sets::random_count(count)).transpose()?;
+    let count = args.get(2).map(|count| negatable(count)).transpose()?;
     let has_values = match args.get(3..).unwrap_or_default() {
         [] => false,
         [option] if word(option) == "withvalues" => true,

@@ -4,8 +4,7 @@ mod list;
 
 use super::ordered::End::{self, Back, Front};
 use super::ordered::{MultiPop, Positions, pop_count};
-use super::sets::{at_least, random_count as negatable};
-use crate::args::{integer, timeout, word};
+use crate::args::{at_least, integer, negatable, timeout, word};
 use crate::command::{Command, NONE, ONE, TWO, counted_keys, read, write};
 use crate::db::{Db, Wait};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};

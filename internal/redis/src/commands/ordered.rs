@@ -1,7 +1,6 @@
 //! The arguments and the blocking that lists and sorted sets share.
 
-use super::sets::at_least;
-use crate::args::{integer, timeout, word};
+use crate::args::{at_least, integer, timeout, word};
 use crate::collection::Collection;
 use crate::db::{Db, Wait};
 use crate::reply::{Outcome, Reply, syntax_error};

@@ -1,6 +1,6 @@
 //! Commands on sets. Each member is a row of [`members`] with an empty value.
 
-use crate::args::{integer, word};
+use crate::args::{at_least, negatable, word};
 use crate::collection::{Collection, tag, tag::SET_MEMBER};
 use crate::command::{ALL, Command, NONE, ONE, TWO, counted_keys, read, write};
 use crate::db::Db;
@@ -121,19 +121,10 @@ fn set_reply(names: Vec<Bytes>) -> Reply {
     Reply::Set(names.into_iter().map(Reply::Bulk).collect())
 }
 
-/// The count of `SRANDMEMBER` or `HRANDFIELD`, which can be negated.
-pub(super) fn random_count(arg: &[u8]) -> Outcome<i64> {
-    const MAX: i64 = i64::MAX;
-    match integer(arg)? {
-        i64::MIN => err(format_args!("value is out of range, value must between -{MAX} and {MAX}")),
-        count => Ok(count),
-    }
-}
-
 fn srandmember(db: &mut Db, args: &[Bytes]) -> Outcome {
     let count = match &args[2..] {
         [] => 1,
-        [count] => random_count(count)?,
+        [count] => negatable(count)?,
         _ => return syntax_error(),
     };
     let mut chosen = match db.open(&args[1], Kind::Set)? {
@@ -160,11 +151,6 @@ fn spop(db: &mut Db, args: &[Bytes]) -> Outcome {
         }
     }
     Ok(if args.len() == 2 { chosen.pop().into() } else { set_reply(chosen) })
-}
-
-pub(super) fn at_least(least: u64, arg: &[u8], complaint: &str) -> Outcome<u64> {
-    let number = integer(arg).ok().and_then(|number| u64::try_from(number).ok());
-    number.filter(|number| *number >= least).map_or_else(|| err(complaint), Ok)
 }
 
 fn sscan(db: &mut Db, args: &[Bytes]) -> Outcome {

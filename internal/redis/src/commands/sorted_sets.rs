@@ -7,9 +7,8 @@ mod set;
 
 use super::ordered::End::{self, Back, Front};
 use super::ordered::{MultiPop, pop_count};
-use super::sets::random_count;
 use super::strings::parse_float;
-use crate::args::word;
+use crate::args::{negatable, word};
 use crate::collection::tag::SORTED_MEMBER;
 use crate::command::{Command, NONE, ONE, TWO, counted_keys, read, write};
 use crate::db::Db;
@@ -128,7 +127,7 @@ fn zrank(db: &mut Db, args: &[Bytes], from: End) -> Outcome {
 }
 
 fn zrandmember(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let count = args.get(2).map(|count| random_count(count)).transpose()?;
+    let count = args.get(2).map(|count| negatable(count)).transpose()?;
     let has_scores = match args.get(3..).unwrap_or_default() {
         [] => false,
         [option] if word(option) == "withscores" => true,

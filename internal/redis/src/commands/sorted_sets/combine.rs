@@ -3,9 +3,8 @@
 use super::format::{Entry, decode_score};
 use super::set::SortedSet;
 use super::{entries_reply, parse_score, sort};
-use crate::args::{integer, word};
+use crate::args::{at_least, integer, word};
 use crate::collection::{Collection, tag};
-use crate::commands::sets::at_least;
 use crate::db::Db;
 use crate::members;
 use crate::reply::{Abort, Outcome, err, syntax_error, wrong_type};
