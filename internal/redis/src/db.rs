@@ -18,7 +18,7 @@ pub struct Wait {
     pub keys: Vec<Bytes>,
     /// See `keys`.
     pub kind: Kind,
-    /// `None` waits forever.
+    /// `None` waits forever. Once it has passed, the reply is a nil array, even if the first reply was a nil string.
     pub timeout: Option<Duration>,
     /// The command to repeat. It can differ from the first, whose `$` has become an id.
     pub repeat: Vec<Bytes>,
