@@ -4,13 +4,13 @@
 //!                 subkey                                value
 //! header fields                                         first id, top id, last id, max deleted id, entries added u64,
 //!                                                       groups u64, generation u64, last number u64
+//! entry           'e', generation u64, id               (length u32, bytes) for each field and each value
 //! group           'g', name                             number u64, last id, entries read i64, consumers u64,
 //!                                                       pending u64, lowest pending id, has orphans u8
 //! consumer        'n', group u64, name                  number u64, seen ms i64, active ms i64,
 //!                                                       pending u64, lowest pending id
 //! pending entry   'p', group u64, 0 u64, id             consumer u64, delivered ms i64, deliveries u64, consumer's name
 //! its index row   'p', group u64, consumer u64, id      empty
-//! entry           'x', generation u64, id               (length u32, bytes) for each field and each value
 //! ```
 //!
 //! Integers are big endian. An id is its milliseconds and its sequence, each a u64. -1 is an unknown count or time.

@@ -102,6 +102,7 @@ impl Stream {
     pub(crate) fn push(&mut self, db: &mut Db, id: StreamId, fields: Bytes) -> Result<(), Abort> {
         if self.len() == 0 {
             self.state.first = id;
+            self.state.generation += u64::from(id <= self.state.last);
         }
         (self.state.top, self.state.last) = (id, self.state.last.max(id));
         self.collection.count += 1;
