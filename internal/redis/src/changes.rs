@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The approximate cost of a write in a commit, beyond its key and value.
-const WRITE_OVERHEAD_BYTES: usize = 16;
+pub(crate) const WRITE_OVERHEAD_BYTES: usize = 16;
 
 /// The part of a key's state that a command depended on.
 #[derive(Clone, Copy, Debug)]
@@ -71,29 +71,59 @@ pub struct Changes {
     /// The messages to send once the writes are committed, in order. There may be some even without writes.
     pub published: Vec<Message>,
     written_bytes: usize,
-    /// Reverses the writes since the savepoint, and the size that they had then.
-    undo: (Vec<Undo>, usize),
+    savepoint: Savepoint,
+}
+
+/// The state before the latest transaction. It holds each key and row once, however often they are written.
+#[derive(Debug, Default)]
+struct Savepoint {
+    written_bytes: usize,
+    published: usize,
+    writes: BTreeMap<Bytes, Option<Option<Value>>>,
+    rows: BTreeMap<Bytes, SavedRows>,
 }
 
 #[derive(Debug)]
-enum Undo {
-    Key(Bytes, Option<Option<Value>>),
-    AllRows(Bytes, Option<Rows>),
-    Row(Bytes, Bytes, Option<Option<Bytes>>),
-    Discard(Bytes),
-    Publish,
-    Flags(Bytes, (bool, bool)),
+enum SavedRows {
+    /// The whole entry of [`Changes::rows`].
+    Entry(Option<Rows>),
+    /// How the current entry differed.
+    Difference {
+        flags: (bool, bool),
+        discarded: usize,
+        writes: BTreeMap<Bytes, Option<Option<Bytes>>>,
+    },
 }
 
-fn restore<V>(map: &mut BTreeMap<Bytes, V>, key: Bytes, before: Option<V>) {
-    match before {
-        Some(before) => map.insert(key, before),
+impl SavedRows {
+    fn restore(self, current: Option<Rows>) -> Option<Rows> {
+        match self {
+            SavedRows::Entry(rows) => rows,
+            SavedRows::Difference { flags, discarded, writes } => current.map(|mut rows| {
+                (rows.is_new, rows.is_emptied) = flags;
+                rows.discarded.truncate(discarded);
+                writes.into_iter().for_each(|(key, it)| drop(set(&mut rows.writes, key, it)));
+                rows
+            }),
+        }
+    }
+}
+
+/// Inserts or removes an entry, and returns the previous one.
+fn set<V>(map: &mut BTreeMap<Bytes, V>, key: Bytes, value: Option<V>) -> Option<V> {
+    match value {
+        Some(value) => map.insert(key, value),
         None => map.remove(&key),
-    };
+    }
 }
 
 fn write_bytes(key: &Bytes, value: Option<&Bytes>) -> usize {
     WRITE_OVERHEAD_BYTES + key.len() + value.map_or(0, Bytes::len)
+}
+
+/// The stored key of each row repeats its owner.
+fn row_bytes(owner: &Bytes, subkey: &Bytes, value: Option<&Bytes>) -> usize {
+    owner.len() + write_bytes(subkey, value)
 }
 
 impl Changes {
@@ -104,38 +134,31 @@ impl Changes {
 
     /// Starts a transaction that [`Changes::roll_back`] can undo.
     pub(crate) fn savepoint(&mut self) {
-        self.undo = (Vec::new(), self.written_bytes);
+        let (written_bytes, published) = (self.written_bytes, self.published.len());
+        self.savepoint = Savepoint { written_bytes, published, ..Savepoint::default() };
     }
 
     /// Whether the latest transaction wrote anything.
     pub fn has_new_writes(&self) -> bool {
-        self.undo.0.iter().any(|undo| matches!(undo, Undo::Key(..)))
+        !self.savepoint.writes.is_empty()
     }
 
     /// Undoes the writes of the latest transaction. Its reads remain.
     pub fn roll_back(&mut self) {
-        self.written_bytes = self.undo.1;
-        while let Some(undo) = self.undo.0.pop() {
-            match undo {
-                Undo::Key(key, before) => restore(&mut self.writes, key, before),
-                Undo::AllRows(owner, before) => restore(&mut self.rows, owner, before),
-                Undo::Row(owner, subkey, before) => {
-                    restore(&mut self.rows.entry(owner).or_default().writes, subkey, before)
-                }
-                Undo::Flags(owner, before) => {
-                    let rows = self.rows.entry(owner).or_default();
-                    (rows.is_new, rows.is_emptied) = before;
-                }
-                Undo::Publish => drop(self.published.pop()),
-                Undo::Discard(owner) => drop(self.rows.entry(owner).or_default().discarded.pop()),
-            }
+        self.written_bytes = self.savepoint.written_bytes;
+        self.published.truncate(self.savepoint.published);
+        for (key, before) in std::mem::take(&mut self.savepoint.writes) {
+            set(&mut self.writes, key, before);
+        }
+        for (owner, saved) in std::mem::take(&mut self.savepoint.rows) {
+            let before = saved.restore(self.rows.remove(&owner));
+            set(&mut self.rows, owner, before);
         }
     }
 
     /// Adds a message to the latest transaction.
     pub fn publish(&mut self, message: Message) {
         self.published.push(message);
-        self.undo.0.push(Undo::Publish);
     }
 
     pub(crate) fn write(&mut self, key: &Bytes, value: Option<Value>) {
@@ -165,9 +188,7 @@ impl Changes {
 
     fn set_flags(&mut self, owner: &Bytes, flags: (bool, bool)) {
         let rows = self.rows_of(owner);
-        let before = (rows.is_new, rows.is_emptied);
         (rows.is_new, rows.is_emptied) = flags;
-        self.undo.0.push(Undo::Flags(owner.clone(), before));
     }
 
     fn write_key(&mut self, key: &Bytes, value: Option<Value>) {
@@ -175,48 +196,62 @@ impl Changes {
         self.written_bytes += size(&value);
         let before = self.writes.insert(key.clone(), value);
         self.written_bytes -= before.as_ref().map_or(0, size);
-        self.undo.0.push(Undo::Key(key.clone(), before));
+        self.savepoint.writes.entry(key.clone()).or_insert(before);
     }
 
     fn replace_rows(&mut self, owner: &Bytes, rows: Option<Rows>) {
-        let before = self.rows.remove(owner);
-        if before.is_none() && rows.is_none() {
+        if rows.is_none() && !self.rows.contains_key(owner) {
             return;
         }
-        let dropped = before.iter().flat_map(|before| &before.writes);
-        self.written_bytes -=
-            dropped.map(|(key, it)| owner.len() + write_bytes(key, it.as_ref())).sum::<usize>();
-        self.rows.extend(rows.map(|rows| (owner.clone(), rows)));
-        self.undo.0.push(Undo::AllRows(owner.clone(), before));
+        let mut before = set(&mut self.rows, owner.clone(), rows);
+        if let Some(Rows { writes, discarded, .. }) = &before {
+            let writes = writes.iter().map(|(key, it)| row_bytes(owner, key, it.as_ref()));
+            let discarded = discarded.iter().map(|it| row_bytes(owner, &it.start, Some(&it.end)));
+            self.written_bytes -= writes.chain(discarded).sum::<usize>();
+        }
+        if let Some(saved) = self.savepoint.rows.remove(owner) {
+            before = saved.restore(before);
+        }
+        self.savepoint.rows.insert(owner.clone(), SavedRows::Entry(before));
     }
 
+    /// The entry to change. The savepoint then covers all of it but its `writes`.
     fn rows_of(&mut self, owner: &Bytes) -> &mut Rows {
-        if !self.rows.contains_key(owner) {
-            self.replace_rows(owner, Some(Rows::default()));
-        }
+        self.savepoint.rows.entry(owner.clone()).or_insert_with(|| match self.rows.get(owner) {
+            None => SavedRows::Entry(None),
+            Some(rows) => SavedRows::Difference {
+                flags: (rows.is_new, rows.is_emptied),
+                discarded: rows.discarded.len(),
+                writes: BTreeMap::new(),
+            },
+        });
         self.rows.entry(owner.clone()).or_default()
     }
 
     pub(crate) fn write_row(&mut self, owner: &Bytes, subkey: Bytes, value: Option<Bytes>) {
-        // The stored key of each row repeats its owner.
-        let size = |value: &Option<Bytes>| owner.len() + write_bytes(&subkey, value.as_ref());
-        let (mut added, rows) = (size(&value), self.rows_of(owner));
-        let before = if value.is_none() && rows.is_new && !rows.is_emptied {
-            added = 0;
-            rows.writes.remove(&subkey)
-        } else {
-            rows.writes.insert(subkey.clone(), value)
-        };
+        let size = |value: &Option<Bytes>| row_bytes(owner, &subkey, value.as_ref());
+        let rows = self.rows_of(owner);
+        // A new collection has no stored row to delete.
+        let write = (value.is_some() || !rows.is_new || rows.is_emptied).then_some(value);
+        let (added, is_written) = (write.as_ref().map_or(0, size), write.is_some());
+        let before = set(&mut rows.writes, subkey.clone(), write);
         self.written_bytes = self.written_bytes + added - before.as_ref().map_or(0, size);
-        self.undo.0.push(Undo::Row(owner.clone(), subkey, before));
+        if let Some(SavedRows::Difference { writes, .. }) = self.savepoint.rows.get_mut(owner)
+            && writes.entry(subkey.clone()).or_insert(before).is_none()
+            && !is_written
+        {
+            writes.remove(&subkey);
+        }
     }
 
     pub(crate) fn discard(&mut self, owner: &Bytes, subkeys: Range<Bytes>) {
+        let bytes = row_bytes(owner, &subkeys.start, Some(&subkeys.end));
         let rows = self.rows_of(owner);
-        let written: Vec<_> = rows.writes.range(subkeys.clone()).map(|it| it.0.clone()).collect();
+        let written = rows.writes.range(subkeys.clone()).filter(|(_, value)| value.is_some());
+        let written: Vec<_> = written.map(|(subkey, _)| subkey.clone()).collect();
         if !rows.is_new {
             rows.discarded.push(subkeys);
-            self.undo.0.push(Undo::Discard(owner.clone()));
+            self.written_bytes += bytes;
         }
         for subkey in written {
             self.write_row(owner, subkey, None);

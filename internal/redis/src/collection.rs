@@ -219,3 +219,6 @@ impl Db<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -39,7 +39,7 @@ impl Memory {
     }
 
     /// Like a store that has not swept yet, it keeps discarded rows and those of a deleted collection.
-    fn commit(&mut self, mut changes: Changes) {
+    pub(crate) fn commit(&mut self, mut changes: Changes) {
         self.version += 1;
         let timestamp = Timestamp(self.version);
         for (key, value) in changes.writes {
@@ -102,6 +102,11 @@ impl Storage for Memory {
         let rows = rows.take_while(move |(key, _)| key.starts_with(&prefix));
         let live = rows.filter(|(_, record)| self.is_live(record));
         Ok(Box::new(live.map(|(key, record)| Ok((key.clone(), record.clone())))))
+    }
+
+    fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {
+        let mut records = self.records.range(Bytes::copy_from_slice(from)..);
+        Ok(records.find(|(_, record)| self.is_live(record)).map(|(key, _)| key.clone()))
     }
 
     fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort> {

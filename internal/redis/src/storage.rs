@@ -45,6 +45,11 @@ pub trait Storage {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort>;
     /// The live records whose keys start with `prefix`, if the caller may list them. Rows are left out.
     fn scan(&self, prefix: &[u8]) -> Result<Records<'_>, Abort>;
+    /// The first live key that is at least `from`, if the caller may list all keys.
+    fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {
+        let mut keys = self.scan(&[])?.map(|found| found.map(|(key, _)| key));
+        keys.find(|key| !key.as_ref().is_ok_and(|key| &key[..] < from)).transpose()
+    }
     /// A row of a collection whose header the caller has read, even if that header hides it.
     fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort>;
     /// Like [`Storage::row`], for a range of subkeys that is not empty. It yields subkeys.

@@ -1,8 +1,19 @@
-//! Commands that delete, find and rename keys.
+//! Commands that delete, find, copy and rename keys of any type.
 
+pub(crate) mod object;
+pub(crate) mod random;
+
+use super::lists::list::List;
+use super::streams::{format::State, id::StreamId};
+use crate::args::{integer, word};
+use crate::changes::WRITE_OVERHEAD_BYTES;
+use crate::collection::{Collection, tag};
 use crate::db::Db;
-use crate::reply::{Outcome, Reply, err};
+use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
+use crate::storage::{MAX_COMMIT_BYTES, Value};
 use bytes::Bytes;
+use rdb_types::collection::Kind;
+use std::ops::Range;
 
 pub(crate) fn del(db: &mut Db, args: &[Bytes]) -> Outcome {
     let mut deleted = 0;
@@ -26,14 +37,68 @@ pub(crate) fn key_type(db: &mut Db, args: &[Bytes]) -> Outcome {
     Ok(Reply::Status(db.get_any(&args[1])?.map_or("none", |value| value.kind.as_str()).to_owned()))
 }
 
+/// The ranges of subkeys that hold a collection, without its trimmed elements. The last holds each element once.
+fn live_ranges(of: &Collection) -> Result<Vec<Range<Bytes>>, Abort> {
+    Ok(match of.kind {
+        Kind::Hash => vec![tag::all(tag::HASH_FIELD)],
+        Kind::Set => vec![tag::all(tag::SET_MEMBER)],
+        Kind::SortedSet => [tag::SORTED_BY_SCORE, tag::SORTED_MEMBER].map(tag::all).to_vec(),
+        Kind::List => vec![List::of(of.clone())?.subkeys(0..of.count)],
+        Kind::Stream => {
+            let groups = [tag::STREAM_GROUP, tag::STREAM_CONSUMER, tag::STREAM_PENDING];
+            let entries = State::decode(of.fields.clone())?.entry_keys(StreamId::ALL);
+            groups.map(tag::all).into_iter().chain([entries]).collect()
+        }
+        Kind::String | Kind::Row => Vec::new(),
+    })
+}
+
+/// Reads a collection's rows, unless one commit could not write them under the key `to`.
+fn rows_to_copy(db: &Db, of: &Collection, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Abort> {
+    let check = |bytes: usize| match bytes <= MAX_COMMIT_BYTES {
+        true => db.check_size(bytes),
+        false => Err(Abort::Rejected(format!(
+            "the {} is too large to copy or rename: the limit is {} MiB",
+            of.kind.as_str(),
+            MAX_COMMIT_BYTES >> 20
+        ))),
+    };
+    let overhead = WRITE_OVERHEAD_BYTES + to.len();
+    check((of.count as usize).saturating_mul(overhead))?;
+    let mut bytes = 0;
+    let rows = live_ranges(of)?.into_iter().flat_map(|subkeys| db.rows(of, subkeys, false));
+    let rows = rows.map(|row| {
+        let (subkey, value) = row?;
+        bytes += overhead + subkey.len() + value.len();
+        check(bytes).map(|()| (subkey, value))
+    });
+    rows.collect()
+}
+
+/// Replaces the value of `to` with that of another key, including its expiry.
+fn transfer(db: &mut Db, [from, to]: [&Bytes; 2], value: Value, is_move: bool) -> Outcome<()> {
+    let source = value.kind.is_collection().then(|| Collection::of(from, value.clone()));
+    let source = source.transpose()?;
+    let rows = source.as_ref().map_or(Ok(Vec::new()), |source| rows_to_copy(db, source, to))?;
+    if is_move {
+        db.delete(from)?;
+    }
+    let Some(Collection { kind, count, fields, expiry, .. }) = source else {
+        return Ok(db.write(to, Some(value))?);
+    };
+    let mut copy = db.create(to, kind)?;
+    (copy.count, copy.fields, copy.expiry) = (count, fields, expiry);
+    rows.into_iter().try_for_each(|(subkey, value)| db.put_row(&copy, subkey, value))?;
+    Ok(db.save(&copy)?)
+}
+
 pub(crate) fn rename(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require_strong()?;
-    let Some(value) = db.get(&args[1])? else {
+    let Some(value) = db.get_any(&args[1])? else {
         return err("no such key");
     };
     if args[1] != args[2] {
-        db.delete(&args[1])?;
-        db.update(&args[2], Some(&value), value.bytes.clone())?;
+        transfer(db, [&args[1], &args[2]], value, true)?;
     }
     Ok(Reply::ok())
 }
@@ -44,4 +109,28 @@ pub(crate) fn renamenx(db: &mut Db, args: &[Bytes]) -> Outcome {
         return Ok(false.into());
     }
     rename(db, args).map(|_| true.into())
+}
+
+pub(crate) fn copy(db: &mut Db, args: &[Bytes]) -> Outcome {
+    let mut replaces = false;
+    for (at, option) in args.iter().enumerate().skip(3) {
+        match (&*word(option), args.get(at + 1)) {
+            ("replace", _) => replaces = true,
+            ("db", Some(number)) => {
+                integer(number)?;
+                return err("FlareDB does not support the DB option: COPY works in one database");
+            }
+            _ => return syntax_error(),
+        }
+    }
+    if args[1] == args[2] {
+        return err("source and destination objects are the same");
+    }
+    db.require_strong()?;
+    match db.get_any(&args[1])? {
+        Some(value) if replaces || !db.exists(&args[2])? => {
+            transfer(db, [&args[1], &args[2]], value, false).map(|()| true.into())
+        }
+        _ => Ok(false.into()),
+    }
 }

@@ -3,8 +3,9 @@
 use crate::args::{integer, word};
 use crate::db::Db;
 use crate::glob::Glob;
-use crate::reply::{Outcome, Reply, err, syntax_error};
+use crate::reply::{Outcome, Reply, err, quoted, syntax_error};
 use bytes::Bytes;
+use rdb_types::collection::Kind;
 
 const MAX_COUNT: i64 = 10_000;
 
@@ -16,7 +17,8 @@ pub struct Scan {
     pub pattern: Glob,
     /// The number of keys to examine.
     pub count: u32,
-    wants_strings: bool,
+    /// The only type to return. The caller checks it.
+    pub kind: Option<Kind>,
 }
 
 impl Scan {
@@ -25,15 +27,14 @@ impl Scan {
         let Ok(cursor) = String::from_utf8_lossy(&args[1]).parse() else {
             return err("invalid cursor");
         };
-        let mut scan =
-            Scan { cursor, pattern: Glob::new(&"*".into())?, count: 10, wants_strings: true };
+        let mut scan = Scan { cursor, pattern: Glob::new(&"*".into())?, count: 10, kind: None };
         for option in args[2..].chunks(2) {
             match (&*word(&option[0]), &option[1..]) {
                 ("match", [pattern]) => scan.pattern = Glob::new(pattern)?,
                 ("count", [count]) if integer(count)? > 0 => {
                     scan.count = integer(count)?.min(MAX_COUNT) as u32
                 }
-                ("type", [name]) => scan.wants_strings = word(name) == "string",
+                ("type", [name]) => scan.kind = Some(kind_named(name)?),
                 _ => return syntax_error(),
             }
         }
@@ -42,9 +43,14 @@ impl Scan {
 
     /// The reply for a page of keys, of which it keeps those that match.
     pub fn reply(&self, cursor: u64, keys: impl IntoIterator<Item = Bytes>) -> Reply {
-        let keys = keys.into_iter().filter(|key| self.wants_strings && self.pattern.matches(key));
+        let keys = keys.into_iter().filter(|key| self.pattern.matches(key));
         Reply::Array(vec![Reply::text(cursor), Reply::bulks(keys)])
     }
+}
+
+fn kind_named(name: &[u8]) -> Outcome<Kind> {
+    let kind = Kind::ALL.into_iter().find(|it| *it != Kind::Row && it.as_str() == word(name));
+    kind.map_or_else(|| err(format_args!("unknown type name {}", quoted(name))), Ok)
 }
 
 /// The failure for a cursor that this store does not hold.
@@ -66,10 +72,16 @@ pub fn check_flush_options(args: &[Bytes]) -> Outcome<()> {
 /// In a transaction, the first page holds all keys.
 pub(crate) fn scan(db: &mut Db, args: &[Bytes]) -> Outcome {
     let scan = Scan::parse(args)?;
-    match scan.cursor {
-        0 => Ok(scan.reply(0, db.keys(scan.pattern.prefix())?)),
-        _ => unknown_cursor(),
+    if scan.cursor != 0 {
+        return unknown_cursor();
     }
+    let mut keys = Vec::new();
+    for key in db.keys(scan.pattern.prefix())? {
+        if scan.kind.is_none() || db.get_any(&key)?.map(|value| value.kind) == scan.kind {
+            keys.push(key);
+        }
+    }
+    Ok(scan.reply(0, keys))
 }
 
 pub(crate) fn keys(db: &mut Db, args: &[Bytes]) -> Outcome {

@@ -1,6 +1,6 @@
 //! Commands on lists. [`list`] has the stored form.
 
-mod list;
+pub(super) mod list;
 
 use super::ordered::End::{self, Back, Front};
 use super::ordered::{MultiPop, Positions, pop_count};

@@ -11,11 +11,13 @@ mod harness;
 
 use bytes::{Buf, Bytes};
 use harness::{Args, Connection, Frame, Target};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use rdb_redis::command::Handler;
 use rdb_redis::memory::Memory;
 use rdb_redis::output::Output;
 use rdb_redis::reply::Reply;
-use rdb_redis::table;
+use rdb_redis::{float, table};
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -121,4 +123,55 @@ fn every_data_command_has_a_template() {
     let data = table::all().filter(|it| matches!(it.handler, Handler::Data(_) | Handler::Whole(_)));
     let missing: Vec<_> = data.map(|it| it.name).filter(|it| !covered.contains(*it)).collect();
     assert!(missing.is_empty(), "no template for {missing:?}");
+}
+
+fn words(command: &str) -> Args {
+    command.split(' ').map(Vec::from).collect()
+}
+
+#[test]
+fn encodings_match_those_of_valkey() {
+    let Some((_process, mut valkey)) = Valkey::start() else { return };
+    let mut ours = Session::default();
+    for add in
+        ["SET k @", "SET k #", "HSET k # @", "SADD k #", "SADD k #@", "ZADD k 1 #@", "RPUSH k @"]
+    {
+        let counts = [128, 129, 512, 513].map(|count| (count, 1));
+        let lengths = [44, 45, 63, 64, 65, 9000].map(|length| (1, length));
+        for (count, length) in counts.into_iter().chain(lengths).chain([(100, 100)]) {
+            let element =
+                |at: usize| add.replace('#', &at.to_string()).replace('@', &"x".repeat(length));
+            let mut commands = Vec::from_iter((0..count).map(|at| words(&element(at))));
+            commands.extend(["OBJECT ENCODING k", "DEL k"].map(words));
+            let commands = Vec::from_iter(&commands);
+            let [ours, theirs] = [ours.send(&commands), valkey.send(&commands)];
+            // Later versions embed longer strings.
+            if !(add.starts_with("SET") && (45..200).contains(&length)) {
+                assert_eq!(ours[count], theirs[count], "{add}: {count} of {length} bytes");
+            }
+        }
+    }
+}
+
+#[test]
+fn float_notation_matches_that_of_valkey() {
+    let Some((_process, mut valkey)) = Valkey::start() else { return };
+    let rng = &mut StdRng::seed_from_u64(0);
+    for round in 0..5000 {
+        let digits = rng.random::<i64>() >> rng.random_range(0..64);
+        let number: f64 = match round % 4 {
+            0 => rng.random_range(1.0..2.0) * 2_f64.powi(rng.random_range(-1000..1000)),
+            _ => format!("{digits}e{}", rng.random_range(-25..25)).parse().unwrap(),
+        };
+        let commands = [words("DEL z"), words(&format!("ZINCRBY z {number:e} a"))];
+        let reply = valkey.send(&commands.each_ref()).remove(1);
+        let (ours, theirs) = (float::format(number), String::from_utf8_lossy(reply.bytes()));
+        // Valkey's algorithm sometimes misses the shortest or the closest digits.
+        let is_long = theirs.bytes().filter(u8::is_ascii_digit).count() >= 16;
+        let is_alike = ours.contains('e') == theirs.contains('e') || ours.len() != theirs.len();
+        assert!(
+            ours == theirs || (is_long && is_alike && ours.parse() == Ok(number)),
+            "{ours}, not {theirs}"
+        );
+    }
 }

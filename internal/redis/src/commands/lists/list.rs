@@ -26,13 +26,13 @@ const UNREACHABLE: u64 = 1 << 61;
 /// A longer run of rows is discarded instead of being deleted row by row.
 const MAX_DELETES: u64 = 64;
 
-pub(super) struct List {
+pub(crate) struct List {
     collection: Collection,
     head: u64,
 }
 
 impl List {
-    pub(super) fn of(collection: Collection) -> Result<List, Abort> {
+    pub(crate) fn of(collection: Collection) -> Result<List, Abort> {
         let head = match collection.count {
             0 => Some(ORIGIN),
             1..UNREACHABLE => collection.fields[..].try_into().ok().map(u64::from_be_bytes),
@@ -63,7 +63,7 @@ impl List {
         [&[LIST_ITEM][..], &(self.head + position).to_be_bytes()].concat().into()
     }
 
-    fn subkeys(&self, positions: Range<u64>) -> Range<Bytes> {
+    pub(crate) fn subkeys(&self, positions: Range<u64>) -> Range<Bytes> {
         self.subkey(positions.start)..self.subkey(positions.end)
     }
 
