@@ -59,7 +59,7 @@ const WORDS: Words = &[
         "local ok, value = pcall(cjson.decode, ARGV[1]) return {ok, type(value)}",
         "local json = cjson.new() json.decode_invalid_numbers(false) return type(json.decode(ARGV[1]))",
     ]),
-    ("field", &["", " ", ">", "<", "!", "!4", "!3", "b", "B", "h", "H", "i", "I3", "i7", "l", "L", "T", "f", "d", "x", "c", "c2", "s", "y"]),
+    ("field", &["", " ", ">", "<", "!", "!4", "!3", "b", "B", "h", "H", "i", "I3", "i7", "l", "L", "T", "f", "d", "x", "c", "c2", "s", "?"]),
     ("on_struct", &[
         "return struct.pack(table.concat(ARGV, '', 1, 3), '-200', '77', '3')",
         "return struct.size(table.concat(ARGV, '', 1, 3))",
