@@ -19,7 +19,7 @@ pub(crate) mod tag {
     pub(crate) const SET_MEMBER: u8 = b's';
     pub(crate) const SORTED_MEMBER: u8 = b'z';
     pub(crate) const SORTED_BY_SCORE: u8 = b'i';
-    pub(crate) const STREAM_ENTRY: u8 = b'x';
+    pub(crate) const STREAM_ENTRY: u8 = b'e';
     pub(crate) const STREAM_GROUP: u8 = b'g';
     pub(crate) const STREAM_CONSUMER: u8 = b'n';
     pub(crate) const STREAM_PENDING: u8 = b'p';

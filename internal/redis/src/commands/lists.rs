@@ -1,6 +1,6 @@
 //! Commands on lists. [`list`] has the stored form.
 
-pub(super) mod list;
+pub(crate) mod list;
 
 use super::ordered::End::{self, Back, Front};
 use super::ordered::{MultiPop, Positions, pop_count};

@@ -1,7 +1,7 @@
 //! Commands on sorted sets. [`mod@format`] has the stored form.
 
 mod combine;
-mod format;
+pub(crate) mod format;
 mod range;
 mod set;
 

@@ -1,8 +1,8 @@
 //! Turns the rows of a collection into elements.
 
 use super::Element;
-use crate::collection::{corrupt, tag};
-use crate::commands::lists::list;
+use crate::collection::{Collection, corrupt, tag};
+use crate::commands::lists::list::List;
 use crate::commands::sorted_sets::format::decode_score;
 use crate::commands::streams::format::{
     self, ConsumerRow, GroupRow, PendingRow, State, WHOLE_GROUP,
@@ -10,7 +10,9 @@ use crate::commands::streams::format::{
 use crate::commands::streams::id::StreamId;
 use crate::members::member_of;
 use crate::reply::Abort;
+use crate::storage::Value;
 use bytes::Bytes;
+use rdb_types::Expiry;
 use rdb_types::collection::{Header, Kind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -33,7 +35,10 @@ impl Decoder {
         let mut state = None;
         let bounds = match kind {
             Kind::Hash => tag::all(tag::HASH_FIELD),
-            Kind::List => list::bounds(header.count, &header.fields)?,
+            Kind::List => {
+                let value = Value { kind, bytes: header.encode(), expiry: Expiry::Never };
+                List::of(Collection::of(&Bytes::new(), value)?)?.subkeys(0..header.count)
+            }
             Kind::Set => tag::all(tag::SET_MEMBER),
             Kind::SortedSet => tag::all(tag::SORTED_MEMBER),
             Kind::Stream => {

@@ -27,7 +27,7 @@ pub(super) fn encode_score(score: f64) -> [u8; 8] {
     if bits & SIGN == 0 { bits | SIGN } else { !bits }.to_be_bytes()
 }
 
-pub(super) fn decode_score(bytes: &[u8]) -> Result<f64, Abort> {
+pub(crate) fn decode_score(bytes: &[u8]) -> Result<f64, Abort> {
     let bits = u64::from_be_bytes(bytes.try_into().map_err(|_| corrupt("score"))?);
     Ok(f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN }))
 }
