@@ -8,6 +8,8 @@
 //! | Module | Operations |
 //! |---|---|
 //! | [`kv`] | get, put, delete, compare-and-swap, scan, watch, batch, transactions |
+//! | [`pubsub`] | publish and subscribe |
+//! | [`connections`], [`copies`] | list Redis connections and databases; count the stores that hold a write |
 //! | [`namespaces`] | create, update, delete, describe, list, replication status |
 //! | [`modes`] | show and switch consistency modes |
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
@@ -25,7 +27,9 @@ mod admin;
 mod audit;
 mod backup;
 mod conflicts;
+mod connections;
 mod context;
+mod copies;
 mod error;
 mod health;
 mod kv;
@@ -33,6 +37,7 @@ mod members;
 mod modes;
 mod namespaces;
 mod operation;
+mod pubsub;
 mod rate;
 mod replication;
 mod restore;
@@ -42,9 +47,11 @@ mod tokens;
 pub(crate) use crate::region::KeyMark;
 pub use context::{Caller, RequestContext};
 pub(crate) use context::{Credentials, MAX_TIMEOUT, require_tls};
+pub(crate) use copies::Copies;
 pub use error::{ApiError, ApiResult, ApiStream};
 pub(crate) use health::Health;
 pub(crate) use kv::{Snapshot, Write};
+pub(crate) use pubsub::{Channels, Subscriber};
 
 use crate::client_buffers::{ClientBuffers, budget_for};
 use crate::config::{Config, LiveConfig};

@@ -199,6 +199,11 @@ impl Account {
         Bytes::from_owner(Charged { bytes, _charge })
     }
 
+    /// Closes the connection.
+    pub(crate) fn evict(&self) {
+        self.evicted.cancel();
+    }
+
     /// Resolves when the connection must be closed.
     pub(crate) fn evicted(&self) -> WaitForCancellationFutureOwned {
         self.evicted.clone().cancelled_owned()

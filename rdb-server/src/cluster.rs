@@ -55,6 +55,7 @@ use rdb_raft::StoreNode;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
@@ -69,6 +70,7 @@ pub struct Cluster {
     /// Wakes the store's owner when the disk may have become outdated.
     ended: Notify,
     persist: Persist,
+    has_met_older_store: AtomicBool,
 }
 
 /// Something learned from another store that must survive a restart.
@@ -334,12 +336,18 @@ impl Cluster {
             changed: Notify::new(),
             ended: Notify::new(),
             persist,
+            has_met_older_store: AtomicBool::new(false),
         }))
     }
 
     /// The bootstrap config, once this store belongs to a cluster.
     pub fn bootstrap_config(&self) -> Option<BootstrapConfig> {
         self.state.lock().own_handshake.bootstrap.clone()
+    }
+
+    /// Whether a store that this one has dialled is older than wire 1.7. It would drop the newer fields of a bootstrap config.
+    pub fn has_met_older_store(&self) -> bool {
+        self.has_met_older_store.load(Ordering::Relaxed)
     }
 
     /// The initial members, in the form of a region's first Raft membership.

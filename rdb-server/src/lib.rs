@@ -18,6 +18,7 @@
 //! | `scrub` | background and on-demand checks of the data on disk |
 //! | `stores` | collects the status of the other stores |
 //! | `peer_manager`, `peer` | this store's replicas |
+//! | `pubsub`, `clients` | pub/sub across the stores; the list of Redis connections |
 //! | `cluster` | bootstrap, membership and the handshake between stores |
 //! | `security` | certificates, and hashes of secrets |
 //! | `client_buffers` | the memory budget for slow clients |
@@ -30,9 +31,11 @@ pub mod service_manager;
 pub mod version;
 
 mod client_buffers;
+mod clients;
 mod frontend;
 mod namespace;
 mod peer_manager;
+mod pubsub;
 mod raft_service;
 mod region;
 mod router;

@@ -2,8 +2,11 @@
 
 pub(crate) mod watches;
 
+use crate::client_buffers::budget_for;
+use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::peer::{Peer, PeerContext};
+use crate::pubsub::Hub;
 use crate::scrub::{self, Scrubs};
 use crate::security::Security;
 use crate::store::reload::Reloader;
@@ -19,7 +22,7 @@ use rdb_region::modes::since::SwitchTimes;
 use rdb_runtime::clock::SkewState;
 use rdb_runtime::disk_space;
 use rdb_runtime::error::Error;
-use rdb_runtime::host::{DiskWatch, Process};
+use rdb_runtime::host::{DiskWatch, Process, memory_limit_bytes};
 use rdb_storage::KeyRange;
 use rdb_types::{ClusterTag, NamespaceId, Policies, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
@@ -49,6 +52,8 @@ pub struct PeerManager {
     switches: Mutex<SwitchTimes>,
     disk: DiskWatch,
     watches: Watches,
+    hub: Arc<Hub>,
+    clients: Arc<Clients>,
     scrubs: Arc<Scrubs>,
     security: Arc<Security>,
     started: Instant,
@@ -66,6 +71,8 @@ impl PeerManager {
         Arc::new(PeerManager {
             context,
             peers: RwLock::default(),
+            hub: Arc::new(Hub::new(contacts.clone(), budget_for(memory_limit_bytes()))),
+            clients: Arc::default(),
             contacts,
             cluster,
             facts,
@@ -83,6 +90,16 @@ impl PeerManager {
     /// The watches that this store serves.
     pub fn watches(&self) -> &Watches {
         &self.watches
+    }
+
+    /// This store's part of pub/sub.
+    pub(crate) fn hub(&self) -> &Arc<Hub> {
+        &self.hub
+    }
+
+    /// This store's Redis connections.
+    pub(crate) fn clients(&self) -> &Arc<Clients> {
+        &self.clients
     }
 
     /// This store's certificates.
@@ -332,6 +349,15 @@ impl PeerHandler for PeerManager {
         if let peer_request::Body::Status(_) = request {
             let status = self.status();
             return Box::pin(async move { Ok(peer_response::Body::Status(status)) });
+        }
+        if let peer_request::Body::Relay(relay) = request {
+            let reply = self.hub.receive(from, relay);
+            return Box::pin(async move { Ok(peer_response::Body::Relay(reply)) });
+        }
+        if let peer_request::Body::ListClients(asked) = &request {
+            let reply =
+                raft::ListClientsReply { clients: self.clients.lines(asked.token.as_deref()) };
+            return Box::pin(async move { Ok(peer_response::Body::ListClients(reply)) });
         }
         if let peer_request::Body::LogLevel(asked) = &request {
             let mut reply = raft::LogLevelReply::default();

@@ -128,6 +128,7 @@ pub struct StoreSetup {
 /// The components of a store.
 pub struct StoreCore {
     me: StoreId,
+    incarnation: u64,
     config: LiveConfig,
     data_dir: Option<DataDir>,
     engine: Arc<dyn Engine>,
@@ -278,6 +279,7 @@ impl StoreCore {
         let namespaces = Namespaces::new(manager.clone());
         Ok(Arc::new(StoreCore {
             me,
+            incarnation,
             config: live_config,
             data_dir,
             engine,
@@ -404,6 +406,12 @@ impl StoreCore {
         tracing::info!(cluster = %bootstrap.cluster_id, members = self.cluster.others().len() + 1, regions = bootstrap.regions.len(), "member of the cluster");
         // Start before the regions open: no timestamp may be issued until the clock knows that there are other stores.
         self.compare_clocks();
+        let (hub, cluster) = (self.manager.hub().clone(), self.cluster.clone());
+        self.tasks.spawn(hub.run(
+            move || cluster.others(),
+            self.transport.clone(),
+            self.incarnation,
+        ));
         // Only the store that bootstrapped the cluster initializes the Raft groups.
         let is_coordinator = self.engine.get(Family::Region, &layout::row("bootstraps"))?.is_some();
         for descriptor in &bootstrap.regions {

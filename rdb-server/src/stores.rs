@@ -53,7 +53,7 @@ impl Stores {
         join_all(asked).await.into_iter().collect()
     }
 
-    async fn status(&self, store: StoreId) -> Result<StoreStatus, String> {
+    pub(crate) async fn status(&self, store: StoreId) -> Result<StoreStatus, String> {
         let request = peer_request::Body::Status(StoreStatusRequest {});
         match self.ask(store, Lane::Control, RegionId(0), request, TIMEOUT).await? {
             peer_response::Body::Status(status) => Ok(status),

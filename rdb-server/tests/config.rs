@@ -115,6 +115,7 @@ const ALL_KEYS: &[&str] = &[
     "http.allowed_hosts",
     "resp.addr",
     "resp.databases",
+    "resp.numbered_databases",
     "resp.script_timeout",
     "log.level",
     "log.format",
@@ -246,6 +247,7 @@ allowed_hosts = ["db2.example", "::1"]
 [resp]
 addr = "127.0.0.1:6380"
 databases = ["1=cart"]
+numbered_databases = false
 script_timeout = "2s"
 
 [log]

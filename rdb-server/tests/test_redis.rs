@@ -13,8 +13,12 @@ mod differential;
 mod modes;
 #[path = "test_redis/protocol.rs"]
 mod protocol;
+#[path = "test_redis/pubsub.rs"]
+mod pubsub;
 #[path = "test_redis/scripts.rs"]
 mod scripts;
+#[path = "test_redis/server.rs"]
+mod server;
 #[path = "test_redis/storage.rs"]
 mod storage;
 mod support;

@@ -8,7 +8,7 @@ pub mod keyspace;
 pub(crate) mod lcs;
 pub(crate) mod lists;
 mod ordered;
-pub(crate) mod server;
+pub mod server;
 pub(crate) mod sets;
 pub(crate) mod sorted_sets;
 pub(crate) mod streams;

@@ -1,6 +1,7 @@
 //! A running transaction: a snapshot, and the changes made on top of it.
 
 use crate::changes::{Changes, Read};
+use crate::pubsub::Channels;
 use crate::reply::{Abort, Outcome, wrong_type};
 use crate::storage::{Budget, MAX_BYTES, MAX_COMMIT_BYTES, MAX_KEYS, Server, Storage, Value};
 use bytes::Bytes;
@@ -35,6 +36,8 @@ pub struct Db<'a> {
     pub(crate) rng: SmallRng,
     /// Set by a blocking command that replied as after a timeout. Only a command outside `MULTI` and scripts then waits.
     pub wait: Option<Wait>,
+    /// The namespace's channels, as the caller may see them. Without them, `PUBLISH` and `PUBSUB` fail.
+    pub channels: Option<&'a dyn Channels>,
     /// Whether the caller speaks RESP3, which changes how a script returns `false`.
     pub is_resp3: bool,
     /// The size of the changes that earlier transactions made.
@@ -60,6 +63,7 @@ impl<'a> Db<'a> {
             budget,
             changes,
             wait: None,
+            channels: None,
             is_resp3: false,
             held_bytes: 0,
         }

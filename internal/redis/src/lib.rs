@@ -9,6 +9,7 @@
 //! | [`command`], [`table`] | each command's arity, keys and handler |
 //! | [`args`], [`float`], [`glob`] | arguments, numbers and patterns |
 //! | [`commands`] | the data commands |
+//! | [`pubsub`] | publishing, and the encoding of messages |
 //! | [`script`], [`script_cache`] | Lua |
 //! | [`db`], [`changes`] | a running transaction, and its reads and writes |
 //! | [`collection`], [`members`] | the headers and rows of collections |
@@ -27,6 +28,7 @@ mod members;
 pub mod memory;
 pub mod output;
 pub mod parse;
+pub mod pubsub;
 pub mod reply;
 pub mod script;
 pub mod script_cache;

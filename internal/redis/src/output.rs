@@ -6,6 +6,8 @@ use std::io::IoSlice;
 
 /// The size at which small replies become a piece of their own.
 const PIECE_BYTES: usize = 64 << 10;
+/// A pub/sub message of at least this size is sent from the buffer that its receivers share.
+const SHARED_MESSAGE_BYTES: usize = 256;
 
 /// Encoded replies, in order.
 #[derive(Default)]
@@ -13,6 +15,8 @@ pub struct Output {
     /// None is empty.
     pieces: VecDeque<Bytes>,
     piece_bytes: usize,
+    /// The size of the shared pieces, assuming that they are sent first.
+    shared_bytes: usize,
     /// Follows the pieces.
     tail: BytesMut,
 }
@@ -36,6 +40,21 @@ impl Output {
         }
     }
 
+    /// Appends a result of [`crate::pubsub::encode`]. The protocols differ only in its first byte.
+    pub fn push_message(&mut self, encoded: &Bytes, is_resp3: bool) {
+        self.tail().extend_from_slice(if is_resp3 { b">" } else { b"*" });
+        if encoded.len() < SHARED_MESSAGE_BYTES {
+            return self.tail.extend_from_slice(&encoded[1..]);
+        }
+        self.shared_bytes += encoded.len() - 1;
+        self.push(encoded.slice(1..));
+    }
+
+    /// The unsent bytes, without the messages that other connections share.
+    pub fn owned_bytes(&self) -> usize {
+        self.remaining() - self.shared_bytes
+    }
+
     /// Moves everything from `other` to the end.
     pub fn append(&mut self, other: &mut Output) {
         if !other.has_remaining() {
@@ -45,6 +64,7 @@ impl Output {
             return std::mem::swap(self, other);
         }
         other.piece_bytes = 0;
+        self.shared_bytes += std::mem::take(&mut other.shared_bytes);
         other.pieces.drain(..).for_each(|piece| self.push(piece));
         self.tail().extend_from_slice(&other.tail);
         other.tail.clear();
@@ -68,6 +88,7 @@ impl Buf for Output {
     }
 
     fn advance(&mut self, mut bytes: usize) {
+        self.shared_bytes = self.shared_bytes.saturating_sub(bytes);
         while let Some(piece) = self.pieces.front_mut() {
             let taken = bytes.min(piece.len());
             piece.advance(taken);

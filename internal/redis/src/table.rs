@@ -23,6 +23,7 @@ static TABLES: &[&[Command]] = &[
     lists::COMMANDS,
     keys::object::COMMANDS,
     keys::random::COMMANDS,
+    crate::pubsub::COMMANDS,
     sets::COMMANDS,
     sorted_sets::COMMANDS,
     streams::COMMANDS,
@@ -75,6 +76,9 @@ static GENERAL: &[Command] = &[
     write("evalsha", -3, NONE, eval).with_keys(counted_keys::<2>),
     read("eval_ro", -3, NONE, eval).with_keys(counted_keys::<2>),
     read("evalsha_ro", -3, NONE, eval).with_keys(counted_keys::<2>),
+    Command { writes: true, ..other("flushall", -1, Handler::Session) },
+    other("wait", 3, Handler::Session),
+    other("waitaof", 4, Handler::Session),
     other("script", -2, Handler::Session),
     other("multi", 1, Handler::Control),
     other("exec", 1, Handler::Control),
@@ -137,9 +141,6 @@ pub fn find(args: &[Bytes]) -> Outcome<&'static Command> {
             match OUT_OF_SCOPE.iter().find(|(_, names)| names.split(' ').any(|it| it == name)) {
                 Some((kind, _)) => err(format_args!(
                     "unsupported command {shown}: FlareDB does not support {kind}"
-                )),
-                None if name == "flushall" => err(format_args!(
-                    "unknown command {shown}: use FLUSHDB, which empties one namespace"
                 )),
                 None => err(format_args!("unknown command {shown}")),
             }

@@ -50,6 +50,8 @@ operations! {
     CompareAndSwap: Need::Keys(Write);
     Scan: Need::Keys(Read);
     Watch: Need::Keys(Read);
+    Publish: Need::Keys(Write);
+    Subscribe: Need::Keys(Read);
     Batch: Need::AnyToken;
     Txn: Need::AnyGrant;
     Connect: Need::AnyToken;

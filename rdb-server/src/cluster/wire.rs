@@ -2,11 +2,12 @@
 
 use super::{Cluster, End, HandshakeInfo, foreign, roster};
 use rdb_proto::raft::{Hello, HelloReply, Member};
-use rdb_proto::{WIRE_MAJOR, WIRE_MINOR};
+use rdb_proto::{WIRE_MAJOR, WIRE_MINOR, WIRE_MINOR_COLLECTIONS};
 use rdb_raft::transport::{Greeting, Handshake};
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, StoreId};
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 fn peers_to_wire(peers: &BTreeSet<u32>) -> Vec<Member> {
     peers.iter().map(|id| Member { store_id: *id, ..Member::default() }).collect()
@@ -103,6 +104,8 @@ impl Handshake for Cluster {
                 ),
             ));
         }
+        self.has_met_older_store
+            .fetch_or(reply.wire_minor < WIRE_MINOR_COLLECTIONS, Ordering::Relaxed);
         if self.meet(&them, End::Caller)? {
             return Ok(());
         }

@@ -197,6 +197,10 @@ pub struct Cli {
     /// Map a database number to a namespace, such as 1=cart; repeatable. 0 is `default` unless mapped
     #[arg(long, value_name = "NUMBER=NAMESPACE", help_heading = "Redis protocol")]
     pub resp_db: Vec<String>,
+    /// Whether unmapped databases 1 to 15 are the namespaces db1 to db15: true or false [default: true,
+    /// unless release 0.2.0 or older created the cluster]
+    #[arg(long, value_name = "BOOL", help_heading = "Redis protocol")]
+    pub numbered_databases: Option<String>,
     /// How long a Lua script may run [default: 5s]
     #[arg(long, value_name = "DURATION", help_heading = "Redis protocol")]
     pub script_timeout: Option<String>,

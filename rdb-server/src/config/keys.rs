@@ -210,6 +210,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         flag_value: |cli| (!cli.resp_db.is_empty()).then(|| Value::Bare(cli.resp_db.join(","))),
         ..key!(resp.databases as resp_db, Live, Value::databases, databases)
     },
+    key!(resp.numbered_databases, Live, |v: &Value| v.boolean().map(Some), optional_bare),
     key!(resp.script_timeout, Live, |v: &Value| v.duration(MS..=MINUTE), duration),
     key!(log.level as log_level, Live, Value::log_level, text),
     key!(
@@ -302,6 +303,10 @@ fn file(value: &Option<PathBuf>) -> Option<String> {
 fn max_grant_age(value: &Value) -> Result<Duration, Problem> {
     let off = value.duration(Duration::ZERO..=Duration::ZERO);
     off.or_else(|_| value.duration(Duration::from_secs(1)..=CENTURY))
+}
+
+fn optional_bare(value: &Option<bool>) -> Option<String> {
+    value.as_ref().and_then(bare)
 }
 
 fn optional_text(value: &Option<impl Display>) -> Option<String> {

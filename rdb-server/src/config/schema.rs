@@ -233,6 +233,8 @@ pub struct RespConfig {
     pub addr: Option<SocketAddr>,
     /// The namespaces of database numbers. 0 is `default` unless it is listed.
     pub databases: BTreeMap<u32, String>,
+    /// Whether unmapped databases 1 to 15 are the namespaces `db1` to `db15`. `None` uses the cluster's default.
+    pub numbered_databases: Option<bool>,
     /// How long a Lua script may run.
     pub script_timeout: Duration,
 }
@@ -242,6 +244,7 @@ impl Default for RespConfig {
         RespConfig {
             addr: None,
             databases: BTreeMap::new(),
+            numbered_databases: None,
             script_timeout: Duration::from_secs(5),
         }
     }

@@ -8,6 +8,8 @@
 //! |---|---|
 //! | [`connection`] | socket I/O |
 //! | [`session`], [`server_commands`] | per-connection state and the commands about it |
+//! | [`clients`], [`databases`], [`wait`] | `CLIENT`, `SELECT` and `WAIT` |
+//! | [`pubsub`] | subscriptions and messages |
 //! | [`storage`], [`failure`] | the store and its errors, as commands see them |
 //! | [`reservation`] | the memory of a running command |
 //! | [`scan`] | commands on all keys |
@@ -15,14 +17,18 @@
 //! Invariant: a connection's commands take effect in the order in which they were sent.
 
 mod atomic;
+mod clients;
 mod connection;
+mod databases;
 mod direct;
 mod failure;
+mod pubsub;
 mod reservation;
 mod scan;
 mod server_commands;
 mod session;
 mod storage;
+mod wait;
 
 use crate::api::Api;
 use rdb_redis::script_cache::Scripts;
@@ -100,7 +106,7 @@ pub(crate) async fn serve(
         started: Instant::now(),
     });
     let mut connections = JoinSet::new();
-    for id in 1.. {
+    loop {
         // axum's `accept` logs errors and retries.
         let accepted = stop.run_until_cancelled(axum::serve::Listener::accept(&mut listener));
         let Some((socket, from)) = accepted.await else {
@@ -116,7 +122,7 @@ pub(crate) async fn serve(
         let _ = options.set_tcp_nodelay(true);
         let _ = options.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE));
         let (stream, origin) = Stream::accept(socket, from, tls.as_ref(), Protocol::Resp);
-        let (session, stop) = (session::Session::new(shared.clone(), id, origin), stop.clone());
+        let (session, stop) = (session::Session::new(shared.clone(), origin), stop.clone());
         connections.spawn(tasks::inherit(async move {
             if let Err(error) = connection::serve(stream, session, stop).await {
                 tracing::debug!(%from, %error, "a Redis connection failed");

@@ -120,6 +120,7 @@ impl Peer {
         if !self.quorum.is_leader() {
             return Vec::new();
         }
+        self.note_committed();
         let followers = self.raft.status().followers().into_iter();
         let commits = self.commits.lock();
         followers

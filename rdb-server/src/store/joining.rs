@@ -193,7 +193,7 @@ impl StoreCore {
                         cluster_id: uuid::Uuid::new_v4().to_string(),
                         members,
                         recoveries: Vec::new(),
-                        numbered_databases: true,
+                        numbered_databases: !self.cluster.has_met_older_store(),
                         regions: first_regions(&self.config.load()),
                         namespaces: self.manager.declared(),
                         default_mode: convert::mode_to_wire(

@@ -1,8 +1,10 @@
 //! The store-wide services that the API uses.
 
 use super::{StoreCore, clocks};
+use crate::clients::Clients;
 use crate::peer::PeerContext;
 use crate::peer_manager::PeerManager;
+use crate::pubsub::Hub;
 use crate::security::Security;
 use rdb_proto::raft;
 use rdb_raft::transport::PeerHandler;
@@ -24,6 +26,14 @@ impl LocalStore {
     /// The clock, configuration, engine and transport.
     pub(crate) fn context(&self) -> &PeerContext {
         self.manager.context()
+    }
+
+    pub(crate) fn hub(&self) -> &Hub {
+        self.manager.hub()
+    }
+
+    pub(crate) fn clients(&self) -> &Arc<Clients> {
+        self.manager.clients()
     }
 
     /// The store's certificates.

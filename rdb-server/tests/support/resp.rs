@@ -67,6 +67,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
         tokio::time::timeout(START, self.read()).await.expect("a reply")
     }
 
+    /// Discards bytes without parsing them.
+    pub(crate) async fn skip(&mut self, bytes: usize) {
+        self.0.read_exact(&mut vec![0; bytes]).await.unwrap();
+    }
+
     async fn read(&mut self) -> String {
         let mut line = Vec::new();
         if self.0.read_until(b'\n', &mut line).await.unwrap_or(0) == 0 {
@@ -79,12 +84,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
                 self.0.read_exact(&mut bytes).await.unwrap();
                 format!("\"{}\"", bytes[..length].escape_ascii())
             }
-            (kind @ (b'*' | b'%'), Ok(count)) => {
+            (kind @ (b'*' | b'%' | b'>'), Ok(count)) => {
                 let mut items = Vec::new();
                 for _ in 0..count * if kind == b'%' { 2 } else { 1 } {
                     items.push(Box::pin(self.read()).await);
                 }
-                format!("{}[{}]", if kind == b'%' { "%" } else { "" }, items.join(", "))
+                format!("{}[{}]", line[..1].replace('*', ""), items.join(", "))
             }
             _ => line,
         }

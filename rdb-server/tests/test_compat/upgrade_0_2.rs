@@ -1,6 +1,8 @@
 //! The commands and membership changes that release 0.2.0 added, with its binaries and this build together.
 
+use crate::support::cluster::Cluster;
 use crate::support::process::server;
+use crate::support::resp::{self, Resp};
 use crate::upgrade::released_cli;
 use crate::{LONG_TIMEOUTS, client_of, mixed_cluster, released};
 use rdb_client::{PutOptions, ReadOptions};
@@ -64,4 +66,23 @@ async fn each_build_joins_through_the_other_and_removes_it() {
         let exit = cluster.node_mut(store).wait_exit(crate::TIMEOUT).await;
         assert!(exit.unwrap().success());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn pubsub_skips_an_older_store_and_its_cluster_opts_in_to_numbered_databases() {
+    if crate::is_first_release() {
+        return;
+    }
+    let mut cluster = Cluster::prepare(3, &LONG_TIMEOUTS);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.node_mut(2).set_program(&released("rdb-server"));
+    cluster.node_mut(1).set_flag("--numbered-databases", "true");
+    cluster.start_all().await.unwrap();
+    let mut subscriber = Resp::connect(ports[1].addr()).await;
+    let steps = [("SELECT 1", "+OK"), ("SELECT 0", "+OK"), ("SUBSCRIBE c", "[\"subscribe")];
+    subscriber.expect(&steps).await;
+    let steps = [("SELECT 1", "-ERR DB index is out of range: start"), ("PUBLISH c x", ":1")];
+    Resp::connect(ports[0].addr()).await.expect(&steps).await;
+    assert_eq!(subscriber.reply().await, r#"["message", "c", "x"]"#);
 }

@@ -15,7 +15,7 @@ async fn connection_commands_and_databases() {
     let steps = [
         ("SELECT 1", "+OK"),
         ("GET item", r#""from gRPC""#),
-        ("SELECT 7", "-ERR DB index is out of range"),
+        ("SELECT 16", "-ERR DB index is out of range"),
         ("SELECT typo", "-NAMESPACENOTFOUND"),
         ("SELECT 2", "+OK"),
         ("MGET a", "[$-1]"),

@@ -103,3 +103,61 @@ async fn every_command_checks_the_token_and_its_grants() {
     app.expect(&[("GET readable", "-NOAUTH")]).await;
     assert!(secure.audit(0).iter().any(|record| record.to_string().contains(r#""resp""#)));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn channels_databases_and_the_client_list_are_under_grants() {
+    let mut secure = Secure::prepare(1, &["--resp-db", "0=shop"]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..1).await;
+    let log_in = async |secret: &str| {
+        let mut connection = connect(&secure, ports[0].addr());
+        connection.expect(&[(&format!("AUTH {secret}"), "+OK")]).await;
+        connection
+    };
+    let (mut root, mut hidden) = (log_in(ROOT_TOKEN).await, log_in(ROOT_TOKEN).await);
+    hidden.expect(&[("SUBSCRIBE secret", "[\"subscribe"), ("PSUBSCRIBE s*", "[\"psub")]).await;
+    root.expect(&[
+        ("SELECT 2", "+OK"),
+        ("SET k 2", "+OK"),
+        ("SELECT 0", "+OK"),
+        ("SET k 0", "+OK"),
+    ])
+    .await;
+
+    let secret = secure.token("app", "write:shop/app: read:shop/news write:db2 write:db3").await;
+    let (mut app, mut subscriber) = (log_in(&secret).await, log_in(&secret).await);
+    let denied = "SUBSCRIBE app:1 secret|SSUBSCRIBE secret|PSUBSCRIBE *|PSUBSCRIBE app?*|PUBLISH news x|\
+        SPUBLISH secret x|PUBSUB NUMSUB secret|EVAL return(redis.pcall('publish','news','x')) 0|\
+        EVAL return(redis.pcall('pubsub','numsub','secret')) 0|FLUSHALL";
+    for command in denied.split('|') {
+        app.expect(&[(command, "-NOPERM")]).await;
+    }
+    subscriber.expect(&[("SUBSCRIBE news", "[\"subscribe"), ("PSUBSCRIBE app:*", "[\"psub")]).await;
+    app.expect(&[
+        ("PUBSUB CHANNELS", r#"["news"]"#),
+        ("PUBSUB NUMPAT", ":1"),
+        ("PUBLISH app:1 allowed", ":1"),
+        ("INFO keyspace", r##""# Keyspace\r\ndb2:keys=1\r\n""##),
+        ("SELECT 3", "+OK"),
+        ("SET k v", "-NOPERM there is no namespace db3, and creating it needs the grant admin:db3"),
+        ("SELECT 4", "+OK"),
+        ("PUBLISH app:1 x", "-NOPERM"),
+    ])
+    .await;
+    assert!(subscriber.reply().await.contains("allowed"));
+    assert_eq!(app.run("CLIENT LIST").await.matches(" user=app").count(), 2);
+    assert_eq!(app.run("CLIENT LIST").await.matches(" user=").count(), 2);
+    assert_eq!(root.run("CLIENT LIST").await.matches(" user=").count(), 4);
+
+    // A login with fewer grants does not keep the earlier subscriptions.
+    let mut demoted = log_in(ROOT_TOKEN).await;
+    let steps = [("HELLO 3", "%"), ("SUBSCRIBE secret", ">"), (&format!("AUTH {secret}"), "+OK")];
+    demoted.expect(&steps).await;
+    assert!(demoted.reply().await.starts_with("-NOPERM"));
+
+    secure.root().revoke_token("app").await.unwrap();
+    root.run("PUBLISH news withheld").await;
+    assert!(subscriber.reply().await.starts_with("-NOAUTH"));
+    assert_eq!(subscriber.reply().await, "closed");
+}

@@ -6,7 +6,11 @@ use crate::storage::Server;
 use bytes::Bytes;
 
 pub(crate) fn info(server: &dyn Server, args: &[Bytes]) -> Outcome {
-    let sections = server.info();
+    Ok(select_sections(&server.info(), args))
+}
+
+/// The reply of `INFO`, with the sections that its arguments name.
+pub fn select_sections(sections: &[(&str, String)], args: &[Bytes]) -> Reply {
     let asked: Vec<String> = args[1..].iter().map(|name| word(name)).collect();
     let is_wanted = |title: &str| {
         asked.is_empty()
@@ -16,9 +20,10 @@ pub(crate) fn info(server: &dyn Server, args: &[Bytes]) -> Outcome {
             })
     };
     let sections = sections.iter().filter(|(title, _)| is_wanted(title));
-    let texts: Vec<String> =
-        sections.map(|(title, lines)| format!("# {title}\n{lines}\n")).collect();
-    Ok(Reply::Verbatim(texts.join("\n").replace('\n', "\r\n")))
+    let texts: Vec<String> = sections
+        .map(|(title, lines)| format!("# {title}\n{lines}").trim_end().to_owned() + "\n")
+        .collect();
+    Reply::Verbatim(texts.join("\n").replace('\n', "\r\n"))
 }
 
 pub(crate) fn ping(_: &dyn Server, args: &[Bytes]) -> Outcome {

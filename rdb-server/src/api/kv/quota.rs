@@ -72,7 +72,7 @@ impl Drop for Reservation<'_> {
 
 impl Api {
     /// Counts one operation against the rate of a namespace.
-    pub(super) fn check_rate(&self, namespace: &str) -> Result<(), Error> {
+    pub(in crate::api) fn check_rate(&self, namespace: &str) -> Result<(), Error> {
         match self.namespaces.tables().namespace(crate::api::operation::name_of(namespace)) {
             Some(row) if self.take_rate(row, 1) == 0 => Err(too_fast(row)),
             _ => Ok(()),

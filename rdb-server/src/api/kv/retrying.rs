@@ -17,7 +17,7 @@ use futures::TryStreamExt;
 use rdb_proto::kv::{self, batch_request::Op};
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Expiry, Reason, Record};
+use rdb_types::{Expiry, Reason, Record, collection};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -327,14 +327,14 @@ impl Api {
         results.into_iter().map(|(_, result)| result).collect()
     }
 
-    /// Lists the keys of a scan that `keep` accepts. After each page, `reserve` gets their size so far.
+    /// Lists the keys of a scan that `keep` accepts, with their types. After each page, `reserve` gets their size so far.
     pub(crate) async fn list_keys(
         &self,
         context: &RequestContext,
         request: kv::ScanRequest,
         keep: impl Fn(&[u8]) -> bool,
         reserve: impl Fn(usize) -> Result<(), Error>,
-    ) -> Result<Vec<Bytes>, Error> {
+    ) -> Result<Vec<(Bytes, collection::Kind)>, Error> {
         let request = kv::ScanRequest { keys_only: true, ..request };
         let mut backoff =
             Backoff::until(context.deadline.unwrap_or_else(|| self.default_deadline()));
@@ -350,7 +350,10 @@ impl Api {
         while let Some(page) = pages.try_next().await.map_err(|failed| failed.error)? {
             for entry in page.entries.into_iter().filter(|entry| keep(&entry.key)) {
                 bytes += entry.key.len() + size_of::<Bytes>();
-                keys.push(entry.key);
+                keys.push((
+                    entry.key,
+                    rdb_proto::convert::value_type(entry.r#type).unwrap_or_default(),
+                ));
             }
             if bytes > MAX_LISTED_BYTES {
                 let text =

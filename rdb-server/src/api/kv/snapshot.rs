@@ -2,7 +2,7 @@
 
 use super::retrying::{Backoff, Write};
 use super::validate::check_key;
-use crate::api::{Api, Operation, Principal, RequestContext};
+use crate::api::{Api, Channels, Operation, Principal, RequestContext};
 use crate::config::LARGEST_KEY;
 use crate::region::{self, KeyMark};
 use crate::telemetry::metrics::Timed;
@@ -153,6 +153,11 @@ impl Snapshot {
             (Some(records), Some(before)) => records.has_changed(key, before),
             (records, before) => Ok(records.is_some() || before.is_some()),
         }
+    }
+
+    pub(crate) fn channels(&self) -> Channels<'_> {
+        let Snapshot { api, context, caller, namespace, .. } = self;
+        Channels { api, context, caller: caller.clone(), namespace }
     }
 
     /// Checks the grant, the sizes and the key of a put or delete without making it.

@@ -88,7 +88,9 @@ impl Job {
         deadline: Instant,
     ) -> Result<(Option<Vec<Reply>>, Changes), Error> {
         let mut changes = Changes::default();
+        let channels = snapshot.channels();
         let mut db = Db::new(shared, snapshot, reservation, &mut changes);
+        db.channels = Some(&channels);
         db.is_resp3 = self.is_resp3;
         for (key, mark) in &self.watched {
             db.read(key).map_err(from_abort)?;
@@ -127,7 +129,7 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
     let job = Job { is_resp3: session.is_resp3, ..job };
     let (context, deadline, job) =
         (session.context(), shared.api.default_deadline(), Arc::new(job));
-    let _guards = timeout_at(deadline, shared.locks.lock(namespace, &job))
+    let guards = timeout_at(deadline, shared.locks.lock(namespace, &job))
         .await
         .map_err(|_| too_contended())?;
     // Another attempt needs time to finish, or its outcome would be unknown.
@@ -155,7 +157,7 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
                 (snapshot, evaluated)
             }
         };
-        let (replies, changes) = match evaluated {
+        let (replies, mut changes) = match evaluated {
             // The router can tell an eventual namespace from one that is about to be strong.
             Err(error) if error.reason == Reason::WrongMode && !needs_strong => {
                 needs_strong = true;
@@ -175,8 +177,12 @@ pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply
             advance_time(session, &context, key).await;
             continue;
         }
+        let published = std::mem::take(&mut changes.published);
         let writes = writes_of(changes, snapshot.is_strong());
         if writes.is_empty() || commit_succeeded(snapshot.commit(writes).await)? {
+            let sent = shared.api.send_published(namespace, &published);
+            drop(guards);
+            sent.await;
             return Ok(replies);
         }
         conflicts += 1;

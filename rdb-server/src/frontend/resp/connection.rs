@@ -55,6 +55,9 @@ pub(super) async fn serve(
     };
     let (mut has_input, mut must_log_in) = (true, true);
     loop {
+        if sender.is_flushed && has_input {
+            connection.session.refill();
+        }
         let mut is_busy = false;
         if sender.has_capacity(must_log_in) && !stop.is_cancelled() {
             let mut step = std::pin::pin!(connection.step());
@@ -101,6 +104,7 @@ pub(super) async fn serve(
             () = stop.cancelled() => break,
             () = sleep_until(login_by), if must_log_in => break,
             read = reader.read_buf(input), if may_read => has_input = read? > 0,
+            () = session.message_arrived(), if sender.is_flushed => {}
         }
     }
     let is_flushed = sender.is_flushed;
@@ -144,7 +148,7 @@ impl<W: AsyncWrite + Unpin> Sender<W> {
     }
 
     fn recharge(&mut self) {
-        self.charge.resize(self.input_bytes + self.output.remaining());
+        self.charge.resize(self.input_bytes + self.output.owned_bytes());
     }
 
     /// Sends all replies. Cancelling it loses nothing.

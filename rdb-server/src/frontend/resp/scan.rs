@@ -1,5 +1,6 @@
-//! `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB` outside a transaction, where they work in pages and at any size.
+//! `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL` outside a transaction, where they work in pages and at any size.
 
+use super::databases;
 use super::failure::Outcome;
 use super::session::Session;
 use crate::api::Write;
@@ -9,6 +10,7 @@ use rdb_proto::kv::ScanRequest;
 use rdb_redis::commands::keyspace::{Scan, check_flush_options, unknown_cursor};
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::Reply;
+use rdb_types::collection::Kind;
 use rdb_types::key::prefix_end;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -94,15 +96,20 @@ impl Cursors {
     }
 }
 
+fn range(namespace: &str, prefix: &Bytes, from: Bytes, limit: u32) -> ScanRequest {
+    let (start, end) = (from.max(prefix.clone()), prefix_end(prefix).unwrap_or_default());
+    ScanRequest { namespace: namespace.to_owned(), start, end, limit, ..ScanRequest::default() }
+}
+
 impl Session {
     pub(super) async fn run_on_all_keys(&self, name: &str, args: &[Bytes]) -> Outcome {
         match name {
             "scan" => self.scan(Scan::parse(args)?).await,
             "keys" => {
                 let pattern = Glob::new(&args[1])?;
-                let request = self.range(&pattern.prefix(), Bytes::new(), 0);
+                let request = range(&self.namespace, &pattern.prefix(), Bytes::new(), 0);
                 let keys = self.list_keys(request, |key| pattern.matches(key));
-                Ok(Reply::bulks(keys.await?))
+                Ok(Reply::bulks(keys.await?.into_iter().map(|(key, _)| key)))
             }
             "dbsize" => {
                 let snapshot =
@@ -111,7 +118,7 @@ impl Session {
             }
             _ => {
                 check_flush_options(args)?;
-                self.flush().await.map(|()| Reply::ok())
+                self.flush(&self.namespace).await.map(|()| Reply::ok())
             }
         }
     }
@@ -120,7 +127,7 @@ impl Session {
         &self,
         request: ScanRequest,
         keep: impl Fn(&[u8]) -> bool,
-    ) -> Outcome<Vec<Bytes>> {
+    ) -> Outcome<Vec<(Bytes, Kind)>> {
         let (api, context) = (&self.shared.api, self.context());
         let deadline = api.default_deadline();
         loop {
@@ -132,28 +139,18 @@ impl Session {
         }
     }
 
-    fn range(&self, prefix: &Bytes, from: Bytes, limit: u32) -> ScanRequest {
-        let (start, end) = (from.max(prefix.clone()), prefix_end(prefix).unwrap_or_default());
-        ScanRequest {
-            namespace: self.namespace.clone(),
-            start,
-            end,
-            limit,
-            ..ScanRequest::default()
-        }
-    }
-
     /// Up to `count` keys, and the one after them.
     async fn page(
         &self,
+        namespace: &str,
         prefix: &Bytes,
         from: Bytes,
         count: u32,
-    ) -> Outcome<(Vec<Bytes>, Option<Bytes>)> {
-        let request = self.range(prefix, from, count + 1);
+    ) -> Outcome<(Vec<(Bytes, Kind)>, Option<Bytes>)> {
+        let request = range(namespace, prefix, from, count + 1);
         let mut keys = self.list_keys(request, |_| true).await?;
         let next = if keys.len() > count as usize { keys.pop() } else { None };
-        Ok((keys, next))
+        Ok((keys, next.map(|(key, _)| key)))
     }
 
     async fn scan(&self, scan: Scan) -> Outcome {
@@ -162,18 +159,32 @@ impl Session {
             0 => Bytes::new(),
             cursor => cursors.resume(cursor, &self.namespace).map_or_else(unknown_cursor, Ok)?,
         };
-        let (keys, next) = self.page(&scan.pattern.prefix(), from, scan.count).await?;
+        let (keys, next) =
+            self.page(&self.namespace, &scan.pattern.prefix(), from, scan.count).await?;
+        let keys = keys.into_iter().filter(|(_, kind)| scan.kind.is_none_or(|it| it == *kind));
+        let keys = keys.map(|(key, _)| key);
         Ok(scan.reply(next.map_or(0, |key| cursors.save(scan.cursor, &self.namespace, &key)), keys))
     }
 
-    async fn flush(&self) -> Outcome<()> {
+    /// Empties the namespaces that have a database number.
+    pub(super) async fn flush_all(&mut self, args: &[Bytes]) -> Outcome {
+        check_flush_options(args)?;
+        let api = &self.shared.api;
+        let namespaces = databases::all(api).await?.into_values().collect();
+        for namespace in api.check_flush(&self.context(), namespaces).await? {
+            self.used_namespaces.insert(namespace.clone());
+            self.flush(&namespace).await?;
+        }
+        Ok(Reply::ok())
+    }
+
+    async fn flush(&self, namespace: &str) -> Outcome<()> {
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let keys;
-            (keys, next) = self.page(&Bytes::new(), from, FLUSH_BATCH).await?;
-            let deletes = keys.into_iter().map(Write::Delete).collect();
-            for result in self.shared.api.write_all(&self.context(), &self.namespace, deletes).await
-            {
+            (keys, next) = self.page(namespace, &Bytes::new(), from, FLUSH_BATCH).await?;
+            let deletes = keys.into_iter().map(|(key, _)| Write::Delete(key)).collect();
+            for result in self.shared.api.write_all(&self.context(), namespace, deletes).await {
                 result?;
             }
         }

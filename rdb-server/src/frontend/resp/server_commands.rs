@@ -1,32 +1,34 @@
 //! The commands that clients use to connect and to learn about the server.
 
-use super::Shared;
+use super::clients::parse_name;
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
+use super::{Shared, databases};
 use bytes::Bytes;
 use rdb_redis::args::word;
-use rdb_redis::command::Command;
+use rdb_redis::command::{Command, Handler};
+use rdb_redis::commands::server::select_sections;
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::{Reply, quoted, syntax_error, unknown_subcommand};
-use rdb_redis::script;
-use rdb_redis::table;
+use rdb_redis::{pubsub, script, table};
 use rdb_runtime::permits::Kind;
 use rdb_types::counter::parse_integer;
 
 /// The Redis release whose commands these are. Clients choose features by it.
 const REDIS_VERSION: &str = "7.2.4";
-const MAX_NAME_BYTES: usize = 1024;
 /// The most names in one `COMMAND INFO`. A description is a hundred times larger than a name.
 const MAX_DESCRIBED: usize = 1024;
 
-/// Runs a command whose handler is `Session`.
+/// Runs `INFO`, or a command whose handler is `Session`.
 pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Outcome {
     match name {
         "auth" => auth(session, args),
-        "client" => client(session, args),
+        "client" => session.client(args).await,
         "command" => command(args),
-        "config" => config(session, args),
+        "config" => config(session, args).await,
+        "flushall" => session.flush_all(args).await,
         "hello" => hello(session, args),
+        "info" => Ok(info_with_keyspace(session, args)),
         "script" => Ok(script::manage(&session.shared.scripts, args)?),
         "select" => session.select(&args[1]).await,
         _ => unreachable!("{name} is not a session command"),
@@ -56,13 +58,6 @@ fn auth(session: &mut Session, args: &[Bytes]) -> Outcome {
     }
 }
 
-fn client_name(name: &Bytes) -> Outcome<Option<Bytes>> {
-    if name.len() > MAX_NAME_BYTES || !name.iter().all(u8::is_ascii_graphic) {
-        return err("Client names cannot contain spaces, newlines or special characters.");
-    }
-    Ok(Some(name.clone()).filter(|name| !name.is_empty()))
-}
-
 fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
     let is_resp3 = match args.get(1).map(|version| parse_integer(version)) {
         None => session.is_resp3,
@@ -72,12 +67,12 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
         }
         Some(None) => return err("Protocol version is not an integer or out of range"),
     };
-    let (mut options, mut name) = (args.get(2..).unwrap_or_default(), session.name.clone());
+    let (mut options, mut name) = (args.get(2..).unwrap_or_default(), session.names.client.clone());
     while let [option, rest @ ..] = options {
         options = match (&*word(option), rest) {
             ("auth", [_, secret, rest @ ..]) => log_in(session, secret).map(|()| rest)?,
             ("setname", [given, rest @ ..]) => {
-                name = client_name(given)?;
+                name = parse_name("Client names", given)?;
                 rest
             }
             _ => {
@@ -86,7 +81,7 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
         };
     }
     session.shared.api.connect(&session.context())?;
-    (session.is_resp3, session.name) = (is_resp3, name);
+    (session.is_resp3, session.names.client) = (is_resp3, name);
     Ok(Reply::named([
         ("server", Reply::text("redis")),
         ("version", Reply::text(REDIS_VERSION)),
@@ -98,42 +93,29 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
     ]))
 }
 
-fn client(session: &mut Session, args: &[Bytes]) -> Outcome {
-    match (&*word(&args[1]), &args[2..]) {
-        ("id", []) => Ok(Reply::Integer(session.id)),
-        ("getname", []) => Ok(session.name.clone().into()),
-        ("setname", [name]) => {
-            session.name = client_name(name)?;
-            Ok(Reply::ok())
-        }
-        // Nothing here is evicted or has an access time, and library names are not shown.
-        ("setinfo", [_, _]) | ("no-evict" | "no-touch", [_]) => Ok(Reply::ok()),
-        ("info", []) => {
-            let name = String::from_utf8_lossy(session.name.as_deref().unwrap_or_default());
-            let databases = &session.shared.api.config().resp.databases;
-            let database = databases
-                .iter()
-                .find(|(_, name)| **name == session.namespace)
-                .map_or(0, |(number, _)| *number);
-            let (id, address, namespace, protocol) = (
-                session.id,
-                session.origin.address,
-                &session.namespace,
-                2 + u8::from(session.is_resp3),
-            );
-            Ok(Reply::Verbatim(format!(
-                "id={id} addr={address} name={name} db={database} namespace={namespace} resp={protocol}\n"
-            )))
-        }
-        _ => Ok(unknown_subcommand(args)?),
-    }
+fn flags(command: &Command) -> Vec<Reply> {
+    let has_data = matches!(command.handler, Handler::Data(_) | Handler::Whole(_));
+    let has_keys = has_data && !pubsub::has(command);
+    let flags = [
+        ("write", has_keys && command.writes),
+        ("readonly", has_keys && !command.writes),
+        ("pubsub", pubsub::has(command)),
+        (
+            "noscript",
+            command.is_script() || matches!(command.handler, Handler::Session | Handler::Control),
+        ),
+        ("movablekeys", command.find_keys.is_some()),
+    ];
+    flags.into_iter().filter(|flag| flag.1).map(|flag| Reply::Status(flag.0.to_owned())).collect()
 }
 
 fn command(args: &[Bytes]) -> Outcome {
     let describe = |command: &Command| {
-        let flag = Reply::Status(if command.writes { "write" } else { "readonly" }.to_owned());
-        let head =
-            [Reply::text(command.name), Reply::Integer(command.arity), Reply::Array(vec![flag])];
+        let head = [
+            Reply::text(command.name),
+            Reply::Integer(command.arity),
+            Reply::Array(flags(command)),
+        ];
         // ACL categories, tips, key specifications and subcommands.
         let lists = vec![Reply::Array(Vec::new()); 4];
         Reply::Array(
@@ -158,13 +140,13 @@ fn command(args: &[Bytes]) -> Outcome {
     }
 }
 
-fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
+async fn config(session: &Session, args: &[Bytes]) -> Outcome {
     if word(&args[1]) != "get" || args.len() < 3 {
         return err("only CONFIG GET is supported; configure FlareDB with its flags or file");
     }
     let config = session.shared.api.config();
-    let databases =
-        config.resp.databases.last_key_value().map_or(1, |(last, _)| u64::from(*last) + 1);
+    let databases = databases::all(&session.shared.api).await?;
+    let databases = databases.last_key_value().map_or(1, |(last, _)| u64::from(*last) + 1);
     let settings = [
         ("appendonly", "yes".to_owned()),
         ("databases", databases.to_string()),
@@ -184,25 +166,55 @@ fn config(session: &mut Session, args: &[Bytes]) -> Outcome {
     Ok(Reply::named(wanted.map(|(name, value)| (name, Reply::text(value)))))
 }
 
+fn info_with_keyspace(session: &Session, args: &[Bytes]) -> Reply {
+    let (api, context) = (&session.shared.api, session.context());
+    let lines = databases::known(api).into_iter().filter_map(|(number, namespace)| {
+        let keys = api.visible_keys(&context, &namespace).filter(|keys| *keys > 0)?;
+        Some(format!("db{number}:keys={keys}"))
+    });
+    let mut sections = info(&session.shared);
+    sections.push(("Keyspace", Vec::from_iter(lines).join("\n")));
+    select_sections(&sections, args)
+}
+
+/// The resident memory of the process and its peak, where the system reports them.
+fn memory() -> String {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let lines = [("used_memory", "VmRSS:"), ("used_memory_peak", "VmHWM:")].map(|(name, field)| {
+        let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"))?;
+        let kib: u64 = kib.trim().parse().ok()?;
+        Some(format!("{name}:{}\n{name}_human:{:.2}M\n", kib << 10, kib as f64 / 1024.0))
+    });
+    lines.into_iter().flatten().collect::<String>() + "maxmemory:0\nmaxmemory_policy:noeviction"
+}
+
 pub(super) fn info(shared: &Shared) -> Vec<(&'static str, String)> {
     let (version, uptime) = (crate::version::VERSION, shared.started.elapsed().as_secs());
+    let ([channels, patterns, shards], days) = (shared.api.hub().local_topics(), uptime / 86_400);
     vec![
         (
             "Server",
             format!(
-                "redis_version:{REDIS_VERSION}\nredis_mode:standalone\nserver_name:flaredb\nflaredb_version:{version}\nuptime_in_seconds:{uptime}"
+                "redis_version:{REDIS_VERSION}\nredis_mode:standalone\nserver_name:flaredb\nflaredb_version:{version}\nuptime_in_seconds:{uptime}\nuptime_in_days:{days}"
             ),
         ),
         (
             "Clients",
             format!(
-                "connected_clients:{}\nmaxclients:{}",
+                "connected_clients:{}\nmaxclients:{}\npubsub_clients:{}",
                 shared.permits.open(Kind::Client),
-                shared.permits.max_clients()
+                shared.permits.max_clients(),
+                shared.api.hub().stats().subscribers
             ),
         ),
-        ("Memory", "maxmemory:0\nmaxmemory_policy:noeviction".to_owned()),
+        ("Memory", memory()),
         ("Persistence", "loading:0".to_owned()),
+        (
+            "Stats",
+            format!(
+                "pubsub_channels:{channels}\npubsub_patterns:{patterns}\npubsubshard_channels:{shards}"
+            ),
+        ),
         ("Replication", "role:master\nconnected_slaves:0".to_owned()),
         ("Cluster", "cluster_enabled:0".to_owned()),
     ]

@@ -1,26 +1,32 @@
-//! The state of one connection: its token, database, protocol version and open transaction.
+//! The state of one connection: its token, database, protocol version, subscriptions and open transaction.
 
 use super::atomic::{self, Job, Watched};
+use super::clients::Names;
 use super::failure::{Failure, Outcome, err};
 use super::reservation::Reservation;
 use super::{Shared, direct, server_commands};
-use crate::api::{Caller, Credentials, RequestContext};
+use crate::api::{Caller, Credentials, RequestContext, Subscriber};
+use crate::clients::Listing;
+use crate::pubsub::Sent;
 use bytes::Bytes;
+use rdb_redis::args::word;
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Args, Invalid};
 use rdb_redis::reply::Reply;
 use rdb_redis::storage::MAX_KEYS;
-use rdb_redis::table;
+use rdb_redis::{pubsub, table};
 use rdb_tls::Origin;
 use rdb_types::NamespaceName;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// The most bytes of queued commands and watched keys.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
 /// The most commands of a pipeline that share a transaction.
 const MAX_MERGED: usize = 64;
+/// The most commands of a transaction that run on the session. Their replies are outside its memory limit.
+const MAX_DEFERRED: usize = 1024;
 const MAX_ANONYMOUS_COMMAND_BYTES: usize = 16 << 10;
 
 pub(super) struct Session {
@@ -29,7 +35,16 @@ pub(super) struct Session {
     pub(super) origin: Arc<Origin>,
     pub(super) credentials: Credentials,
     pub(super) namespace: String,
-    pub(super) name: Option<Bytes>,
+    /// The number of `namespace`, or 0 if it has none.
+    pub(super) database: i64,
+    /// The namespaces that the connection may have written to, as of [`Session::note_namespace`].
+    pub(super) used_namespaces: BTreeSet<String>,
+    pub(super) names: Names,
+    pub(super) listing: Arc<Listing>,
+    /// `None` without subscriptions.
+    pub(super) subscriber: Option<Subscriber>,
+    /// The connection's messages that may still be on their way to other stores.
+    pub(super) sent: Sent,
     pub(super) is_resp3: bool,
     /// Encoded replies that the connection has not taken yet.
     pub(super) output: Output,
@@ -37,6 +52,10 @@ pub(super) struct Session {
     pub(super) is_closing: bool,
     /// Whether the caller had a valid token when last asked, or needed none. Every command is checked again.
     has_logged_in: bool,
+    /// Whether a command may have written since [`Session::note_namespace`].
+    may_have_written: bool,
+    /// Whether `listing` is up to date.
+    is_described: bool,
     multi: Option<Multi>,
     watched: Watched,
     queued_bytes: usize,
@@ -47,18 +66,39 @@ pub(super) struct Session {
 #[derive(Default)]
 struct Multi {
     queue: Vec<(&'static Command, Args)>,
+    /// Commands about the connection, with their positions in the reply. They run after the commit.
+    deferred: Vec<(usize, &'static Command, Args)>,
     has_error: bool,
 }
 
+/// `INFO` is among these because only the connection's own store knows its clients and its caller's databases.
+fn runs_on_session(command: &Command) -> bool {
+    matches!(command.handler, Handler::Session) || command.name == "info"
+}
+
 impl Session {
-    pub(super) fn new(shared: Arc<Shared>, id: i64, origin: Arc<Origin>) -> Session {
+    pub(super) fn new(shared: Arc<Shared>, origin: Arc<Origin>) -> Session {
+        let listing = Arc::new(shared.api.add_client());
+        let session = Session::listed_as(listing, shared, origin);
+        session.describe();
+        session
+    }
+
+    fn listed_as(listing: Arc<Listing>, shared: Arc<Shared>, origin: Arc<Origin>) -> Session {
         let first = shared.api.config().resp.databases.get(&0).cloned();
         Session {
-            id,
+            id: listing.id,
             credentials: Credentials::new(Some(origin.clone()), None),
             origin,
             namespace: first.unwrap_or_else(|| NamespaceName::DEFAULT.to_owned()),
-            name: None,
+            database: 0,
+            used_namespaces: BTreeSet::new(),
+            names: Names::default(),
+            listing,
+            subscriber: None,
+            sent: Sent::default(),
+            may_have_written: false,
+            is_described: false,
             is_resp3: false,
             output: Output::default(),
             reservation: Arc::new(Reservation::open(shared.api.buffers())),
@@ -93,7 +133,18 @@ impl Session {
     }
 
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.queued_bytes
+        self.queued_bytes + self.subscriber.as_ref().map_or(0, Subscriber::bytes)
+    }
+
+    pub(super) fn is_watching(&self) -> bool {
+        !self.watched.is_empty()
+    }
+
+    /// Brings `used_namespaces` up to date.
+    pub(super) fn note_namespace(&mut self) {
+        if std::mem::take(&mut self.may_have_written) {
+            self.used_namespaces.insert(self.namespace.clone());
+        }
     }
 
     fn send(&mut self, reply: Reply) {
@@ -121,12 +172,28 @@ impl Session {
                 "ERR this port requires TLS: use rediss://, or give redis-cli --tls".to_owned(),
             ));
         }
-        if self.multi.is_none() {
+        self.listing.touch();
+        self.take_messages(usize::MAX);
+        if !self.is_closing {
+            self.run_next(commands).await;
+        }
+        if !std::mem::replace(&mut self.is_described, true) {
+            self.describe();
+        }
+    }
+
+    async fn run_next(&mut self, commands: &mut VecDeque<Args>) {
+        if self.multi.is_none() && !self.is_in_subscriber_mode() {
+            if commands.front().is_some_and(|args| pubsub::message_of(args).is_some()) {
+                let replies = Box::pin(self.publish_all(commands)).await;
+                return replies.into_iter().for_each(|reply| self.send(reply));
+            }
             let mut replies = direct::run(self, commands).await;
             if replies.is_empty() && commands.len() > 1 && self.unmerged == 0 {
                 replies = Box::pin(self.run_merged(commands)).await;
             }
             if !replies.is_empty() {
+                self.may_have_written = true;
                 return replies.into_iter().for_each(|reply| self.send(reply));
             }
         }
@@ -143,7 +210,8 @@ impl Session {
         let merged = commands.iter().take(MAX_MERGED).map_while(|args| {
             let command = table::find(args).ok()?;
             let is_data = matches!(command.handler, Handler::Data(_)) && !command.is_script();
-            (is_data && !direct::takes(args, now_ms)).then(|| (command, args.clone()))
+            (is_data && !pubsub::has(command) && !direct::takes(args, now_ms))
+                .then(|| (command, args.clone()))
         });
         let job = Job { is_optional: true, ..Job::of(merged.collect()) };
         let count = job.commands.len();
@@ -175,14 +243,33 @@ impl Session {
                 self.end_transaction();
             }
         })?;
+        self.may_have_written |= command.writes;
+        if command.is_script() || command.name == "exec" {
+            // Another store may run it, and its messages must not overtake the connection's earlier ones.
+            self.shared.api.hub().flush(std::mem::take(&mut self.sent)).await;
+        }
+        let is_subscriber_mode = self.is_in_subscriber_mode();
         match (command.handler, &mut self.multi) {
             (Handler::Control, _) => self.control(command.name, &args).await,
             (_, Some(multi)) => {
                 self.queued_bytes += parse::size(&args);
-                multi.queue.push((command, args));
+                if runs_on_session(command) {
+                    let position = multi.queue.len() + multi.deferred.len();
+                    multi.deferred.push((position, command, args));
+                } else {
+                    multi.queue.push((command, args));
+                }
                 Ok(Reply::Status("QUEUED".to_owned()))
             }
-            (Handler::Session, None) => server_commands::run(self, command.name, &args).await,
+            (_, None) if pubsub::has(command) => {
+                self.is_described = false;
+                self.run_pubsub(command.name, &args).await
+            }
+            (Handler::Session, None) => self.run_on_session(command, &args, true).await,
+            (_, None) if command.name == "info" => self.run_on_session(command, &args, true).await,
+            (Handler::Plain(_), None) if is_subscriber_mode && args.len() <= 2 => {
+                Ok(Reply::bulks(["pong".into(), args.get(1).cloned().unwrap_or_default()]))
+            }
             (Handler::Plain(_), None) if command.name == "unwatch" => {
                 self.end_transaction();
                 Ok(Reply::ok())
@@ -197,16 +284,46 @@ impl Session {
         }
     }
 
+    async fn run_on_session(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+        may_block: bool,
+    ) -> Outcome {
+        self.is_described = false;
+        match command.name {
+            "wait" | "waitaof" => self.wait(args, may_block).await,
+            name => server_commands::run(self, name, args).await,
+        }
+    }
+
+    /// Whether a session command gives the same result after the transaction as inside it.
+    fn is_deferrable(&self, name: &str, args: &[Bytes]) -> bool {
+        match name {
+            "client" => word(&args[1]) != "list",
+            "select" => self.is_selected(&args[1]),
+            _ => matches!(name, "config" | "wait" | "waitaof"),
+        }
+    }
+
     /// Finds the command, and checks that it may run or be queued.
     fn check(&self, args: &Args) -> Outcome<&'static Command> {
         let command = table::find(args)?;
         if !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
             self.shared.api.connect(&self.context())?;
         }
+        self.check_subscriber_mode(command.name)?;
         match command.handler {
             _ if self.multi.is_none() => {}
             Handler::Control => {}
-            Handler::Session => {
+            _ if self.multi.as_ref().is_some_and(|it| it.deferred.len() >= MAX_DEFERRED)
+                && runs_on_session(command) =>
+            {
+                return err(format_args!(
+                    "a transaction may have {MAX_DEFERRED} commands about the server"
+                ));
+            }
+            Handler::Session if !self.is_deferrable(command.name, args) => {
                 return err("Command not allowed inside a transaction");
             }
             _ => self.check_queue(args)?,
@@ -235,13 +352,24 @@ impl Session {
         match (name, self.multi.is_some()) {
             ("quit", _) => self.is_closing = true,
             ("reset", _) => {
-                let fresh = Session::new(self.shared.clone(), self.id, self.origin.clone());
+                let fresh = Session::listed_as(
+                    self.listing.clone(),
+                    self.shared.clone(),
+                    self.origin.clone(),
+                );
+                let was_subscribed = self.subscriber.is_some();
+                self.note_namespace();
                 *self = Session {
                     output: std::mem::take(&mut self.output),
                     reservation: self.reservation.clone(),
                     has_logged_in: self.has_logged_in,
+                    used_namespaces: std::mem::take(&mut self.used_namespaces),
+                    sent: std::mem::take(&mut self.sent),
                     ..fresh
                 };
+                if was_subscribed {
+                    self.shared.api.hub().announce().await;
+                }
                 return Ok(Reply::Status("RESET".to_owned()));
             }
             ("multi", false) => self.multi = Some(Multi::default()),
@@ -267,43 +395,22 @@ impl Session {
 
     async fn exec(&mut self) -> Outcome {
         let (multi, watched) = self.end_transaction();
-        let Some(Multi { queue: commands, has_error: false }) = multi else {
+        let Some(Multi { queue: commands, deferred, has_error: false }) = multi else {
             return Err(Failure::Command(
                 "EXECABORT Transaction discarded because of previous errors.".to_owned(),
             ));
         };
         let replies = atomic::run(self, Job { watched, ..Job::of(commands) }).await?;
-        Ok(replies.map_or(Reply::NilArray, Reply::Array))
-    }
-
-    pub(super) async fn select(&mut self, database: &[u8]) -> Outcome {
-        let api = &self.shared.api;
-        let namespace = match rdb_types::counter::parse_integer(database) {
-            Some(number) => {
-                let mapped = u32::try_from(number)
-                    .ok()
-                    .and_then(|number| api.config().resp.databases.get(&number).cloned());
-                match mapped {
-                    Some(name) => name,
-                    None if number == 0 => NamespaceName::DEFAULT.to_owned(),
-                    None => {
-                        return err(
-                            "DB index is out of range: map it to a namespace with --resp-db, or SELECT a namespace by name",
-                        );
-                    }
-                }
-            }
-            None if database.is_empty() => return err("value is not an integer or out of range"),
-            None => {
-                let name = String::from_utf8_lossy(database).into_owned();
-                api.check_namespace(&self.context(), &name).await?;
-                name
-            }
+        let Some(mut committed) = replies.map(Vec::into_iter) else {
+            return Ok(Reply::NilArray);
         };
-        if namespace != self.namespace && !self.watched.is_empty() {
-            return err("a transaction uses one database: UNWATCH before SELECT");
+        let mut replies = Vec::new();
+        for (position, command, args) in deferred {
+            replies.extend(committed.by_ref().take(position - replies.len()));
+            let outcome = self.run_on_session(command, &args, false).await;
+            replies.push(outcome.unwrap_or_else(Reply::from));
         }
-        self.namespace = namespace;
-        Ok(Reply::ok())
+        replies.extend(committed);
+        Ok(Reply::Array(replies))
     }
 }

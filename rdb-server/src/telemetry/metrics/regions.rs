@@ -4,6 +4,7 @@ use super::mode_label;
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
 use crate::peer_manager::watches::Watches;
+use crate::pubsub;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -134,6 +135,30 @@ fn encode_watches(encoder: &mut DescriptorEncoder<'_>, watches: &Watches) -> fmt
         let counter = ConstCounter::new(count);
         let descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
         counter.encode(descriptor)?;
+    }
+    Ok(())
+}
+
+fn encode_pubsub(encoder: &mut DescriptorEncoder<'_>, stats: pubsub::Stats) -> fmt::Result {
+    let open = ConstGauge::new(number(stats.subscribers));
+    let (name, help) = ("pubsub_subscribers", "Redis connections that have subscriptions");
+    open.encode(encoder.encode_descriptor(name, help, None, open.metric_type())?)?;
+    for (name, help, count) in [
+        ("pubsub_published", "Messages that this store has published", stats.published),
+        ("pubsub_delivered", "Messages queued for this store's subscribers", stats.delivered),
+        (
+            "pubsub_dropped",
+            "Messages that another store with subscribers did not acknowledge",
+            stats.dropped,
+        ),
+        (
+            "pubsub_slow_subscribers",
+            "Subscribers that were disconnected for their backlog",
+            stats.overruns,
+        ),
+    ] {
+        let counter = ConstCounter::new(count);
+        counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
     }
     Ok(())
 }
@@ -284,6 +309,7 @@ impl Collector for Regions {
             }
         }
         encode_watches(&mut encoder, manager.watches())?;
+        encode_pubsub(&mut encoder, manager.hub().stats())?;
         let tables = Namespaces::new(manager.clone()).tables();
         let last_backup_ms = tables.cluster.as_ref().map_or(0, |it| it.last_backup_ms);
         let last_backup = ConstGauge::new(number(last_backup_ms / 1000));

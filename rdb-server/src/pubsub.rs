@@ -1,0 +1,245 @@
+//! Pub/sub across the stores. It stores nothing, needs no quorum, and leaves grants to the API.
+//!
+//! Each store sends every message to every other store, so delivery does not depend on what it knows about their
+//! subscribers. Each store also reports the number of its subscribers to the others. `PUBLISH` and `PUBSUB` therefore
+//! count locally, and it is `SUBSCRIBE` that waits for a round trip.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`table`] | the subscriptions of all stores |
+//! | [`link`] | the queue to another store, and the position in its stream |
+//! | [`relay`] | sends and receives over the peer transport |
+//! | [`mailbox`] | the messages that wait for one connection |
+//!
+//! # Invariants
+//!
+//! - A subscriber gets a message at most once per subscription, and one store's messages in the order they were sent.
+//! - A subscription gets the messages that counted it, and all that are published after [`Hub::announce`] returns,
+//!   unless their store cannot reach this one.
+//! - Nothing waits for a store that has failed to respond.
+
+mod link;
+mod mailbox;
+mod relay;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use mailbox::Mailbox;
+pub(crate) use table::Topic;
+
+use crate::client_buffers::SMALL_BYTES;
+use bytes::Bytes;
+use link::Link;
+use mailbox::Frame;
+use parking_lot::Mutex;
+use rdb_raft::contacts::Contacts;
+use rdb_redis::changes::Message;
+use rdb_redis::pubsub::{Kind, encode};
+use rdb_types::StoreId;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use table::{Subscribers, Table};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+/// The longest wait for other stores to learn of a subscription.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a wait checks whether the other store has stalled.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The pub/sub state of one store.
+pub(crate) struct Hub {
+    state: Mutex<State>,
+    contacts: Arc<Contacts>,
+    /// The size of the encoded messages that mailboxes hold, each counted once, and its limit.
+    frame_bytes: Arc<AtomicUsize>,
+    max_frame_bytes: usize,
+    /// Notified when a request to another store ends.
+    progressed: Notify,
+    /// Notified when a store without a link sends a request.
+    link_added: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    table: Table<Arc<Mailbox>>,
+    links: BTreeMap<StoreId, Link>,
+    stats: Stats,
+}
+
+/// The number of subscribed connections, and counters since this store started.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stats {
+    pub(crate) subscribers: u64,
+    pub(crate) published: u64,
+    /// Messages put into mailboxes.
+    pub(crate) delivered: u64,
+    /// Messages that another store with receivers for them did not acknowledge.
+    pub(crate) dropped: u64,
+    /// Subscribers disconnected for their backlog.
+    pub(crate) overruns: u64,
+}
+
+/// The last message queued for each store that has receivers. See [`Hub::flush`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sent(BTreeMap<StoreId, u64>);
+
+impl Hub {
+    pub(crate) fn new(contacts: Arc<Contacts>, max_frame_bytes: usize) -> Hub {
+        Hub {
+            state: Mutex::default(),
+            contacts,
+            frame_bytes: Arc::default(),
+            max_frame_bytes,
+            progressed: Notify::new(),
+            link_added: Notify::new(),
+        }
+    }
+
+    /// Counts a connection that gets its first subscription, or loses its last.
+    pub(crate) fn count_subscriber(&self, change: i64) {
+        let subscribers = &mut self.state.lock().stats.subscribers;
+        *subscribers = subscribers.saturating_add_signed(change);
+    }
+
+    pub(crate) fn subscribe(&self, topic: &Topic, mailbox: &Arc<Mailbox>) {
+        let State { table, links, .. } = &mut *self.state.lock();
+        table.subscribe(topic, mailbox.id, mailbox.clone());
+        links.values_mut().for_each(|link| link.mark_changed(topic));
+    }
+
+    pub(crate) fn unsubscribe(&self, topic: &Topic, mailbox: &Mailbox) {
+        let State { table, links, .. } = &mut *self.state.lock();
+        table.unsubscribe(topic, mailbox.id);
+        links.values_mut().for_each(|link| link.mark_changed(topic));
+    }
+
+    /// Waits until the reachable stores know of the changes to the subscriptions so far.
+    pub(crate) async fn announce(&self) {
+        let version = self.state.lock().table.version();
+        let is_pending = |store, link: &Link| {
+            link.acknowledged_version < version
+                && (link.is_healthy(Instant::now()) || self.has_returned(store, link))
+        };
+        let _ = timeout(ANNOUNCE_TIMEOUT, self.wait_while(is_pending)).await; // the rest is waived below
+        for link in self.state.lock().links.values_mut() {
+            if link.acknowledged_version < version {
+                link.waived_version = link.waived_version.max(version);
+            }
+        }
+    }
+
+    /// Delivers a message to this store's subscribers and queues it for the other stores. Returns the number of receivers.
+    pub(crate) fn publish(&self, namespace: &str, message: &Message, sent: &mut Sent) -> u64 {
+        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        state.stats.published += 1;
+        let (mut receivers, mut stores) = (0, Vec::new());
+        for (_, subscribers) in state.table.matching(namespace, message) {
+            receivers += self.count(&state.links, subscribers);
+            stores.extend(subscribers.remote.keys().copied());
+        }
+        for (store, link) in &mut state.links {
+            let has_receivers = stores.contains(store);
+            state.stats.dropped += link.push(namespace, message, has_receivers, now);
+            sent.0.extend(has_receivers.then_some((*store, link.last_number)));
+        }
+        self.deliver(state, namespace, message, u64::MAX);
+        receivers
+    }
+
+    /// Waits while the queue to a healthy store is long, so that a fast publisher loses nothing.
+    pub(crate) async fn wait_for_capacity(&self) {
+        self.wait_while(|_, link| link.is_congested() && link.is_healthy(Instant::now())).await;
+    }
+
+    /// Waits until healthy stores have the messages, so that one sent later through another store cannot overtake them.
+    pub(crate) async fn flush(&self, sent: Sent) {
+        let is_pending = |store, link: &Link| {
+            sent.0.get(&store).is_some_and(|number| link.is_pending(*number))
+                && link.is_healthy(Instant::now())
+        };
+        if !sent.0.is_empty() {
+            self.wait_while(is_pending).await;
+        }
+    }
+
+    /// The number of receivers that a message would have.
+    pub(crate) fn receivers(&self, namespace: &str, message: &Message) -> u64 {
+        let State { table, links, .. } = &*self.state.lock();
+        table.matching(namespace, message).map(|(_, it)| self.count(links, it)).sum()
+    }
+
+    pub(crate) fn subscribers(&self, topic: &Topic) -> u64 {
+        let State { table, links, .. } = &*self.state.lock();
+        table.get(topic).map_or(0, |subscribers| self.count(links, subscribers))
+    }
+
+    /// The channels or patterns that have subscribers on a reachable store.
+    pub(crate) fn names(&self, namespace: &str, kind: Kind) -> Vec<Bytes> {
+        let State { table, links, .. } = &*self.state.lock();
+        let active = table.of_kind(namespace, kind).filter(|(_, it)| self.count(links, it) > 0);
+        active.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The numbers of channels, patterns and shard channels that have subscribers on this store.
+    pub(crate) fn local_topics(&self) -> [usize; 3] {
+        self.state.lock().table.local_topic_counts()
+    }
+
+    pub(crate) fn stats(&self) -> Stats {
+        self.state.lock().stats
+    }
+
+    fn count<S>(&self, links: &BTreeMap<StoreId, Link>, subscribers: &Subscribers<S>) -> u64 {
+        subscribers.count(|store| {
+            let link = links.get(&store);
+            link.is_some_and(|link| link.is_reachable(self.contacts.age(store), Instant::now()))
+        })
+    }
+
+    /// Whether a store has been heard from since its link failed.
+    fn has_returned(&self, store: StoreId, link: &Link) -> bool {
+        link.has_failed() && link.is_reachable(self.contacts.age(store), Instant::now())
+    }
+
+    async fn wait_while(&self, is_pending: impl Fn(StoreId, &Link) -> bool) {
+        loop {
+            let progressed = self.progressed.notified();
+            if !self.state.lock().links.iter().any(|(store, link)| is_pending(*store, link)) {
+                return;
+            }
+            let _ = timeout(POLL_INTERVAL, progressed).await; // either way, check again
+        }
+    }
+
+    /// Puts a message into the mailboxes of the subscriptions that were made up to `version`.
+    fn deliver(&self, state: &mut State, namespace: &str, message: &Message, version: u64) {
+        let State { table, stats, .. } = state;
+        for (pattern, subscribers) in table.matching(namespace, message) {
+            let mut frame = None;
+            for mailbox in subscribers.local_through(version) {
+                let frame = frame
+                    .get_or_insert_with(|| Frame::new(encode(message, pattern), &self.frame_bytes));
+                match mailbox.push(frame) {
+                    true => stats.delivered += 1,
+                    false => stats.overruns += u64::from(mailbox.disconnect()),
+                }
+            }
+        }
+        let is_over_limit = || self.frame_bytes.load(Ordering::Relaxed) > self.max_frame_bytes;
+        if is_over_limit() {
+            // A subscriber that holds only this message is not behind.
+            let mailboxes = table.all_local().map(|mailbox| (mailbox.backlog_bytes(), mailbox));
+            let mut slow: Vec<_> =
+                mailboxes.filter(|(bytes, _)| *bytes > message.size() + SMALL_BYTES).collect();
+            slow.sort_by_key(|(bytes, _)| Reverse(*bytes));
+            for (_, mailbox) in slow.into_iter().take_while(|_| is_over_limit()) {
+                stats.overruns += u64::from(mailbox.disconnect());
+            }
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The messages that wait for one subscribed connection.
+//!
+//! All receivers of a message share one [`Frame`], which the hub counts once. A connection's account is charged only for
+//! its references, or a large message to many subscribers would exhaust the client budget.
+
+use crate::client_buffers::{Account, Charge};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::sync::Notify;
+
+/// A subscriber that is further behind than this is disconnected. Valkey's default is the same.
+pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
+/// The capacity that an empty queue keeps.
+const IDLE_FRAMES: usize = 64;
+
+/// An encoded message.
+pub(super) struct Frame {
+    bytes: Bytes,
+    total_bytes: Arc<AtomicUsize>,
+}
+
+impl Frame {
+    /// Counts the frame in `total_bytes` until it is dropped.
+    pub(super) fn new(bytes: Bytes, total_bytes: &Arc<AtomicUsize>) -> Arc<Frame> {
+        let frame = Frame { bytes, total_bytes: total_bytes.clone() };
+        total_bytes.fetch_add(frame.size(), Ordering::Relaxed);
+        Arc::new(frame)
+    }
+
+    fn size(&self) -> usize {
+        2 * size_of::<Frame>() + self.bytes.len()
+    }
+}
+
+impl Drop for Frame {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(self.size(), Ordering::Relaxed);
+    }
+}
+
+pub(crate) struct Mailbox {
+    /// The id of the connection.
+    pub(super) id: u64,
+    account: Arc<Account>,
+    state: Mutex<State>,
+    arrived: Notify,
+}
+
+struct State {
+    frames: VecDeque<Arc<Frame>>,
+    /// The number of frames at the front that the connection is sending.
+    taken: usize,
+    bytes: usize,
+    charge: Charge,
+    is_disconnected: bool,
+}
+
+impl State {
+    fn recharge(&mut self) {
+        self.charge.resize(self.frames.capacity() * size_of::<Arc<Frame>>());
+    }
+}
+
+impl Mailbox {
+    pub(crate) fn new(id: u64, account: &Arc<Account>) -> Arc<Mailbox> {
+        let (frames, charge) = (VecDeque::new(), account.charge(0));
+        let state =
+            Mutex::new(State { frames, taken: 0, bytes: 0, charge, is_disconnected: false });
+        Arc::new(Mailbox { id, account: account.clone(), state, arrived: Notify::new() })
+    }
+
+    /// Returns false if the frame does not fit.
+    pub(super) fn push(&self, frame: &Arc<Frame>) -> bool {
+        let state = &mut *self.state.lock();
+        if state.is_disconnected || state.bytes + frame.bytes.len() > MAX_BACKLOG_BYTES {
+            return false;
+        }
+        if state.taken == state.frames.len() {
+            self.arrived.notify_one();
+        }
+        state.bytes += frame.bytes.len();
+        state.frames.push_back(frame.clone());
+        state.recharge();
+        true
+    }
+
+    /// Drops the messages and closes the connection. Returns false if that had been done.
+    pub(super) fn disconnect(&self) -> bool {
+        let state = &mut *self.state.lock();
+        (state.frames, state.taken, state.bytes) = Default::default();
+        self.account.evict();
+        !std::mem::replace(&mut state.is_disconnected, true)
+    }
+
+    pub(super) fn backlog_bytes(&self) -> usize {
+        self.state.lock().bytes
+    }
+
+    /// Passes the next messages to `send`, until they reach `max_bytes`. They count as backlog until [`Mailbox::release`].
+    pub(crate) fn take(&self, max_bytes: usize, mut send: impl FnMut(&Bytes)) {
+        let (state, mut bytes) = (&mut *self.state.lock(), 0);
+        while let Some(frame) = state.frames.get(state.taken).filter(|_| bytes < max_bytes) {
+            send(&frame.bytes);
+            bytes += frame.bytes.len();
+            state.taken += 1;
+        }
+    }
+
+    /// Records that the messages taken so far have been sent.
+    pub(crate) fn release(&self) {
+        let state = &mut *self.state.lock();
+        let sent = state.frames.drain(..std::mem::take(&mut state.taken));
+        state.bytes -= sent.map(|frame| frame.bytes.len()).sum::<usize>();
+        if state.frames.is_empty() {
+            state.frames.shrink_to(IDLE_FRAMES);
+            state.recharge();
+        }
+    }
+
+    /// Resolves once a message may have arrived since [`Mailbox::take`] last found none.
+    pub(crate) async fn arrived(&self) {
+        self.arrived.notified().await;
+    }
+}
