@@ -13,6 +13,7 @@
 //! | [`script`], [`script_cache`] | Lua |
 //! | [`db`], [`changes`] | a running transaction, and its reads and writes |
 //! | [`collection`], [`members`] | the headers and rows of collections |
+//! | [`elements`] | the contents of collections, for export, import and viewers |
 //! | [`storage`] | the traits that a store implements |
 //! | [`memory`] | those traits over a map, for tests |
 
@@ -22,6 +23,7 @@ mod collection;
 pub mod command;
 pub mod commands;
 pub mod db;
+pub mod elements;
 pub mod float;
 pub mod glob;
 mod members;
