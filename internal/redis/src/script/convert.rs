@@ -9,6 +9,7 @@ use bytes::Bytes;
 use mlua::{IntoLua, Lua, Table, Value};
 
 const MAX_DEPTH: usize = 64;
+const FEW_ITEMS: usize = 8;
 
 /// The value of a number. mlua reports whole numbers as integers, although Lua 5.1 has none.
 pub(super) fn number(value: &Value) -> Option<f64> {
@@ -115,40 +116,51 @@ impl Walk<'_> {
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
         self.limits.check()?;
+        // Most tables are arrays. Looking for one string key is faster than looking up six.
+        let is_named = |pair: mlua::Result<(Value, Value)>| pair.is_ok_and(|it| it.0.is_string());
+        let may_be_tagged = table.raw_len() > FEW_ITEMS || table.pairs().any(is_named);
+        if may_be_tagged && let Some(reply) = self.tagged(table, depth)? {
+            return Ok(reply);
+        }
+        let items = table.sequence_values().map(|item| self.reply(&item?, depth + 1));
+        items.collect::<mlua::Result<_>>().map(Reply::Array)
+    }
+
+    /// The reply of a table such as `{ok = ...}`.
+    fn tagged(&mut self, table: &Table, depth: usize) -> mlua::Result<Option<Reply>> {
         if let Some(text) = self.text(table, "err")? {
-            return Ok(Reply::Error(text));
+            return Ok(Some(Reply::Error(text)));
         }
         if let Some(text) = self.text(table, "ok")? {
-            return Ok(Reply::Status(text));
+            return Ok(Some(Reply::Status(text)));
         }
         if let Some(number) = number(&table.raw_get("double")?) {
-            return Ok(Reply::Double(number));
+            return Ok(Some(Reply::Double(number)));
         }
         if let Some(digits) = self.text(table, "big_number")? {
-            return Ok(Reply::BigNumber(digits.replace(['\r', '\n'], " ")));
+            return Ok(Some(Reply::BigNumber(digits.replace(['\r', '\n'], " "))));
         }
         if let Value::Table(fields) = table.raw_get("verbatim_string")?
             && self.text(&fields, "format")?.is_some()
             && let text @ Value::String(_) = fields.raw_get("string")?
             && let Reply::Bulk(bytes) = self.reply(&text, depth)?
         {
-            return Ok(
-                String::from_utf8(bytes.to_vec()).map_or(Reply::Bulk(bytes), Reply::Verbatim)
-            );
+            return Ok(Some(
+                String::from_utf8(bytes.to_vec()).map_or(Reply::Bulk(bytes), Reply::Verbatim),
+            ));
         }
         if let Value::Table(map) = table.raw_get("map")? {
             let pairs = map.pairs().map(|pair| {
                 let (key, value) = pair?;
                 Ok((self.reply(&key, depth + 1)?, self.reply(&value, depth + 1)?))
             });
-            return pairs.collect::<mlua::Result<_>>().map(Reply::Map);
+            return pairs.collect::<mlua::Result<_>>().map(Reply::Map).map(Some);
         }
         if let Value::Table(set) = table.raw_get("set")? {
             let members = set.pairs::<Value, Value>().map(|pair| self.reply(&pair?.0, depth + 1));
-            return members.collect::<mlua::Result<_>>().map(Reply::Set);
+            return members.collect::<mlua::Result<_>>().map(Reply::Set).map(Some);
         }
-        let items = table.sequence_values().map(|item| self.reply(&item?, depth + 1));
-        items.collect::<mlua::Result<_>>().map(Reply::Array)
+        Ok(None)
     }
 }
 
