@@ -1,7 +1,8 @@
 //! A strong namespace in a map, on which commands run without a store.
 
-use crate::changes::Changes;
+use crate::changes::{Changes, Message};
 use crate::db::Db;
+use crate::pubsub::{self, Channels};
 use crate::reply::{Abort, Outcome, Reply};
 use crate::script_cache::Scripts;
 use crate::storage::{Budget, MAX_BYTES, Records, Server, Storage, Value};
@@ -33,7 +34,9 @@ impl Memory {
     /// Runs a transaction, and commits its writes unless it fails.
     pub fn transact<T>(&mut self, run: impl FnOnce(&mut Db) -> Outcome<T>) -> Outcome<T> {
         let mut changes = Changes::default();
-        let result = run(&mut Db::new(self, self, self, &mut changes))?;
+        let mut db = Db::new(self, self, self, &mut changes);
+        db.channels = Some(self);
+        let result = run(&mut db)?;
         self.commit(changes);
         Ok(result)
     }
@@ -122,6 +125,21 @@ impl Storage for Memory {
 
     fn check_write(&self, _: &Bytes, _: Option<&Value>) -> Result<(), Abort> {
         Ok(())
+    }
+}
+
+/// Nobody is subscribed.
+impl Channels for Memory {
+    fn check_publish(&self, _: &Message) -> Result<u64, Abort> {
+        Ok(0)
+    }
+
+    fn subscribers(&self, _: pubsub::Kind, _: &Bytes) -> Result<u64, Abort> {
+        Ok(0)
+    }
+
+    fn names(&self, _: pubsub::Kind) -> Vec<Bytes> {
+        Vec::new()
     }
 }
 

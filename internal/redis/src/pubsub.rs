@@ -129,28 +129,12 @@ mod tests {
     use crate::changes::Changes;
     use crate::memory::Memory;
 
-    struct NoSubscribers;
-
-    impl Channels for NoSubscribers {
-        fn check_publish(&self, _: &Message) -> Result<u64, Abort> {
-            Ok(0)
-        }
-
-        fn subscribers(&self, _: Kind, _: &Bytes) -> Result<u64, Abort> {
-            Ok(0)
-        }
-
-        fn names(&self, _: Kind) -> Vec<Bytes> {
-            Vec::new()
-        }
-    }
-
     #[test]
     fn a_message_is_rolled_back_with_its_transaction() {
         let (memory, mut changes) = (Memory::default(), Changes::default());
         for payload in ["kept", "undone"] {
             let db = &mut Db::new(&memory, &memory, &memory, &mut changes);
-            db.channels = Some(&NoSubscribers);
+            db.channels = Some(&memory);
             publish(db, &["PUBLISH", "c", payload].map(Bytes::from)).unwrap();
         }
         changes.roll_back();

@@ -4,6 +4,7 @@ mod bits;
 mod hashes;
 mod keys;
 mod lists;
+mod pubsub;
 mod scripts;
 mod sets;
 mod sorted_sets;
@@ -16,6 +17,7 @@ pub(super) const FILES: &[Cases] = &[
     strings::CASES,
     bits::CASES,
     keys::CASES,
+    pubsub::CASES,
     scripts::CASES,
     hashes::CASES,
     sets::CASES,
