@@ -10,6 +10,7 @@
 //! | [`kv`] | get, put, delete, compare-and-swap, scan, watch, batch, transactions |
 //! | [`pubsub`] | publish and subscribe |
 //! | [`connections`], [`copies`] | list Redis connections and databases; count the stores that hold a write |
+//! | [`redis`] | Redis commands, transactions and scripts; blocking |
 //! | [`namespaces`] | create, update, delete, describe, list, replication status |
 //! | [`modes`] | show and switch consistency modes |
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
@@ -39,6 +40,7 @@ mod namespaces;
 mod operation;
 mod pubsub;
 mod rate;
+pub(crate) mod redis;
 mod replication;
 mod restore;
 mod scrub;
@@ -85,6 +87,7 @@ pub struct Api {
     health: Health,
     access: Arc<Access>,
     quotas: kv::Quotas,
+    jobs: redis::Jobs,
     buffers: Arc<ClientBuffers>,
     /// The counter in the request ids that this store makes. It starts at a random number.
     next_request: AtomicU64,
@@ -101,6 +104,7 @@ impl Api {
         let api = Arc::new(Api {
             access,
             quotas: kv::Quotas::default(),
+            jobs: redis::Jobs::default(),
             buffers: ClientBuffers::new(budget_for(rdb_runtime::host::memory_limit_bytes())),
             next_request: AtomicU64::new(rand::random()),
             store_id: core.me(),
@@ -114,6 +118,10 @@ impl Api {
             metrics: core.metrics().clone(),
             health: Health::new(core),
         });
+        let weak = Arc::downgrade(&api);
+        core.manager().serve_jobs(Box::new(move |from, request| {
+            Some(weak.upgrade()?.handle_peer(from, request))
+        }));
         if let Some(path) =
             api.config().auth.root_token_file.clone().filter(|_| api.access.has_tls())
         {

@@ -6,12 +6,14 @@
 //! Invariant: only the state machine writes the region's Raft-replicated data.
 
 pub mod admission;
+pub(crate) mod claims;
 mod commits;
 mod consensus;
 pub mod corruption;
 pub mod desired_state;
 mod disk_space;
 pub mod eventual;
+mod fences;
 mod members;
 mod monitor;
 mod quarantine;
@@ -121,6 +123,7 @@ pub struct Peer {
     log: RaftLogStore,
     inbound: Inbound<rdb_raft::Adapter<RegionMachine>>,
     queue: StrongQueue,
+    fences: claims::Claims,
     reads: Reads,
     eventual: Eventual,
     quorum: Arc<QuorumWatch>,
@@ -219,6 +222,7 @@ impl Peer {
             cell,
             engine: context.engine.clone(),
             queue,
+            fences: claims::Claims::default(),
             reads,
             eventual,
             quorum,

@@ -21,12 +21,12 @@ use rdb_region::modes::mismatch::Mismatches;
 use rdb_region::modes::since::SwitchTimes;
 use rdb_runtime::clock::SkewState;
 use rdb_runtime::disk_space;
-use rdb_runtime::error::Error;
+use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::host::{DiskWatch, Process, memory_limit_bytes};
 use rdb_storage::KeyRange;
 use rdb_types::{ClusterTag, NamespaceId, Policies, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 use watches::Watches;
@@ -39,6 +39,10 @@ pub struct StoreFacts {
     /// The address of the HTTP port.
     pub http_address: String,
 }
+
+/// Serves the requests about Redis jobs, which run above the peers. Returns `None` once the store is stopping.
+type JobHandler = dyn Fn(StoreId, peer_request::Body) -> Option<Answer> + Send + Sync;
+type Answer = BoxFuture<'static, Result<peer_response::Body, Error>>;
 
 /// All peers of this store.
 pub struct PeerManager {
@@ -54,6 +58,7 @@ pub struct PeerManager {
     watches: Watches,
     hub: Arc<Hub>,
     clients: Arc<Clients>,
+    jobs: OnceLock<Box<JobHandler>>,
     scrubs: Arc<Scrubs>,
     security: Arc<Security>,
     started: Instant,
@@ -81,6 +86,7 @@ impl PeerManager {
             switches: Mutex::default(),
             disk: DiskWatch::default(),
             watches: Watches::default(),
+            jobs: OnceLock::new(),
             scrubs: Arc::default(),
             security: Arc::default(),
             started: Instant::now(),
@@ -100,6 +106,11 @@ impl PeerManager {
     /// This store's Redis connections.
     pub(crate) fn clients(&self) -> &Arc<Clients> {
         &self.clients
+    }
+
+    /// Sets the handler of the requests about Redis jobs. Only the first call has an effect.
+    pub(crate) fn serve_jobs(&self, handler: Box<JobHandler>) {
+        self.jobs.get_or_init(|| handler);
     }
 
     /// This store's certificates.
@@ -366,6 +377,11 @@ impl PeerHandler for PeerManager {
                 Err(error) => reply.error = Some(error.to_wire()),
             }
             return Box::pin(async move { Ok(peer_response::Body::LogLevel(reply)) });
+        }
+        if let peer_request::Body::RunJobs(_) | peer_request::Body::SyncWaiters(_) = request {
+            let not_ready = async { Err(Error::joining().outcome(Outcome::NotApplied)) };
+            let answer = self.jobs.get().and_then(|handler| handler(from, request));
+            return answer.unwrap_or_else(|| Box::pin(not_ready));
         }
         if let peer_request::Body::Scrub(poll) = &request {
             let progress =

@@ -8,6 +8,7 @@
 //! | transaction | [`Region::write`], or [`Snapshot::evaluate`] if it only reads |
 //! | watch | [`Region::watch`] |
 //! | report | [`Region::report`] and the narrower queries of [`mod@report`] |
+//! | Redis jobs | [`Region::ask_leader`], and the rest of [`leader`] |
 //! | administration | [`control`] |
 //!
 //! Requests and results are plain data. A scan or a watch returns an opaque cursor, which yields plain data.
@@ -16,6 +17,7 @@
 //! Invariant: no `Peer`, and no reference into one, leaves this module.
 
 mod control;
+mod leader;
 mod read;
 mod report;
 mod route;
@@ -25,6 +27,9 @@ mod table;
 mod watch;
 mod write;
 
+pub(crate) use crate::peer::admission::AdmissionLimiter;
+pub(crate) use crate::peer::claims::{Claim, Claims};
+pub(crate) use leader::{ChangedKeys, no_answer};
 pub(crate) use read::{Found, Read, Waits, is_stale};
 pub(crate) use route::{needs_strong_text, strong_only};
 pub(crate) use scan::{Part, ScanCursor, ScanShape};

@@ -7,8 +7,12 @@
 )]
 #![allow(clippy::print_stdout, reason = "a skipped check says so")]
 
+#[path = "test_redis/blocking.rs"]
+mod blocking;
 #[path = "test_redis/differential.rs"]
 mod differential;
+#[path = "test_redis/jobs.rs"]
+mod jobs;
 #[path = "test_redis/modes.rs"]
 mod modes;
 #[path = "test_redis/protocol.rs"]

@@ -21,6 +21,8 @@ mod peers;
 mod quotas;
 #[path = "test_security/redis.rs"]
 mod redis;
+#[path = "test_security/redis_jobs.rs"]
+mod redis_jobs;
 #[path = "test_security/renewal.rs"]
 mod renewal;
 mod support;

@@ -6,6 +6,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`parse`], [`reply`], [`output`] | requests and replies in RESP2 and RESP3 |
+//! | [`packed`] | replies between stores |
 //! | [`command`], [`table`] | each command's arity, keys and handler |
 //! | [`args`], [`float`], [`glob`] | arguments, numbers and patterns |
 //! | [`commands`] | the data commands |
@@ -29,6 +30,7 @@ pub mod glob;
 mod members;
 pub mod memory;
 pub mod output;
+pub mod packed;
 pub mod parse;
 pub mod pubsub;
 pub mod reply;

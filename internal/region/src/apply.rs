@@ -308,6 +308,9 @@ impl<'a> Applier<'a> {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
         let applied = match Kind::try_from(op.kind).map_err(|_| newer("write"))? {
+            Kind::Txn | Kind::Collections if !op.jobs.is_empty() => {
+                self.txn_of_jobs(op, (timestamp, time))?
+            }
             Kind::Txn | Kind::Collections => self.txn(op, (timestamp, time))?,
             _ => Ok(self.write_key(op, global, (timestamp, time))?),
         };
@@ -676,6 +679,8 @@ mod switch;
 mod quarantine;
 
 pub mod restore;
+
+mod jobs;
 
 mod txn;
 

@@ -56,6 +56,11 @@ pub fn fingerprint(op: &raft::WriteOp) -> u64 {
     hash.digest()
 }
 
+/// The write that stands for a Redis job in the table. Its result is in `Applied::txn`.
+pub fn job_write(namespace: NamespaceId, id: &Bytes) -> raft::WriteOp {
+    raft::WriteOp { namespace_id: namespace.0, request_id: id.clone(), ..Default::default() }
+}
+
 /// A write with a request id.
 #[derive(Clone, Copy)]
 pub struct IdentifiedWrite<'a> {

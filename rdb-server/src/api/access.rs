@@ -17,6 +17,7 @@ use crate::region::Regions;
 use crate::store::StoreCore;
 use crate::store::local::LocalStore;
 use futures::{Stream, StreamExt};
+use rdb_proto::raft::TokenRow;
 use rdb_region::meta::auth::{AuthState, Token};
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_tls::Identity;
@@ -24,7 +25,7 @@ use rdb_types::{Grant, Keys, Level, NamespaceName, Reason, RegionId};
 use std::sync::Arc;
 use std::time::Duration;
 
-const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An authenticated caller.
 #[derive(Clone, Debug)]
@@ -35,6 +36,12 @@ pub(super) enum Principal {
 }
 
 impl Principal {
+    /// The caller of a Redis job, which another store has authenticated.
+    pub(super) fn of(row: TokenRow) -> Principal {
+        let grants = row.grants.iter().filter_map(|grant| grant.parse().ok()).collect();
+        Principal::Token(Arc::new(Token { row, grants }))
+    }
+
     pub(super) fn token(&self) -> Option<&Token> {
         match self {
             Principal::Unrestricted => None,
@@ -151,7 +158,7 @@ impl Access {
         call: &Call<'_>,
         error: Error,
     ) -> Error {
-        if error.is_denial() {
+        if error.is_denial() && !context.is_forwarded {
             self.audit.deny(context, token, call, &error);
         }
         error

@@ -73,6 +73,8 @@ pub struct RequestContext {
     pub(super) credentials: Credentials,
     /// See [`rdb_proto::PROBE_HEADER`].
     pub(super) is_probe: bool,
+    /// The store that received the request audits its denials.
+    pub(super) is_forwarded: bool,
     pub(super) deadline: Option<Instant>,
     /// Empty if the request has no session.
     pub(super) session: Bytes,
@@ -88,10 +90,16 @@ impl RequestContext {
             caller,
             credentials: Credentials::default(),
             is_probe: false,
+            is_forwarded: false,
             deadline,
             session: Bytes::new(),
             account: None,
         }
+    }
+
+    /// The context in which the leader runs Redis jobs.
+    pub(super) fn forwarded(deadline: Instant) -> RequestContext {
+        RequestContext { is_forwarded: true, ..RequestContext::new(Caller::Local, Some(deadline)) }
     }
 
     /// Attaches a session token, or fails if it is malformed. An empty token means no session.

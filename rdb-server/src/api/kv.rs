@@ -6,13 +6,16 @@
 
 mod batch;
 mod group;
+mod jobs;
 mod quota;
 mod retrying;
 mod snapshot;
 mod txn;
 mod validate;
 
+pub(super) use jobs::no_op;
 pub(super) use quota::Quotas;
+pub(super) use retrying::Backoff;
 pub(crate) use retrying::Write;
 pub(crate) use snapshot::Snapshot;
 

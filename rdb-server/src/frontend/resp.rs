@@ -1,8 +1,7 @@
 //! The Redis front end: RESP2 and RESP3 over [`Api`]. `docs/redis.md` lists the commands.
 //!
-//! The commands themselves are in [`rdb_redis`]. [`atomic`] runs one command, a `MULTI` or a script on a snapshot, commits
-//! the writes in a transaction that compares everything read, and starts over on a conflict. The commonest commands need
-//! no snapshot, and [`direct`] batches them.
+//! The commands themselves are in [`rdb_redis`]. [`atomic`] submits one command, a `MULTI` or a script to
+//! [`crate::api::redis`]. The commonest commands need no snapshot, and [`direct`] batches them.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -10,8 +9,7 @@
 //! | [`session`], [`server_commands`] | per-connection state and the commands about it |
 //! | [`clients`], [`databases`], [`wait`] | `CLIENT`, `SELECT` and `WAIT` |
 //! | [`pubsub`] | subscriptions and messages |
-//! | [`storage`], [`failure`] | the store and its errors, as commands see them |
-//! | [`reservation`] | the memory of a running command |
+//! | [`failure`] | errors and their replies |
 //! | [`scan`] | commands on all keys |
 //!
 //! Invariant: a connection's commands take effect in the order in which they were sent.
@@ -23,11 +21,9 @@ mod databases;
 mod direct;
 mod failure;
 mod pubsub;
-mod reservation;
 mod scan;
 mod server_commands;
 mod session;
-mod storage;
 mod wait;
 
 use crate::api::Api;
@@ -40,25 +36,19 @@ use socket2::{SockRef, TcpKeepalive};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// After this long without traffic, the kernel checks that the client still exists.
 const KEEPALIVE: Duration = Duration::from_secs(300);
-/// The most scripts and large transactions that run concurrently.
-const THREADS: usize = 8;
 
 /// State shared by all connections.
 struct Shared {
     api: Arc<Api>,
     permits: Arc<Permits>,
-    locks: atomic::KeyLocks,
     cursors: scan::Cursors,
     scripts: Scripts,
-    /// Limits the jobs on blocking threads.
-    threads: Semaphore,
     started: Instant,
 }
 
@@ -99,10 +89,8 @@ pub(crate) async fn serve(
     let shared = Arc::new(Shared {
         api,
         permits,
-        locks: Default::default(),
         cursors: Default::default(),
         scripts: Default::default(),
-        threads: Semaphore::new(THREADS),
         started: Instant::now(),
     });
     let mut connections = JoinSet::new();

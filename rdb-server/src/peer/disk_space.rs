@@ -29,6 +29,7 @@ impl Peer {
         forwarded: bool,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
+        self.pass_fences(&ops, deadline).await;
         let Some(no_space) = self.no_space_in_region() else {
             return self.write_unanswered(ops, forwarded, deadline).await;
         };

@@ -159,7 +159,8 @@ struct Attempt {
 }
 
 fn size_of(op: &WriteOp) -> usize {
-    op.key.len() + op.value.len() + op.request_id.len() + 64
+    let jobs: usize = op.jobs.iter().map(|job| job.id.len() + job.result.len() + 16).sum();
+    op.key.len() + op.value.len() + op.request_id.len() + jobs + 64
 }
 
 /// The number of leading operations that fit in one work item: all, unless they are too large together.

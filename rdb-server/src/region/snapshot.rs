@@ -27,12 +27,7 @@ pub(crate) struct Snapshot {
 }
 
 /// The state of a key in a strong namespace, from which later changes can be detected.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct KeyMark {
-    namespace: NamespaceId,
-    revision: u64,
-    version: u64,
-}
+pub(crate) type KeyMark = rdb_proto::raft::job::Mark;
 
 impl Snapshot {
     /// Takes a snapshot of `parts`, which are in key order.
@@ -111,9 +106,15 @@ impl Snapshot {
         }))
     }
 
+    /// The recorded result of a Redis job, if it has been applied by now.
+    pub(crate) fn job_result(&self, id: &Bytes) -> Result<Option<Bytes>, Error> {
+        let write = rdb_region::request_ids::job_write(self.namespace, id);
+        Ok(self.parts[0].peer.logged_response(&write)?.map(|applied| applied.txn))
+    }
+
     pub(crate) fn mark(&self, key: &[u8]) -> Result<KeyMark, Error> {
         Ok(KeyMark {
-            namespace: self.namespace,
+            namespace_id: self.namespace.0,
             revision: self.part(key).1.revision,
             version: self.get(key)?.map_or(0, |record| record.timestamp.0),
         })
@@ -122,7 +123,7 @@ impl Snapshot {
     /// Whether a key has changed since it was marked, or may have.
     pub(crate) fn has_changed(&self, key: &Bytes, before: KeyMark) -> Result<bool, Error> {
         let now = self.mark(key)?;
-        if (now.namespace, now.version) != (before.namespace, before.version) {
+        if (now.namespace_id, now.version) != (before.namespace_id, before.version) {
             return Ok(true);
         }
         if now.version != 0 {

@@ -1,6 +1,6 @@
 //! A namespace at one moment, for reading several keys without further waits.
 //!
-//! Invariant: in a strong namespace, a snapshot holds every write that was acknowledged before it was requested.
+//! Invariant: in a strong namespace, a snapshot that is not stale holds every write that was acknowledged before it was requested.
 
 use super::{Router, ScanSpec};
 use crate::region::{Snapshot, Waits, needs_strong_text};
@@ -19,13 +19,27 @@ impl Router {
         needs_strong: bool,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
+        let consistency =
+            if needs_strong { kv::Consistency::Linearizable } else { Default::default() };
+        self.snapshot_with(namespace, keys, consistency, deadline).await
+    }
+
+    /// Like [`Router::snapshot`], at any consistency level.
+    pub(crate) async fn snapshot_with(
+        &self,
+        namespace: &str,
+        keys: KeyRange,
+        consistency: kv::Consistency,
+        deadline: Instant,
+    ) -> Result<Snapshot, Error> {
         let _permit = self.reads.take_reads(1, 0)?;
-        let row =
-            self.namespaces.find(namespace, deadline).await.map_err(Error::without_outcome)?;
+        let row = match consistency {
+            kv::Consistency::Stale => self.namespaces.find_local(namespace),
+            _ => self.namespaces.find(namespace, deadline).await,
+        };
+        let row = row.map_err(Error::without_outcome)?;
         let mut spec = ScanSpec { start: keys.start, end: keys.end, ..ScanSpec::default() };
-        if needs_strong {
-            spec.options.set_consistency(kv::Consistency::Linearizable);
-        }
+        spec.options.set_consistency(consistency);
         let parts = self.parts(&row, &spec, &mut Waits::until(deadline), deadline).await?;
         Snapshot::take(NamespaceId(row.id), parts)
     }

@@ -98,7 +98,11 @@ impl Api {
         deadline: Instant,
     ) -> Vec<OpResult> {
         let ids = group.ids().to_vec();
-        let admitted = self.take_rate(row, ids.len());
+        let admitted = match &group {
+            // The stores that received the jobs have counted them.
+            Group::Writes { ops, .. } if ops.iter().all(|(op, _)| !op.jobs.is_empty()) => ids.len(),
+            _ => self.take_rate(row, ids.len()),
+        };
         let mut errors: Vec<_> =
             (0..ids.len()).map(|at| (at >= admitted).then(|| too_fast(row))).collect();
         let _reservation = match &group {

@@ -38,23 +38,23 @@ pub(crate) enum Write {
 }
 
 /// Paces the attempts of one request.
-pub(super) struct Backoff {
+pub(in crate::api) struct Backoff {
     pause: Duration,
     deadline: Instant,
 }
 
 impl Backoff {
-    pub(super) fn until(deadline: Instant) -> Backoff {
+    pub(in crate::api) fn until(deadline: Instant) -> Backoff {
         Backoff { pause: FIRST_PAUSE, deadline }
     }
 
     /// `NO_QUORUM` comes after a wait of its own, so it is retried only to resolve an unknown outcome.
-    pub(super) fn may_retry(&self, error: &Error) -> bool {
+    pub(in crate::api) fn may_retry(&self, error: &Error) -> bool {
         let is_final = error.reason == Reason::NoQuorum && !error.is_unknown();
         error.is_transient() && !is_final && Instant::now() + 2 * self.pause < self.deadline
     }
 
-    pub(super) async fn wait(&mut self) {
+    pub(in crate::api) async fn wait(&mut self) {
         sleep(self.pause).await;
         self.pause = LONGEST_PAUSE.min(2 * self.pause);
     }
@@ -217,7 +217,7 @@ impl Api {
     }
 
     /// A UUIDv7 that holds this store's id and a counter.
-    fn new_request_id(&self) -> Bytes {
+    pub(in crate::api) fn new_request_id(&self) -> Bytes {
         let mut unique = [0; 10];
         unique[..2].copy_from_slice(&self.store_id.get().to_be_bytes());
         unique[2..]
@@ -252,7 +252,7 @@ impl Api {
     }
 
     /// Admits a caller with any grant on the namespace. Each key needs its own check.
-    pub(super) async fn admit_retrying(
+    pub(in crate::api) async fn admit_retrying(
         &self,
         context: &RequestContext,
         namespace: &str,
@@ -270,7 +270,7 @@ impl Api {
         }
     }
 
-    async fn attempt_all(
+    pub(super) async fn attempt_all(
         &self,
         context: &RequestContext,
         caller: &Principal,

@@ -7,7 +7,7 @@ use crate::config::LARGEST_KEY;
 use crate::region::{self, KeyMark};
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
-use rdb_proto::kv::TxnResponse;
+use rdb_proto::kv::{Consistency, TxnResponse};
 use rdb_region::txn::{Entries, Records};
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
@@ -15,6 +15,7 @@ use rdb_types::collection::row_key;
 use rdb_types::{Mode, Reason, Record};
 use std::ops::Range;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 pub(crate) struct Snapshot {
     api: Arc<Api>,
@@ -60,9 +61,47 @@ impl Api {
         timed.done(taken.as_ref().err());
         taken
     }
+
+    /// Takes a snapshot for the leader's own use, which is not admitted, counted or audited. Without `needs_barrier`, it
+    /// may be stale.
+    pub(in crate::api) async fn leader_snapshot(
+        self: &Arc<Self>,
+        namespace: &str,
+        needs_barrier: bool,
+        deadline: Instant,
+    ) -> Result<Snapshot, Error> {
+        let consistency = if needs_barrier { Consistency::default() } else { Consistency::Stale };
+        let taken = self.router.snapshot_with(namespace, KeyRange::all(), consistency, deadline);
+        let records = match taken.await {
+            Err(error) if error.reason == Reason::NamespaceNotFound => None,
+            taken => Some(taken?),
+        };
+        Ok(Snapshot {
+            api: self.clone(),
+            context: RequestContext::forwarded(deadline),
+            caller: Principal::Unrestricted,
+            namespace: namespace.to_owned(),
+            records,
+        })
+    }
 }
 
 impl Snapshot {
+    /// Makes the following accesses on behalf of `caller`.
+    pub(in crate::api) fn set_caller(&mut self, caller: Principal) {
+        self.caller = caller;
+    }
+
+    /// Whether the namespace exists and is strong.
+    pub(in crate::api) fn takes_jobs(&self) -> bool {
+        self.records.as_ref().is_some_and(region::Snapshot::is_strong)
+    }
+
+    /// See [`region::Snapshot::job_result`].
+    pub(in crate::api) fn job_result(&self, id: &Bytes) -> Result<Option<Bytes>, Error> {
+        self.records.as_ref().map_or(Ok(None), |records| records.job_result(id))
+    }
+
     /// For a namespace that does not exist, whether a first write would create it as strong.
     pub(crate) fn is_strong(&self) -> bool {
         match &self.records {

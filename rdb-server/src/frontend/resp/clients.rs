@@ -59,6 +59,7 @@ impl Session {
             ("getname", []) => return Ok(Reply::text(&self.names.client)),
             ("info", []) => return Ok(Reply::Verbatim(self.listing.line() + "\n")),
             ("list", filter) => return self.list_clients(filter).await,
+            ("unblock", [id, reason @ ..]) if reason.len() <= 1 => return self.unblock(id, reason),
             ("setname", [name]) => self.names.client = parse_name("Client names", name)?,
             ("setinfo", [attribute, value]) => match &*word(attribute) {
                 "lib-name" => self.names.library = parse_name("lib-name", value)?,
@@ -70,6 +71,18 @@ impl Session {
             _ => return Ok(unknown_subcommand(args)?),
         }
         Ok(Reply::ok())
+    }
+
+    fn unblock(&self, id: &[u8], reason: &[Bytes]) -> Outcome {
+        let is_error = match reason.first().map(|reason| word(reason)).as_deref() {
+            None | Some("timeout") => false,
+            Some("error") => true,
+            Some(_) => return err("CLIENT UNBLOCK reason should be TIMEOUT or ERROR"),
+        };
+        let Some(id) = parse_integer(id) else {
+            return err("value is not an integer or out of range");
+        };
+        Ok(self.shared.api.unblock(&self.context(), id, is_error)?.into())
     }
 
     async fn list_clients(&self, filter: &[Bytes]) -> Outcome {

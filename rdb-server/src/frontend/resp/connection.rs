@@ -6,11 +6,15 @@
 //! - No command is read or run while [`MAX_OUTPUT_BYTES`] of replies are unsent, or
 //!   [`MAX_ANONYMOUS_OUTPUT_BYTES`] before authentication.
 //! - Replies are sent while a command runs, because it may be waiting for the memory that they hold.
+//! - A blocked connection keeps reading, and its command is not polled again once the input has ended.
 
+use super::atomic;
+use super::failure::Failure;
 use super::session::Session;
 use crate::client_buffers::Charge;
 use bytes::{Buf, BytesMut};
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Invalid, Parser};
 use std::collections::VecDeque;
@@ -54,12 +58,13 @@ pub(super) async fn serve(
         invalid: None,
     };
     let (mut has_input, mut must_log_in) = (true, true);
+    let mut blocked = None;
     loop {
         if sender.is_flushed && has_input {
             connection.session.refill();
         }
         let mut is_busy = false;
-        if sender.has_capacity(must_log_in) && !stop.is_cancelled() {
+        if blocked.is_none() && sender.has_capacity(must_log_in) && !stop.is_cancelled() {
             let mut step = std::pin::pin!(connection.step());
             is_busy = loop {
                 if sender.is_flushed {
@@ -74,13 +79,24 @@ pub(super) async fn serve(
             };
         }
         let Connection { session, input, parser, .. } = &mut connection;
+        if let Some(first) = session.blocked.take() {
+            let api = session.shared.api.clone();
+            blocked =
+                Some(api.wait_and_repeat(atomic::client(session), *first, stop.clone()).boxed());
+        }
+        if blocked.take_if(|_| !has_input || session.is_closing).is_some() {
+            session.is_closing = true;
+        }
         sender.take(session, input.len() + parser.buffered_bytes());
         let was_logged_in = !must_log_in;
         must_log_in = !session.is_logged_in();
         if was_logged_in && must_log_in {
             login_by = Instant::now() + LOGIN_TIMEOUT;
         }
-        let may_read = has_input && !session.is_closing && sender.has_capacity(must_log_in);
+        let is_blocked = blocked.is_some();
+        let is_full = is_blocked && input.len() >= session.max_command_bytes();
+        let may_read =
+            has_input && !is_full && !session.is_closing && sender.has_capacity(must_log_in);
         if is_busy {
             sender.send().now_or_never().transpose()?;
             if evicted.as_mut().now_or_never().is_some() {
@@ -90,7 +106,7 @@ pub(super) async fn serve(
             tokio::task::coop::consume_budget().await;
             continue;
         }
-        if sender.is_flushed && !may_read {
+        if sender.is_flushed && !may_read && !is_blocked {
             break;
         }
         if input.is_empty() && input.capacity() > READ_AHEAD_BYTES {
@@ -101,12 +117,20 @@ pub(super) async fn serve(
             biased;
             () = &mut evicted => return Ok(()),
             sent = sender.send(), if !sender.is_flushed => sent?,
-            () = stop.cancelled() => break,
+            () = stop.cancelled(), if !is_blocked => break,
             () = sleep_until(login_by), if must_log_in => break,
             read = reader.read_buf(input), if may_read => has_input = read? > 0,
+            Some(reply) = OptionFuture::from(blocked.as_mut()) => {
+                blocked = None;
+                match reply {
+                    Some(reply) => session.send(reply.unwrap_or_else(|it| Failure::Api(it).into())),
+                    None => session.is_closing = true,
+                }
+            }
             () = session.message_arrived(), if sender.is_flushed => {}
         }
     }
+    drop(blocked);
     let is_flushed = sender.is_flushed;
     let close = async {
         sender.send().await?;

@@ -4,10 +4,11 @@
 //!
 //! Invariant: a batch holds only reads or only writes, and its replies equal those of [`super::atomic`].
 
-use super::atomic::{self, Job};
+use super::atomic;
 use super::failure::{Failure, Outcome};
 use super::session::Session;
 use crate::api::Write;
+use crate::api::redis::Job;
 use rdb_proto::kv::{TxnOp, TxnRequest, TxnResult};
 use rdb_redis::commands::strings::{Set, increment_of};
 use rdb_redis::parse::Args;

@@ -1,9 +1,9 @@
 //! Errors of the Redis front end, and their replies.
 
-use rdb_redis::reply::{self, Abort, Reply};
+use crate::api::redis::{from_abort, is_contended};
+use rdb_redis::reply::{self, Reply};
 use rdb_runtime::error::{Error, Kind};
 use rdb_types::Reason;
-use std::sync::Arc;
 
 /// Why a command failed.
 #[derive(Clone, Debug)]
@@ -19,20 +19,6 @@ pub(super) type Outcome<T = Reply> = Result<T, Failure>;
 /// An `ERR` failure.
 pub(super) fn err<T>(text: impl std::fmt::Display) -> Outcome<T> {
     Ok(reply::err(text)?)
-}
-
-/// Wraps an error so that it passes through the commands unchanged.
-pub(super) fn to_abort(error: Error) -> Abort {
-    Abort::Storage(Arc::new(error))
-}
-
-/// The inverse of [`to_abort`].
-pub(super) fn from_abort(abort: Abort) -> Error {
-    let wrapped = match &abort {
-        Abort::Storage(error) => error.downcast_ref::<Error>().cloned(),
-        Abort::Rejected(_) | Abort::TimeLimit(_) => None,
-    };
-    wrapped.unwrap_or_else(|| Error::invalid("command", abort.to_string()))
 }
 
 impl From<Error> for Failure {
@@ -66,6 +52,7 @@ fn describe(error: &Error) -> String {
         _ if error.is_unknown() => {
             format!("OUTCOMEUNKNOWN the write may have been applied: {error}")
         }
+        _ if is_contended(error) => format!("TRYAGAIN {text}"),
         _ if error.kind == Some(Kind::NoCredentials) => {
             "NOAUTH Authentication required. Send AUTH with a token's secret.".to_owned()
         }

@@ -2,9 +2,9 @@
 //!
 //! Invariant: messages that arrived before a command are sent before its reply, so none follows its `UNSUBSCRIBE`.
 
-use super::failure::{Failure, Outcome, err, to_abort};
+use super::failure::{Failure, Outcome, err};
 use super::session::Session;
-use crate::api::{Channels, Subscriber};
+use crate::api::Subscriber;
 use crate::client_buffers::SMALL_BYTES;
 use crate::pubsub::{Mailbox, Topic};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;
 use rdb_redis::parse::Args;
 use rdb_redis::pubsub::{self, Kind, message_of};
-use rdb_redis::reply::{Abort, Reply};
+use rdb_redis::reply::Reply;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -21,20 +21,6 @@ use tokio::time::timeout;
 const MAX_BATCH: usize = 256;
 /// How often the token of an idle subscriber is checked.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-impl pubsub::Channels for Channels<'_> {
-    fn check_publish(&self, message: &Message) -> Result<u64, Abort> {
-        self.check_publish(message).map_err(to_abort)
-    }
-
-    fn subscribers(&self, kind: Kind, name: &Bytes) -> Result<u64, Abort> {
-        self.subscribers(kind, name).map_err(to_abort)
-    }
-
-    fn names(&self, kind: Kind) -> Vec<Bytes> {
-        self.names(kind)
-    }
-}
 
 /// The number in a confirmation. Shard channels are counted apart from the others.
 fn count(subscriber: &Subscriber, kind: Kind) -> usize {

@@ -201,9 +201,10 @@ pub(super) fn info(shared: &Shared) -> Vec<(&'static str, String)> {
         (
             "Clients",
             format!(
-                "connected_clients:{}\nmaxclients:{}\npubsub_clients:{}",
+                "connected_clients:{}\nmaxclients:{}\nblocked_clients:{}\npubsub_clients:{}",
                 shared.permits.open(Kind::Client),
                 shared.permits.max_clients(),
+                shared.api.blocked_clients(),
                 shared.api.hub().stats().subscribers
             ),
         ),

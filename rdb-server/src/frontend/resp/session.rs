@@ -1,10 +1,10 @@
 //! The state of one connection: its token, database, protocol version, subscriptions and open transaction.
 
-use super::atomic::{self, Job, Watched};
+use super::atomic;
 use super::clients::Names;
 use super::failure::{Failure, Outcome, err};
-use super::reservation::Reservation;
 use super::{Shared, direct, server_commands};
+use crate::api::redis::{Done, Job, Reservation, Watched, is_blocking};
 use crate::api::{Caller, Credentials, RequestContext, Subscriber};
 use crate::clients::Listing;
 use crate::pubsub::Sent;
@@ -49,6 +49,8 @@ pub(super) struct Session {
     /// Encoded replies that the connection has not taken yet.
     pub(super) output: Output,
     pub(super) reservation: Arc<Reservation>,
+    /// A command that must wait for its reply, until the connection takes it.
+    pub(super) blocked: Option<Box<Done>>,
     pub(super) is_closing: bool,
     /// Whether the caller had a valid token when last asked, or needed none. Every command is checked again.
     has_logged_in: bool,
@@ -102,6 +104,7 @@ impl Session {
             is_resp3: false,
             output: Output::default(),
             reservation: Arc::new(Reservation::open(shared.api.buffers())),
+            blocked: None,
             is_closing: false,
             has_logged_in: false,
             multi: None,
@@ -147,7 +150,7 @@ impl Session {
         }
     }
 
-    fn send(&mut self, reply: Reply) {
+    pub(super) fn send(&mut self, reply: Reply) {
         reply.encode(self.is_resp3, &mut self.output);
     }
 
@@ -200,7 +203,9 @@ impl Session {
         if let Some(args) = commands.pop_front() {
             self.unmerged = self.unmerged.saturating_sub(1);
             let outcome = Box::pin(self.dispatch(args)).await;
-            self.send(outcome.unwrap_or_else(Reply::from));
+            if self.blocked.is_none() {
+                self.send(outcome.unwrap_or_else(Reply::from));
+            }
         }
     }
 
@@ -209,7 +214,9 @@ impl Session {
         let now_ms = self.shared.api.unix_ms();
         let merged = commands.iter().take(MAX_MERGED).map_while(|args| {
             let command = table::find(args).ok()?;
-            let is_data = matches!(command.handler, Handler::Data(_)) && !command.is_script();
+            let is_data = matches!(command.handler, Handler::Data(_))
+                && !command.is_script()
+                && !is_blocking(command);
             (is_data && !pubsub::has(command) && !direct::takes(args, now_ms))
                 .then(|| (command, args.clone()))
         });
@@ -276,11 +283,7 @@ impl Session {
             }
             (Handler::Plain(run), None) => Ok(run(&*self.shared, &args)?),
             (Handler::Whole(_), None) => self.run_on_all_keys(command.name, &args).await,
-            (Handler::Data(_), None) => {
-                let job = Job::of(vec![(command, args)]);
-                let replies = atomic::run(self, job).await?;
-                Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
-            }
+            (Handler::Data(_), None) => atomic::run_one(self, command, args).await,
         }
     }
 

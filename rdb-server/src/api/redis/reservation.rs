@@ -13,9 +13,9 @@ use rdb_runtime::error::Error;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-pub(super) struct Reservation {
+pub(crate) struct Reservation {
     buffers: Arc<ClientBuffers>,
-    pub(super) account: Arc<Account>,
+    pub(crate) account: Arc<Account>,
     state: Mutex<State>,
 }
 
@@ -27,7 +27,7 @@ struct State {
 
 impl Reservation {
     /// Opens the account of a new connection.
-    pub(super) fn open(buffers: &Arc<ClientBuffers>) -> Reservation {
+    pub(crate) fn open(buffers: &Arc<ClientBuffers>) -> Reservation {
         let account = buffers.open();
         Reservation {
             buffers: buffers.clone(),
@@ -36,12 +36,12 @@ impl Reservation {
         }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.state.lock().charge.bytes()
     }
 
     /// Grows to at least `bytes`.
-    pub(super) fn cover(&self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn cover(&self, bytes: usize) -> Result<(), Error> {
         if bytes <= SMALL_BYTES {
             return Ok(());
         }
@@ -52,13 +52,13 @@ impl Reservation {
     }
 
     /// Returns an error that makes the command start over with `bytes`.
-    pub(super) fn demand(&self, bytes: usize) -> Error {
+    pub(crate) fn demand(&self, bytes: usize) -> Error {
         self.state.lock().wanted = Some(bytes);
         self.buffers.overloaded()
     }
 
     /// Takes the error of a command. If that was for lack of memory, waits for more until `deadline`.
-    pub(super) async fn recover(&self, error: Error, deadline: Instant) -> Result<(), Error> {
+    pub(crate) async fn recover(&self, error: Error, deadline: Instant) -> Result<(), Error> {
         let Some(wanted) = self.state.lock().wanted.take() else {
             return Err(error);
         };
@@ -70,7 +70,7 @@ impl Reservation {
     }
 
     /// Hands the reservation of a finished command to the charge of the connection's buffers.
-    pub(super) fn finish(&self, buffers: &mut Charge) {
+    pub(crate) fn finish(&self, buffers: &mut Charge) {
         let state = &mut *self.state.lock();
         state.wanted = None;
         buffers.absorb(&mut state.charge);

@@ -1,18 +1,34 @@
 //! Connects the commands to this store: implements their traits, and turns their changes into writes.
 
-use super::failure::to_abort;
 use super::reservation::Reservation;
-use crate::api::{Snapshot, Write};
+use crate::api::{Channels, Snapshot, Write};
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
 use rdb_proto::raft::{CollectionWrite, CollectionWrites, collection_write};
-use rdb_redis::changes::{Changes, Read, Rows};
+use rdb_redis::changes::{Changes, Message, Read, Rows};
+use rdb_redis::pubsub;
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::{Budget, Records, Storage, Value};
+use rdb_runtime::error::Error;
 use rdb_types::collection::Kind;
 use rdb_types::{Expiry, Record};
 use std::ops::Range;
+use std::sync::Arc;
+
+/// Wraps an error so that it passes through the commands unchanged.
+pub(crate) fn to_abort(error: Error) -> Abort {
+    Abort::Storage(Arc::new(error))
+}
+
+/// The inverse of [`to_abort`].
+pub(crate) fn from_abort(abort: Abort) -> Error {
+    let wrapped = match &abort {
+        Abort::Storage(error) => error.downcast_ref::<Error>().cloned(),
+        Abort::Rejected(_) | Abort::TimeLimit(_) => None,
+    };
+    wrapped.unwrap_or_else(|| Error::invalid("command", abort.to_string()))
+}
 
 impl Storage for Snapshot {
     fn is_strong(&self) -> bool {
@@ -52,6 +68,20 @@ impl Storage for Snapshot {
     }
 }
 
+impl pubsub::Channels for Channels<'_> {
+    fn check_publish(&self, message: &Message) -> Result<u64, Abort> {
+        self.check_publish(message).map_err(to_abort)
+    }
+
+    fn subscribers(&self, kind: pubsub::Kind, name: &Bytes) -> Result<u64, Abort> {
+        self.subscribers(kind, name).map_err(to_abort)
+    }
+
+    fn names(&self, kind: pubsub::Kind) -> Vec<Bytes> {
+        self.names(kind)
+    }
+}
+
 impl Budget for Reservation {
     fn reserved_bytes(&self) -> usize {
         self.bytes()
@@ -66,23 +96,30 @@ impl Budget for Reservation {
     }
 }
 
+/// The conditions under which every read would give the same result.
+pub(super) fn compares_of(changes: &Changes) -> Vec<Compare> {
+    let reads = changes.reads.iter().map(|(key, read)| match *read {
+        Read::Version(version) => Compare::version(key.clone(), version),
+        Read::Exists(exists) => Compare::exists(key.clone(), exists),
+    });
+    let counts =
+        changes.counts.iter().map(|(prefix, count)| Compare::count(prefix.clone(), *count));
+    reads.chain(counts).collect()
+}
+
 /// The writes to make: one transaction in a strong namespace, and one for each key in an eventual one.
 pub(super) fn writes_of(mut changes: Changes, is_strong: bool) -> Vec<Write> {
     if !is_strong || changes.writes.is_empty() {
         return changes.writes.into_iter().map(|(key, value)| write_of(key, value)).collect();
     }
-    let compares = changes.reads.into_iter().map(|(key, read)| match read {
-        Read::Version(version) => Compare::version(key, version),
-        Read::Exists(exists) => Compare::exists(key, exists),
-    });
-    let counts = changes.counts.into_iter().map(|(prefix, count)| Compare::count(prefix, count));
+    let compares = compares_of(&changes);
     let collections = changes.writes.iter().filter_map(|(key, value)| {
         let kind = value.as_ref().map(|value| value.kind);
         collection_write(key, kind, changes.rows.remove(key).unwrap_or_default())
     });
     let writes: Vec<_> = collections.collect();
     let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
-    let txn = TxnRequest::when(compares.chain(counts), ops);
+    let txn = TxnRequest::when(compares, ops);
     vec![match writes.is_empty() {
         true => Write::Txn(txn),
         false => Write::Collections(txn, CollectionWrites { writes }),

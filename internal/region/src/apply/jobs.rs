@@ -1,0 +1,41 @@
+//! Applies a transaction that holds the writes of Redis jobs.
+//!
+//! Invariant: a job takes effect at most once, in whichever transaction reaches the log first.
+
+use super::Applier;
+use crate::request_ids::{IdentifiedWrite, fingerprint, job_write};
+use prost::Message;
+use rdb_proto::kv::TxnResponse;
+use rdb_proto::raft::{WriteOp, write_result::Applied};
+use rdb_runtime::error::Error;
+use rdb_storage::StorageError;
+use rdb_types::{NamespaceId, RequestId, Timestamp};
+
+impl Applier<'_> {
+    /// A job that has been applied before has the effect of a compare that does not hold.
+    pub(super) fn txn_of_jobs(
+        &mut self,
+        op: &WriteOp,
+        (timestamp, time): (Timestamp, Timestamp),
+    ) -> Result<Result<Applied, Error>, StorageError> {
+        let (region, namespace) = (self.state.id(), NamespaceId(op.namespace_id));
+        for job in &op.jobs {
+            if self.state.ids.knows(self.view, &self.fresh_ids, (region, namespace), &job.id)? {
+                let revision = self.state.revision;
+                return Ok(Ok(Applied { revision, epoch: op.epoch, ..Applied::default() }));
+            }
+        }
+        let applied = self.txn(op, (timestamp, time))?;
+        let response = applied.as_ref().ok().and_then(|it| TxnResponse::decode(&it.txn[..]).ok());
+        for job in op.jobs.iter().filter(|_| response.as_ref().is_some_and(|it| it.succeeded)) {
+            let Some(id) = RequestId::new(job.id.clone()) else {
+                continue;
+            };
+            let fingerprint = fingerprint(&job_write(namespace, &job.id));
+            let asked = IdentifiedWrite { region, namespace, fingerprint, id: &id, now: timestamp };
+            let result = Applied { txn: job.result.clone(), ..Applied::default() };
+            self.state.ids.remember(&mut self.batch, &mut self.fresh_ids, asked, result);
+        }
+        Ok(applied)
+    }
+}

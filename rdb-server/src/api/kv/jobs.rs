@@ -1,0 +1,52 @@
+//! The writes of the executor of Redis jobs.
+//!
+//! Each job was admitted and counted by the store that received it, and its grants were checked as it ran. Only the size
+//! quota is left to check.
+
+use super::group::{Done, Validated};
+use super::retrying::Write;
+use super::txn::response_of;
+use crate::api::{Api, Principal, RequestContext};
+use bytes::Bytes;
+use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
+use rdb_proto::raft::{JobRecord, TokenRow, WriteOp};
+use rdb_runtime::error::Error;
+use tokio::time::Instant;
+
+/// A transaction that only adds a log entry to the region of `key`.
+pub(in crate::api) fn no_op(key: &Bytes) -> TxnRequest {
+    TxnRequest::when([Compare::exists(key.clone(), true)], [])
+}
+
+impl Api {
+    /// Commits a transaction together with the records of its jobs.
+    pub(in crate::api) async fn commit_jobs(
+        &self,
+        namespace: &str,
+        write: Write,
+        jobs: Vec<JobRecord>,
+        deadline: Instant,
+    ) -> Result<TxnResponse, Error> {
+        let context = RequestContext::forwarded(deadline);
+        let op = self.checked_write(&context, &Principal::Unrestricted, namespace, write)?;
+        let op = WriteOp { jobs, request_id: self.new_request_id(), ..op };
+        let write = Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 });
+        // A caller without grants cannot create the namespace again if it has just been deleted.
+        let caller = Principal::of(TokenRow::default());
+        match self.attempt_all(&context, &caller, namespace, vec![write], deadline).await.pop() {
+            Some(Ok(Done::Written(_, written))) => response_of(written),
+            Some(Err(error)) => Err(error),
+            _ => unreachable!("a write has a write's result"),
+        }
+    }
+
+    /// Waits for a log entry that follows the queued writes and advances the region's time. It may fail unnoticed.
+    pub(in crate::api) async fn flush_writes(
+        &self,
+        namespace: &str,
+        key: &Bytes,
+        deadline: Instant,
+    ) {
+        self.router.write(namespace, vec![(self.txn_op(no_op(key)), 0)], deadline).await;
+    }
+}

@@ -1,0 +1,241 @@
+//! Runs Redis commands. A *job* is a command, a transaction or a script. `docs/internals/redis.md` has the design.
+//!
+//! A job runs on a snapshot, and its writes commit in a transaction that compares everything it read. A job that may
+//! write in a strong namespace travels to the region's leader, which commits many at once.
+//!
+//! | Module | Runs on | Purpose |
+//! |---|---|---|
+//! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
+//! | [`local`] | the client's store | runs a job there: reads, eventual namespaces and older clusters |
+//! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
+//! | [`blocked`] | the client's store | blocked clients |
+//! | [`executor`], [`batch`], [`evaluation`], [`limits`] | the leader | queues jobs, and runs them in batches |
+//! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
+//!
+//! # Invariants
+//!
+//! - A job is applied at most once: its commit records its id, and apply rejects an id that it knows.
+//! - No reply is sent before a commit or a read barrier has validated what the job read. Correctness therefore does not
+//!   depend on the executor being the leader.
+
+mod batch;
+mod blocked;
+mod evaluation;
+mod executor;
+mod forward;
+mod job;
+mod limits;
+mod local;
+mod outbox;
+mod queues;
+mod reservation;
+mod storage;
+mod turns;
+
+pub(crate) use job::{Done, Job, Watched, is_blocking};
+pub(crate) use local::is_contended;
+pub(crate) use reservation::Reservation;
+pub(crate) use storage::from_abort;
+
+use super::{Api, ApiError, ApiResult, RequestContext};
+use crate::region::Region;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use rdb_proto::raft::{peer_request, peer_response};
+use rdb_redis::reply::Reply;
+use rdb_redis::script_cache::Scripts;
+use rdb_redis::storage::Server;
+use rdb_redis::table;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
+use rdb_types::{Reason, StoreId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+/// The most scripts and large transactions that run concurrently, outside batches.
+const THREADS: usize = 8;
+
+/// The state of all jobs and blocked clients on a store.
+pub(super) struct Jobs {
+    locks: local::KeyLocks,
+    outbox: outbox::Outbox,
+    blocked: blocked::BlockedClients,
+    executor: executor::Executor,
+    turns: turns::Turns,
+    /// The scripts of jobs that came without a connection to this store.
+    scripts: Scripts,
+    /// Limits the jobs on blocking threads.
+    threads: Semaphore,
+}
+
+impl Default for Jobs {
+    fn default() -> Jobs {
+        Jobs {
+            locks: Default::default(),
+            outbox: Default::default(),
+            blocked: Default::default(),
+            executor: Default::default(),
+            turns: Default::default(),
+            scripts: Default::default(),
+            threads: Semaphore::new(THREADS),
+        }
+    }
+}
+
+/// The caller of a job.
+#[derive(Clone)]
+pub(crate) struct Client {
+    pub(crate) context: RequestContext,
+    pub(crate) namespace: String,
+    /// The id for [`Api::unblock`].
+    pub(crate) id: i64,
+    pub(crate) is_resp3: bool,
+    pub(crate) server: Arc<dyn Server + Send + Sync>,
+    pub(crate) reservation: Arc<Reservation>,
+}
+
+/// The store, as a job without a connection sees it.
+struct Host {
+    api: Arc<Api>,
+    /// Applies if it is shorter than `resp.script_timeout`.
+    script_timeout: Duration,
+}
+
+impl Server for Host {
+    fn unix_ms(&self) -> i64 {
+        self.api.unix_ms()
+    }
+
+    fn seed(&self) -> u64 {
+        rand::RngExt::random(&mut tasks::random())
+    }
+
+    fn max_value_bytes(&self) -> u64 {
+        self.api.max_value_bytes()
+    }
+
+    fn scripts(&self) -> &Scripts {
+        &self.api.jobs.scripts
+    }
+
+    fn script_timeout(&self) -> Duration {
+        self.api.config().resp.script_timeout.min(self.script_timeout)
+    }
+
+    fn info(&self) -> Vec<(&'static str, String)> {
+        Vec::new()
+    }
+}
+
+impl Api {
+    /// Runs Redis commands atomically, as `MULTI` and `EXEC` do, and returns a reply for each. A command's own error,
+    /// such as `WRONGTYPE`, is a reply. A blocking command waits if it is the only one, regardless of the deadline.
+    pub async fn run_redis(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        commands: Vec<Vec<Bytes>>,
+    ) -> ApiResult<Vec<Reply>> {
+        let client = Client {
+            context: context.clone(),
+            namespace: super::operation::name_of(namespace).to_owned(),
+            id: 0,
+            is_resp3: false,
+            server: Arc::new(Host { api: self.clone(), script_timeout: Duration::MAX }),
+            reservation: Arc::new(Reservation::open(self.buffers())),
+        };
+        let run = async {
+            let job = Job::parse(commands)?;
+            let may_block = matches!(&job.commands[..], [(command, _)] if is_blocking(command));
+            let done = self.run_job(&client, Job { may_block, ..job }).await?;
+            if done.blocked.is_none() {
+                return Ok(done.replies.unwrap_or_default());
+            }
+            let reply =
+                self.clone().wait_and_repeat(client.clone(), done, CancellationToken::new());
+            reply.await.into_iter().collect()
+        };
+        run.await.map_err(|error| ApiError::new(error, false))
+    }
+
+    /// Runs a job where it belongs, and sends the messages that it published.
+    pub(crate) async fn run_job(
+        self: &Arc<Self>,
+        client: &Client,
+        job: Job,
+    ) -> Result<Done, Error> {
+        let done = match self.leader_form(client, &job) {
+            Some(form) => Box::pin(self.forward(client, job, form)).await?,
+            None => self.run_locally(client, job, None).await?,
+        };
+        self.send_published(&client.namespace, &done.published).await;
+        Ok(done)
+    }
+
+    /// The region whose leader runs jobs and queues blocked clients.
+    fn job_region(&self) -> Result<Region, Error> {
+        let first = self.regions.data().into_iter().next();
+        first.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
+    }
+
+    /// Sends a request to the leader, which may be this store. An error says whether the request may have arrived.
+    async fn ask_leader(
+        self: &Arc<Self>,
+        request: peer_request::Body,
+        timeout: Duration,
+    ) -> Result<peer_response::Body, Error> {
+        let region = self.job_region()?;
+        let here = |request| self.handle_peer(self.store_id, request);
+        region.ask_leader(&self.regions.context().transport, request, timeout, here).await
+    }
+
+    /// Handles a request of [`Api::ask_leader`].
+    pub(super) fn handle_peer(
+        self: &Arc<Self>,
+        from: StoreId,
+        request: peer_request::Body,
+    ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
+        let (api, tasks) = (self.clone(), self.regions.context().tasks.clone());
+        let answer = async move {
+            if let Some(error) = api.job_region()?.not_leader_error() {
+                return Err(error);
+            }
+            match request {
+                peer_request::Body::RunJobs(jobs) => {
+                    api.receive_jobs(from, jobs).await.map(peer_response::Body::RunJobs)
+                }
+                peer_request::Body::SyncWaiters(sync) => {
+                    api.sync_waiters(from, sync).await.map(peer_response::Body::Turns)
+                }
+                _ => Err(unexpected()),
+            }
+        };
+        async move { tasks.enter(answer).await }.boxed()
+    }
+}
+
+impl Job {
+    fn parse(commands: Vec<Vec<Bytes>>) -> Result<Job, Error> {
+        let find = |args: Vec<Bytes>| {
+            if args.is_empty() {
+                return Err(Error::invalid("command", "a command is empty"));
+            }
+            match table::find(&args) {
+                Ok(command) => Ok((command, args)),
+                Err(rdb_redis::reply::Failure::Command(text)) => {
+                    Err(Error::invalid("command", text))
+                }
+                Err(rdb_redis::reply::Failure::Abort(abort)) => Err(from_abort(abort)),
+            }
+        };
+        commands.into_iter().map(find).collect::<Result<_, _>>().map(Job::of)
+    }
+}
+
+fn unexpected() -> Error {
+    Error::new(Reason::OutcomeUnknown, "unexpected message from another store")
+        .outcome(Outcome::Unknown)
+}

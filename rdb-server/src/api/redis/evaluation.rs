@@ -1,0 +1,164 @@
+//! Evaluates the jobs of a batch in order, each after a savepoint and with its own caller's grants.
+
+use super::executor::{Work, failed, moved};
+use super::job::{self, Setting, too_late};
+use super::limits::{BATCH_TIME, is_full, placement_for};
+use super::storage::to_abort;
+use super::{Done, Host, Reservation};
+use crate::api::Snapshot;
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::JobResult;
+use rdb_proto::raft::job::Placement;
+use rdb_proto::raft::job_outcome::Outcome as Answer;
+use rdb_redis::changes::Changes;
+use rdb_redis::reply::Abort;
+use rdb_redis::storage::Budget;
+use rdb_runtime::error::Error;
+use rdb_types::collection::{Header, Kind};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The outcome of evaluating a job.
+pub(super) enum Verdict {
+    /// The result holds if the batch's reads do.
+    Tentative(JobResult),
+    Final(Answer),
+    /// The job runs alone, and failed.
+    Failed(Error),
+}
+
+/// One pass over the jobs of a batch. It blocks on disk I/O and on scripts.
+pub(super) struct Evaluation {
+    pub(super) host: Host,
+    pub(super) snapshot: Snapshot,
+    pub(super) reservation: Arc<Reservation>,
+    pub(super) changes: Changes,
+    pub(super) is_alone: bool,
+    /// The conflict may have been another attempt of one of the jobs.
+    pub(super) has_conflicted: bool,
+}
+
+impl Evaluation {
+    /// Returns a verdict for the first job, and for as many more as fit.
+    pub(super) fn run(mut self, works: &[Arc<Work>]) -> (Vec<Verdict>, Changes) {
+        let (started, mut verdicts, mut result_bytes) = (Instant::now(), Vec::new(), 0);
+        for work in works {
+            let verdict = self.verdict(work).unwrap_or_else(|error| match self.is_alone {
+                _ if error.is_unknown() => Verdict::Final(failed(&error)),
+                true => Verdict::Failed(error),
+                false if error.is_denial() => Verdict::Final(moved(Placement::Local, 0)),
+                false => Verdict::Final(moved(Placement::Alone, 0)),
+            });
+            if let Verdict::Tentative(result) | Verdict::Final(Answer::Result(result)) = &verdict {
+                result_bytes += result.encoded_len();
+            }
+            verdicts.push(verdict);
+            let keys = self.changes.reads.len() + self.changes.writes.len();
+            if is_full(self.changes.written_bytes() + result_bytes, keys, started.elapsed()) {
+                break;
+            }
+        }
+        (verdicts, self.changes)
+    }
+
+    fn verdict(&mut self, work: &Work) -> Result<Verdict, Error> {
+        if (work.is_resent || self.has_conflicted)
+            && let Some(result) = job::recorded(&self.snapshot, &work.id)?
+        {
+            return Ok(Verdict::Final(Answer::Result(result)));
+        }
+        let mut by_digest = work.job.commands.iter().filter(|it| it.0.name.starts_with("evalsha"));
+        if by_digest.any(|(_, args)| self.host.api.jobs.scripts.find(&args[1]).is_none()) {
+            return Ok(Verdict::Final(Answer::NeedsScripts(true)));
+        }
+        self.snapshot.set_caller(work.caller.clone());
+        let written_before = self.changes.written_bytes();
+        let (mut done, is_behind_others) = match self.wait_behind_others(work) {
+            Some(done) => (done, true),
+            None => (self.evaluate(work)?, false),
+        };
+        self.host.api.set_arrival(&mut done);
+        let result = done.into_wire();
+        let written = self.changes.written_bytes().saturating_sub(written_before);
+        let placement = placement_for(result.encoded_len(), written);
+        if placement <= work.placement {
+            return Ok(Verdict::Tentative(result));
+        }
+        if !is_behind_others {
+            self.changes.roll_back();
+        }
+        Ok(Verdict::Final(moved(placement, result.encoded_len())))
+    }
+
+    fn evaluate(&mut self, work: &Work) -> Result<Done, Error> {
+        let until = (!self.is_alone).then(|| Instant::now() + BATCH_TIME);
+        let setting = Setting {
+            server: &self.host,
+            snapshot: &self.snapshot,
+            budget: &TimeBudget { memory: &self.reservation, until },
+            is_resp3: work.is_resp3,
+            deadline: work.deadline,
+        };
+        work.job.evaluate(setting, &mut self.changes).inspect_err(|_| self.changes.roll_back())
+    }
+
+    /// Blocks a new pop although its keys have elements, if earlier waiters are about to take all of them.
+    fn wait_behind_others(&mut self, work: &Work) -> Option<Done> {
+        if !work.job.may_block || work.job.waiter != 0 {
+            return None;
+        }
+        let mut emptied = Changes::default();
+        for key in work.job.keys() {
+            let waiters = self.host.api.waiting_pops(&work.namespace, &key);
+            if waiters > 0 && self.elements(&key)? <= waiters {
+                emptied.writes.insert(key, None);
+            } else if self.changes.writes.contains_key(&key) {
+                return None;
+            }
+        }
+        if emptied.writes.is_empty() {
+            return None;
+        }
+        let changes = std::mem::replace(&mut self.changes, emptied);
+        let done = self.evaluate(work);
+        self.changes = changes;
+        done.ok().filter(|done| done.blocked.is_some() && !done.has_written)
+    }
+
+    /// The size of a list or sorted set, which is 0 if it is missing. Returns `None` for any other type.
+    fn elements(&self, key: &Bytes) -> Option<u64> {
+        let value = match self.changes.writes.get(key) {
+            Some(value) => value.as_ref().map(|it| (it.kind, it.bytes.clone())),
+            None => self.snapshot.get(key).ok()?.map(|it| (it.kind, it.value)),
+        };
+        match value {
+            Some((Kind::List | Kind::SortedSet, header)) => Some(Header::decode(header)?.count),
+            Some(_) => None,
+            None => Some(0),
+        }
+    }
+}
+
+/// Stops a command that is slow for a batch when it next accounts for memory.
+struct TimeBudget<'a> {
+    memory: &'a Reservation,
+    until: Option<Instant>,
+}
+
+impl Budget for TimeBudget<'_> {
+    fn reserved_bytes(&self) -> usize {
+        self.memory.reserved_bytes()
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<(), Abort> {
+        match self.until.is_some_and(|until| Instant::now() >= until) {
+            true => Err(to_abort(too_late())),
+            false => self.memory.reserve(bytes),
+        }
+    }
+
+    fn demand(&self, bytes: usize) -> Abort {
+        Budget::demand(self.memory, bytes)
+    }
+}

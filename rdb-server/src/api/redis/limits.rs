@@ -1,0 +1,84 @@
+//! Decides how many jobs share a message or a commit, and which jobs may not.
+
+use rdb_proto::raft::job::Placement;
+use rdb_redis::storage::MAX_COMMIT_BYTES;
+use std::time::Duration;
+
+/// The most jobs in a message. Their results, of [`SHARED_BYTES`] each, must fit in the reply.
+pub(super) const MESSAGE_JOBS: usize = 128;
+pub(super) const MESSAGE_BYTES: usize = 1 << 20;
+/// The largest job, and the largest result, in a message with others.
+pub(super) const SHARED_BYTES: usize = 64 << 10;
+/// The largest job, and the largest result, that travels between stores.
+pub(super) const MAX_JOB_BYTES: usize = 8 << 20;
+
+pub(super) const BATCH_JOBS: usize = 1024;
+/// A batch ends once its writes and results have this size. A job with more of its own runs alone.
+const BATCH_BYTES: usize = 1 << 20;
+const BATCH_KEYS: usize = 4096;
+/// A batch ends once it has run for this long. A job that takes longer by itself runs alone.
+pub(super) const BATCH_TIME: Duration = Duration::from_millis(25);
+/// After this many conflicts, the jobs of a batch run alone, so that only the contended ones keep failing.
+pub(super) const BATCH_CONFLICTS: u32 = 4;
+
+/// The number of leading items within both limits, and at least one if there is any.
+pub(super) fn prefix_within(
+    sizes: impl Iterator<Item = usize>,
+    max_items: usize,
+    max_bytes: usize,
+) -> usize {
+    let mut bytes = 0;
+    let fits = |(at, size): &(usize, usize)| {
+        bytes += size;
+        *at == 0 || bytes <= max_bytes
+    };
+    sizes.take(max_items).enumerate().take_while(fits).count()
+}
+
+/// Whether the next job must wait for another batch.
+pub(super) fn is_full(bytes: usize, keys: usize, elapsed: Duration) -> bool {
+    bytes >= BATCH_BYTES || keys >= BATCH_KEYS || elapsed >= BATCH_TIME
+}
+
+/// The first placement that allows a job with a result and writes of these sizes.
+pub(super) fn placement_for(result_bytes: usize, written_bytes: usize) -> Placement {
+    let bytes = result_bytes + written_bytes;
+    // Recording the result must not make a commit too large that would fit without it.
+    if result_bytes > MAX_JOB_BYTES || bytes > MAX_COMMIT_BYTES - BATCH_BYTES {
+        Placement::Local
+    } else if bytes > BATCH_BYTES {
+        Placement::Alone
+    } else if result_bytes > SHARED_BYTES {
+        Placement::Separate
+    } else {
+        Placement::Shared
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_takes_what_fits_and_always_the_first_job() {
+        let taken = |sizes: &[usize]| prefix_within(sizes.iter().copied(), 3, 10);
+        assert_eq!([taken(&[]), taken(&[99, 1]), taken(&[5, 5, 1]), taken(&[1; 9])], [0, 1, 2, 3]);
+    }
+
+    #[test]
+    fn batch_ends_at_any_of_its_limits() {
+        assert!(!is_full(BATCH_BYTES - 1, BATCH_KEYS - 1, BATCH_TIME / 2));
+        assert!(is_full(BATCH_BYTES, 0, Duration::ZERO));
+        assert!(is_full(0, BATCH_KEYS, Duration::ZERO));
+        assert!(is_full(0, 0, BATCH_TIME));
+    }
+
+    #[test]
+    fn larger_jobs_share_less() {
+        assert_eq!(placement_for(SHARED_BYTES, 1000), Placement::Shared);
+        assert_eq!(placement_for(SHARED_BYTES + 1, 0), Placement::Separate);
+        assert_eq!(placement_for(10, BATCH_BYTES), Placement::Alone);
+        assert_eq!(placement_for(MAX_JOB_BYTES + 1, 0), Placement::Local);
+        assert_eq!(placement_for(10, MAX_COMMIT_BYTES), Placement::Local);
+    }
+}
