@@ -144,7 +144,9 @@ impl ClientError {
                 _ => "the write may have been applied; read before deciding",
             });
         }
-        if self.metadata.contains_key("access") || self.is_tls_failure() {
+        // These have a reason that `Reason` cannot name.
+        let is_named = ["access", "wrong_type"].iter().any(|key| self.metadata.contains_key(*key));
+        if is_named || self.is_tls_failure() {
             return None;
         }
         if self.code == Code::Unimplemented && self.reason.is_none() {

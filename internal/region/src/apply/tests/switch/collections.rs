@@ -59,7 +59,7 @@ fn the_rows_of_an_expired_header_depend_only_on_the_writes_and_the_watermark() {
     origin.expire(102);
     other.expire(101);
     other.expire(102);
-    assert_eq!(origin.region.rows_and_markers().1, 1, "the sweep is under way");
+    assert_eq!(origin.region.rows_and_markers().1, 1, "the sweep is in progress");
     assert_eq!(origin.own().digest, other.own().digest);
     origin.expire(200);
     assert_eq!(origin.region.rows_and_markers(), (vec![0, 1], 0));
