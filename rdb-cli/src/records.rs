@@ -1,16 +1,20 @@
 //! The text formats of `flaredb export` and `flaredb import`. `docs/backup.md` specifies them.
 
 pub(crate) mod csv;
+mod elements;
 mod expiry;
+mod fields;
 pub(crate) mod jsonl;
 mod rows;
 
 use crate::location::Location;
 use bytes::Bytes;
 use clap::ValueEnum;
+use rdb_proto::collections::Element;
+use rdb_types::collection::Kind;
 
-/// The limit of a record's text. It fits the largest value with every byte escaped.
-const MAX_TEXT_BYTES: u64 = 80 << 20;
+/// The limit of a record's text. It fits the largest value or element with every byte escaped.
+const MAX_TEXT_BYTES: u64 = 100 << 20;
 const BOM: &[u8] = b"\xEF\xBB\xBF";
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,12 +37,33 @@ impl FileFormat {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// A string, or a part of a collection.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Record {
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,
     /// Unix time; 0: never.
     pub(crate) expires_at_ms: u64,
+    /// Takes the place of `value`.
+    pub(crate) part: Option<Part>,
+}
+
+/// Consecutive elements of a collection. A large one takes several records, so that none has to be held whole.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Part {
+    pub(crate) kind: Kind,
+    /// Counts from 1.
+    pub(crate) number: u64,
+    /// Whether the next record continues the collection.
+    pub(crate) more: bool,
+    pub(crate) elements: Vec<Element>,
+}
+
+impl Record {
+    /// Whether it continues the collection of the previous record.
+    pub(crate) fn is_continuation(&self) -> bool {
+        self.part.as_ref().is_some_and(|part| part.number > 1)
+    }
 }
 
 /// A record and the line on which it starts, or a message that names the line of an error.
@@ -73,6 +98,7 @@ mod tests {
             key: bytes(1),
             value: bytes(0),
             expires_at_ms: number % 2 * (1_800_000_000_000 + number),
+            part: None,
         };
         (0..3000).map(record).collect()
     }

@@ -8,6 +8,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::Args;
+use rdb_client::KeyValue;
+use rdb_proto::convert;
+use rdb_types::collection::Kind;
 use serde_json::{Map, Value};
 
 /// A key on the command line.
@@ -53,6 +56,27 @@ pub(crate) fn cell(bytes: &[u8]) -> String {
         Ok(text) if text.chars().any(char::is_control) => text.escape_debug().to_string(),
         Ok(text) => text.to_owned(),
         Err(_) => format!("base64:{}", STANDARD.encode(bytes)),
+    }
+}
+
+/// The name of an entry's type, unless it is a string.
+pub(crate) fn type_of(entry: &KeyValue) -> Option<&'static str> {
+    match convert::value_type(entry.r#type) {
+        Some(Kind::String) => None,
+        kind => Some(kind.map_or("collection", Kind::as_str)),
+    }
+}
+
+/// Describes a collection, as in `hash, 3 elements`.
+pub(crate) fn summary(type_name: &str, count: u64) -> String {
+    format!("{type_name}, {count} element{}", if count == 1 { "" } else { "s" })
+}
+
+/// An entry's value, or a description in parentheses if it is a collection.
+pub(crate) fn value_of(entry: &KeyValue) -> Bytes {
+    match type_of(entry) {
+        Some(name) => format!("({})", summary(name, entry.elements)).into(),
+        None => entry.value.clone(),
     }
 }
 

@@ -6,6 +6,8 @@
 mod backup;
 #[path = "commands/bench.rs"]
 mod bench;
+#[path = "commands/collections.rs"]
+mod collections;
 #[path = "commands/credentials.rs"]
 mod credentials;
 #[path = "commands/export.rs"]

@@ -27,12 +27,12 @@ impl BackupBlocks {
 
 impl Client {
     /// Starts a backup of these namespaces, or of all if there are none. The request timeout covers
-    /// only the start.
+    /// only the start. It fails if there are collections: see [`Client::start_backup`].
     pub async fn create_backup(
         &self,
         namespaces: Vec<String>,
     ) -> Result<BackupBlocks, ClientError> {
-        self.start_backup(namespaces, false).await
+        self.start_backup(backup::CreateRequest { namespaces, ..Default::default() }).await
     }
 
     /// Like [`Client::create_backup`], but reads one store's data as it is, and needs no quorum.
@@ -41,15 +41,14 @@ impl Client {
         &self,
         namespaces: Vec<String>,
     ) -> Result<BackupBlocks, ClientError> {
-        self.start_backup(namespaces, true).await
+        self.start_backup(backup::CreateRequest { namespaces, stale: true, max_format: 0 }).await
     }
 
-    async fn start_backup(
+    /// Starts a backup with any options. Set `max_format` to 2 to back up collections.
+    pub async fn start_backup(
         &self,
-        namespaces: Vec<String>,
-        stale: bool,
+        request: backup::CreateRequest,
     ) -> Result<BackupBlocks, ClientError> {
-        let request = backup::CreateRequest { namespaces, stale, max_format: 0 };
         self.backup(Call::read(CREATING, "", None), request, |mut client, request| async move {
             client.create(request).await
         })

@@ -90,6 +90,11 @@ impl ClientError {
         self.metadata.get("quota").is_some_and(|quota| quota == "max_rate")
     }
 
+    /// Whether the key holds another type than the operation needs. The metadata `type` names it.
+    pub fn is_wrong_type(&self) -> bool {
+        self.metadata.contains_key("wrong_type")
+    }
+
     /// Whether TLS failed, which retrying will not change.
     pub fn is_tls_failure(&self) -> bool {
         self.kind == ErrorKind::Connect && self.metadata.contains_key(TLS_FAILURE)

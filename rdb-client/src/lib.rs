@@ -31,6 +31,7 @@ mod cache;
 mod call;
 mod client;
 mod cluster_id;
+mod collections;
 mod conflicts;
 mod credentials;
 mod dial;
@@ -56,6 +57,7 @@ mod watch;
 
 pub use backup::BackupBlocks;
 pub use client::Client;
+pub use collections::{ExportPages, PageOptions};
 pub use conflicts::Conflicts;
 pub use credentials::Credentials;
 pub use dial::{Dial, Io, Tcp};

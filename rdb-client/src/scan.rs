@@ -66,6 +66,7 @@ impl Client {
             stream: None,
             done: false,
             single_snapshot: false,
+            knows_types: false,
             has_strong_pages: false,
             spans_snapshots: false,
         }
@@ -82,6 +83,7 @@ pub struct Scanner {
     stream: Option<(Arc<Node>, Streaming<kv::ScanResponse>)>,
     done: bool,
     single_snapshot: bool,
+    knows_types: bool,
     has_strong_pages: bool,
     spans_snapshots: bool,
 }
@@ -93,6 +95,14 @@ impl Scanner {
     #[must_use]
     pub fn single_snapshot(mut self) -> Scanner {
         self.single_snapshot = true;
+        self
+    }
+
+    /// Also returns collections, each with a `type` and a number of `elements` in place of a value. Otherwise a scan
+    /// for values fails at one.
+    #[must_use]
+    pub fn with_collections(mut self) -> Scanner {
+        self.knows_types = true;
         self
     }
 
@@ -147,7 +157,10 @@ impl Scanner {
         }
         let read = self.client.in_session(&self.cursor.namespace, &self.options.read, None);
         self.asked.clone_from(&read);
-        let request = self.cursor.request(&self.options, read);
+        let request = kv::ScanRequest {
+            knows_types: self.knows_types,
+            ..self.cursor.request(&self.options, read)
+        };
         let call = Call::read("scan", &self.cursor.namespace, Some(timeout));
         let (client, namespace, asked) = (&self.client, &self.cursor.namespace, &self.asked);
         let single_snapshot = self.single_snapshot;

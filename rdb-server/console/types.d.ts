@@ -10,6 +10,7 @@ interface Problem {
   reason: string;
   detail: string;
   outcome?: string;
+  metadata?: Record<string, string>;
 }
 
 interface Token {
@@ -128,7 +129,25 @@ interface Pair {
   key_base64?: string;
   value?: string;
   value_base64?: string;
+  /** Absent for a string. */
+  value_type?: string;
+  elements?: string;
   version: string;
+}
+
+type CollectionElement = Partial<Record<
+  `${"field" | "value" | "member" | "group" | "consumer"}${"" | "_base64"}` | "kind" | "id" | "score" | "last_id" | "last_delivered_id" | "entries_added" | "deliveries",
+  string
+>> & { fields?: CollectionElement[] };
+
+interface CollectionPage {
+  type: string;
+  count: string;
+  version: string;
+  expires_at_ms: string;
+  elements: CollectionElement[];
+  next_cursor: string | null;
+  receipt: { mode: string; staleness_bound_ms: string };
 }
 
 interface Listing {

@@ -7,7 +7,7 @@
 //!
 //! | Module | Operations |
 //! |---|---|
-//! | [`kv`] | get, put, delete, compare-and-swap, scan, watch, batch, transactions |
+//! | [`kv`] | get, put, delete, compare-and-swap, scan, watch, batch, transactions; read, export and load collections |
 //! | [`pubsub`] | publish and subscribe |
 //! | [`connections`], [`copies`] | list Redis connections and databases; count the stores that hold a write |
 //! | [`redis`] | Redis commands, transactions and scripts; blocking |
@@ -45,6 +45,7 @@ mod replication;
 mod restore;
 mod scrub;
 mod tokens;
+mod walk;
 
 pub(crate) use crate::region::KeyMark;
 pub use context::{Caller, RequestContext};

@@ -56,6 +56,7 @@ pub mod store;
 /// The JSON types of the HTTP API that `flaredb` also uses.
 #[doc(hidden)]
 pub mod json {
+    pub use crate::frontend::http::types::collections::{CollectionPage, Element};
     pub use crate::frontend::http::types::conflicts::{Conflict, Dismissed, Restored};
     pub use crate::frontend::http::types::kv::{Change, Entry, Receipt};
     pub use crate::frontend::http::types::members::Member;

@@ -18,6 +18,7 @@ use rdb_testkit::security::{Authority, ROOT_TOKEN};
 use rdb_testkit::wait::ensure;
 use support::cluster::{Cluster, START};
 use support::http;
+use support::resp::{self, Resp};
 use support::tool::Tool;
 use support::wait::eventually;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -34,6 +35,15 @@ async fn a_partition_is_shown_its_conflicts_are_resolved_and_the_namespace_is_sw
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_are_browsed_edited_and_followed_and_stay_text() {
     play_in_plaintext("keys.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn collections_are_paged_stay_text_and_cannot_be_edited() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let (client, redis) = (cluster.client(), Resp::connect(ports[0].addr()).await);
+    play("collections.js", "http", cluster, client, Some(redis)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,16 +79,22 @@ async fn a_token_limits_what_the_console_shows_and_does() {
     }
     let options = ClientOptions::new(cluster.endpoints());
     let root = Client::with_credentials(options, &ca.anonymous().with_token(ROOT_TOKEN)).unwrap();
-    play("tokens.js", "https", cluster, root).await;
+    play("tokens.js", "https", cluster, root, None).await;
 }
 
 async fn play_in_plaintext(scenario: &str) {
     let cluster = Cluster::start_meshed(3, &CART).await;
     let client = cluster.client();
-    play(scenario, "http", cluster, client).await;
+    play(scenario, "http", cluster, client, None).await;
 }
 
-async fn play(scenario: &str, scheme: &str, mut cluster: Cluster, client: Client) {
+async fn play(
+    scenario: &str,
+    scheme: &str,
+    mut cluster: Cluster,
+    client: Client,
+    mut redis: Option<Resp>,
+) {
     let Some(node) = Tool::find(NODE) else {
         return;
     };
@@ -117,6 +133,7 @@ async fn play(scenario: &str, scheme: &str, mut cluster: Cluster, client: Client
                 };
                 reply = client.create_token(request).await.unwrap().secret;
             }
+            ["redis", ref args @ ..] => reply = redis.as_mut().unwrap().call(args).await,
             ["revoke", name] => drop(client.revoke_token(name).await.unwrap()),
             _ => panic!("unknown command: {line}"),
         }

@@ -1,6 +1,6 @@
 //! The logical contents of collections, for export, import and viewers.
 //!
-//! A [`Decoder`] turns stored rows into [`Element`]s, and [`read_page`] does so for one key of a [`Db`](crate::db::Db).
+//! A [`Decoder`] turns stored rows into [`Element`]s, and [`read_page`] does so a page at a time.
 //! [`load`] writes them back. Loading a collection's elements in order, in batches of any size, rebuilds it exactly.
 //!
 //! Lists are in list order. Hashes, sets and sorted sets are in the order of their members' hashes. A stream has its
@@ -15,7 +15,7 @@ mod tests;
 pub use crate::commands::streams::id::StreamId;
 pub use decode::Decoder;
 pub use load::{Batch, load};
-pub use page::{Page, read_page};
+pub use page::read_page;
 
 use bytes::Bytes;
 use rdb_types::collection::Kind;

@@ -312,6 +312,9 @@ impl<'a> Applier<'a> {
                 self.txn_of_jobs(op, (timestamp, time))?
             }
             Kind::Txn | Kind::Collections => self.txn(op, (timestamp, time))?,
+            Kind::Put if op.restored_kind != 0 => {
+                self.restore_collection(op, &global, (timestamp, time))?
+            }
             _ => Ok(self.write_key(op, global, (timestamp, time))?),
         };
         if let (Some(asked), Ok(applied)) = (asked, &applied) {
@@ -405,7 +408,8 @@ impl<'a> Applier<'a> {
             .with("epoch", state.epoch)
             .with("state", state.mode));
         }
-        if state.collections.is_some() && !op.is_txn() && layout::is_row(global.as_bytes()) {
+        let is_plain = !op.is_txn() && op.restored_kind == 0;
+        if state.collections.is_some() && is_plain && layout::is_row(global.as_bytes()) {
             return Err(collections::reserved_key());
         }
         Ok(())

@@ -39,7 +39,7 @@ pub mod request_ids;
 pub mod scrub;
 pub mod session;
 pub mod state;
-mod sweep;
+pub mod sweep;
 pub mod switching;
 pub mod txn;
 

@@ -303,6 +303,22 @@ pub fn time_and_revision(
     })
 }
 
+/// The number of a namespace's collections in a view of a region. In an eventual namespace it is an upper bound.
+///
+/// # Errors
+/// The namespace's state is unreadable or corrupt.
+pub fn collections(
+    region: RegionId,
+    namespace: NamespaceId,
+    view: &dyn View,
+) -> Result<u64, StorageError> {
+    let stored = view.get(Family::Region, &layout::region_namespace(region, namespace))?;
+    let row = raft::RegionNamespaceRow::decode(stored.unwrap_or_default());
+    row.map(|row| row.collections.unwrap_or(0)).map_err(|error| {
+        StorageError::corruption(format!("state of region {region}"), error.to_string())
+    })
+}
+
 impl RegionState {
     /// The state before the first entry.
     pub fn empty(descriptor: impl Into<Arc<RegionDescriptor>>) -> RegionState {

@@ -16,6 +16,10 @@
 //! - A slice depends only on the rows in its range, which are the same on every replica. In an eventual namespace, the
 //!   rows are therefore a function of the writes and the expiry watermark, like every other record.
 
+mod pending;
+
+pub use pending::PendingSweeps;
+
 use crate::layout;
 use bytes::Bytes;
 use rdb_storage::{Family, KeyRange, StorageError, View};

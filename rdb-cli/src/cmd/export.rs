@@ -2,14 +2,17 @@
 //!
 //! Invariant: the export of a strong namespace is one snapshot, or the command fails.
 
+mod source;
+
 use super::receipt;
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::location::Location;
-use crate::records::{FileFormat, Record, csv, jsonl};
+use crate::records::{FileFormat, csv, jsonl};
 use crate::text;
 use clap::Args;
 use rdb_client::{ReadOptions, ScanOptions};
+use source::Source;
 use std::process::ExitCode;
 
 /// Arguments of `export`.
@@ -42,13 +45,18 @@ impl Export {
         if self.stale {
             options.read = ReadOptions::stale();
         }
-        let pages = shared.client()?.scanner(&shared.namespace, options);
-        let mut pages = pages.single_snapshot();
+        let (client, namespace) = (shared.client()?, shared.namespace.as_str());
+        // A file is replaced only at the end, but what went to stdout cannot be taken back.
+        if is_csv && self.file == Location::Standard {
+            let keys = ScanOptions { keys_only: true, ..options.clone() };
+            let mut keys = client.scanner(namespace, keys).single_snapshot();
+            while let Some(page) = keys.next().await {
+                page?.entries.iter().try_for_each(source::require_string)?;
+            }
+        }
         // A namespace that cannot be read produces no output at all.
-        let mut next = pages.next().await.transpose()?;
-        if self.stale
-            && let Some(receipt) = next.as_ref().and_then(|page| page.receipt.as_ref())
-        {
+        let (mut source, receipt) = Source::open(client, namespace, options, is_csv).await?;
+        if let Some(receipt) = receipt.filter(|_| self.stale) {
             let staleness = receipt::staleness(receipt.store_id, receipt.staleness_bound_ms);
             exit::note(&format!("flaredb: {staleness}"));
         }
@@ -57,21 +65,14 @@ impl Export {
             if is_csv {
                 out.write(csv::HEADER).await?;
             }
-            while let Some(page) = next {
-                let records = page.entries.into_iter().map(|entry| Record {
-                    key: entry.key,
-                    value: entry.value,
-                    expires_at_ms: entry.expires_at_ms.unsigned_abs(),
-                });
-                let records: Vec<Record> = records.collect();
-                count += records.len();
+            while let Some(records) = source.next().await? {
+                count += records.iter().filter(|record| !record.is_continuation()).count();
                 let text = match is_csv {
                     true => csv::encode(&records)
                         .map_err(|error| Error::io("cannot encode CSV", &error))?,
                     false => jsonl::encode(&records),
                 };
                 out.write(&text).await?;
-                next = pages.next().await.transpose()?;
             }
             Ok(count)
         });

@@ -1,11 +1,16 @@
 //! `flaredb get KEY`
 
+mod collection;
+
 use super::receipt;
 use crate::args::{Consistency, Format, Shared};
 use crate::exit::{self, Error};
 use crate::output::{self, Item, Output};
 use crate::text::{self, Key};
+use bytes::Bytes;
 use clap::Args;
+use rdb_client::{Client, PageOptions, Receipt};
+use rdb_server::json::CollectionPage;
 use serde_json::Map;
 use std::process::ExitCode;
 
@@ -16,30 +21,37 @@ pub(crate) struct Get {
     key: Key,
     #[command(flatten)]
     consistency: Consistency,
+    /// For a collection, the most elements to show
+    #[arg(long, value_name = "COUNT", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    limit: u32,
+    /// For a collection, continue where an earlier page ended
+    #[arg(long, value_name = "CURSOR", value_parser = cursor, allow_hyphen_values = true)]
+    cursor: Option<Bytes>,
+}
+
+fn cursor(text: &str) -> Result<Bytes, &'static str> {
+    CollectionPage::parse_cursor(text.as_bytes()).ok_or("give the cursor as it was printed")
 }
 
 impl Get {
     pub(crate) async fn run(&self, shared: &Shared) -> Result<ExitCode, Error> {
         let key = self.key.bytes()?;
-        let answer = shared
-            .client()?
-            .get(&shared.namespace, key.clone(), self.consistency.options())
-            .await?;
-        let is_text = !matches!(shared.output, Some(Format::Json | Format::Jsonl));
-        if let Some(receipt) = answer.receipt.as_ref()
-            && self.consistency.is_stale()
-            && (is_text || !answer.found)
-        {
-            let staleness = receipt::staleness(receipt.store_id, receipt.staleness_bound_ms);
-            exit::note(&format!("flaredb: {staleness}"));
-        }
-        if !answer.found {
-            exit::note(&format!(
-                "flaredb: {} does not exist in namespace {}",
-                text::cell(&key),
-                shared.namespace
-            ));
+        let client = shared.client()?;
+        let answer =
+            match client.get(&shared.namespace, key.clone(), self.consistency.options()).await {
+                Err(error) if error.is_wrong_type() => {
+                    return self.collection(shared, &client, key).await;
+                }
+                answer => answer?,
+            };
+        if !self.report(shared, &key, answer.found, answer.receipt.as_ref()) {
             return Ok(ExitCode::from(exit::NOT_FOUND));
+        }
+        if self.cursor.is_some() {
+            let key = text::cell(&key);
+            return Err(Error::Usage(format!(
+                "--cursor is for collections, and {key} is a string"
+            )));
         }
         if matches!(shared.output, None | Some(Format::Raw)) {
             output::raw(&answer.value)?;
@@ -60,5 +72,41 @@ impl Get {
         })?;
         out.end()?;
         Ok(ExitCode::SUCCESS)
+    }
+
+    async fn collection(
+        &self,
+        shared: &Shared,
+        client: &Client,
+        key: Bytes,
+    ) -> Result<ExitCode, Error> {
+        let options = PageOptions {
+            cursor: self.cursor.clone().unwrap_or_default(),
+            limit: self.limit,
+            read: self.consistency.options(),
+        };
+        let page = client.read_collection(&shared.namespace, key.clone(), options).await?;
+        if !self.report(shared, &key, page.found, page.receipt.as_ref()) {
+            return Ok(ExitCode::from(exit::NOT_FOUND));
+        }
+        collection::print(shared, &key, &page)?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Reports a stale read and a missing key on stderr. Returns `found`.
+    fn report(&self, shared: &Shared, key: &[u8], found: bool, receipt: Option<&Receipt>) -> bool {
+        let is_text = !matches!(shared.output, Some(Format::Json | Format::Jsonl));
+        if let Some(receipt) = receipt
+            && self.consistency.is_stale()
+            && (is_text || !found)
+        {
+            let staleness = receipt::staleness(receipt.store_id, receipt.staleness_bound_ms);
+            exit::note(&format!("flaredb: {staleness}"));
+        }
+        if !found {
+            let (key, namespace) = (text::cell(key), &shared.namespace);
+            exit::note(&format!("flaredb: {key} does not exist in namespace {namespace}"));
+        }
+        found
     }
 }

@@ -1,9 +1,11 @@
 //! `flaredb import`: writes the records of a JSON or CSV file to one namespace.
 //!
 //! The whole file is checked before the first write. If a key appears twice, the later record wins.
+//! The first record of a collection replaces the key, so an import can always be run again.
 //!
 //! Invariant: every line that is not blank is imported, or named on stderr.
 
+mod collections;
 mod skipped;
 
 use crate::args::Shared;
@@ -13,7 +15,8 @@ use crate::output::{Item, Output};
 use crate::records::{FileFormat, Parsed, Record, csv, jsonl};
 use bytes::Bytes;
 use clap::Args;
-use rdb_client::{Client, PutOptions};
+use collections::Checker;
+use rdb_client::{Client, ClientError, Outcome, PutOptions, WriteOptions};
 use rdb_proto::backup::InspectResponse;
 use rdb_types::namespace::MAX_TTL_MS;
 use serde_json::json;
@@ -28,6 +31,8 @@ use xxhash_rust::xxh3::xxh3_128;
 /// A batch of concurrent puts has at most this many records, or about this many bytes.
 const BATCH_RECORDS: usize = 512;
 const BATCH_BYTES: usize = 4 << 20;
+/// A record of a collection takes a call of its own, so it counts as this many.
+const COLLECTION_WEIGHT: usize = 8;
 
 /// Arguments of `import`.
 #[derive(Args, Debug)]
@@ -49,11 +54,20 @@ struct Counts {
     expired_lines: Lines,
     /// The last line with an expired record, by the hash of its key.
     expired_on: HashMap<u128, u64>,
+    /// Whether the last key was skipped.
+    is_skipping: bool,
+    has_collections: bool,
 }
 
 impl Counts {
     /// Counts a record. Returns `false` if it has expired, or a later record of its key has.
     fn add(&mut self, line: u64, record: &Record) -> bool {
+        if record.is_continuation() {
+            if self.is_skipping {
+                self.expired_lines.add(line);
+            }
+            return !self.is_skipping;
+        }
         let key = xxh3_128(&record.key);
         if ttl_of(record) == Some(Duration::ZERO) {
             let last = self.expired_on.entry(key).or_default();
@@ -61,6 +75,8 @@ impl Counts {
         }
         let alive = self.expired_on.get(&key).is_none_or(|last| *last < line);
         self.records += u64::from(alive);
+        self.is_skipping = !alive;
+        self.has_collections |= alive && record.part.is_some();
         if !alive {
             self.expired += 1;
             self.expired_lines.add(line);
@@ -76,10 +92,14 @@ impl Import {
         // A dry run needs no cluster, and a 0.1.0 store does not report its limits.
         let limits = client.inspect_restore(Vec::new()).await.ok();
         let mut counts = self.check(&file, limits.as_ref())?;
+        if counts.has_collections && (limits.is_some() || !self.dry_run) {
+            collections::check_target(&client, &shared.namespace).await?;
+        }
         if !self.dry_run {
             // The session orders two writes of one key, even in an eventual namespace.
-            counts =
-                self.write(&file, counts.expired_on, &client.session(), &shared.namespace).await?;
+            let (client, namespace) = (client.session(), &shared.namespace);
+            let max_bytes = limits.as_ref().map_or(u64::MAX, |it| it.max_request_bytes);
+            counts = self.write(&file, counts.expired_on, &client, namespace, max_bytes).await?;
         } else if limits.is_none() {
             exit::note("flaredb: no store reported its size limits, so they were not checked");
         }
@@ -105,13 +125,16 @@ impl Import {
             |why: String| Error::Io(format!("{}: {why}. Nothing was imported", self.file));
         let mut counts = Counts::default();
         let (mut last_key, mut is_ascending) = (Bytes::new(), true);
+        let (mut collections, mut last_line) = (Checker::default(), 0);
         for parsed in self.records(file, true).map_err(invalid)? {
             let (line, record) = parsed.map_err(invalid)?;
-            check(&record, limits).map_err(|why| invalid(format!("line {line}: {why}")))?;
+            let checked = check(&record, limits).and_then(|()| collections.add(&record, limits));
+            checked.map_err(|why| invalid(format!("line {line}: {why}")))?;
             counts.add(line, &record);
-            is_ascending &= last_key < record.key;
-            last_key = record.key;
+            is_ascending &= last_key < record.key || record.is_continuation();
+            (last_key, last_line) = (record.key, line);
         }
+        collections.finish().map_err(|why| invalid(format!("line {last_line}: {why}")))?;
         // Exports are sorted, so one of any size imports without the memory for this search.
         if !is_ascending {
             let lines = self.records(file, false).and_then(skipped::overwritten);
@@ -134,38 +157,36 @@ impl Import {
         expired_on: HashMap<u128, u64>,
         client: &Client,
         namespace: &str,
+        max_request_bytes: u64,
     ) -> Result<Counts, Error> {
         let changed =
             |why: String| Error::Io(format!("{} changed during the import: {why}", self.file));
         let mut records = self.records(file, false).map_err(changed)?.peekable();
         let mut counts = Counts { expired_on, ..Counts::default() };
         while records.peek().is_some() {
-            let (mut batch, mut bytes) = (BTreeMap::new(), 0);
-            while batch.len() < BATCH_RECORDS
+            let (mut batch, mut weight, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0, 0);
+            while weight < BATCH_RECORDS
                 && bytes < BATCH_BYTES
                 && let Some((line, record)) = records.next().transpose().map_err(changed)?
             {
                 if counts.add(line, &record) {
+                    let elements = record.part.iter().flat_map(|part| &part.elements);
+                    bytes += elements.map(collections::footprint).sum::<usize>();
                     bytes += record.key.len() + record.value.len();
-                    batch.insert(record.key.clone(), (line, record));
+                    weight += if record.part.is_some() { COLLECTION_WEIGHT } else { 1 };
+                    let of_key = batch.entry(record.key.clone()).or_default();
+                    if !record.is_continuation() {
+                        of_key.clear();
+                    }
+                    of_key.push((line, record));
                 }
             }
-            let puts = batch.into_values().map(async |(line, record)| {
-                loop {
-                    let options = PutOptions {
-                        ttl: ttl_of(&record).map(|ttl| ttl.max(Duration::from_millis(1))),
-                        ..PutOptions::default()
-                    };
-                    match client
-                        .put(namespace, record.key.clone(), record.value.clone(), options)
-                        .await
-                    {
-                        Err(error) if error.is_rate_limited() => {
-                            tokio::time::sleep(Duration::from_secs(1)).await;
-                        }
-                        put => return put.map_err(|error| (line, error)),
-                    }
+            let puts = batch.into_values().map(async |records| {
+                for (line, record) in records {
+                    let written = write(client, namespace, record, max_request_bytes).await;
+                    written.map_err(|error| (line, error))?;
                 }
+                Ok::<_, (u64, ClientError)>(())
             });
             if let Err((line, error)) = futures::future::try_join_all(puts).await {
                 exit::note(&format!(
@@ -203,6 +224,48 @@ impl Import {
             self.report(reader.notes.clone());
         }
         Ok(Box::new(reader))
+    }
+}
+
+async fn write(
+    client: &Client,
+    namespace: &str,
+    record: Record,
+    max_request_bytes: u64,
+) -> Result<(), ClientError> {
+    if record.part.is_none() {
+        let put = || {
+            let ttl = ttl_of(&record).map(|ttl| ttl.max(Duration::from_millis(1)));
+            let options = PutOptions { ttl, ..PutOptions::default() };
+            client.put(namespace, record.key.clone(), record.value.clone(), options)
+        };
+        return within_rate(true, put).await.map(drop);
+    }
+    for request in collections::requests(record, max_request_bytes) {
+        within_rate(false, || {
+            client.load_collection(namespace, request.clone(), WriteOptions::default())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+/// Repeats a write while the namespace's rate limit rejects it.
+async fn within_rate<T, F: Future<Output = Result<T, ClientError>>>(
+    is_idempotent: bool,
+    write: impl Fn() -> F,
+) -> Result<T, ClientError> {
+    loop {
+        match write().await {
+            // Each call has a new request id.
+            Err(error)
+                if error.is_rate_limited()
+                    && (is_idempotent || error.outcome != Outcome::Unknown) =>
+            {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            written => return written,
+        }
     }
 }
 

@@ -61,7 +61,7 @@ impl Scan {
         };
         let header: &[&str] =
             if self.keys_only { &["KEY", "VERSION"] } else { &["KEY", "VERSION", "VALUE"] };
-        let mut pages = shared.client()?.scanner(&shared.namespace, options);
+        let mut pages = shared.client()?.scanner(&shared.namespace, options).with_collections();
         let mut out = Output::list(shared.output, header);
         let mut oldest: Option<Receipt> = None;
         let mut all = ScanReceipt::default();
@@ -116,9 +116,10 @@ impl Scan {
         let mut row = vec![text::cell(&entry.key), entry.version.to_string()];
         let mut raw = entry.key.to_vec();
         if !self.keys_only {
-            row.push(text::cell(&entry.value));
+            let value = text::value_of(entry);
+            row.push(text::cell(&value));
             raw.push(b'\t');
-            raw.extend_from_slice(&entry.value);
+            raw.extend_from_slice(&value);
         }
         Item { row, json, raw }
     }

@@ -185,13 +185,14 @@ fn line(cells: &[&str]) -> String {
 fn item(event: &WatchEvent) -> Item {
     let kv = event.kv.clone().unwrap_or_default();
     let change = json::Change::from(event.clone());
-    let raw = [change.kind.as_bytes(), b"\t", &kv.key, b"\t", &kv.value].concat();
+    let value = text::value_of(&kv);
+    let raw = [change.kind.as_bytes(), b"\t", &kv.key, b"\t", &value].concat();
     Item {
         row: vec![
             change.kind.to_owned(),
             text::cell(&kv.key),
             kv.version.to_string(),
-            text::cell(&kv.value),
+            text::cell(&value),
         ],
         json: json!(change),
         raw,

@@ -122,6 +122,7 @@ impl Columns {
             key: bytes("key", self.key)?,
             value: bytes("value", self.value)?,
             expires_at_ms: expiry::parse(optional(self.expires_at), optional(self.expires_at_ms))?,
+            part: None,
         })
     }
 

@@ -2,17 +2,17 @@
 //!
 //! The reader accepts a sequence of objects, or an array of them. It holds one record in memory at a time.
 
-use super::{BOM, MAX_TEXT_BYTES, Parsed, Record, expiry, not_utf8, too_long};
+use super::fields::Fields;
+use super::{BOM, MAX_TEXT_BYTES, Parsed, Part, Record, elements, expiry, not_utf8, too_long};
 use crate::text;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
-use serde_json::value::RawValue;
-use serde_json::{Map, Value};
+use rdb_server::json::Element;
+use rdb_types::collection::Kind;
+use serde::de::{Deserialize, IgnoredAny};
+use serde_json::{Map, Value, json};
 use std::io::{self, BufRead, Read};
 
-/// The fields of a record. The last four come from a scan, and are ignored.
+/// The fields of a string. The last four come from a scan, and are ignored.
 const FIELDS: [&str; 10] = [
     "key",
     "key_base64",
@@ -26,11 +26,23 @@ const FIELDS: [&str; 10] = [
     "staleness_bound_ms",
 ];
 
+const COLLECTION_FIELDS: [&str; 8] =
+    ["key", "key_base64", "type", "elements", "part", "more", "expires_at", "expires_at_ms"];
+
 pub(crate) fn encode(records: &[Record]) -> Vec<u8> {
     let lines = records.iter().map(|record| {
         let mut object = Map::new();
         text::insert(&mut object, "key", &record.key);
-        text::insert(&mut object, "value", &record.value);
+        match &record.part {
+            None => text::insert(&mut object, "value", &record.value),
+            Some(part) => {
+                object.insert("type".into(), part.kind.as_str().into());
+                let elements = Vec::from_iter(part.elements.iter().map(Element::from));
+                object.insert("elements".into(), json!(elements));
+                object.extend((part.number > 1).then(|| ("part".into(), part.number.into())));
+                object.extend(part.more.then(|| ("more".into(), true.into())));
+            }
+        }
         if record.expires_at_ms > 0 {
             object.insert("expires_at_ms".into(), record.expires_at_ms.to_string().into());
         }
@@ -124,68 +136,52 @@ impl<R: Read> Read for Copying<R> {
     }
 }
 
-/// An object's fields as they were written. A map would drop repeated names and reformat numbers.
-struct Fields<'a>(Vec<(String, &'a RawValue)>);
-
-impl<'a> Visitor<'a> for Fields<'a> {
-    type Value = Fields<'a>;
-
-    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("a JSON object")
-    }
-
-    fn visit_map<M: MapAccess<'a>>(mut self, mut map: M) -> Result<Fields<'a>, M::Error> {
-        while let Some(field) = map.next_entry()? {
-            self.0.push(field);
-        }
-        Ok(self)
-    }
-}
-
-impl Fields<'_> {
-    /// The contents of a string, or the JSON text of anything else. `None` for null.
-    fn text(&self, name: &str) -> Result<Option<String>, String> {
-        let mut found = self.0.iter().filter(|(other, _)| other == name);
-        match (found.next().map(|(_, raw)| raw.get()), found.next()) {
-            (_, Some(_)) => Err(format!("the field {name} appears twice")),
-            (None | Some("null"), _) => Ok(None),
-            (Some(raw), _) if raw.starts_with('"') => serde_json::from_str(raw)
-                .map_err(|_| format!("{name} has a \\u escape that is not a character")),
-            (Some(raw), _) => Ok(Some(raw.to_owned())),
-        }
-    }
-
-    fn bytes(&self, name: &str) -> Result<Bytes, String> {
-        match (self.text(name)?, self.text(&format!("{name}_base64"))?) {
-            (Some(text), None) => Ok(text.into()),
-            (None, Some(text)) => {
-                let decoded = STANDARD.decode(text).map(Bytes::from);
-                decoded.map_err(|error| format!("{name}_base64 is not base64: {error}"))
-            }
-            _ => Err(format!("give either {name} or {name}_base64, and not null")),
-        }
-    }
-}
-
 fn parse(object: &str) -> Result<Record, String> {
-    let fields = serde_json::Deserializer::from_str(object).deserialize_map(Fields(Vec::new()));
-    let fields = fields.map_err(|error| error.to_string())?;
-    let mut names = fields.0.iter().map(|(name, _)| name.as_str());
-    if names.clone().any(|name| name.eq_ignore_ascii_case("flags")) {
+    let fields = Fields::parse(object)?;
+    if fields.names().any(|name| name.eq_ignore_ascii_case("flags")) {
         return Err("the record has flags, so this looks like a Consul export, whose values are base64. To import it, remove flags and rename value to value_base64".to_owned());
     }
-    if let Some(unknown) = names.find(|name| !FIELDS.contains(name)) {
-        return Err(format!(
-            "unknown field {unknown:?}; a record has key, value and expires_at_ms"
-        ));
+    if fields.has("value_type") {
+        return Err(
+            "this is how a scan lists a collection, without its elements; use `flaredb export`"
+                .to_owned(),
+        );
     }
+    let part = if fields.has("elements") {
+        fields
+            .allow(&COLLECTION_FIELDS, "a collection has key, type, elements and expires_at_ms")?;
+        Some(parse_part(&fields)?)
+    } else {
+        let hint =
+            "a record has key, value and expires_at_ms, or type and elements in place of value";
+        fields.allow(&FIELDS, hint)?;
+        None
+    };
     Ok(Record {
         key: fields.bytes("key")?,
-        value: fields.bytes("value")?,
+        value: if part.is_some() { Bytes::new() } else { fields.bytes("value")? },
         expires_at_ms: expiry::parse(
             &fields.text("expires_at")?.unwrap_or_default(),
             &fields.text("expires_at_ms")?.unwrap_or_default(),
         )?,
+        part,
+    })
+}
+
+fn parse_part(fields: &Fields<'_>) -> Result<Part, String> {
+    let kind = fields.required("type", "hash, list, set, zset or stream", |name| {
+        let mut kinds = Kind::ALL.into_iter();
+        kinds.find(|kind| kind.is_collection() && kind.as_str().eq_ignore_ascii_case(name))
+    })?;
+    let number = |text: &str| text.parse().ok().filter(|number| *number > 0);
+    let elements = fields.array("elements")?.into_iter().enumerate().map(|(at, element)| {
+        elements::parse(kind, element).map_err(|why| format!("element {}: {why}", at + 1))
+    });
+    Ok(Part {
+        kind,
+        number: fields.optional("part", "a whole number from 1", number)?.unwrap_or(1),
+        more: fields.optional("more", "true or false", |text| text.parse().ok())?.unwrap_or(false),
+        elements: elements.collect::<Result<_, _>>()?,
     })
 }
 
@@ -251,6 +247,14 @@ mod tests {
             (br#"[{"key":"a","value":""}"#, "before its array is closed"),
             (br#"[{"key":"a","value":""} {}]"#, "expected , or ]"),
             (br#"[["a","b"]]"#, "expected a JSON object"),
+            (br#"{"key":"a","value_type":"hash","elements":"3"}"#, "flaredb export"),
+            (br#"{"key":"a","elements":[]}"#, "give type"),
+            (br#"{"key":"a","type":"string","elements":[]}"#, "zset or stream"),
+            (br#"{"key":"a","type":"set","elements":{}}"#, "must be an array"),
+            (br#"{"key":"a","type":"set","value":"","elements":[]}"#, "unknown field \"value\""),
+            (br#"{"key":"a","type":"set","value":["b"]}"#, "unknown field \"type\""),
+            (br#"{"key":"a","type":"set","part":0,"elements":[]}"#, "from 1"),
+            (br#"{"key":"a","type":"set","elements":["b",null]}"#, "element 2: "),
         ] {
             let good = "\u{feff}{\"key\":\"k\",\"value\":\"v\",\"version\":\"7\"}\r\n\r\n";
             let error = read_all(&[good.as_bytes(), line].concat()).unwrap_err();

@@ -96,12 +96,13 @@ export async function* events(path, options) {
 /**
  * @param {string} namespace
  * @param {Bytes} key
+ * @param {"kv" | "collections"} route
  */
-export function keyPath(namespace, key) {
+export function keyPath(namespace, key, route = "kv") {
   const segment = toUrl(key);
   // A browser resolves these as relative paths, even when they are percent-encoded.
   if (segment === "." || segment === "..") throw new Error(`A browser cannot address the key "${segment}". Use the flaredb command.`);
-  return `/v1/kv/${namespace}/${segment}`;
+  return `/v1/${route}/${namespace}/${segment}`;
 }
 
 /**

@@ -21,11 +21,18 @@ export function toText(bytes) {
 /** @param {string} binary one character for each byte */
 const fromBinary = (binary) => Uint8Array.from(binary, (char) => char.charCodeAt(0));
 
-/** @param {Pair} pair */
-export const keyOf = (pair) => (pair.key_base64 ? fromBinary(atob(pair.key_base64)) : fromText(pair.key ?? ""));
+/**
+ * Decodes a pair of JSON properties, of which one is set.
+ * @param {string | undefined} text
+ * @param {string | undefined} base64
+ */
+export const bytesOf = (text, base64) => (base64 ? fromBinary(atob(base64)) : fromText(text ?? ""));
 
 /** @param {Pair} pair */
-export const valueOf = (pair) => (pair.value_base64 ? fromBinary(atob(pair.value_base64)) : fromText(pair.value ?? ""));
+export const keyOf = (pair) => bytesOf(pair.key, pair.key_base64);
+
+/** @param {Pair} pair */
+export const valueOf = (pair) => bytesOf(pair.value, pair.value_base64);
 
 /** @param {number} byte */
 const digits = (byte) => byte.toString(16).padStart(2, "0");

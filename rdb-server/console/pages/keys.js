@@ -5,6 +5,7 @@ import { fromQuery, keyOf, shortLabel, toUrl } from "../lib/bytes.js";
 import { h, update } from "../lib/dom.js";
 import { time } from "../lib/format.js";
 import { prefixes } from "../lib/session.js";
+import { typeBadge } from "../parts/collection.js";
 import { Feed } from "../parts/feed.js";
 import { KeyEditor } from "../parts/key-editor.js";
 import { button, card, empty, failure, loading, namespaceHeader, notice, pager, prefixForm, staleNotice, table } from "../parts/widgets.js";
@@ -101,7 +102,7 @@ export function keysPage(namespace) {
       };
       const current = toUrl(key) === toUrl(selected);
       const link = h("a", { class: "key", href: address(key), "aria-current": current && "true", onclick }, shortLabel(key, LABEL_BYTES));
-      return { key: toUrl(key), current, cells: [link, Number(entry.expires_at_ms) ? time(entry.expires_at_ms) : "never"] };
+      return { key: toUrl(key), current, cells: [[link, " ", typeBadge(entry)], Number(entry.expires_at_ms) ? time(entry.expires_at_ms) : "never"] };
     });
     /** @param {Bytes[]} to */
     const go = (to) => () => {

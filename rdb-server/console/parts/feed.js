@@ -4,6 +4,7 @@ import { ApiError, events, failedWith, sleep, visible } from "../lib/api.js";
 import { keyOf, shortLabel, toUrl, valueOf } from "../lib/bytes.js";
 import { h, update } from "../lib/dom.js";
 import { clock } from "../lib/format.js";
+import { typeBadge } from "./collection.js";
 import { badge, empty, failure, notice, table } from "./widgets.js";
 
 const ROWS = 20;
@@ -92,7 +93,7 @@ export class Feed {
       this.#timer = 0;
       const rows = this.#rows.map(({ number, at, change }) => ({
         key: number,
-        cells: [preview(keyOf(change)), badge(change.type === "put" ? "good" : "warn", change.type), preview(valueOf(change)), clock(at)],
+        cells: [preview(keyOf(change)), badge(change.type === "put" ? "good" : "warn", change.type), typeBadge(change) || preview(valueOf(change)), clock(at)],
       }));
       const changes = rows.length ? table("Latest changes", ["Key", "Change", "Value", ">Received"], rows) : !this.#message && empty("Waiting for changes. Write a key to see it here.");
       update(this.view, this.#message, changes);

@@ -1,15 +1,16 @@
-// The panel that shows, edits, creates and deletes one key.
+// The panel that shows, edits, creates and deletes one key. A collection is only shown.
 //
 // Invariants:
 // - A change applies only to the version that the user saw. In a strong namespace, it is a compare-and-swap. An
 //   eventual namespace has none, so the key is read again just before the write.
 // - A failed save keeps the draft.
 
-import { call, failedWith, keyPath, readKey, request } from "../lib/api.js";
+import { ApiError, call, failedWith, keyPath, readKey, request } from "../lib/api.js";
 import { fromHex, fromText, label, toHex, toText } from "../lib/bytes.js";
 import { h, show, update } from "../lib/dom.js";
 import { duration, origin } from "../lib/format.js";
 import { may } from "../lib/session.js";
+import { CollectionView } from "./collection.js";
 import { confirm } from "./dialog.js";
 import { ValueView } from "./value.js";
 import { button, empty, facts, failure, loading, modeBadge, notice, staleNotice } from "./widgets.js";
@@ -40,6 +41,8 @@ export class KeyEditor {
   isEditing = false;
   /** The parts of the shown key. They stay in place while it changes, so that the focus and clicks are not lost. */
   #parts = { result: h("div"), stale: h("div"), facts: h("div"), value: new ValueView("Value"), actions: h("div") };
+  /** @type {CollectionView | null} */
+  #collection = null;
   /** Of the reads that are shown. */
   consistency = "default";
 
@@ -66,6 +69,7 @@ export class KeyEditor {
    */
   async open(key, message = null) {
     this.#isDirty = this.isEditing = false;
+    this.#collection = null;
     const parts = (this.#parts = { result: h("div", {}, message), stale: h("div"), facts: h("div", {}, loading()), value: new ValueView("Value"), actions: h("div") });
     show(this.view, h("h3", { class: "key" }, label(key)), parts.result, parts.stale, parts.facts, parts.value.view, parts.actions);
     await this.refresh(key);
@@ -77,8 +81,16 @@ export class KeyEditor {
    */
   async refresh(key) {
     const [turn, parts] = [++this.#turn, this.#parts];
-    const stored = await readKey(this.namespace, key, this.consistency).catch((error) => failure(error, button("Retry", () => this.open(key))));
+    const stored = await readKey(this.namespace, key, this.consistency).catch((error) =>
+      (error instanceof ApiError && error.problem.metadata?.type) || failure(error, button("Retry", () => this.open(key))));
     if (turn !== this.#turn) return;
+    if (typeof stored === "string") {
+      if (!this.#collection) show(parts.facts, (this.#collection = new CollectionView(this.namespace, key)).view);
+      [parts.stale, parts.value.view, parts.actions].forEach((part) => show(part));
+      return this.#collection.load(this.consistency, stored);
+    }
+    if (this.#collection) show(parts.facts);
+    this.#collection = null;
     update(parts.stale, !(stored instanceof Node) && staleNotice("This key", stored.stalenessMs));
     if (stored instanceof Node || stored.value === null) {
       show(parts.facts, stored instanceof Node ? stored : empty("This key does not exist. It may have been deleted or have expired."));

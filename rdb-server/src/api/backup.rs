@@ -7,6 +7,8 @@
 //!   that a store not listed as missed had acknowledged. A stale backup promises neither, and needs no other store.
 //! - The trailer is sent only after everything else.
 
+mod records;
+
 use super::conflicts::ConflictLogs;
 use super::namespaces::find_row;
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
@@ -19,6 +21,7 @@ use rdb_proto::raft::{self, StoreStatus, command};
 use rdb_proto::{WIRE_MINOR_BACKUPS, kv};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
+use rdb_types::collection::Kind as RecordKind;
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,7 +30,9 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// The reader's timeout per block. It is long because the reader may be uploading over a slow link.
-const READER_TIMEOUT: PageTimeout = PageTimeout(Duration::from_secs(600));
+pub(super) const READER_TIMEOUT: PageTimeout = PageTimeout(Duration::from_secs(600));
+/// The first format of a backup that holds collections.
+pub(super) const COLLECTIONS_FORMAT: u32 = 2;
 /// The size at which a block of conflicts is full.
 const BLOCK_BYTES: usize = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -72,7 +77,22 @@ impl Api {
             for region in &regions {
                 catch_up(region, &ids, &statuses, deadline).await?;
             }
-            let pages = self.router.scan_all(&rows, consistency, READER_TIMEOUT, deadline).await?;
+            let snapshots = self.router.snapshot_all(&rows, consistency, deadline).await?;
+            let mut format = 0;
+            for (row, snapshot) in rows.iter().zip(&snapshots) {
+                if snapshot.has_collections()? {
+                    format = COLLECTIONS_FORMAT;
+                }
+                if format > request.max_format {
+                    let text = format!(
+                        "namespace {} has collections, and this client would leave their types out of the backup: upgrade flaredb",
+                        row.name
+                    );
+                    return Err(Error::new(Reason::Refused, text).with("namespace", &row.name));
+                }
+            }
+            let mut reader = records::Reader::new(snapshots);
+            let pages = self.router.stream(move || reader.next(), READER_TIMEOUT)?;
             let is_missed = |store: &StoreId| match statuses.get(store) {
                 Some(status) => status.is_err(),
                 None => *store != self.store_id,
@@ -92,7 +112,7 @@ impl Api {
                     .collect(),
                 skipped_namespaces: skipped.into_iter().map(|row| row.name).collect(),
                 stale_store: if stale { self.store_id.get().into() } else { 0 },
-                format: 0,
+                format,
             };
             let revisions = regions.iter().map(Region::revision);
             let revision = revisions.max().unwrap_or(0);
@@ -175,7 +195,7 @@ struct Sender {
 }
 
 type Namespaces = Vec<(backup::Namespace, ConflictLogs)>;
-type NumberedPages = Pages<(usize, kv::ScanResponse)>;
+type NumberedPages = Pages<(usize, Vec<backup::Record>)>;
 
 impl Sender {
     async fn run(mut self, header: backup::Header, namespaces: Namespaces, pages: NumberedPages) {
@@ -198,7 +218,7 @@ impl Sender {
             self.totals.namespaces += 1;
             self.send(Kind::Namespace(namespace)).await?;
             while let Some((_, page)) = next.take_if(|(of, _)| *of == position) {
-                self.send_records(page.entries).await?;
+                self.send_records(page).await?;
                 next = pages.next().await.transpose()?;
             }
             self.send_conflicts(logs).await?;
@@ -206,16 +226,10 @@ impl Sender {
         self.send(Kind::Trailer(self.totals)).await
     }
 
-    async fn send_records(&mut self, entries: Vec<kv::KeyValue>) -> Result<(), Error> {
-        self.totals.records += entries.len() as u64;
-        let records = entries.into_iter().map(|entry| backup::Record {
-            key: entry.key,
-            value: entry.value,
-            expires_at_ms: entry.expires_at_ms.unsigned_abs(),
-            version: entry.version,
-            ..backup::Record::default()
-        });
-        let records = records.collect();
+    async fn send_records(&mut self, records: Vec<backup::Record>) -> Result<(), Error> {
+        let rows = records.iter().filter(|record| record.kind == RecordKind::Row as u32).count();
+        self.totals.rows += rows as u64;
+        self.totals.records += (records.len() - rows) as u64;
         self.send(Kind::Records(backup::Records { records })).await
     }
 

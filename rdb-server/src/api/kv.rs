@@ -5,6 +5,7 @@
 //! the [`batch`] stream and with [`txn`]. [`retrying`] and [`snapshot`] serve clients that cannot retry safely.
 
 mod batch;
+mod collections;
 mod group;
 mod jobs;
 mod quota;
@@ -193,7 +194,8 @@ impl Api {
             let (pages, counted, charge) = &mut state;
             let mut page = pages.next().await;
             if let (Some(Ok(read)), Some(charge)) = (&page, charge)
-                && let Err(error) = charge_read_ahead(charge, read)
+                && let Err(error) =
+                    charge_read_ahead(charge, read.entries.iter().map(entry_bytes).sum())
             {
                 page = Some(Err(error));
             }
@@ -328,11 +330,14 @@ impl Api {
     }
 }
 
-/// Charges the pages that a scan reads ahead, taking them to be as large as `page`. Only the first
+fn entry_bytes(entry: &kv::KeyValue) -> usize {
+    size_of_val(entry) + entry.key.len() + entry.value.len()
+}
+
+/// Charges the pages that a scan reads ahead, taking each to have `page_bytes`. Only the first
 /// large page can be rejected, so that other clients do not interrupt a scan that was admitted.
-fn charge_read_ahead(charge: &mut Charge, page: &kv::ScanResponse) -> Result<(), Error> {
-    let size = |entry: &kv::KeyValue| size_of_val(entry) + entry.key.len() + entry.value.len();
-    let bytes = READ_AHEAD_PAGES * page.entries.iter().map(size).sum::<usize>();
+fn charge_read_ahead(charge: &mut Charge, page_bytes: usize) -> Result<(), Error> {
+    let bytes = READ_AHEAD_PAGES * page_bytes;
     if charge.bytes() <= SMALL_BYTES {
         return charge.reserve(bytes);
     }

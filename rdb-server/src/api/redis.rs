@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
 //! | [`local`] | the client's store | runs a job there: reads, eventual namespaces and older clusters |
+//! | [`load`] | the client's store | the job behind `flaredb import` |
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
 //! | [`blocked`] | the client's store | blocked clients |
 //! | [`executor`], [`batch`], [`evaluation`], [`limits`] | the leader | queues jobs, and runs them in batches |
@@ -25,6 +26,7 @@ mod executor;
 mod forward;
 mod job;
 mod limits;
+mod load;
 mod local;
 mod outbox;
 mod queues;
@@ -139,14 +141,7 @@ impl Api {
         namespace: &str,
         commands: Vec<Vec<Bytes>>,
     ) -> ApiResult<Vec<Reply>> {
-        let client = Client {
-            context: context.clone(),
-            namespace: super::operation::name_of(namespace).to_owned(),
-            id: 0,
-            is_resp3: false,
-            server: Arc::new(Host { api: self.clone(), script_timeout: Duration::MAX }),
-            reservation: Arc::new(Reservation::open(self.buffers())),
-        };
+        let client = self.client_without_connection(context, namespace);
         let run = async {
             let job = Job::parse(commands)?;
             let may_block = matches!(&job.commands[..], [(command, _)] if is_blocking(command));
@@ -159,6 +154,21 @@ impl Api {
             reply.await.into_iter().collect()
         };
         run.await.map_err(|error| ApiError::new(error, false))
+    }
+
+    fn client_without_connection(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+    ) -> Client {
+        Client {
+            context: context.clone(),
+            namespace: super::operation::name_of(namespace).to_owned(),
+            id: 0,
+            is_resp3: false,
+            server: Arc::new(Host { api: self.clone(), script_timeout: Duration::MAX }),
+            reservation: Arc::new(Reservation::open(self.buffers())),
+        }
     }
 
     /// Runs a job where it belongs, and sends the messages that it published.

@@ -3,15 +3,18 @@
 //! The client drives the steps, and any store can run each one. [`rdb_region::apply::restore`] has
 //! the rules that make them safe to repeat.
 
+use super::backup::COLLECTIONS_FORMAT;
 use super::namespaces::{explicit_name, find_row};
 use super::{Api, ApiResult, Operation, RequestContext};
 use crate::region::Region;
-use rdb_proto::WIRE_MINOR_BACKUPS;
 use rdb_proto::backup::{self, RestoreResponse, restore_request::Step};
 use rdb_proto::raft::{self, NamespaceRow, WriteOp, command};
+use rdb_proto::{WIRE_MINOR_BACKUPS, WIRE_MINOR_COLLECTIONS};
 use rdb_region::apply::restore;
+use rdb_region::meta::MetaState;
 use rdb_region::state::NamespaceState;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::collection::{Kind, row_key};
 use rdb_types::{GlobalKey, NamespaceId, RegionId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,6 +27,8 @@ const REVISION_GAP: u64 = 1_000_000_000;
 const MAX_REVISION: u64 = 1 << 62;
 /// How long the last step waits for the other stores to open the namespace.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The size limits are reported even without a quorum, so they wait only this long for one.
+const VERSIONS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Api {
@@ -46,13 +51,19 @@ impl Api {
                     targets.push(row.map(|row| self.target(row)).unwrap_or_default());
                 }
             }
+            // A store's upgrade may have been recorded a moment ago.
+            let mut tables = self.namespaces.tables();
+            if tables.cluster.is_some() && require_collections(&tables).is_err() {
+                let deadline = deadline.min(Instant::now() + VERSIONS_TIMEOUT);
+                tables = self.namespaces.refresh_versions(deadline).await.unwrap_or(tables);
+            }
             let config = self.config.load();
             Ok(backup::InspectResponse {
                 targets,
                 max_key_bytes: config.limits.max_key.as_bytes(),
                 max_value_bytes: config.limits.max_value.as_bytes(),
                 max_request_bytes: config.limits.max_request.as_bytes(),
-                max_format: 0,
+                max_format: require_collections(&tables).map_or(1, |()| COLLECTIONS_FORMAT),
             })
         };
         let operation =
@@ -93,6 +104,10 @@ impl Api {
             }
             let tables = self.namespaces.refresh_versions(deadline).await?;
             tables.all_know(WIRE_MINOR_BACKUPS, "restore a backup")?;
+            if matches!(&step, Step::Records(batch) if batch.records.iter().any(|it| it.kind != 0))
+            {
+                require_collections(&tables)?;
+            }
             let run = RestoreStep {
                 api: self,
                 row: find_row(&tables, explicit_name(name)?.as_str())?,
@@ -145,21 +160,33 @@ impl RestoreStep<'_> {
         Ok(leftover)
     }
 
-    /// Returns how many records were skipped because they have expired.
+    /// Returns how many strings and collections have expired. Only the strings are skipped here: a collection spans
+    /// several steps, so the region decides about it by its own time.
     async fn load(&self, mut records: Vec<backup::Record>) -> Result<u64, Error> {
-        let (given, now_ms) = (records.len(), self.api.router.unix_ms());
-        records.retain(|record| record.expires_at_ms == 0 || record.expires_at_ms > now_ms);
-        let expired = (given - records.len()) as u64;
+        let now_ms = self.api.router.unix_ms();
+        let is_expired = |record: &backup::Record| (1..=now_ms).contains(&record.expires_at_ms);
+        let is_row = |record: &backup::Record| record.kind == Kind::Row as u32;
+        let expired = records.iter().filter(|it| is_expired(it) && !is_row(it)).count() as u64;
+        records.retain(|record| record.kind != Kind::String as u32 || !is_expired(record));
         let context = self.api.store.context();
         let per_entry = context.max_batch.min(context.max_inflight).max(1);
-        for (region, records) in self.by_region(records, |record| (&record.key, &record.value))? {
+        // Only the size of the request limits a row, which can be a stream entry with many values.
+        let by_region = self.by_region(records, |record| {
+            (&record.key, if record.kind == Kind::String as u32 { &record.value } else { &[] })
+        });
+        for (region, records) in by_region? {
             let epoch = self.loading(&region).await?.epoch.0;
             let ops = records.into_iter().map(|record| WriteOp {
                 namespace_id: self.row.id,
                 epoch,
-                key: record.key,
+                key: if is_row(&record) {
+                    row_key(&record.key, &record.subkey)
+                } else {
+                    record.key
+                },
                 value: record.value,
                 restore_id: self.id,
+                restored_kind: record.kind,
                 expires_at_ms: record.expires_at_ms,
                 ..WriteOp::default()
             });
@@ -252,6 +279,10 @@ impl RestoreStep<'_> {
         }
         Ok(regions.into_values())
     }
+}
+
+fn require_collections(tables: &MetaState) -> Result<(), Error> {
+    tables.all_know(WIRE_MINOR_COLLECTIONS, "restore collections")
 }
 
 fn state_in(region: &Region, row: &NamespaceRow) -> Option<NamespaceState> {

@@ -1,4 +1,4 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Join`, `Scrub` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Join`, `Scrub` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
@@ -7,6 +7,7 @@ mod admission;
 mod auth;
 mod backup;
 mod cluster_id;
+mod collections;
 mod health;
 mod join;
 mod kv;
@@ -20,6 +21,7 @@ pub(crate) use admission::AdmissionLayer;
 pub(crate) use auth::AuthService;
 pub(crate) use backup::BackupService;
 pub(crate) use cluster_id::ClusterIdLayer;
+pub(crate) use collections::CollectionsService;
 pub(crate) use health::{health_service, report_health};
 pub(crate) use join::{JoinService, join_client};
 pub(crate) use kv::KvService;

@@ -4,7 +4,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`kv`], [`scan`], [`watch`], [`txn`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`] | the `/v1` handlers |
+//! | [`kv`], [`scan`], [`watch`], [`txn`], [`collections`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`] | the `/v1` handlers |
 //! | [`probes`], [`openapi`] | health, metrics and API documentation |
 //! | [`console`] | the files of the web console |
 //! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
@@ -18,6 +18,7 @@
 
 mod callers;
 mod cluster;
+mod collections;
 mod conflicts;
 mod console;
 mod encoding;
@@ -58,6 +59,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
     let key = || get(kv::get).put(kv::put).delete(kv::delete);
     Router::new()
         .route("/v1/kv/{ns}", get(scan::list))
+        .route("/v1/collections/{ns}/{*key}", get(collections::read))
         .route("/v1/watch/{ns}", get(watch::stream))
         .route("/v1/txn/{ns}", axum::routing::post(txn::run))
         .route("/v1/namespaces", get(namespaces::list).post(namespaces::create))

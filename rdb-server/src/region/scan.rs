@@ -151,29 +151,16 @@ struct Page {
 }
 
 impl ScanCursor {
-    /// Opens a cursor over each list of parts, which it reads in order. All cursors share one storage snapshot.
-    pub(crate) fn open(
-        mut scans: Vec<Vec<Part>>,
-        shape: ScanShape,
-    ) -> Result<Vec<ScanCursor>, Error> {
-        let view = freeze(scans.iter_mut().flatten())?;
-        Ok(scans.into_iter().map(|parts| ScanCursor::new(view.clone(), parts, shape)).collect())
-    }
-
-    /// Opens one cursor.
-    pub(crate) fn open_one(mut parts: Vec<Part>, shape: ScanShape) -> Result<ScanCursor, Error> {
-        Ok(ScanCursor::new(freeze(parts.iter_mut())?, parts, shape))
-    }
-
-    fn new(view: Arc<dyn View>, parts: Vec<Part>, shape: ScanShape) -> ScanCursor {
-        ScanCursor {
-            view,
+    /// Opens a cursor that reads `parts` in order, from one storage snapshot.
+    pub(crate) fn open(mut parts: Vec<Part>, shape: ScanShape) -> Result<ScanCursor, Error> {
+        Ok(ScanCursor {
+            view: freeze(parts.iter_mut())?,
             parts: parts.into(),
             left: if shape.limit == 0 { usize::MAX } else { shape.limit },
             reverse: shape.reverse,
             keys_only: shape.keys_only,
             knows_types: shape.knows_types,
-        }
+        })
     }
 
     /// The next page; `None` after the last. Blocks on disk I/O.

@@ -11,10 +11,13 @@ use rdb_region::eventual::applier::read_only;
 use rdb_region::history::Begin;
 use rdb_region::history::ring::Keys;
 use rdb_region::layout::{global_range, user_ranges};
+use rdb_region::state;
+use rdb_region::sweep::PendingSweeps;
 use rdb_region::txn::{self, Commit, Entries, Records};
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, row_key};
+use rdb_types::key::prefix_end;
 use rdb_types::{GlobalKey, Mode, NamespaceId, Record};
 use std::sync::Arc;
 
@@ -36,18 +39,59 @@ impl Snapshot {
         Ok(Snapshot { namespace, view, parts })
     }
 
+    /// Takes one snapshot of several namespaces.
+    pub(crate) fn take_all(mut all: Vec<(NamespaceId, Vec<Part>)>) -> Result<Vec<Snapshot>, Error> {
+        let view = freeze(all.iter_mut().flat_map(|(_, parts)| parts))?;
+        let snapshot = |(namespace, parts)| Snapshot { namespace, view: view.clone(), parts };
+        Ok(all.into_iter().map(snapshot).collect())
+    }
+
+    /// The receipt of a read of `key`.
+    pub(crate) fn receipt(&self, key: &[u8]) -> Receipt {
+        let part = self.part(key).1;
+        let session = match part.receipt.mode() {
+            kv::Mode::Strong => part.token.clone().at_revision(part.revision).encode(),
+            _ => part.token.encode(),
+        };
+        Receipt { revision: part.revision, session, ..part.receipt.clone() }
+    }
+
+    /// Whether the namespace may have a collection.
+    pub(crate) fn has_collections(&self) -> Result<bool, Error> {
+        self.parts.iter().try_fold(false, |found, part| {
+            let count = state::collections(part.peer.id(), self.namespace, self.view.as_ref());
+            Ok(part.peer.corruption().check(ReadKind::Record, count)? > 0 || found)
+        })
+    }
+
+    /// The sweeps of rows that have not finished.
+    pub(crate) fn pending_sweeps(&self) -> Result<PendingSweeps, Error> {
+        let pending = PendingSweeps::read(self.view.as_ref(), self.namespace);
+        self.parts[0].peer.corruption().check(ReadKind::Scan, pending)
+    }
+
+    /// Like [`Snapshot::scan_stored`], for a range of a collection's subkeys. It yields subkeys.
+    pub(crate) fn rows(
+        &self,
+        owner: &[u8],
+        subkeys: &KeyRange,
+        is_reverse: bool,
+    ) -> Entries<'_, Error> {
+        let prefix = row_key(owner, &[]);
+        let end =
+            subkeys.end.as_ref().map(|end| row_key(owner, end)).or_else(|| prefix_end(&prefix));
+        let rows =
+            self.scan_stored(&KeyRange { start: row_key(owner, &subkeys.start), end }, is_reverse);
+        Box::new(rows.map(move |row| row.map(|(key, row)| (key.slice(prefix.len()..), row))))
+    }
+
     /// Evaluates a transaction that writes nothing. Its keys must be in one region.
     pub(crate) fn evaluate(&self, request: &kv::TxnRequest) -> Result<kv::TxnResponse, Error> {
-        let [part] = &self.parts[..] else {
+        if self.parts.len() > 1 {
             return Err(txn::spans_regions());
-        };
+        }
         let (response, _) = txn::evaluate(self, request, Commit::default())?;
-        let receipt = Receipt {
-            revision: part.revision,
-            session: part.token.clone().at_revision(part.revision).encode(),
-            ..part.receipt.clone()
-        };
-        Ok(kv::TxnResponse { receipt: Some(receipt), ..response })
+        Ok(kv::TxnResponse { receipt: Some(self.receipt(&[])), ..response })
     }
 
     /// Whether every region of the range is strong.

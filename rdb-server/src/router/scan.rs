@@ -12,7 +12,6 @@ use rdb_proto::raft::NamespaceRow;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason};
-use std::collections::VecDeque;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -27,45 +26,34 @@ impl Router {
         spec: ScanSpec,
         deadline: Instant,
     ) -> Result<Pages, Error> {
-        let row = if is_stale(&spec.options) {
-            self.namespaces.find_local(namespace)
-        } else {
-            self.namespaces.find(namespace, deadline).await
-        };
-        let row = row.map_err(Error::without_outcome)?;
+        let row = self.namespace_to_read(namespace, &spec.options, deadline).await?;
         let parts = self.parts(&row, &spec, &mut Waits::until(deadline), deadline).await?;
         let permit = self.scan_permit()?;
-        let mut reading = ScanCursor::open_one(parts, spec.shape())?;
+        let mut reading = ScanCursor::open(parts, spec.shape())?;
         Ok(Pages::send(move || reading.next(), permit, spec.reader_timeout))
     }
 
-    /// Scans whole namespaces from one snapshot. Each yields at least one page, numbered by its position in `rows`.
-    pub(crate) async fn scan_all(
+    /// Streams the pages that `read` takes from a snapshot. It counts as a scan.
+    pub(crate) fn stream<Page: Send + 'static>(
         &self,
-        rows: &[NamespaceRow],
-        consistency: kv::Consistency,
-        page_timeout: PageTimeout,
+        read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
+        reader_timeout: PageTimeout,
+    ) -> Result<Pages<Page>, Error> {
+        Ok(Pages::send(read, self.scan_permit()?, reader_timeout))
+    }
+
+    /// Finds a namespace. For a stale read, this contacts no other store.
+    pub(super) async fn namespace_to_read(
+        &self,
+        namespace: &str,
+        options: &kv::ReadOptions,
         deadline: Instant,
-    ) -> Result<Pages<(usize, kv::ScanResponse)>, Error> {
-        let (mut spec, mut waits) = (ScanSpec::default(), Waits::until(deadline));
-        spec.options.set_consistency(consistency);
-        let mut namespaces = Vec::with_capacity(rows.len());
-        for row in rows {
-            namespaces.push(self.parts(row, &spec, &mut waits, deadline).await?);
-        }
-        let permit = self.scan_permit()?;
-        let readings = ScanCursor::open(namespaces, spec.shape())?.into_iter();
-        let mut readings: VecDeque<_> = readings.enumerate().collect();
-        let next = move || {
-            while let Some((position, reading)) = readings.front_mut() {
-                if let Some(page) = reading.next()? {
-                    return Ok(Some((*position, page)));
-                }
-                readings.pop_front();
-            }
-            Ok(None)
+    ) -> Result<NamespaceRow, Error> {
+        let row = match is_stale(options) {
+            true => self.namespaces.find_local(namespace),
+            false => self.namespaces.find(namespace, deadline).await,
         };
-        Ok(Pages::send(next, permit, page_timeout))
+        row.map_err(Error::without_outcome)
     }
 
     /// Waits until each region that holds the range may be read. Returns them in scan order.

@@ -5,6 +5,7 @@
 use super::{Router, ScanSpec};
 use crate::region::{Snapshot, Waits, needs_strong_text};
 use rdb_proto::kv;
+use rdb_proto::raft::NamespaceRow;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::KeyRange;
 use rdb_types::NamespaceId;
@@ -32,16 +33,38 @@ impl Router {
         consistency: kv::Consistency,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
-        let _permit = self.reads.take_reads(1, 0)?;
-        let row = match consistency {
-            kv::Consistency::Stale => self.namespaces.find_local(namespace),
-            _ => self.namespaces.find(namespace, deadline).await,
-        };
-        let row = row.map_err(Error::without_outcome)?;
         let mut spec = ScanSpec { start: keys.start, end: keys.end, ..ScanSpec::default() };
         spec.options.set_consistency(consistency);
-        let parts = self.parts(&row, &spec, &mut Waits::until(deadline), deadline).await?;
+        self.snapshot_of(namespace, &spec, deadline).await
+    }
+
+    /// Takes a snapshot of the range of a scan, with its read options.
+    pub(crate) async fn snapshot_of(
+        &self,
+        namespace: &str,
+        spec: &ScanSpec,
+        deadline: Instant,
+    ) -> Result<Snapshot, Error> {
+        let _permit = self.reads.take_reads(1, 0)?;
+        let row = self.namespace_to_read(namespace, &spec.options, deadline).await?;
+        let parts = self.parts(&row, spec, &mut Waits::until(deadline), deadline).await?;
         Snapshot::take(NamespaceId(row.id), parts)
+    }
+
+    /// Takes one snapshot of whole namespaces.
+    pub(crate) async fn snapshot_all(
+        &self,
+        rows: &[NamespaceRow],
+        consistency: kv::Consistency,
+        deadline: Instant,
+    ) -> Result<Vec<Snapshot>, Error> {
+        let (mut spec, mut waits) = (ScanSpec::default(), Waits::until(deadline));
+        spec.options.set_consistency(consistency);
+        let mut all = Vec::with_capacity(rows.len());
+        for row in rows {
+            all.push((NamespaceId(row.id), self.parts(row, &spec, &mut waits, deadline).await?));
+        }
+        Snapshot::take_all(all)
     }
 
     /// Evaluates a transaction that writes nothing. It does not enter the log.

@@ -10,7 +10,8 @@ use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{
     AdminService, AdmissionLayer, AuthService, BackupService, ClientLayer, ClusterIdLayer,
-    JoinService, KvService, ScrubService, health_service, join_client, report_health,
+    CollectionsService, JoinService, KvService, ScrubService, health_service, join_client,
+    report_health,
 };
 use crate::frontend::{http, resp};
 use crate::raft_service::{self, ModeService};
@@ -19,6 +20,7 @@ use futures::TryStreamExt;
 use rdb_proto::admin::admin_server::AdminServer;
 use rdb_proto::auth::auth_server::AuthServer;
 use rdb_proto::backup::backup_server::BackupServer;
+use rdb_proto::collections::collections_server::CollectionsServer;
 use rdb_proto::kv::kv_server::KvServer;
 use rdb_proto::raft::join_server::JoinServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
@@ -144,6 +146,9 @@ impl FrontEnds {
         let backup = BackupServer::new(BackupService { api: api() })
             .max_decoding_message_size(max_request)
             .max_encoding_message_size(usize::MAX);
+        let collections = CollectionsServer::new(CollectionsService { api: api() })
+            .max_decoding_message_size(max_request)
+            .max_encoding_message_size(usize::MAX);
         let scrub =
             ScrubServer::new(ScrubService { api: api() }).max_decoding_message_size(max_request);
         let (health_reporter, health) = health_service(self.health());
@@ -175,6 +180,7 @@ impl FrontEnds {
             .add_service(modes)
             .add_service(admin)
             .add_service(backup)
+            .add_service(collections)
             .add_service(scrub)
             .add_service(
                 AuthServer::new(AuthService { api: api() }).max_decoding_message_size(max_request),

@@ -6,7 +6,9 @@ use crate::support::resp::{self, Resp};
 use crate::upgrade::released_cli;
 use crate::{LONG_TIMEOUTS, client_of, mixed_cluster, released};
 use rdb_client::{PutOptions, ReadOptions};
+use rdb_proto::backup::{Record, Records, RestoreRequest, restore_request::Step};
 use rdb_testkit::node::Node;
+use rdb_types::Reason;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released binaries: make upgrade-check"]
@@ -39,6 +41,44 @@ async fn the_released_cli_works_with_new_stores() {
             "flaredb {args}: {status:?}\n{output}"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn the_released_cli_fails_loudly_on_a_collection() {
+    let mut cluster = Cluster::prepare(1, &LONG_TIMEOUTS);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let mut redis = Resp::connect(ports[0].addr()).await;
+    redis.expect(&[("SET a v", "+OK"), ("HSET b field value", ":1")]).await;
+    let record = r#"{"elements":[{"member":"m"}],"key":"a","type":"set"}"#;
+    std::fs::write(cluster.dir().join("new.jsonl"), record).unwrap();
+    std::fs::write(cluster.dir().join("new.backup"), b"FLAREBAK\0\0\0\x02").unwrap();
+    for (args, text) in [
+        ("export out", "hash"),
+        ("export out --format csv", "hash"),
+        ("backup create out", "upgrade"),
+        ("import new.jsonl", "unknown field"),
+        ("backup restore new.backup", "format version 2"),
+    ] {
+        let (status, output) = released_cli(&cluster, args).await;
+        assert!(status != Some(0) && output.contains(text), "flaredb {args}: {status:?}\n{output}");
+        assert!(!cluster.dir().join("out").exists(), "flaredb {args}");
+    }
+    redis.expect(&[("GET a", "\"v\"")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn a_mixed_cluster_restores_no_collection() {
+    let cluster = mixed_cluster(&[2], &[]).await;
+    let client = client_of(cluster.addr(0));
+    assert_eq!(client.inspect_restore(Vec::new()).await.unwrap().max_format, 1);
+    let header =
+        Record { key: "k".into(), value: vec![0; 24].into(), kind: 1, ..Record::default() };
+    let step = Some(Step::Records(Records { records: vec![header] }));
+    let request = RestoreRequest { namespace: "default".into(), restore_id: 1, step };
+    assert_eq!(client.restore_step(request).await.unwrap_err().reason, Some(Reason::Unimplemented));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,50 +1,29 @@
 //! Reads a collection a page at a time. A cursor is the subkey of the next element.
 
 use super::{Decoder, Element, StreamId};
-use crate::collection::{Collection, tag};
+use crate::collection::tag;
 use crate::commands::streams::format::{self, WHOLE_GROUP};
-use crate::db::Db;
-use crate::reply::{Abort, Outcome, wrong_type};
+use crate::reply::Abort;
 use bytes::Bytes;
-use rdb_types::Expiry;
 use rdb_types::collection::{Header, Kind};
 use std::ops::Range;
 
-/// Consecutive elements of a collection.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Page {
-    /// The collection's type.
-    pub kind: Kind,
-    /// The number of its fields, items, members or stream entries.
-    pub count: u64,
-    /// Its expiry.
-    pub expiry: Expiry,
-    /// The elements of this page.
-    pub elements: Vec<Element>,
-    /// The cursor of the next page. It is empty on the last page.
-    pub next_cursor: Bytes,
-}
-
-/// Reads from `cursor`, which is empty for the first page. The page ends once it has `limit` elements or `max_bytes`,
-/// but not before its first element. A missing key gives `None`, and a string is a wrong-type error.
-pub fn read_page(
-    db: &mut Db,
-    key: &Bytes,
+/// Returns the elements from `cursor` on, and the cursor of the next page. A cursor is empty for the first page and after
+/// the last. The page ends once it has `limit` elements or `max_bytes`, but not before its first element.
+///
+/// `rows` yields the subkeys and values in a range, which may be empty, except those that `cleared_at` hides.
+pub fn read_page<Rows: Iterator<Item = Result<(Bytes, Bytes), Abort>>>(
+    kind: Kind,
+    header: &Header,
+    rows: impl Fn(Range<Bytes>) -> Rows,
     cursor: &Bytes,
-    limit: usize,
-    max_bytes: usize,
-) -> Outcome<Option<Page>> {
-    let of = match db.get_any(key)? {
-        None => return Ok(None),
-        Some(value) if !value.kind.is_collection() => return wrong_type(),
-        Some(value) => Collection::of(key, value)?,
-    };
-    let header = Header { count: of.count, fields: of.fields.clone(), ..Header::default() };
-    let mut decoder = Decoder::new(of.kind, &header)?;
+    (limit, max_bytes): (usize, usize),
+) -> Result<(Vec<Element>, Bytes), Abort> {
+    let mut decoder = Decoder::new(kind, header)?;
     let mut elements = Vec::from_iter(decoder.first().filter(|_| cursor.is_empty()));
     let (mut bytes, mut next_cursor) = (0, Bytes::new());
-    let ranges = ranges(db, &of, &mut decoder)?.into_iter();
-    for row in ranges.flat_map(|it| db.rows(&of, it.start.max(cursor.clone())..it.end, false)) {
+    let ranges = ranges(kind, &rows, &mut decoder)?.into_iter();
+    for row in ranges.flat_map(|it| rows(it.start.max(cursor.clone())..it.end)) {
         let (subkey, value) = row?;
         let Some(element) = decoder.decode(subkey.clone(), value)? else { continue };
         if !elements.is_empty() && (elements.len() >= limit || bytes >= max_bytes) {
@@ -52,22 +31,25 @@ pub fn read_page(
             break;
         }
         bytes += element.size();
-        db.check_size(bytes)?;
         elements.push(element);
     }
-    Ok(Some(Page { kind: of.kind, count: of.count, expiry: of.expiry, elements, next_cursor }))
+    Ok((elements, next_cursor))
 }
 
 /// The subkeys that can hold elements, in order. The decoder learns of every group and consumer, because the page may
 /// start after them.
-fn ranges(db: &Db, of: &Collection, decoder: &mut Decoder) -> Result<Vec<Range<Bytes>>, Abort> {
+fn ranges<Rows: Iterator<Item = Result<(Bytes, Bytes), Abort>>>(
+    kind: Kind,
+    rows: impl Fn(Range<Bytes>) -> Rows,
+    decoder: &mut Decoder,
+) -> Result<Vec<Range<Bytes>>, Abort> {
     let mut ranges = vec![decoder.bounds.clone()];
-    if of.kind != Kind::Stream {
+    if kind != Kind::Stream {
         return Ok(ranges);
     }
     let mut learn = |decoder: &mut Decoder, keys: Range<Bytes>| {
         ranges.push(keys.clone());
-        db.rows(of, keys, false)
+        rows(keys)
             .try_for_each(|row| row.and_then(|(key, value)| decoder.decode(key, value)).map(drop))
     };
     learn(decoder, tag::all(tag::STREAM_GROUP))?;

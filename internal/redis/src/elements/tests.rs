@@ -62,11 +62,17 @@ fn decode(memory: &mut Memory) -> Vec<Element> {
 fn pages(memory: &mut Memory, limit: usize, max_bytes: usize) -> Vec<Vec<Element>> {
     let (mut pages, mut cursor) = (Vec::new(), Bytes::new());
     while pages.is_empty() || !cursor.is_empty() {
-        let page = memory.transact(|db| read_page(db, &KEY, &cursor, limit, max_bytes));
-        let page = page.unwrap().unwrap();
-        assert!((1..=limit).contains(&page.elements.len()));
-        cursor = page.next_cursor;
-        pages.push(page.elements);
+        let page = memory.transact(|db| {
+            let value = db.get_any(&KEY)?.unwrap();
+            let header = Header::decode(value.bytes.clone()).unwrap();
+            let of = Collection::of(&KEY, value)?;
+            let rows = |subkeys| db.rows(&of, subkeys, false);
+            Ok(read_page(of.kind, &header, rows, &cursor, (limit, max_bytes))?)
+        });
+        let (elements, next_cursor) = page.unwrap();
+        assert!((1..=limit).contains(&elements.len()));
+        cursor = next_cursor;
+        pages.push(elements);
     }
     pages
 }
@@ -172,11 +178,6 @@ fn a_batch_sets_the_expiry_and_the_next_one_keeps_it() {
     let batch = Batch { kind: Kind::Stream, elements: &[entry(1)], is_replacing: true, expiry };
     memory.transact(|db| load(db, &KEY, batch)).unwrap();
     append(memory, &[entry(2)], false).unwrap();
-    let read = |memory: &mut Memory| memory.transact(|db| read_page(db, &KEY, &Bytes::new(), 9, 9));
-    let page = read(memory).unwrap().unwrap();
-    assert_eq!((page.kind, page.count, page.expiry), (Kind::Stream, 2, Expiry::At(500)));
-    memory.now_ms = 500;
-    assert_eq!(read(memory).unwrap(), None);
-    run(memory, "SET k v");
-    assert!(matches!(read(memory), Err(Failure::Command(text)) if text.starts_with("WRONGTYPE")));
+    assert_eq!(run(memory, "XLEN k"), Reply::Integer(2));
+    assert_eq!(run(memory, "PEXPIRETIME k"), Reply::Integer(500));
 }

@@ -6,28 +6,35 @@
 //!                       └────────  Begin, new id  ─────────┘
 //! ```
 //!
-//! Records arrive as ordinary puts that carry the restore's id.
+//! Records arrive as ordinary puts that carry the restore's id. So do the headers and rows of collections, in any order.
 //!
 //! # Invariants
 //!
-//! - A restore removes only records that an unfinished restore wrote.
+//! - A restore removes only records that an unfinished restore wrote, and the rows of deleted collections.
 //! - Until it finishes, only its own puts are applied.
 //! - A repeated or delayed step never corrupts a finished restore.
 
 use super::{Applier, done, refuse};
+use crate::change::Kind as ChangeKind;
 use crate::layout;
 use crate::state::NamespaceState;
 use bytes::Bytes;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::restore_row::Phase;
+use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{BeginRestore, FinishRestore, RestoreRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError};
-use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record};
+use rdb_types::collection::{Header, Kind};
+use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
 
 /// One entry clears at most this many records, or about this many bytes.
 const CLEARED_RECORDS: usize = 4096;
 const CLEARED_BYTES: usize = 8 << 20;
+
+/// The timestamp of a restored row. It is above the `cleared_at` of a restored header, and below that header's own
+/// timestamp, which a sweep takes as its cutoff.
+const ROW_TIMESTAMP: Timestamp = Timestamp(1);
 
 /// Checks that a write of this restore, or of a client if `restore_id` is 0, may be applied.
 ///
@@ -40,6 +47,11 @@ pub fn admit(state: &NamespaceState, restore_id: u64) -> Result<(), Error> {
         Some(restore) if restore.id == restore_id && restore.phase() == Phase::Loading => Ok(()),
         _ => Err(superseded()),
     }
+}
+
+/// Whether anything is stored. The rows of a deleted collection count, because a restored header would not hide them.
+fn holds_records(state: &NamespaceState) -> bool {
+    state.keys > 0 || (state.collections.is_some() && state.bytes > 0)
 }
 
 fn being_restored() -> Error {
@@ -70,8 +82,53 @@ impl Applier<'_> {
         let start = GlobalKey::new(namespace, &first.key).into_bytes();
         let end = layout::eventual::behind(GlobalKey::new(namespace, &last.key).as_bytes());
         let range = KeyRange::new(start, end);
-        let found = self.view.scan(Family::Data, &range, false).next();
-        found.is_none().then_some(range)
+        let is_vacant =
+            !range.is_empty() && self.view.scan(Family::Data, &range, false).next().is_none();
+        is_vacant.then_some(range)
+    }
+
+    /// Applies a restore's put of a header or a row. A row's put has the expiry time of its header.
+    pub(super) fn restore_collection(
+        &mut self,
+        op: &WriteOp,
+        global: &GlobalKey,
+        (timestamp, time): (Timestamp, Timestamp),
+    ) -> Result<Result<Applied, Error>, StorageError> {
+        let mut record = Record {
+            kind: Kind::from_number(op.restored_kind).unwrap_or_default(),
+            epoch: Epoch(op.epoch),
+            revision: self.state.revision,
+            expires_at_ms: op.expires_at_ms,
+            value: op.value.clone(),
+            ..Record::default()
+        };
+        let applied = Applied { epoch: op.epoch, ..Applied::default() };
+        let is_row_key = layout::is_row(global.as_bytes());
+        match record.header() {
+            // The header's expiry may have removed the other rows already, and nothing would remove this one.
+            None if record.kind == Kind::Row && record.is_expired(time) => return Ok(Ok(applied)),
+            None if record.kind == Kind::Row && is_row_key => {
+                (record.timestamp, record.expires_at_ms) = (ROW_TIMESTAMP, 0);
+            }
+            Some(header) if !is_row_key => {
+                self.state.revision += 1;
+                self.state.last_timestamp = timestamp;
+                let revision = self.state.revision;
+                let header =
+                    Header { cleared_at: Timestamp::ZERO, expiry_timestamp: timestamp, ..header };
+                let value = header.encode();
+                record = Record { timestamp, revision, create_revision: revision, value, ..record };
+                self.changed(ChangeKind::Put, global, &record);
+            }
+            _ => {
+                let error = Error::invalid("records", "a record of a collection is malformed");
+                return Ok(Err(error.outcome(Outcome::NotApplied)));
+            }
+        }
+        // A repeated put of a header keeps the rows.
+        let old = self.record(global)?;
+        self.replace(global, old, Some(record));
+        Ok(Ok(applied))
     }
 
     pub(super) fn begin_restore(&mut self, begin: &BeginRestore) -> Result<Answer, StorageError> {
@@ -100,9 +157,9 @@ impl Applier<'_> {
         }
         let cleared_through = self.clear(namespace, cleared_through.unwrap_or_default())?;
         if let Some(state) = self.state.namespaces.get_mut(&namespace) {
-            let (phase, cleared_through) = match state.keys {
-                0 => (Phase::Loading, Bytes::new()),
-                _ => (Phase::Clearing, cleared_through),
+            let (phase, cleared_through) = match holds_records(state) {
+                false => (Phase::Loading, Bytes::new()),
+                true => (Phase::Clearing, cleared_through),
             };
             state.restore = Some(RestoreRow {
                 id: begin.restore_id,
@@ -119,7 +176,7 @@ impl Applier<'_> {
     fn clear(&mut self, namespace: NamespaceId, mut from: Bytes) -> Result<Bytes, StorageError> {
         debug_assert!(self.fresh.is_empty(), "BeginRestore starts its batch");
         let state = self.state.namespaces.get(&namespace);
-        let Some(state) = state.filter(|state| state.keys > 0) else {
+        let Some(state) = state.filter(|state| holds_records(state)) else {
             return Ok(from);
         };
         let range = KeyRange {
@@ -143,6 +200,10 @@ impl Applier<'_> {
             if found.len() >= CLEARED_RECORDS || bytes >= CLEARED_BYTES {
                 break;
             }
+        }
+        // An expiry can leave the marker of a sweep behind `from`.
+        if found.is_empty() {
+            from = Bytes::new();
         }
         for (global, record) in found {
             from = global.user_key();

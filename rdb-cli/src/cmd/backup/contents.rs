@@ -2,12 +2,15 @@
 
 use super::format::Decoder;
 use crate::output;
-use rdb_proto::backup::{Header, Namespace, Trailer, block::Kind};
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::backup::{Header, Namespace, Record, Trailer, block::Kind};
 use rdb_proto::convert;
 use rdb_status::text::bytes;
 use rdb_status::text::mode;
 use rdb_status::text::utc;
 use rdb_types::NamespaceName;
+use rdb_types::collection::{self, Kind as RecordKind};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -23,7 +26,14 @@ pub(super) struct Contents {
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     pub(super) namespace: Namespace,
+    /// Strings and collections.
     pub(super) records: u64,
+    pub(super) collections: u64,
+    rows: u64,
+    /// The key and the expiry time of the last record, if it belongs to a collection.
+    owner: Option<(Bytes, u64)>,
+    /// The size of the largest row in a request.
+    pub(super) max_row_bytes: u64,
     pub(super) conflicts: u64,
     /// The total size of all records' keys and values.
     bytes: u64,
@@ -60,11 +70,8 @@ impl Checker {
                     .push(Summary { namespace: namespace.clone(), ..Summary::default() });
             }
             (Kind::Records(batch), Some(summary)) => {
-                for record in &batch.records {
-                    summary.records += 1;
-                    summary.bytes += (record.key.len() + record.value.len()) as u64;
-                    summary.measure(&record.key, &record.value)?;
-                }
+                let has_kinds = self.header.as_ref().is_some_and(|header| header.format >= 2);
+                batch.records.iter().try_for_each(|record| summary.add(record, has_kinds))?;
             }
             (Kind::Conflicts(batch), Some(summary)) => {
                 for conflict in &batch.conflicts {
@@ -77,7 +84,7 @@ impl Checker {
                     namespaces: self.namespaces.len() as u64,
                     records: self.namespaces.iter().map(|summary| summary.records).sum(),
                     conflicts: self.namespaces.iter().map(|summary| summary.conflicts).sum(),
-                    rows: 0,
+                    rows: self.namespaces.iter().map(|summary| summary.rows).sum(),
                 };
                 if counted != *trailer {
                     return Err("its totals do not match its contents".to_owned());
@@ -98,6 +105,32 @@ impl Checker {
 }
 
 impl Summary {
+    fn add(&mut self, record: &Record, has_kinds: bool) -> Result<(), String> {
+        let invalid = |what| Err(format!("its namespace {} has {what}", self.namespace.name));
+        let kind = RecordKind::from_number(record.kind);
+        let Some(kind) = kind.filter(|kind| has_kinds || *kind == RecordKind::String) else {
+            return invalid("a record of an unknown kind");
+        };
+        let identity = || Some((record.key.clone(), record.expires_at_ms));
+        if kind == RecordKind::Row {
+            if self.owner != identity() {
+                return invalid("a row that does not follow its collection");
+            }
+            self.rows += 1;
+            self.bytes += (record.subkey.len() + record.value.len()) as u64;
+            self.max_row_bytes = self.max_row_bytes.max(record.encoded_len() as u64);
+            return Ok(());
+        }
+        if kind.is_collection() && collection::Header::decode(record.value.clone()).is_none() {
+            return invalid("a malformed collection");
+        }
+        self.owner = kind.is_collection().then(identity).flatten();
+        self.records += 1;
+        self.collections += u64::from(kind.is_collection());
+        self.bytes += (record.key.len() + record.value.len()) as u64;
+        self.measure(&record.key, if kind.is_collection() { &[] } else { &record.value[..] })
+    }
+
     fn measure(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         if key.is_empty() {
             return Err(format!("its namespace {} has an empty key", self.namespace.name));
@@ -148,7 +181,11 @@ impl Contents {
             output::table(&["NAMESPACE", "MODE", "RECORDS", "SIZE", "CONFLICTS"], rows.collect());
         let created = utc(self.header.created_at_ms);
         let cluster = self.header.cluster_id.escape_debug();
-        format!("backup from cluster {cluster}, taken at {created}\n\n{table}")
+        let collections = match self.namespaces.iter().map(|it| it.collections).sum::<u64>() {
+            0 => String::new(),
+            count => format!("\n\nrecords that are collections: {count}"),
+        };
+        format!("backup from cluster {cluster}, taken at {created}\n\n{table}{collections}")
     }
 
     pub(super) fn json(&self) -> Value {
@@ -157,11 +194,13 @@ impl Contents {
                 "name": summary.namespace.name,
                 "mode": mode(summary.namespace.mode),
                 "records": summary.records.to_string(),
+                "collections": summary.collections.to_string(),
                 "bytes": summary.bytes.to_string(),
                 "conflicts": summary.conflicts.to_string(),
             })
         });
         json!({
+            "format": self.header.format.max(1),
             "backup_id": self.header.backup_id,
             "cluster_id": self.header.cluster_id,
             "created_at_ms": self.header.created_at_ms.to_string(),
@@ -178,8 +217,7 @@ impl Contents {
 mod tests {
     use super::super::format::{Encoder, MAGIC};
     use super::*;
-    use prost::Message;
-    use rdb_proto::backup::{Block, Record, Records};
+    use rdb_proto::backup::{Block, Records};
 
     fn blocks() -> Vec<Kind> {
         let records = |key: &'static str| {
@@ -243,9 +281,40 @@ mod tests {
     }
 
     #[test]
+    fn collections_need_format_2_and_rows_follow_their_header() {
+        let record = |key: &'static str, kind: RecordKind| Record {
+            key: key.into(),
+            kind: kind as u32,
+            value: collection::Header::default().encode(),
+            ..Record::default()
+        };
+        let file = |format, records| {
+            let mut blocks = blocks();
+            blocks[0] = Kind::Header(Header { format, ..Header::default() });
+            blocks[3] = Kind::Records(Records { records });
+            blocks[4] = Kind::Trailer(Trailer { namespaces: 1, records: 2, conflicts: 0, rows: 1 });
+            frames(blocks)
+        };
+        let (header, row) = (record("b", RecordKind::Set), record("b", RecordKind::Row));
+        let good = file(2, vec![header.clone(), row.clone()]);
+        assert!(good[0].starts_with(b"FLAREBAK\0\0\0\x02"));
+        assert_eq!(read(&good).unwrap().namespaces[0].collections, 1);
+        for (format, records, why) in [
+            (0, vec![header.clone(), row.clone()], "unknown kind"),
+            (2, vec![Record { kind: 7, ..row.clone() }], "unknown kind"),
+            (2, vec![row.clone(), header.clone()], "does not follow"),
+            (2, vec![header.clone(), record("c", RecordKind::Row)], "does not follow"),
+            (2, vec![Record { value: "short".into(), ..header.clone() }, row], "malformed"),
+            (2, vec![header], "totals"),
+        ] {
+            assert!(read(&file(format, records)).unwrap_err().contains(why), "{why}");
+        }
+    }
+
+    #[test]
     fn a_newer_format_is_named() {
-        let error = Contents::read(&b"FLAREBAK\0\0\0\x02"[..]).unwrap_err();
-        assert!(error.contains("format version 2"), "{error}");
+        let error = Contents::read(&b"FLAREBAK\0\0\0\x03"[..]).unwrap_err();
+        assert!(error.contains("format version 3"), "{error}");
     }
 
     /// Mutates a file, and the blocks inside valid frames, which the checksums would otherwise shield.

@@ -9,7 +9,7 @@ use crate::output;
 use crate::signals::Signals;
 use clap::Args;
 use rdb_client::{BackupBlocks, Client};
-use rdb_proto::backup::Header;
+use rdb_proto::backup::{CreateRequest, Header};
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -82,10 +82,9 @@ impl Create {
     async fn start(&self, shared: &Shared) -> Result<(Client, BackupBlocks), Error> {
         let client = client_of_one_cluster(shared).await?;
         let only = Vec::from_iter(shared.given_namespace().map(str::to_owned));
-        let blocks = match self.stale {
-            true => client.create_stale_backup(only).await?,
-            false => client.create_backup(only).await?,
-        };
+        let request =
+            CreateRequest { namespaces: only, stale: self.stale, max_format: format::VERSION };
+        let blocks = client.start_backup(request).await?;
         Ok((client, blocks))
     }
 }

@@ -14,7 +14,8 @@ use std::io::{self, Read};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(crate) const MAGIC: &[u8; 8] = b"FLAREBAK";
-const VERSION: u32 = 1;
+/// The newest version. It adds collections, and a backup without any has version 1.
+pub(super) const VERSION: u32 = 2;
 /// The limit of a block, before and after compression. A store sends about 1 MiB, or one record.
 const MAX_BLOCK_BYTES: usize = 64 << 20;
 const ZSTD_LEVEL: i32 = 1;
@@ -31,7 +32,13 @@ impl Encoder {
     pub(super) fn encode(&mut self, block: &Block) -> io::Result<Vec<u8>> {
         let compressed = zstd::bulk::compress(&block.encode_to_vec(), ZSTD_LEVEL)?;
         let mut out = match self.checksum {
-            None => [&MAGIC[..], &VERSION.to_be_bytes()].concat(),
+            None => {
+                let version = match &block.kind {
+                    Some(Kind::Header(header)) => header.format.max(1),
+                    _ => 1,
+                };
+                [&MAGIC[..], &version.to_be_bytes()].concat()
+            }
             Some(_) => Vec::new(),
         };
         let checksum = xxh3_64_with_seed(&compressed, self.checksum.unwrap_or(0));
@@ -46,21 +53,22 @@ impl Encoder {
 /// Reads the blocks of a file. Errors are messages for the user.
 pub(super) struct Decoder<R> {
     input: R,
+    version: u32,
     offset: u64,
     checksum: u64,
 }
 
 impl<R: Read> Decoder<R> {
     pub(super) fn new(input: R) -> Result<Decoder<R>, String> {
-        let mut decoder = Decoder { input, offset: 0, checksum: 0 };
+        let mut decoder = Decoder { input, version: 0, offset: 0, checksum: 0 };
         if decoder.read(MAGIC.len())? != MAGIC {
             return Err("it is not a FlareDB backup; if it was compressed or encrypted afterwards, undo that first".to_owned());
         }
         let version = decoder.read(4)?.try_into().map_err(|_| decoder.truncated())?;
         match u32::from_be_bytes(version) {
-            VERSION => Ok(decoder),
+            version @ 1..=VERSION => Ok(Decoder { version, ..decoder }),
             other => Err(format!(
-                "it has format version {other}, and this flaredb reads version {VERSION}: use a newer one"
+                "it has format version {other}, and this flaredb reads versions 1 to {VERSION}: use a newer one"
             )),
         }
     }
@@ -93,7 +101,13 @@ impl<R: Read> Decoder<R> {
             .map_err(|error| corrupt(&error.to_string()))?;
         let block = Block::decode(bytes::Bytes::from(encoded))
             .map_err(|error| corrupt(&error.to_string()))?;
-        block.kind.map(Some).ok_or_else(|| corrupt("the block is of an unknown kind"))
+        match block.kind {
+            None => Err(corrupt("the block is of an unknown kind")),
+            Some(Kind::Header(header)) if header.format.max(1) != self.version => {
+                Err(corrupt("the header has another format version"))
+            }
+            kind => Ok(kind),
+        }
     }
 
     /// Reads `count` bytes, or fewer at the end of the file.

@@ -25,6 +25,8 @@ use std::io::{BufReader, Seek};
 use xxhash_rust::xxh3::xxh3_64;
 
 const MAX_BATCH_BYTES: u64 = 256 << 10;
+/// The most that a step holds beside its records.
+const STEP_OVERHEAD_BYTES: u64 = 128;
 const RESTORED: &[&str] = &["NAMESPACE", "MODE", "RECORDS", "EXPIRED", "CONFLICTS"];
 
 #[derive(Args, Debug)]
@@ -229,9 +231,18 @@ fn check(jobs: &[Job<'_>], cluster: &InspectResponse) -> Result<(), Error> {
         )));
     }
     for job in jobs {
+        if job.summary.collections > 0 && cluster.max_format < 2 {
+            return Err(Error::Io(format!(
+                "nothing was restored: namespace {} has collections, which need a newer release on every store",
+                job.summary.namespace.name
+            )));
+        }
+        let row_bytes = job.summary.max_row_bytes;
+        let request_bytes = if row_bytes == 0 { 0 } else { row_bytes + STEP_OVERHEAD_BYTES };
         for (what, largest, limit) in [
             ("key", job.summary.max_key_bytes, cluster.max_key_bytes),
             ("value", job.summary.max_value_bytes, cluster.max_value_bytes),
+            ("request", request_bytes, cluster.max_request_bytes),
         ] {
             if largest > limit {
                 return Err(Error::Io(format!(

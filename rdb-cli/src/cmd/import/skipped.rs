@@ -34,6 +34,8 @@ impl Lines {
 
 /// The lines whose key appears again later. Takes 16 bytes of memory per record.
 pub(super) fn overwritten(records: impl Iterator<Item = Parsed>) -> Result<Lines, String> {
+    let records =
+        records.filter(|parsed| !parsed.as_ref().is_ok_and(|(_, it)| it.is_continuation()));
     let hashed = records.map(|parsed| parsed.map(|(line, record)| (xxh3_64(&record.key), line)));
     let mut keys = hashed.collect::<Result<Vec<_>, _>>()?;
     keys.sort_unstable();

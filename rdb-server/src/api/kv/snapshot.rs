@@ -159,11 +159,9 @@ impl Snapshot {
         subkeys: &Range<Bytes>,
         is_reverse: bool,
     ) -> Entries<'_, Error> {
-        let keys = KeyRange::new(row_key(owner, &subkeys.start), row_key(owner, &subkeys.end));
-        let subkey_at = keys.start.len() - subkeys.start.len();
-        let rows = self.records.as_ref().map(|records| records.scan_stored(&keys, is_reverse));
-        let rows = rows.into_iter().flatten();
-        Box::new(rows.map(move |row| row.map(|(key, row)| (key.slice(subkey_at..), row))))
+        let subkeys = KeyRange::new(subkeys.start.clone(), subkeys.end.clone());
+        let rows = self.records.as_ref().map(|records| records.rows(owner, &subkeys, is_reverse));
+        Box::new(rows.into_iter().flatten())
     }
 
     /// The records whose keys start with `prefix`.

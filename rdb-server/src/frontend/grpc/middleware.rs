@@ -22,6 +22,7 @@ use rdb_proto::PROBE_HEADER;
 use rdb_proto::admin::admin_server;
 use rdb_proto::auth::auth_server;
 use rdb_proto::backup::backup_server;
+use rdb_proto::collections::collections_server;
 use rdb_proto::kv::kv_server;
 use rdb_proto::raft::{join_server, peer_server, raft_service_server};
 use rdb_proto::scrub::scrub_server;
@@ -46,9 +47,10 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// The client-facing services. Their callers are authenticated before a message is read.
-const SERVICES: [&str; 6] = [
+const SERVICES: [&str; 7] = [
     auth_server::SERVICE_NAME,
     backup_server::SERVICE_NAME,
+    collections_server::SERVICE_NAME,
     scrub_server::SERVICE_NAME,
     kv_server::SERVICE_NAME,
     raft_service_server::SERVICE_NAME,
@@ -56,7 +58,9 @@ const SERVICES: [&str; 6] = [
 ];
 
 /// Read-only methods. Their timeouts report no outcome.
-const READS: [&str; 16] = [
+const READS: [&str; 18] = [
+    "Read",
+    "Export",
     "Status",
     "ListTokens",
     "ListMembers",

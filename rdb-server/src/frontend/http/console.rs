@@ -40,6 +40,7 @@ const FILES: &[(&str, &str)] = embed![
     "lib/format.js",
     "lib/session.js",
     "parts/chart.js",
+    "parts/collection.js",
     "parts/dialog.js",
     "parts/feed.js",
     "parts/key-editor.js",

@@ -26,6 +26,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::kv::get,
         super::kv::put,
         super::kv::delete,
+        super::collections::read,
         super::scan::list,
         super::watch::stream,
         super::txn::run,

@@ -6,6 +6,7 @@
 //! `flaredb -o json` prints the `pub` types too, through [`crate::json`].
 
 pub(super) mod cluster;
+pub(crate) mod collections;
 pub(crate) mod conflicts;
 pub(crate) mod kv;
 pub(crate) mod members;

@@ -97,3 +97,54 @@ fn a_new_restore_clears_an_unfinished_one_in_batches() {
     assert_eq!((region.begin(8), region.load(8, 2), region.finish(8)), (None, None, None));
     assert_eq!(region.keys(), 2);
 }
+
+/// The puts of a set with `count` rows, which come before its header or after it.
+fn set(count: u32, expires_at_ms: u64) -> (WriteOp, Vec<WriteOp>) {
+    use rdb_types::collection::{Header, row_key};
+    let put = |kind: RecordKind, key: &[u8], value: &[u8]| WriteOp {
+        restore_id: 7,
+        restored_kind: kind as u32,
+        expires_at_ms,
+        ..op(Kind::Put, key, value)
+    };
+    let header =
+        Header { cleared_at: Timestamp(u64::MAX), count: count.into(), ..Header::default() };
+    let rows = (0..count).map(|it| put(RecordKind::Row, &row_key(b"k", &it.to_be_bytes()), b""));
+    (put(RecordKind::Set, b"k", &header.encode()), rows.collect())
+}
+
+#[test]
+fn restored_rows_are_visible_and_a_later_restore_does_not_inherit_them() {
+    let (mut region, (header, rows)) = (Region::new(), set(5000, 0));
+    assert_eq!(region.begin(7), None);
+    for ops in [vec![header.clone()], rows.clone(), vec![header]] {
+        assert!(region.writes(1, ops).iter().all(Result::is_ok));
+    }
+    assert_eq!((region.finish(7), region.recount().0), (None, 5001));
+    let (header, row) = (region.get(b"k").unwrap(), region.get(&rows[0].key).unwrap());
+    assert!(
+        header.header().unwrap().cleared_at < row.timestamp && row.timestamp < header.timestamp
+    );
+
+    region.write(2, op(Kind::Delete, b"k", b"")).unwrap();
+    assert_eq!(region.recount().0, 5001, "the rows and the marker of their sweep");
+    assert_eq!(region.begin(8), None);
+    assert_eq!(region.load(8, 1), Some(Reason::AlreadyExists), "it is still clearing");
+    assert_eq!((region.begin(8), region.keys()), (None, 0));
+    assert_eq!(region.load(8, 1), None);
+}
+
+#[test]
+fn a_collection_that_expires_during_its_restore_leaves_no_row() {
+    for header_at in [0, 1, 2] {
+        let (mut region, (header, rows)) = (Region::new(), set(2, T0 + 15));
+        assert_eq!(region.begin(7), None);
+        let mut ops = rows;
+        ops.insert(header_at, header);
+        for (op, at_ms) in ops.into_iter().zip([10, 20, 30]) {
+            region.write(at_ms, op).unwrap();
+            region.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(at_ms + 6).0 }));
+        }
+        assert_eq!(region.keys(), 0);
+    }
+}

@@ -1,0 +1,161 @@
+//! Reads the records of an export, a page at a time.
+//!
+//! A strong namespace is read with the `Export` call, whose one snapshot covers the elements of collections. A scan
+//! serves the other cases: it resumes in an eventual namespace, and every release has it.
+
+use crate::exit::Error;
+use crate::records::{Part, Record};
+use crate::text;
+use bytes::Bytes;
+use rdb_client::{
+    Client, ExportPages, KeyValue, PageOptions, ReadOptions, Receipt, ScanOptions, Scanner,
+};
+use rdb_proto::collections::{self, ExportResponse};
+use rdb_proto::kv::{Mode, ValueType};
+use rdb_types::collection::Kind;
+use std::collections::VecDeque;
+use tonic::Code;
+
+const PAGE_ELEMENTS: u32 = 1000;
+
+pub(super) struct Source {
+    reader: Reader,
+    /// The number of parts of the current collection so far.
+    parts: u64,
+}
+
+enum Reader {
+    /// With the first page, until that is returned.
+    Export(Box<ExportPages>, Option<ExportResponse>),
+    Scan(Box<Scan>),
+}
+
+struct Scan {
+    client: Client,
+    namespace: String,
+    read: ReadOptions,
+    is_csv: bool,
+    pages: Scanner,
+    entries: VecDeque<KeyValue>,
+    /// The cursor and the version of the first entry, if it is a collection that has been read in part.
+    position: Option<(Bytes, u64)>,
+}
+
+/// Fails for a collection, which CSV cannot hold.
+pub(super) fn require_string(entry: &KeyValue) -> Result<(), Error> {
+    match text::type_of(entry) {
+        None => Ok(()),
+        Some(name) => Err(Error::Io(format!(
+            "{} is a {name}, and CSV holds only strings: use --format jsonl, or a --prefix that leaves collections out",
+            text::cell(&entry.key)
+        ))),
+    }
+}
+
+impl Source {
+    /// Waits for the first page, and returns its receipt.
+    pub(super) async fn open(
+        client: Client,
+        namespace: &str,
+        options: ScanOptions,
+        is_csv: bool,
+    ) -> Result<(Source, Option<Receipt>), Error> {
+        if !is_csv {
+            match client.export(namespace, options.prefix.clone(), options.read.clone()).await {
+                Err(error) if error.code == Code::Unimplemented => {}
+                Err(error) => return Err(error.into()),
+                Ok(mut pages) => {
+                    let first = pages.next().await?.unwrap_or_default();
+                    let receipt = first.receipt.clone();
+                    if receipt.as_ref().is_none_or(|it| it.mode() != Mode::Eventual) {
+                        let reader = Reader::Export(Box::new(pages), Some(first));
+                        return Ok((Source { reader, parts: 0 }, receipt));
+                    }
+                }
+            }
+        }
+        let read = options.read.clone();
+        let mut pages = client.scanner(namespace, options).single_snapshot().with_collections();
+        let first = pages.next().await.transpose()?.unwrap_or_default();
+        let (namespace, entries) = (namespace.to_owned(), first.entries.into());
+        let scan = Scan { client, namespace, read, is_csv, pages, entries, position: None };
+        Ok((Source { reader: Reader::Scan(Box::new(scan)), parts: 0 }, first.receipt))
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
+        let parts = match &mut self.reader {
+            Reader::Export(pages, first) => match first.take() {
+                Some(first) => Some(first.parts),
+                None => pages.next().await?.map(|page| page.parts),
+            },
+            Reader::Scan(scan) => scan.next().await?,
+        };
+        parts.map(|parts| parts.into_iter().map(|part| self.record(part)).collect()).transpose()
+    }
+
+    fn record(&mut self, part: collections::Part) -> Result<Record, Error> {
+        let collections::Part { key, r#type, expires_at_ms, value, elements, more } = part;
+        let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == r#type);
+        let Some(kind) = kind.filter(|_| elements.iter().all(|it| it.kind.is_some())) else {
+            let key = text::cell(&key);
+            return Err(Error::Io(format!("{key} has an unknown type: use a newer flaredb")));
+        };
+        let number = self.parts + 1;
+        self.parts = if more { number } else { 0 };
+        let part = kind.is_collection().then_some(Part { kind, number, more, elements });
+        Ok(Record { key, value, expires_at_ms: expires_at_ms.unsigned_abs(), part })
+    }
+}
+
+impl Scan {
+    /// Returns the next strings, or one page of a collection.
+    async fn next(&mut self) -> Result<Option<Vec<collections::Part>>, Error> {
+        if self.entries.is_empty() {
+            let Some(page) = self.pages.next().await else {
+                return Ok(None);
+            };
+            self.entries = page?.entries.into();
+        }
+        let is_string = |entry: &&KeyValue| entry.r#type == ValueType::String as i32;
+        let strings = self.entries.iter().take_while(is_string).count();
+        if let Some(entry) = self.entries.front().filter(|_| strings == 0) {
+            if self.is_csv {
+                require_string(entry)?;
+            }
+            return Ok(Some(Vec::from_iter(self.read_page(entry.key.clone()).await?)));
+        }
+        let strings = self.entries.drain(..strings).map(|entry| collections::Part {
+            key: entry.key,
+            r#type: Kind::String.as_str().to_owned(),
+            expires_at_ms: entry.expires_at_ms,
+            value: entry.value,
+            ..Default::default()
+        });
+        Ok(Some(strings.collect()))
+    }
+
+    /// Returns `None` if the collection has been deleted since the scan listed it.
+    async fn read_page(&mut self, key: Bytes) -> Result<Option<collections::Part>, Error> {
+        let (cursor, version) = self.position.take().unzip();
+        let cursor = cursor.unwrap_or_default();
+        let options = PageOptions { cursor, limit: PAGE_ELEMENTS, read: self.read.clone() };
+        let page = self.client.read_collection(&self.namespace, key.clone(), options).await?;
+        if version.is_some_and(|version| version != page.version) {
+            let key = text::cell(&key);
+            return Err(Error::Io(format!("{key} changed while it was exported, so start again")));
+        }
+        let more = !page.next_cursor.is_empty();
+        match more {
+            true => self.position = Some((page.next_cursor, page.version)),
+            false => drop(self.entries.pop_front()),
+        }
+        Ok(page.found.then(|| collections::Part {
+            key,
+            r#type: page.r#type,
+            expires_at_ms: page.expires_at_ms,
+            value: Bytes::new(),
+            elements: page.elements,
+            more,
+        }))
+    }
+}

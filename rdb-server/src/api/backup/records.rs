@@ -1,0 +1,98 @@
+//! Reads the records of a backup from the snapshots of its namespaces.
+//!
+//! Invariant: only rows that are part of their collection are copied. A restore assigns new timestamps, after which
+//! nothing would hide the others.
+
+use crate::api::walk::{PAGE_BYTES, Page, Walk};
+use crate::region::Snapshot;
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::backup;
+use rdb_region::sweep::PendingSweeps;
+use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
+use rdb_types::Record;
+use std::collections::VecDeque;
+
+/// Yields pages of records, each with the position of its namespace. Every namespace has at least one.
+pub(super) struct Reader {
+    walks: VecDeque<(usize, Walk)>,
+    /// Those of the first walk, once it has begun.
+    sweeps: Option<PendingSweeps>,
+}
+
+impl Reader {
+    pub(super) fn new(snapshots: Vec<Snapshot>) -> Reader {
+        let walks = snapshots.into_iter().map(|snapshot| Walk::new(snapshot, KeyRange::all()));
+        Reader { walks: walks.enumerate().collect(), sweeps: None }
+    }
+
+    /// Blocks on disk I/O.
+    pub(super) fn next(&mut self) -> Result<Option<(usize, Vec<backup::Record>)>, Error> {
+        let Some((position, mut walk)) = self.walks.pop_front() else {
+            return Ok(None);
+        };
+        let sweeps = self.sweeps.take().map_or_else(|| walk.snapshot.pending_sweeps(), Ok)?;
+        let mut block = Block { sweeps, records: Vec::new(), bytes: 0 };
+        if walk.fill(&mut block)? {
+            self.walks.push_front((position, walk));
+            self.sweeps = Some(block.sweeps);
+        }
+        Ok(Some((position, block.records)))
+    }
+}
+
+struct Block {
+    sweeps: PendingSweeps,
+    records: Vec<backup::Record>,
+    bytes: usize,
+}
+
+impl Block {
+    fn push(&mut self, key: &Bytes, expires_at_ms: u64, subkey: Bytes, record: Record) {
+        let record = backup::Record {
+            key: key.clone(),
+            value: record.value,
+            expires_at_ms,
+            version: record.timestamp.0,
+            kind: record.kind as u32,
+            subkey,
+        };
+        self.bytes += size_of_val(&record) + record.encoded_len();
+        self.records.push(record);
+    }
+}
+
+impl Page for Block {
+    fn is_full(&self) -> bool {
+        self.bytes >= PAGE_BYTES
+    }
+
+    fn add(
+        &mut self,
+        snapshot: &Snapshot,
+        key: &Bytes,
+        record: &Record,
+        cursor: Option<Bytes>,
+    ) -> Result<Option<Bytes>, Error> {
+        if cursor.is_none() {
+            self.push(key, record.expires_at_ms, Bytes::new(), record.clone());
+        }
+        let Some(header) = record.header() else {
+            return Ok(None);
+        };
+        let subkeys = KeyRange { start: cursor.unwrap_or_default(), end: None };
+        for found in snapshot.rows(key, &subkeys, false) {
+            let (subkey, row) = found?;
+            if self.is_full() {
+                return Ok(Some(subkey));
+            }
+            if row.timestamp > header.cleared_at
+                && !self.sweeps.removes(key, &subkey, row.timestamp)
+            {
+                self.push(key, record.expires_at_ms, subkey, row);
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,176 @@
+//! Reads and exports collections, for tools that do not speak the Redis protocol.
+//!
+//! Grants are checked against the collection's key. `api::redis::load` is the other direction.
+
+mod elements;
+
+use super::validate::check_key;
+use super::{charge_read_ahead, inherit_session};
+use crate::api::backup::READER_TIMEOUT;
+use crate::api::walk::{PAGE_BYTES, Page, Walk};
+use crate::api::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
+use crate::config::LARGEST_KEY;
+use crate::region::Snapshot;
+use crate::router::ScanSpec;
+use crate::telemetry::metrics::Timed;
+use bytes::Bytes;
+use futures::stream::{self, StreamExt};
+use prost::Message;
+use rdb_proto::collections::{ExportRequest, ExportResponse, Part, ReadRequest, ReadResponse};
+use rdb_proto::kv;
+use rdb_region::txn::Records;
+use rdb_runtime::error::{Error, Kind};
+use rdb_runtime::tasks;
+use rdb_storage::KeyRange;
+use rdb_types::{Reason, Record};
+
+const DEFAULT_ELEMENTS: usize = 100;
+const MAX_ELEMENTS: u32 = 10_000;
+/// The most elements in one part of an export.
+const PART_ELEMENTS: usize = 1000;
+
+impl Api {
+    /// Reads a page of a collection. A missing key is not an error.
+    pub(crate) async fn read_collection(
+        &self,
+        context: &RequestContext,
+        mut request: ReadRequest,
+    ) -> ApiResult<ReadResponse> {
+        inherit_session(context, &mut request.read);
+        let (name, key) = (&request.namespace, &request.key);
+        let timed = Timed::start(&self.metrics, Operation::Get.name(), name);
+        let read = async |deadline| {
+            check_key(key, LARGEST_KEY.as_bytes())?;
+            if request.limit > MAX_ELEMENTS {
+                return Err(Error::over_limit("limit", MAX_ELEMENTS.into(), request.limit.into()));
+            }
+            // A collection's rows are in the region of its key.
+            let spec = self.spec_of(key, request.read.clone())?;
+            self.check_rate(name)?;
+            let snapshot = self.router.snapshot_of(name, &spec, deadline).await?;
+            let request = request.clone();
+            let page = tasks::blocking(move || read_page(&snapshot, &request)).await;
+            let page = page.map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
+            context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
+            Ok(page)
+        };
+        let page = self.run_as(context, Operation::Get.on(name).prefix(key), |at| read(at)).await;
+        let page = page.and_then(|(caller, page)| {
+            let allowed = self.access.recheck(context, Operation::Get, &caller);
+            allowed.map(|()| page).map_err(ApiError::idempotent)
+        });
+        timed.done(page.as_ref().err().map(|failed| &failed.error));
+        page
+    }
+
+    /// Streams the strings and collections under a prefix from one snapshot.
+    pub(crate) async fn export(
+        &self,
+        context: &RequestContext,
+        mut request: ExportRequest,
+    ) -> ApiResult<ApiStream<ExportResponse>> {
+        inherit_session(context, &mut request.read);
+        let (name, prefix, read) = (&request.namespace, &request.prefix, request.read.clone());
+        let timed = Timed::start(&self.metrics, Operation::Scan.name(), name);
+        let open = |deadline| async move {
+            let spec = self.spec_of(prefix, read)?;
+            self.check_rate(name)?;
+            let snapshot = self.router.snapshot_of(name, &spec, deadline).await?;
+            let receipt = snapshot.receipt(prefix);
+            let mut walk = Some(Walk::new(snapshot, KeyRange { start: spec.start, end: spec.end }));
+            let next = move || {
+                let Some(mut current) = walk.take() else { return Ok(None) };
+                let mut page = ExportPage::default();
+                walk = current.fill(&mut page)?.then_some(current);
+                Ok(Some(ExportResponse { parts: page.parts, receipt: Some(receipt.clone()) }))
+            };
+            self.router.stream(next, READER_TIMEOUT)
+        };
+        let opened = self.run_as(context, Operation::Scan.on(name).prefix(prefix), open).await;
+        timed.done(opened.as_ref().err().map(|failed| &failed.error));
+        let (caller, pages) = opened?;
+        let charge = context.account.as_ref().map(|account| account.charge(0));
+        let pages = stream::unfold((pages, charge), |(mut pages, mut charge)| async move {
+            let page = pages.next().await?.and_then(|page| {
+                let charged = charge.as_mut().map(|it| charge_read_ahead(it, page.encoded_len()));
+                charged.transpose().map(|_| page)
+            });
+            Some((page.map_err(ApiError::idempotent), (pages, charge)))
+        });
+        Ok(self.access.guard(context, (Operation::Scan, caller), pages.boxed()).boxed())
+    }
+
+    /// Validates a read of the keys with a prefix.
+    fn spec_of(&self, prefix: &Bytes, read: Option<kv::ReadOptions>) -> Result<ScanSpec, Error> {
+        let scan = kv::ScanRequest { prefix: prefix.clone(), read, ..Default::default() };
+        self.validate_scan(scan, None)
+    }
+}
+
+fn read_page(snapshot: &Snapshot, request: &ReadRequest) -> Result<ReadResponse, Error> {
+    let ReadRequest { key, cursor, limit, .. } = request;
+    let receipt = Some(snapshot.receipt(key));
+    let Some(record) = snapshot.get(key)? else {
+        return Ok(ReadResponse { receipt, ..ReadResponse::default() });
+    };
+    let Some(header) = record.header() else {
+        let error =
+            Error::invalid("key", "the key holds a string, not a collection: read it with get");
+        return Err(error.kind(Kind::WrongType).with("type", record.kind.as_str()));
+    };
+    let limit = if *limit == 0 { DEFAULT_ELEMENTS } else { *limit as usize };
+    let (elements, next_cursor) = elements::read(snapshot, key, &record, cursor, limit)?;
+    Ok(ReadResponse {
+        found: true,
+        r#type: record.kind.as_str().to_owned(),
+        count: header.count,
+        version: record.timestamp.0,
+        expires_at_ms: expires_at_ms(&record),
+        elements,
+        next_cursor,
+        receipt,
+    })
+}
+
+fn expires_at_ms(record: &Record) -> i64 {
+    i64::try_from(record.expires_at_ms).unwrap_or(i64::MAX)
+}
+
+#[derive(Default)]
+struct ExportPage {
+    parts: Vec<Part>,
+    bytes: usize,
+}
+
+impl Page for ExportPage {
+    fn is_full(&self) -> bool {
+        self.bytes >= PAGE_BYTES
+    }
+
+    fn add(
+        &mut self,
+        snapshot: &Snapshot,
+        key: &Bytes,
+        record: &Record,
+        cursor: Option<Bytes>,
+    ) -> Result<Option<Bytes>, Error> {
+        let (value, (elements, next)) = match record.kind.is_collection() {
+            true => {
+                let cursor = cursor.unwrap_or_default();
+                (Bytes::new(), elements::read(snapshot, key, record, &cursor, PART_ELEMENTS)?)
+            }
+            false => (record.value.clone(), Default::default()),
+        };
+        let part = Part {
+            key: key.clone(),
+            r#type: record.kind.as_str().to_owned(),
+            expires_at_ms: expires_at_ms(record),
+            value,
+            elements,
+            more: !next.is_empty(),
+        };
+        self.bytes += size_of_val(&part) + size_of_val(&part.elements[..]) + part.encoded_len();
+        self.parts.push(part);
+        Ok(Some(next).filter(|next| !next.is_empty()))
+    }
+}
