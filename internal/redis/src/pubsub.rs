@@ -58,7 +58,7 @@ fn channels_of<'a>(db: &Db<'a>) -> Outcome<&'a dyn Channels> {
 
 /// Whether the command belongs to pub/sub.
 pub fn has(command: &Command) -> bool {
-    COMMANDS.iter().any(|it| std::ptr::eq(it, command))
+    COMMANDS.iter().any(|it| it.name == command.name)
 }
 
 /// The message of a `PUBLISH` or `SPUBLISH`, or `None` for any other command.
