@@ -7,6 +7,8 @@
 )]
 #![allow(clippy::print_stdout, reason = "a skipped check says so")]
 
+#[path = "test_redis_clients/applications.rs"]
+mod applications;
 #[path = "test_redis_clients/command_line.rs"]
 mod command_line;
 #[path = "test_redis_clients/failover.rs"]
@@ -24,9 +26,9 @@ use support::cluster::Cluster;
 use support::resp;
 use support::tool::{TIMEOUT, Tool};
 
-/// A Python that can import redis-py and Django.
+/// A Python that can import redis-py, Django, Celery and RQ.
 const PYTHON: &str = "python-redis";
-/// A Node.js that can require ioredis.
+/// A Node.js that can require ioredis, BullMQ and socket.io.
 const NODE: &str = "node-ioredis";
 
 /// Three stores that serve the Redis protocol. Database 1 is the eventual namespace `cart`.
@@ -47,5 +49,11 @@ impl Stores {
 
     fn url(&self, store: usize) -> String {
         format!("redis://{}", self.ports[store].addr())
+    }
+
+    /// The URLs of all stores, starting with `first`.
+    fn urls_from(&self, first: usize) -> Vec<String> {
+        let count = self.ports.len();
+        Vec::from_iter((first..first + count).map(|store| self.url(store % count)))
     }
 }

@@ -1,8 +1,9 @@
-//! Kills and isolates the leader under the redis-py workload of `failover.py`.
+//! Kills and isolates the leader under the workloads of `failover.py` and `queues.js`.
 //!
-//! Invariant: `acknowledged <= counter <= acknowledged + unknown`, for both of its counters.
+//! Invariant: `acknowledged <= counter <= acknowledged + unknown`, for both counters of
+//! `failover.py`. `queues.js` checks its own invariants. `FAILOVER_ROUNDS=n` repeats the faults.
 
-use super::{PYTHON, Stores, TIMEOUT, Tool};
+use super::{NODE, PYTHON, Stores, TIMEOUT, Tool};
 use crate::support::cluster::{DATA, START};
 use crate::support::resp::Resp;
 use crate::support::wait::eventually;
@@ -13,35 +14,17 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
 
 const ALL: [usize; 3] = [0, 1, 2];
+/// Shorter than the client's timeout, so that the client gets the isolated store's errors.
+const SHORT_TIMEOUT: [&str; 2] = ["--request-timeout", "3s"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counters_and_locks_survive_a_leader_kill_and_a_partition() {
     let Some(python) = Tool::find(PYTHON) else {
         return;
     };
-    // Shorter than the client's timeout, so that the client gets the isolated store's errors.
-    let mut stores = Stores::start(&["--request-timeout", "3s"]).await;
-    let mut workload = Workload::start(&python, &stores);
-    let others = |store| Vec::from_iter(ALL.into_iter().filter(|it| *it != store));
-    workload.progresses("at the start", &ALL).await;
-
-    let leader = stores.cluster.leader_of(DATA).await;
-    stores.cluster.kill(leader);
-    workload.progresses("after the kill", &others(leader)).await;
-    stores.cluster.restart(leader).await;
-    workload.progresses("after the restart", &ALL).await;
-
-    let leader = stores.cluster.leader_of(DATA).await;
-    let rejected = workload.report().await["counter"][leader].rejected;
-    stores.cluster.mesh().isolate(leader);
-    workload.progresses("in the partition", &others(leader)).await;
-    eventually(START, "the isolated store rejects INCR", async || {
-        let now = workload.report().await["counter"][leader];
-        ensure(now.rejected > rejected, format!("{now:?}"))
-    })
-    .await;
-    stores.cluster.mesh().heal();
-    workload.progresses("after the partition", &ALL).await;
+    let mut stores = Stores::start(&SHORT_TIMEOUT).await;
+    let mut workload = Workload::start(&python, "failover.py", &stores);
+    inject_faults(&mut stores, &mut workload, "counter").await;
 
     for (key, outcomes) in workload.stop().await {
         let acknowledged: u64 = outcomes.iter().map(|it| it.acknowledged).sum();
@@ -61,7 +44,47 @@ async fn counters_and_locks_survive_a_leader_kill_and_a_partition() {
     }
 }
 
-/// The increments that were sent to one store.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn job_queues_survive_a_leader_kill_and_a_partition() {
+    let Some(node) = Tool::find(NODE) else {
+        return;
+    };
+    let mut stores = Stores::start(&SHORT_TIMEOUT).await;
+    let mut workload = Workload::start(&node, "queues.js", &stores);
+    inject_faults(&mut stores, &mut workload, "RPUSH").await;
+    for (operation, outcomes) in workload.stop().await {
+        println!("{operation}: {outcomes:?}");
+    }
+}
+
+/// Kills the leader, then isolates the next one until it has rejected the operation `write`.
+async fn inject_faults(stores: &mut Stores, workload: &mut Workload, write: &str) {
+    let rounds: u32 = std::env::var("FAILOVER_ROUNDS").map_or(1, |it| it.parse().unwrap());
+    let others = |store| Vec::from_iter(ALL.into_iter().filter(|it| *it != store));
+    workload.progresses("at the start", &ALL).await;
+
+    for _ in 0..rounds {
+        let leader = stores.cluster.leader_of(DATA).await;
+        stores.cluster.kill(leader);
+        workload.progresses("after the kill", &others(leader)).await;
+        stores.cluster.restart(leader).await;
+        workload.progresses("after the restart", &ALL).await;
+
+        let leader = stores.cluster.leader_of(DATA).await;
+        let rejected = workload.report().await[write][leader].rejected;
+        stores.cluster.mesh().isolate(leader);
+        workload.progresses("in the partition", &others(leader)).await;
+        eventually(START, "the isolated store rejects writes", async || {
+            let now = workload.report().await[write][leader];
+            ensure(now.rejected > rejected, format!("{now:?}"))
+        })
+        .await;
+        stores.cluster.mesh().heal();
+        workload.progresses("after the partition", &ALL).await;
+    }
+}
+
+/// The operations that were sent to one store.
 #[derive(Clone, Copy, Debug, Deserialize)]
 struct Outcomes {
     acknowledged: u64,
@@ -71,7 +94,7 @@ struct Outcomes {
     rejected: u64,
 }
 
-/// The outcomes by counter and store.
+/// The outcomes by operation and store.
 type Report = BTreeMap<String, [Outcomes; 3]>;
 
 struct Workload {
@@ -80,19 +103,20 @@ struct Workload {
 }
 
 impl Workload {
-    fn start(python: &Tool, stores: &Stores) -> Workload {
-        let mut command = python.command(&["rdb-server/tests/test_redis_clients/failover.py"]);
-        let mut child = command.args(ALL.map(|store| stores.url(store))).spawn().unwrap();
+    fn start(interpreter: &Tool, file: &str, stores: &Stores) -> Workload {
+        let mut command =
+            interpreter.command(&[&format!("rdb-server/tests/test_redis_clients/{file}")]);
+        let mut child = command.args(stores.urls_from(0)).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         Workload { child, lines }
     }
 
-    /// Waits until each of these stores has acknowledged more increments of both counters.
+    /// Waits until each of these stores has acknowledged more operations of every kind.
     async fn progresses(&mut self, when: &str, stores: &[usize]) {
         let before = self.report().await;
         eventually(START, &format!("progress {when}"), async || {
             let now = self.report().await;
-            // Up to two replies per store and counter were already in flight.
+            // Up to two replies per store and kind were already in flight.
             let has_grown = |key: &String| {
                 stores
                     .iter()
@@ -118,7 +142,7 @@ impl Workload {
 
     async fn read(&mut self) -> Report {
         let line = tokio::time::timeout(TIMEOUT, self.lines.next_line()).await;
-        let line = line.expect("failover.py answers").unwrap();
-        serde_json::from_str(&line.expect("failover.py failed: see its stderr")).unwrap()
+        let line = line.expect("the workload answers").unwrap();
+        serde_json::from_str(&line.expect("the workload failed: see its stderr")).unwrap()
     }
 }

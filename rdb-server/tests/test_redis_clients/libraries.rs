@@ -1,6 +1,9 @@
 //! Runs the programs in `examples/`, and the test suites for client libraries in this directory.
 
-use super::{NODE, PYTHON, Stores, Tool, shop};
+use super::{NODE, PYTHON, Stores, TIMEOUT, Tool, shop};
+use crate::support::cluster::DATA;
+use std::collections::BTreeSet;
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 /// What each example prints. A second run shows that the first one released its lock.
 fn receipt(order: usize) -> String {
@@ -37,6 +40,36 @@ async fn the_rust_example_runs() {
         tokio::task::block_in_place(|| shop::run(&stores.url(store), &mut output)).unwrap();
         assert_eq!(String::from_utf8(output).unwrap(), receipt(store + 1));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_job_queue_example_survives_a_killed_leader() {
+    let Some(python) = Tool::find(PYTHON) else {
+        return;
+    };
+    let mut stores = Stores::start(&[]).await;
+    let leader = stores.cluster.leader_of(DATA).await;
+    let urls = stores.urls_from(leader).join(",");
+    let submit = async |jobs: &[&str]| {
+        python.run(&[&["examples/python/jobs.py", &urls, "submit"], jobs].concat(), b"").await
+    };
+    let jobs = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    submit(&jobs[..5]).await;
+
+    let mut worker =
+        python.command(&["examples/python/jobs.py", &urls, "work", "w1"]).spawn().unwrap();
+    let mut lines = BufReader::new(worker.stdout.take().unwrap()).lines();
+    let mut next_line = async || {
+        let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await;
+        line.expect("a job is missing").unwrap().expect("the worker failed: see its stderr")
+    };
+    let mut finished = BTreeSet::from([next_line().await]);
+    stores.cluster.kill(leader);
+    submit(&jobs[5..]).await;
+    while finished.len() < jobs.len() {
+        finished.insert(next_line().await);
+    }
+    assert_eq!(finished, BTreeSet::from(jobs.map(|job| format!("finished {job}"))));
 }
 
 async fn run_suite(interpreter: &str, file: &str, args: &[&str]) {
