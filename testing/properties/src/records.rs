@@ -17,6 +17,8 @@ pub(crate) struct Record {
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,
     pub(crate) expires_at_ms: u64,
+    /// CSV holds no collections.
+    pub(crate) part: Option<std::convert::Infallible>,
 }
 
 type Parsed = Result<(u64, Record), String>;
