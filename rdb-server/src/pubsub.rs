@@ -84,10 +84,6 @@ pub(crate) struct Stats {
     pub(crate) overruns: u64,
 }
 
-/// The last message queued for each store that has receivers. See [`Hub::flush`].
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Sent(BTreeMap<StoreId, u64>);
-
 impl Hub {
     pub(crate) fn new(contacts: Arc<Contacts>, max_frame_bytes: usize) -> Hub {
         Hub {
@@ -134,7 +130,7 @@ impl Hub {
     }
 
     /// Delivers a message to this store's subscribers and queues it for the other stores. Returns the number of receivers.
-    pub(crate) fn publish(&self, namespace: &str, message: &Message, sent: &mut Sent) -> u64 {
+    pub(crate) fn publish(&self, namespace: &str, message: &Message) -> u64 {
         let (state, now) = (&mut *self.state.lock(), Instant::now());
         state.stats.published += 1;
         let (mut receivers, mut stores) = (0, Vec::new());
@@ -145,7 +141,6 @@ impl Hub {
         for (store, link) in &mut state.links {
             let has_receivers = stores.contains(store);
             state.stats.dropped += link.push(namespace, message, has_receivers, now);
-            sent.0.extend(has_receivers.then_some((*store, link.last_number)));
         }
         self.deliver(state, namespace, message, u64::MAX);
         receivers
@@ -154,17 +149,6 @@ impl Hub {
     /// Waits while the queue to a healthy store is long, so that a fast publisher loses nothing.
     pub(crate) async fn wait_for_capacity(&self) {
         self.wait_while(|_, link| link.is_congested() && link.is_healthy(Instant::now())).await;
-    }
-
-    /// Waits until healthy stores have the messages, so that one sent later through another store cannot overtake them.
-    pub(crate) async fn flush(&self, sent: Sent) {
-        let is_pending = |store, link: &Link| {
-            sent.0.get(&store).is_some_and(|number| link.is_pending(*number))
-                && link.is_healthy(Instant::now())
-        };
-        if !sent.0.is_empty() {
-            self.wait_while(is_pending).await;
-        }
     }
 
     /// The number of receivers that a message would have.

@@ -3,7 +3,7 @@
 pub(crate) mod bits;
 pub(crate) mod expiry;
 pub(crate) mod hashes;
-pub(crate) mod keys;
+pub mod keys;
 pub mod keyspace;
 pub(crate) mod lcs;
 pub(crate) mod lists;

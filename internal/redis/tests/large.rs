@@ -107,7 +107,7 @@ fn input_past_a_limit_is_refused_and_changes_nothing() {
     for (command, complaint) in [
         ("RENAME h b", "too large to copy or rename"),
         ("COPY h b REPLACE", "too large to copy or rename"),
-        ("COPY a c DB 1", "does not support the DB option"),
+        ("COPY a c DB 1", "cannot COPY with the DB option"),
         (&format!("HSET h new 1 big {megabyte}x"), "the limit is 1048576"),
         (&format!("SADD s new {megabyte}x"), "the limit is 1048576"),
         ("SETBIT b 8388608 1", "the limit is 1048576"),

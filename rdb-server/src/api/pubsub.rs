@@ -1,7 +1,7 @@
 //! Pub/sub under grants. A channel is treated like a key of its namespace, and a pattern like a scan of its literal prefix.
 
 use super::{Api, Operation, Principal, RequestContext};
-use crate::pubsub::{Hub, Mailbox, Sent, Topic};
+use crate::pubsub::{Hub, Mailbox, Topic};
 use bytes::Bytes;
 use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;
@@ -51,17 +51,14 @@ impl Api {
 
     /// Sends the messages of a committed transaction at once. [`Channels::check_publish`] has accepted them.
     ///
-    /// The reply to the transaction should wait for the future, so that its client's next message cannot overtake them.
-    pub(crate) fn send_published(
-        self: &Arc<Self>,
-        namespace: &str,
-        messages: &[Message],
-    ) -> impl Future<Output = ()> + Send + use<> {
-        let (api, mut sent) = (self.clone(), Sent::default());
+    /// The client's own store must call it, so that all of a connection's messages pass through the same queues.
+    pub(crate) async fn send_published(&self, namespace: &str, messages: &[Message]) {
         for message in messages {
-            self.hub().publish(namespace, message, &mut sent);
+            self.hub().publish(namespace, message);
         }
-        async move { api.hub().flush(sent).await }
+        if !messages.is_empty() {
+            self.hub().wait_for_capacity().await;
+        }
     }
 }
 
@@ -99,10 +96,10 @@ impl Channels<'_> {
     }
 
     /// Sends a message and returns the number of its receivers.
-    pub(crate) fn publish(&self, message: &Message, sent: &mut Sent) -> Result<u64, Error> {
+    pub(crate) fn publish(&self, message: &Message) -> Result<u64, Error> {
         self.check_message(message)?;
         self.api.check_rate(self.namespace)?;
-        Ok(self.api.hub().publish(self.namespace, message, sent))
+        Ok(self.api.hub().publish(self.namespace, message))
     }
 
     /// A topic that the caller may read.

@@ -44,7 +44,6 @@ pub(super) enum Response {
 }
 
 struct Queued {
-    number: u64,
     at: Instant,
     has_receivers: bool,
     message: relay::Message,
@@ -67,8 +66,6 @@ struct InFlight {
 pub(super) struct Link {
     /// Notified when there may be something to send.
     pub(super) wake: Arc<Notify>,
-    /// The number of the last message that was queued.
-    pub(super) last_number: u64,
     /// The version of this store's subscriptions that the other store has.
     pub(super) acknowledged_version: u64,
     /// Subscriptions up to this version were confirmed without the other store, so they get all of its messages.
@@ -107,7 +104,6 @@ impl Link {
         if self.is_rejected {
             return 0;
         }
-        self.last_number += 1;
         let message = relay::Message {
             namespace: namespace.to_owned(),
             is_shard: message.is_shard,
@@ -115,7 +111,7 @@ impl Link {
             payload: message.payload.clone(),
             known_version: self.copy_version.unwrap_or(0),
         };
-        let queued = Queued { number: self.last_number, at: now, has_receivers, message };
+        let queued = Queued { at: now, has_receivers, message };
         self.queued_bytes += queued.size();
         self.queue.push_back(queued);
         self.wake.notify_one();
@@ -239,12 +235,6 @@ impl Link {
     /// Whether the table has a copy of the other store's counts that its changes apply to.
     pub(super) fn has_copy(&self) -> bool {
         self.copy_version.is_some()
-    }
-
-    /// Whether this message has neither been acknowledged nor dropped.
-    pub(super) fn is_pending(&self, number: u64) -> bool {
-        let sending = self.in_flight.as_ref().and_then(|request| request.messages.first());
-        sending.or(self.queue.front()).is_some_and(|oldest| oldest.number <= number)
     }
 
     pub(super) fn has_messages(&self) -> bool {

@@ -121,7 +121,7 @@ fn message(channel: &str, payload: &str) -> Message {
 }
 
 fn publish(hub: &Hub, payload: &str) -> u64 {
-    hub.publish("n", &message("c", payload), &mut Sent::default())
+    hub.publish("n", &message("c", payload))
 }
 
 fn payloads(mailbox: &Mailbox) -> Vec<String> {
@@ -138,11 +138,10 @@ async fn a_subscription_gets_exactly_the_messages_that_counted_it() {
     let pair = Pair::start().await;
     assert_eq!(publish(&pair.hub(0), "still in flight"), 0);
     let mailbox = subscribe(&pair.hub(1), 1).await;
-    let mut sent = Sent::default();
     for payload in ["a", "b"] {
-        assert_eq!(pair.hub(0).publish("n", &message("c", payload), &mut sent), 1);
+        assert_eq!(pair.hub(0).publish("n", &message("c", payload)), 1);
     }
-    pair.hub(0).flush(sent).await;
+    settle().await;
     assert_eq!(payloads(&mailbox), ["a", "b"]);
 }
 
@@ -184,12 +183,10 @@ async fn a_failed_or_older_store_is_not_waited_for_or_counted() {
         pair.set(fault);
         assert_eq!(publish(&hub, "first"), 1);
         sleep(Duration::from_secs(6)).await;
-        let mut sent = Sent::default();
         for _ in 0..40 {
-            assert_eq!(hub.publish("n", &message("c", &large), &mut sent), 0);
+            assert_eq!(hub.publish("n", &message("c", &large)), 0);
             assert!(hub.wait_for_capacity().now_or_never().is_some());
         }
-        assert!(hub.flush(sent).now_or_never().is_some());
         assert!(subscribe(&hub, 2).now_or_never().is_some());
         let kept = link::MAX_QUEUED_BYTES as u64 >> 20;
         assert!(fault == Fault::Older || hub.stats().dropped >= 40 - kept);
@@ -235,7 +232,7 @@ async fn subscribers_share_a_message_and_the_slowest_are_disconnected() {
     let evicted = || accounts.each_ref().map(|it| it.evicted().now_or_never().is_some());
     let send = |channel, count| {
         for _ in 0..count {
-            hub.publish("n", &message(channel, &large), &mut Sent::default());
+            hub.publish("n", &message(channel, &large));
         }
     };
     send("a", 25);

@@ -61,7 +61,7 @@ async fn numbered_databases_are_namespaces_and_flushall_empties_only_those() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_list_covers_all_stores_and_wait_counts_those_with_the_writes() {
+async fn client_list_copy_and_wait_work_across_stores() {
     let redis = Redis::start(3, &[]).await;
     let mut worker = redis.connect(1).await;
     worker
@@ -89,6 +89,32 @@ async fn client_list_covers_all_stores_and_wait_counts_those_with_the_writes() {
     admin.expect(&[("CLIENT LIST TYPE pubsub", r#""""#)]).await;
     assert!(admin.run("INFO memory").await.contains("used_memory_peak_human:"));
 
+    // At least one of these stores does not lead.
+    for store in 0..2 {
+        let steps = [
+            ("FLUSHALL", "+OK"),
+            ("ZADD z 1 a 2 b", ":2"),
+            ("EXPIREAT z 4000000000", ":1"),
+            ("SET s v", "+OK"),
+            ("COPY z z DB 4", ":1"),
+            ("COPY s z DB 4", ":0"),
+            ("COPY missing m DB 4", ":0"),
+            ("COPY z s DB 4", ":1"),
+            ("COPY s s DB 4 REPLACE", ":1"),
+            ("COPY s z REPLACE DB 0", ":1"),
+            ("COPY s s DB 0", "-ERR source and destination"),
+            ("COPY s s DB 16", "-ERR DB index is out of range"),
+            ("COPY s s DB 1", "-WRONGMODE"),
+            ("copy|write k 1 1 0 forged", "-ERR unknown command"),
+            ("SELECT 4", "+OK"),
+            ("ZRANGE z 0 -1 WITHSCORES", r#"["a", "1", "b", "2"]"#),
+            ("EXPIRETIME z", ":4000000000"),
+            ("GET s", r#""v""#),
+            ("TTL s", ":-1"),
+        ];
+        redis.connect(store).await.expect(&steps).await;
+    }
+
     for database in ["0", "1"] {
         let mut connection = redis.select(0, database).await;
         let steps = [("SET k 1", "+OK"), ("WAIT 2 0", ":2"), ("WAITAOF 1 2 0", "[:1, :2]")];
@@ -107,4 +133,10 @@ async fn client_list_covers_all_stores_and_wait_counts_those_with_the_writes() {
         ];
         connection.expect(&steps).await;
     }
+    let mut waiting = redis.connect(0).await;
+    let steps = [("SET k 3", "+OK"), ("MULTI", "+OK"), ("WAIT 9 0", "+QUEUED"), ("EXEC", "[:")];
+    waiting.expect(&steps).await;
+    waiting.write(b"WAIT 2 0\r\nPING\r\n").await;
+    redis.cluster.mesh().heal();
+    assert_eq!([waiting.reply().await, waiting.reply().await], [":2", "+PONG"]);
 }

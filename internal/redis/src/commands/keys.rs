@@ -1,15 +1,15 @@
 //! Commands that delete, find, copy and rename keys of any type.
 
+pub mod across;
 pub(crate) mod object;
 pub(crate) mod random;
 
 use super::lists::list::List;
 use super::streams::{format::State, id::StreamId};
-use crate::args::{integer, word};
 use crate::changes::WRITE_OVERHEAD_BYTES;
 use crate::collection::{Collection, tag};
 use crate::db::Db;
-use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
+use crate::reply::{Abort, Outcome, Reply, err};
 use crate::storage::{MAX_COMMIT_BYTES, Value};
 use bytes::Bytes;
 use rdb_types::collection::Kind;
@@ -83,9 +83,15 @@ fn transfer(db: &mut Db, [from, to]: [&Bytes; 2], value: Value, is_move: bool) -
     if is_move {
         db.delete(from)?;
     }
-    let Some(Collection { kind, count, fields, expiry, .. }) = source else {
+    store(db, to, value, rows)
+}
+
+/// Replaces the value of `to` with a string, or with a collection's header and rows.
+fn store(db: &mut Db, to: &Bytes, value: Value, rows: Vec<(Bytes, Bytes)>) -> Outcome<()> {
+    if !value.kind.is_collection() {
         return Ok(db.write(to, Some(value))?);
-    };
+    }
+    let Collection { kind, count, fields, expiry, .. } = Collection::of(to, value)?;
     let mut copy = db.create(to, kind)?;
     (copy.count, copy.fields, copy.expiry) = (count, fields, expiry);
     rows.into_iter().try_for_each(|(subkey, value)| db.put_row(&copy, subkey, value))?;
@@ -112,16 +118,9 @@ pub(crate) fn renamenx(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(crate) fn copy(db: &mut Db, args: &[Bytes]) -> Outcome {
-    let mut replaces = false;
-    for (at, option) in args.iter().enumerate().skip(3) {
-        match (&*word(option), args.get(at + 1)) {
-            ("replace", _) => replaces = true,
-            ("db", Some(number)) => {
-                integer(number)?;
-                return err("FlareDB does not support the DB option: COPY works in one database");
-            }
-            _ => return syntax_error(),
-        }
+    let across::Options { replaces, database } = across::Options::parse(args)?;
+    if database.is_some() {
+        return err("a transaction or script uses one database: it cannot COPY with the DB option");
     }
     if args[1] == args[2] {
         return err("source and destination objects are the same");

@@ -38,7 +38,10 @@ pub(super) struct LeaderForm {
 /// Whether the command gives the same reply on any store.
 fn is_portable(command: &Command) -> bool {
     match command.handler {
-        Handler::Data(_) | Handler::Whole(_) => true,
+        // A command travels by its name.
+        Handler::Data(_) | Handler::Whole(_) => {
+            rdb_redis::table::named(command.name.as_bytes()).is_some()
+        }
         _ => matches!(command.name, "echo" | "ping" | "time" | "unwatch"),
     }
 }

@@ -2,12 +2,40 @@
 
 use super::failure::Outcome;
 use super::session::Session;
+use super::wait::Wait;
 use crate::api::KeyMark;
-use crate::api::redis::{Client, Job, is_blocking};
+use crate::api::redis::{Client, Done, Job, is_blocking};
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
+use rdb_runtime::error::Error;
+use tokio_util::sync::CancellationToken;
+
+/// A command that must wait for its reply.
+pub(super) enum Blocked {
+    /// The result of a blocking command's first attempt.
+    Job(Done),
+    Copies(Wait),
+}
+
+impl Blocked {
+    /// Resolves to `None` if the connection must close without a reply.
+    pub(super) fn wait(
+        self,
+        session: &Session,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, Option<Result<Reply, Error>>> {
+        match self {
+            Blocked::Job(first) => {
+                session.shared.api.clone().wait_and_repeat(client(session), first, stop).boxed()
+            }
+            Blocked::Copies(wait) => wait.run(stop).map(Some).boxed(),
+        }
+    }
+}
 
 /// The caller of a job that starts now.
 pub(super) fn client(session: &Session) -> Client {
@@ -37,7 +65,7 @@ pub(super) async fn run_one(
     if done.blocked.is_none() {
         return Ok(done.into_reply());
     }
-    session.blocked = Some(Box::new(done));
+    session.blocked = Some(Box::new(Blocked::Job(done)));
     Ok(Reply::Nil)
 }
 

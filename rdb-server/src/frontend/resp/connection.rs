@@ -8,7 +8,6 @@
 //! - Replies are sent while a command runs, because it may be waiting for the memory that they hold.
 //! - A blocked connection keeps reading, and its command is not polled again once the input has ended.
 
-use super::atomic;
 use super::failure::Failure;
 use super::session::Session;
 use crate::client_buffers::Charge;
@@ -80,9 +79,7 @@ pub(super) async fn serve(
         }
         let Connection { session, input, parser, .. } = &mut connection;
         if let Some(first) = session.blocked.take() {
-            let api = session.shared.api.clone();
-            blocked =
-                Some(api.wait_and_repeat(atomic::client(session), *first, stop.clone()).boxed());
+            blocked = Some(first.wait(session, stop.clone()));
         }
         if blocked.take_if(|_| !has_input || session.is_closing).is_some() {
             session.is_closing = true;

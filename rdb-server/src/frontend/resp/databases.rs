@@ -1,8 +1,13 @@
-//! Maps database numbers to namespaces, and runs `SELECT`.
+//! Maps database numbers to namespaces, and runs `SELECT` and `COPY` with `DB`.
 
+use super::atomic;
 use super::failure::{Outcome, err};
 use super::session::Session;
 use crate::api::Api;
+use crate::api::redis::{Client, Job};
+use rdb_redis::command::Command;
+use rdb_redis::commands::keys::across;
+use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_runtime::error::Error;
 use rdb_types::NamespaceName;
@@ -40,7 +45,7 @@ pub(super) async fn all(api: &Api) -> Result<BTreeMap<u32, String>, Error> {
 }
 
 /// The namespace of a database number.
-pub(super) async fn namespace_of(api: &Api, number: i64) -> Outcome<String> {
+async fn namespace_of(api: &Api, number: i64) -> Outcome<String> {
     let number = u32::try_from(number).ok();
     let mut found = number.and_then(|number| known(api).remove(&number));
     if let Some(number) = number.filter(|number| found.is_none() && NUMBERED.contains(number)) {
@@ -62,6 +67,30 @@ impl Session {
             Some(number) => known(&self.shared.api).get(&number) == Some(&self.namespace),
             None => database == self.namespace.as_bytes(),
         }
+    }
+
+    /// Runs a `COPY` that may name a database. Another database gets the value that the source had at one moment.
+    pub(super) async fn copy(&mut self, command: &'static Command, mut args: Args) -> Outcome {
+        let across::Options { replaces, database } = across::Options::parse(&args)?;
+        let namespace = match database {
+            Some(number) => namespace_of(&self.shared.api, number).await?,
+            None => self.namespace.clone(),
+        };
+        args.truncate(3);
+        if namespace == self.namespace {
+            args.extend(replaces.then(|| "replace".into()));
+            return atomic::run_one(self, command, args).await;
+        }
+        let to = args[2].clone();
+        let source = atomic::run_one(self, &across::READ, args).await?;
+        let Some(args) = across::write_args(&to, replaces, &source) else {
+            return Ok(if source == Reply::Nil { false.into() } else { source });
+        };
+        drop(source);
+        let client = Client { namespace, ..atomic::client(self) };
+        let done = self.shared.api.run_job(&client, Job::of(vec![(&across::WRITE, args)])).await?;
+        self.used_namespaces.insert(client.namespace);
+        Ok(done.replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 
     pub(super) async fn select(&mut self, database: &[u8]) -> Outcome {

@@ -47,7 +47,7 @@ impl Session {
     }
 
     /// Runs the `PUBLISH` commands at the front of `commands`.
-    pub(super) async fn publish_all(&mut self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
+    pub(super) async fn publish_all(&self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
         let messages = commands.iter().take(MAX_BATCH).map_while(|args| message_of(args));
         let messages: Vec<Message> = messages.collect();
         commands.drain(..messages.len());
@@ -57,7 +57,7 @@ impl Session {
         let channels = api.channels(&context, &self.namespace);
         let replies = messages.iter().map(|message| {
             let receivers = channels.as_ref().map_err(Clone::clone);
-            let receivers = receivers.and_then(|it| it.publish(message, &mut self.sent));
+            let receivers = receivers.and_then(|it| it.publish(message));
             receivers.map_or_else(|error| Failure::Api(error).into(), Reply::from)
         });
         let replies = replies.collect();

@@ -4,6 +4,7 @@ use super::clients::parse_name;
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
 use super::{Shared, databases};
+use crate::api::redis::is_blocking;
 use bytes::Bytes;
 use rdb_redis::args::word;
 use rdb_redis::command::{Command, Handler};
@@ -99,6 +100,7 @@ fn flags(command: &Command) -> Vec<Reply> {
     let flags = [
         ("write", has_keys && command.writes),
         ("readonly", has_keys && !command.writes),
+        ("blocking", is_blocking(command)),
         ("pubsub", pubsub::has(command)),
         (
             "noscript",

@@ -1,32 +1,29 @@
 //! The state of one connection: its token, database, protocol version, subscriptions and open transaction.
 
-use super::atomic;
+mod multi;
+
+use super::atomic::{self, Blocked};
 use super::clients::Names;
 use super::failure::{Failure, Outcome, err};
+use super::wait::Wait;
 use super::{Shared, direct, server_commands};
-use crate::api::redis::{Done, Job, Reservation, Watched, is_blocking};
+use crate::api::redis::{Job, Reservation, Watched, is_blocking};
 use crate::api::{Caller, Credentials, RequestContext, Subscriber};
 use crate::clients::Listing;
-use crate::pubsub::Sent;
 use bytes::Bytes;
-use rdb_redis::args::word;
+use multi::Multi;
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Args, Invalid};
 use rdb_redis::reply::Reply;
-use rdb_redis::storage::MAX_KEYS;
 use rdb_redis::{pubsub, table};
 use rdb_tls::Origin;
 use rdb_types::NamespaceName;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// The most bytes of queued commands and watched keys.
-const MAX_QUEUED_BYTES: usize = 16 << 20;
 /// The most commands of a pipeline that share a transaction.
 const MAX_MERGED: usize = 64;
-/// The most commands of a transaction that run on the session. Their replies are outside its memory limit.
-const MAX_DEFERRED: usize = 1024;
 const MAX_ANONYMOUS_COMMAND_BYTES: usize = 16 << 10;
 
 pub(super) struct Session {
@@ -43,14 +40,12 @@ pub(super) struct Session {
     pub(super) listing: Arc<Listing>,
     /// `None` without subscriptions.
     pub(super) subscriber: Option<Subscriber>,
-    /// The connection's messages that may still be on their way to other stores.
-    pub(super) sent: Sent,
     pub(super) is_resp3: bool,
     /// Encoded replies that the connection has not taken yet.
     pub(super) output: Output,
     pub(super) reservation: Arc<Reservation>,
     /// A command that must wait for its reply, until the connection takes it.
-    pub(super) blocked: Option<Box<Done>>,
+    pub(super) blocked: Option<Box<Blocked>>,
     pub(super) is_closing: bool,
     /// Whether the caller had a valid token when last asked, or needed none. Every command is checked again.
     has_logged_in: bool,
@@ -65,17 +60,8 @@ pub(super) struct Session {
     unmerged: usize,
 }
 
-#[derive(Default)]
-struct Multi {
-    queue: Vec<(&'static Command, Args)>,
-    /// Commands about the connection, with their positions in the reply. They run after the commit.
-    deferred: Vec<(usize, &'static Command, Args)>,
-    has_error: bool,
-}
-
-/// `INFO` is among these because only the connection's own store knows its clients and its caller's databases.
-fn runs_on_session(command: &Command) -> bool {
-    matches!(command.handler, Handler::Session) || command.name == "info"
+fn may_name_database(command: &Command, args: &[Bytes]) -> bool {
+    command.name == "copy" && args.len() > 4
 }
 
 impl Session {
@@ -98,7 +84,6 @@ impl Session {
             names: Names::default(),
             listing,
             subscriber: None,
-            sent: Sent::default(),
             may_have_written: false,
             is_described: false,
             is_resp3: false,
@@ -217,8 +202,11 @@ impl Session {
             let is_data = matches!(command.handler, Handler::Data(_))
                 && !command.is_script()
                 && !is_blocking(command);
-            (is_data && !pubsub::has(command) && !direct::takes(args, now_ms))
-                .then(|| (command, args.clone()))
+            (is_data
+                && !pubsub::has(command)
+                && !may_name_database(command, args)
+                && !direct::takes(args, now_ms))
+            .then(|| (command, args.clone()))
         });
         let job = Job { is_optional: true, ..Job::of(merged.collect()) };
         let count = job.commands.len();
@@ -251,21 +239,12 @@ impl Session {
             }
         })?;
         self.may_have_written |= command.writes;
-        if command.is_script() || command.name == "exec" {
-            // Another store may run it, and its messages must not overtake the connection's earlier ones.
-            self.shared.api.hub().flush(std::mem::take(&mut self.sent)).await;
-        }
         let is_subscriber_mode = self.is_in_subscriber_mode();
         match (command.handler, &mut self.multi) {
             (Handler::Control, _) => self.control(command.name, &args).await,
             (_, Some(multi)) => {
                 self.queued_bytes += parse::size(&args);
-                if runs_on_session(command) {
-                    let position = multi.queue.len() + multi.deferred.len();
-                    multi.deferred.push((position, command, args));
-                } else {
-                    multi.queue.push((command, args));
-                }
+                multi.push(command, args);
                 Ok(Reply::Status("QUEUED".to_owned()))
             }
             (_, None) if pubsub::has(command) => {
@@ -283,6 +262,7 @@ impl Session {
             }
             (Handler::Plain(run), None) => Ok(run(&*self.shared, &args)?),
             (Handler::Whole(_), None) => self.run_on_all_keys(command.name, &args).await,
+            (_, None) if may_name_database(command, &args) => self.copy(command, args).await,
             (Handler::Data(_), None) => atomic::run_one(self, command, args).await,
         }
     }
@@ -295,17 +275,15 @@ impl Session {
     ) -> Outcome {
         self.is_described = false;
         match command.name {
-            "wait" | "waitaof" => self.wait(args, may_block).await,
+            "wait" | "waitaof" if may_block => {
+                self.blocked = Some(Box::new(Blocked::Copies(Wait::parse(self, args)?)));
+                Ok(Reply::Nil)
+            }
+            "wait" | "waitaof" => {
+                let wait = Wait::parse(self, args)?.without_blocking();
+                Ok(wait.run(Default::default()).await?)
+            }
             name => server_commands::run(self, name, args).await,
-        }
-    }
-
-    /// Whether a session command gives the same result after the transaction as inside it.
-    fn is_deferrable(&self, name: &str, args: &[Bytes]) -> bool {
-        match name {
-            "client" => word(&args[1]) != "list",
-            "select" => self.is_selected(&args[1]),
-            _ => matches!(name, "config" | "wait" | "waitaof"),
         }
     }
 
@@ -316,39 +294,7 @@ impl Session {
             self.shared.api.connect(&self.context())?;
         }
         self.check_subscriber_mode(command.name)?;
-        match command.handler {
-            _ if self.multi.is_none() => {}
-            Handler::Control => {}
-            _ if self.multi.as_ref().is_some_and(|it| it.deferred.len() >= MAX_DEFERRED)
-                && runs_on_session(command) =>
-            {
-                return err(format_args!(
-                    "a transaction may have {MAX_DEFERRED} commands about the server"
-                ));
-            }
-            Handler::Session if !self.is_deferrable(command.name, args) => {
-                return err("Command not allowed inside a transaction");
-            }
-            _ => self.check_queue(args)?,
-        }
-        Ok(command)
-    }
-
-    fn check_queue(&self, args: &[Bytes]) -> Outcome<()> {
-        if self.queued_bytes + parse::size(args) > MAX_QUEUED_BYTES
-            || self.watched.len() + args.len() > MAX_KEYS
-        {
-            return err(format_args!(
-                "a transaction may queue {} MiB and watch {MAX_KEYS} keys: split it",
-                MAX_QUEUED_BYTES >> 20
-            ));
-        }
-        Ok(())
-    }
-
-    fn end_transaction(&mut self) -> (Option<Multi>, Watched) {
-        self.queued_bytes = 0;
-        (self.multi.take(), std::mem::take(&mut self.watched))
+        self.check_in_multi(command, args).map(|()| command)
     }
 
     async fn control(&mut self, name: &str, args: &[Bytes]) -> Outcome {
@@ -367,7 +313,6 @@ impl Session {
                     reservation: self.reservation.clone(),
                     has_logged_in: self.has_logged_in,
                     used_namespaces: std::mem::take(&mut self.used_namespaces),
-                    sent: std::mem::take(&mut self.sent),
                     ..fresh
                 };
                 if was_subscribed {
@@ -384,36 +329,5 @@ impl Session {
             (_, false) => return err(format_args!("{} without MULTI", name.to_uppercase())),
         }
         Ok(Reply::ok())
-    }
-
-    async fn watch(&mut self, keys: &[Bytes]) -> Outcome<()> {
-        self.check_queue(keys)?;
-        let marks = atomic::mark(self, keys).await?;
-        for (key, mark) in keys.iter().zip(marks) {
-            self.watched.entry(key.clone()).or_insert(mark);
-        }
-        self.queued_bytes += parse::size(keys);
-        Ok(())
-    }
-
-    async fn exec(&mut self) -> Outcome {
-        let (multi, watched) = self.end_transaction();
-        let Some(Multi { queue: commands, deferred, has_error: false }) = multi else {
-            return Err(Failure::Command(
-                "EXECABORT Transaction discarded because of previous errors.".to_owned(),
-            ));
-        };
-        let replies = atomic::run(self, Job { watched, ..Job::of(commands) }).await?;
-        let Some(mut committed) = replies.map(Vec::into_iter) else {
-            return Ok(Reply::NilArray);
-        };
-        let mut replies = Vec::new();
-        for (position, command, args) in deferred {
-            replies.extend(committed.by_ref().take(position - replies.len()));
-            let outcome = self.run_on_session(command, &args, false).await;
-            replies.push(outcome.unwrap_or_else(Reply::from));
-        }
-        replies.extend(committed);
-        Ok(Reply::Array(replies))
     }
 }
