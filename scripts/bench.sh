@@ -12,4 +12,6 @@ want_unpacked etcd-server etcd
 want_conda valkey-server=9.1.0 valkey-server valkey-benchmark
 want_conda kvrocks=2.14.0 kvrocks
 install_wanted
+# The types section opens thousands of connections.
+ulimit -n "$(ulimit -Hn)" 2>/dev/null || true
 exec "$@"

@@ -39,7 +39,7 @@ step "JavaScript (eslint, tsc)"
 modules=$tools/node-lint/node_modules
 if have node && [[ -d $modules ]]; then
   NODE_PATH=$modules "$modules/.bin/eslint" --config .config/eslint.config.cjs --max-warnings 0 \
-    examples/node/*.js rdb-server/tests/{test_redis_clients,test_console}/*.js rdb-server/console testing/bench/console.js
+    examples/node/*.js rdb-server/tests/{test_redis_clients,test_console}/*.js rdb-server/console testing/bench/*.js
   "$modules/.bin/tsc" --project rdb-server/console
   # tsc ignores NODE_PATH, so it checks a copy that has node_modules beside it.
   (

@@ -54,6 +54,8 @@ pub(crate) struct Setup {
     pub(crate) apart: Duration,
     /// Whether the stores serve the Redis protocol.
     pub(crate) resp: bool,
+    /// Replaces the default `limits.max_connections`. Needs `resp`.
+    pub(crate) max_connections: Option<u32>,
 }
 
 /// A running cluster.
@@ -83,6 +85,9 @@ impl FlareDb {
             let port = Port::take()?;
             node.set_flag("--resp-addr", &port.addr().to_string());
             node.add_args(&[format!("--resp-db=1={RELAXED}")]);
+            if let Some(limit) = setup.max_connections {
+                node.set_flag("--max-connections", &limit.to_string());
+            }
             resp_ports.push(port);
         }
         cluster.nodes.iter_mut().try_for_each(Node::launch)?;
@@ -137,9 +142,11 @@ impl FlareDb {
         Ok(Namespace { client, name: name.into(), is_eventual: true })
     }
 
-    /// The Redis protocol address of the leader. Needs [`Setup::resp`].
-    pub(crate) async fn resp_addr(&self) -> Result<SocketAddr, Error> {
-        Ok(self.resp_ports[self.cluster.leader_of(DATA).await?].addr())
+    /// The Redis protocol addresses, starting with the leader's. Needs [`Setup::resp`].
+    pub(crate) async fn resp_addrs(&self) -> Result<Vec<SocketAddr>, Error> {
+        let mut addrs = Vec::from_iter(self.resp_ports.iter().map(Port::addr));
+        addrs.swap(0, self.cluster.leader_of(DATA).await?);
+        Ok(addrs)
     }
 
     /// The metrics of all stores.

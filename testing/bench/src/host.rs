@@ -15,6 +15,7 @@ pub(crate) fn find_or_report(program: &str) -> Option<PathBuf> {
     if found.is_none() {
         let how = match program {
             "etcd" => "apt-get install etcd-server",
+            "node-ioredis" => "Node.js with BullMQ, from scripts/test-setup.sh",
             "kvrocks" => {
                 "conda-forge's kvrocks, which make bench fetches if micromamba is installed"
             }

@@ -11,7 +11,7 @@
 //! | `flaredb`, [`etcd`], `valkey` | the servers and their clients |
 //! | `target`, `resp` | load from `rdb-load`, and from `valkey-benchmark` |
 //! | `record`, `host` | samples, with the CPU time and disk writes of the servers |
-//! | `summary`, `report`, `plot` | medians and ratios, the table and the JSON file, the SVG plots |
+//! | `summary`, `floor`, `report`, `plot` | medians and ratios, targets, the table and the JSON file, the SVG plots |
 //!
 //! A slow result is not a failure. Absolute numbers vary between runs, especially on shared machines,
 //! so systems are measured alternately and compared within each round.
@@ -25,6 +25,7 @@ pub mod etcd;
 pub mod eventual;
 pub mod failover;
 mod flaredb;
+mod floor;
 mod host;
 pub mod memory;
 mod plot;

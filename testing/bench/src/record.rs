@@ -1,5 +1,6 @@
 //! Takes samples: a measurement with the CPU time and disk writes that it cost the servers.
 
+use crate::floor::Floor;
 use crate::host;
 use rdb_load::Measurement;
 use rdb_testkit::Error;
@@ -97,6 +98,7 @@ pub(crate) struct Sample {
 pub(crate) struct Record {
     pub(crate) samples: Vec<Sample>,
     pub(crate) servers: Vec<Servers>,
+    pub(crate) floors: Vec<Floor>,
 }
 
 impl Record {

@@ -24,11 +24,13 @@ pub(crate) fn publish(
     let method = format!("Medians of {} rounds of {} s, {data}", rounds.rounds, rounds.seconds);
     println!("\n{}\n\n{method}.\n{LEGEND}\nMachine: {machine}.", table(&lines));
     record.servers.iter().for_each(|it| println!("{}", describe(it)));
+    record.floors.iter().for_each(|it| println!("{it}"));
     let json = json!({
         "method": method,
         "machine": machine,
         "servers": record.servers,
         "lines": lines,
+        "floors": record.floors,
         "samples": record.samples,
     });
     let write = || {

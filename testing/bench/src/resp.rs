@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// `valkey-benchmark` with the parameters of a run.
+#[derive(Clone)]
 pub(crate) struct Driver {
     pub(crate) program: PathBuf,
     pub(crate) connections: usize,
@@ -44,7 +45,29 @@ impl Driver {
         if command != "INCR" {
             flags += &format!(" -r {}", self.keys);
         }
-        let csv = self.run(database, &flags).await?;
+        self.sample(database, &flags).await
+    }
+
+    /// Measures the command in `args`, which follows any flags and `--`. Each command of a sequence is one operation.
+    pub(crate) async fn timed(&self, addr: SocketAddr, args: &str) -> Result<Measurement, Error> {
+        let flags = format!("--duration {} {args}", self.seconds);
+        self.sample(Database { addr, number: 0, ca: None }, &flags).await
+    }
+
+    /// Like [`Driver::timed`], for a fixed number of operations.
+    pub(crate) async fn counted(
+        &self,
+        addr: SocketAddr,
+        operations: u64,
+        args: &str,
+    ) -> Result<Measurement, Error> {
+        let flags = format!("-n {operations} {args}");
+        let measured = self.sample(Database { addr, number: 0, ca: None }, &flags).await?;
+        Ok(Measurement { operations, ..measured })
+    }
+
+    async fn sample(&self, database: Database<'_>, flags: &str) -> Result<Measurement, Error> {
+        let csv = self.run(database, flags).await?;
         parse(&csv, self.seconds)
             .ok_or_else(|| Error::because("unexpected output of valkey-benchmark", csv))
     }
@@ -76,10 +99,11 @@ impl Driver {
 
 /// Reads the last row of the output. An error reply ends the program, so the row has no error count.
 fn parse(csv: &str, seconds: u64) -> Option<Measurement> {
-    let cells = csv.lines().last()?.split(',').skip(1);
+    // The first cell is the command, which may contain commas.
+    let cells = csv.lines().last()?.rsplit(',').take(7);
     let numbers = cells.map(|cell| cell.trim_matches('"').parse().ok());
     let numbers: Vec<f64> = numbers.collect::<Option<_>>()?;
-    let [per_second, _mean, _min, p50, _p95, p99, max] = numbers[..] else {
+    let [max, p99, _p95, p50, _min, _mean, per_second] = numbers[..] else {
         return None;
     };
     let [p50_us, p99_us, max_us] = [p50, p99, max].map(|ms| (ms * 1e3).round() as u64);
@@ -100,7 +124,7 @@ mod tests {
     #[test]
     fn the_last_row_is_the_result() {
         let header = r#""test","rps","avg_latency_ms","min_latency_ms","p50_latency_ms","p95_latency_ms","p99_latency_ms","max_latency_ms""#;
-        let row = r#""SET","1500.50","2.000","0.100","1.503","4.000","8.007","20.015""#;
+        let row = r#""EVAL f(1,2) 0","1500.50","2.000","0.100","1.503","4.000","8.007","20.015""#;
         let found = parse(&format!("{header}\n{row}\n"), 2).unwrap();
         let numbers = [found.operations, found.p50_us, found.p99_us, found.max_us];
         assert_eq!(numbers, [3001, 1503, 8007, 20_015]);

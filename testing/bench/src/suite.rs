@@ -4,20 +4,23 @@
 
 mod grpc;
 mod redis;
+mod types;
 
 use crate::flaredb::Server;
 use crate::record::{Record, Rounds};
 use crate::report;
+use crate::resp::Driver;
 use clap::{ValueEnum, value_parser};
 use rdb_load::Workload;
 use rdb_testkit::Error;
 use rdb_testkit::process::find_on_path;
 use rdb_testkit::security::secure_everything;
+use std::path::PathBuf;
 
 /// The flags of the default run.
 #[derive(clap::Args, Debug)]
 pub struct Suite {
-    /// Sections to measure [default: all; only strong if --target, --ops, --callers, --unary or --secure is given]
+    /// Sections to measure [default: all but types; only strong if --target, --ops, --callers, --unary or --secure is given]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_enum)]
     sections: Vec<Section>,
     /// Systems to measure [default: FlareDB and every peer that is installed]
@@ -47,6 +50,8 @@ pub struct Suite {
     #[arg(long)]
     secure: bool,
     #[command(flatten)]
+    types: types::Flags,
+    #[command(flatten)]
     server: Server,
 }
 
@@ -66,6 +71,8 @@ enum Section {
     Redis,
     /// Strong puts and gets with 256 callers at --scale-keys, against the same at --keys
     Scale,
+    /// Redis collections, pub/sub and BullMQ, against Valkey and Kvrocks and against their targets; see --parts
+    Types,
 }
 
 /// The systems that a run measures.
@@ -105,11 +112,14 @@ impl Suite {
             if ours {
                 redis::measure(self, peers, ca.as_deref(), &mut record).await?;
                 grpc::scale(self, &mut record).await?;
+                if self.sections.contains(&Section::Types) {
+                    types::measure(self, peers, &mut record).await?;
+                }
             }
             Ok(())
         };
         let measured = measuring.await;
-        if record.samples.is_empty() {
+        if record.samples.is_empty() && record.floors.is_empty() {
             return measured.and(Err(Error::Harness("nothing was measured".to_owned())));
         }
         let mut data = format!("{} keys of {} bytes", self.keys, self.value_bytes);
@@ -132,6 +142,16 @@ impl Suite {
         match &self.ops[..] {
             [] => &[Workload::Put, Workload::Get],
             ops => ops,
+        }
+    }
+
+    fn driver(&self, program: PathBuf) -> Driver {
+        Driver {
+            program,
+            connections: self.callers_or(64),
+            keys: self.keys,
+            value_bytes: self.value_bytes,
+            seconds: self.rounds.seconds.ceil() as u64,
         }
     }
 

@@ -123,6 +123,20 @@ fn every_installed_peer_gets_a_ratio() {
 }
 
 #[test]
+fn the_types_section_reports_its_floors() {
+    if find_on_path("valkey-benchmark").is_none() {
+        return;
+    }
+    let flags = "--sections=types --parts=queue,delete,memory --elements=1000 --waiters=20";
+    let (out, json, _) = short_run(flags, &std::env::var_os("PATH").unwrap());
+    assert_eq!(rows(&json), ["LPOP by age: after 1000 jobs", "LPOP by age: new list*"]);
+    assert_eq!(json["floors"].as_array().unwrap().len(), 4, "{out}");
+    for part in ["1000 fields are deleted and swept", "20 blocked", "20 subscribed"] {
+        assert!(out.contains(part), "{part} is missing in\n{out}");
+    }
+}
+
+#[test]
 fn startup_failure_is_reported_and_exits_with_1() {
     let missing = bench(&["--target=flaredb", "--rdb-server=/no/such/rdb-server"]);
     let err = String::from_utf8_lossy(&missing.stderr);

@@ -4,7 +4,7 @@ use super::{Section, Suite};
 use crate::flaredb::{FlareDb, RELAXED, Setup};
 use crate::host;
 use crate::record::{Record, SETTLE_AFTER_PRELOAD, Servers};
-use crate::resp::{Database, Driver};
+use crate::resp::Database;
 use crate::valkey::{Flavor, KVROCKS, SYNCED_VALKEY, VALKEY};
 use rdb_testkit::Error;
 use rdb_types::Durability;
@@ -23,13 +23,7 @@ pub(super) async fn measure(
         let Some(program) = host::find_or_report("valkey-benchmark") else {
             break;
         };
-        let driver = Driver {
-            program,
-            connections: suite.callers_or(64),
-            keys: suite.keys,
-            value_bytes: suite.value_bytes,
-            seconds: suite.rounds.seconds.ceil() as u64,
-        };
+        let driver = suite.driver(program);
         let setup = Setup { resp: true, ..Setup::default() };
         let stores = FlareDb::start_with(&suite.server, setup).await?;
         let (number, name, flavors, commands): (_, _, &[Flavor], &[_]) = match section {
@@ -47,7 +41,7 @@ pub(super) async fn measure(
         for flavor in flavors.iter().filter(|_| peers) {
             primaries.extend(flavor.start().await?);
         }
-        let (ours, addr) = (stores.servers(name), stores.resp_addr().await?);
+        let (ours, addr) = (stores.servers(name), stores.resp_addrs().await?[0]);
         let database = Database { addr, number, ca };
         let mut targets: Vec<(&str, &Servers, _)> = vec![("FlareDB", &ours, database)];
         for primary in &primaries {
