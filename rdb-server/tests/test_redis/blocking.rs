@@ -57,6 +57,10 @@ async fn waiters_on_all_stores_are_served_in_order_unless_they_leave() {
     other.expect(&[("LRANGE q 0 -1", r#"["6"]"#), ("BLPOP none 0.01", "*-1")]).await;
     other.expect(&[("MULTI", "+OK"), ("BLPOP none 0", "+QUEUED"), ("EXEC", "[*-1]")]).await;
 
+    let mut mover = redis.block(0, "BLMOVE from to LEFT LEFT 0").await;
+    other.expect(&[("SET to string", "+OK"), ("RPUSH from 1", ":1")]).await;
+    assert!(mover.reply().await.starts_with("-WRONGTYPE"));
+
     let mut unblocked = redis.block(1, "CLIENT ID\r\nBZPOPMIN z 0").await;
     let unblock = format!("CLIENT UNBLOCK {} ERROR", &unblocked.reply().await[1..]);
     other.expect(&[(&unblock, ":1"), (&unblock, ":0")]).await;

@@ -176,6 +176,7 @@ impl Api {
         };
         let registration = Registration::new(self, client.id, waiter)?;
         let repeat = Job { may_block: true, waiter: registration.id, ..repeat };
+        let mut may_outlast_type = repeat.commands.iter().all(|(it, _)| it.name != "xreadgroup");
         loop {
             let timed_out = async {
                 match until {
@@ -205,7 +206,13 @@ impl Api {
                         .zip(blocked.keys)
                         .for_each(|(key, now)| key.version = now.version);
                 }
-                Ok(done) => return Ok(Some(done.into_reply())),
+                Ok(done) => match done.into_reply() {
+                    // The key may have changed its type since the turn was given. If not, the next turn comes at once.
+                    Reply::Error(text) if text.starts_with("WRONGTYPE") && may_outlast_type => {
+                        may_outlast_type = false;
+                    }
+                    reply => return Ok(Some(reply)),
+                },
                 Err(error) if error.is_unknown() || self.namespaces.is_store_leaving() => {
                     return Err(error);
                 }

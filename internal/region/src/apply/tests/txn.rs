@@ -203,3 +203,26 @@ fn ranges_match_a_map_however_transactions_are_batched() {
         assert_eq!(region.recount(), (state.keys, state.bytes, state.digest));
     }
 }
+
+#[test]
+fn job_takes_effect_once_and_only_a_successful_commit_records_it() {
+    let mut region = Region::new();
+    let commit = |id: &'static str, exists, jobs: &[&'static str]| {
+        let request = TxnRequest::when([Compare::exists("n", exists)], [TxnOp::increment("n", 1)]);
+        let record = |job: &&'static str| raft::JobRecord { id: (*job).into(), result: id.into() };
+        WriteOp { jobs: jobs.iter().map(record).collect(), ..op(&request, id) }
+    };
+    let mut succeeded = |ops| -> Vec<bool> {
+        region.writes(1, ops).into_iter().map(|it| response(it).unwrap().succeeded).collect()
+    };
+    let first = [("1", true, &["a"][..]), ("2", false, &["a", "b"]), ("3", true, &["c", "b"])];
+    let first = first.map(|(id, exists, jobs)| commit(id, exists, jobs));
+    assert_eq!(succeeded(first.into()), [false, true, false]);
+    assert_eq!(
+        succeeded(vec![commit("4", true, &["a"]), commit("5", true, &["c"])]),
+        [false, true]
+    );
+    assert_eq!(region.get(b"n").unwrap().value, "2");
+    let asked = crate::request_ids::job_write(NamespaceId::DEFAULT, &"a".into());
+    assert_eq!(region.write(2, asked).unwrap().txn, "2");
+}
