@@ -188,7 +188,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
 /// Steps given in prose after a section's blocks: the heading, the command, and the script that it runs.
 const PROSE_STEPS: &[(&str, &str, &str)] = &[
     // This section uses the same ports as the cluster examples.
-    ("The first put", "make down", "scripts/down.sh"),
+    ("Get started", "make down", "scripts/down.sh"),
     ("Without installing", "make down", "scripts/down.sh"),
 ];
 
@@ -203,6 +203,11 @@ watched() {
   cat watched
   return "$status"
 }
+"#;
+
+/// Points `redis-cli` at the test's store and makes an error reply a failure. Without `redis-cli`, its commands are skipped.
+const REDIS_CLI: &str = r#"
+redis-cli() { ! type -P redis-cli >/dev/null || command redis-cli -e -u redis://127.0.0.1:6379 "$@"; }
 "#;
 
 fn without_comment(line: &str) -> &str {
@@ -226,6 +231,7 @@ fn manual_commands_work_as_documented() {
     // The default ports may be in use on this machine.
     script += "export FLAREDB_STORE__ADDR=127.0.0.1:50051 FLAREDB_STORE__HTTP_ADDR=127.0.0.1:50061 FLAREDB_ENDPOINTS=127.0.0.1:50051\n";
     script += WATCHED;
+    script += REDIS_CLI;
     let blocks = blocks(&text);
     assert!(blocks.len() >= 11, "{} blocks", blocks.len());
     for (at, block) in blocks.iter().enumerate() {
@@ -287,6 +293,7 @@ fn manual_commands_work_as_documented() {
 fn run_script(script: &str) -> (Output, String) {
     let (stores, probes) = free_ports();
     let script = script
+        .replace("127.0.0.1:6379", "127.0.0.1:50056")
         .replace("127.0.0.1:5005", &format!("127.0.0.1:{stores}"))
         .replace("127.0.0.1:5006", &format!("127.0.0.1:{probes}"));
     let home = tempfile::tempdir().unwrap();
