@@ -4,42 +4,44 @@ use crate::error::ClientError;
 
 /// Parses `host:port` or `http://host:port` into `host:port`.
 pub(crate) fn parse(endpoint: &str) -> Result<String, ClientError> {
-    let refuse = |why: &str| {
+    let invalid = |why: &str| {
         let message =
             format!("{endpoint:?} is not an endpoint: {why}; write host:port or http://host:port");
         Err(ClientError::usage("connecting", message))
     };
     let text = endpoint.trim();
     if text.is_empty() {
-        return refuse("it is empty");
+        return invalid("it is empty");
     }
     if text.starts_with("https://") {
-        return refuse("TLS needs a CA to trust (--tls-ca)");
+        return invalid("TLS needs a CA to trust (--tls-ca)");
     }
     let text = text.strip_prefix("http://").unwrap_or(text);
     let text = text.strip_suffix('/').unwrap_or(text);
     let Some((host, port)) = text.rsplit_once(':') else {
-        return refuse("the port is missing");
+        return invalid("the port is missing");
     };
     match port.parse::<u16>() {
-        Ok(0) => return refuse("port 0 cannot be connected to"),
+        Ok(0) => return invalid("port 0 cannot be connected to"),
         Ok(_) if port.bytes().all(|byte| byte.is_ascii_digit()) => {}
-        _ => return refuse("the port is not a number up to 65535"),
+        _ => return invalid("the port is not a number up to 65535"),
     }
     if host.is_empty() {
-        return refuse("the host is missing");
+        return invalid("the host is missing");
     }
     match host.strip_prefix('[').map(|host| host.strip_suffix(']')) {
-        Some(None) => return refuse("the bracket is not closed"),
+        Some(None) => return invalid("the bracket is not closed"),
         Some(Some(inner)) if inner.parse::<std::net::Ipv6Addr>().is_err() => {
-            return refuse("there is no IPv6 address between the brackets");
+            return invalid("there is no IPv6 address between the brackets");
         }
-        None if host.contains(':') => return refuse("an IPv6 address needs brackets: [::1]:50051"),
+        None if host.contains(':') => {
+            return invalid("an IPv6 address needs brackets: [::1]:50051");
+        }
         None if !host
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)) =>
         {
-            return refuse("the host has a character that is not allowed");
+            return invalid("the host has a character that is not allowed");
         }
         _ => {}
     }

@@ -38,13 +38,13 @@ struct Region {
 
 impl ModeCache {
     /// Records the mode and epoch of a receipt.
-    pub(crate) fn note(&self, namespace: &str, receipt: &Receipt) {
+    pub(crate) fn record_receipt(&self, namespace: &str, receipt: &Receipt) {
         let mode = convert::mode(receipt.mode);
         self.record_epoch(namespace, receipt.region_id, receipt.epoch, mode);
     }
 
     /// Records the mode and epoch that a rejection reports, if any.
-    pub(crate) fn note_rejection(&self, namespace: &str, rejection: &Failure) {
+    pub(crate) fn record_rejection(&self, namespace: &str, rejection: &Failure) {
         let number = |key| rejection.metadata.get(key)?.parse::<u64>().ok();
         let (Some(region), Some(epoch)) = (number("region"), number("epoch")) else {
             return;
@@ -160,40 +160,40 @@ struct NamespaceSession {
     /// Session tokens by region id.
     tokens: BTreeMap<u64, Bytes>,
     /// The newest version that was read or written.
-    newest: u64,
+    newest_version: u64,
     /// The region that responded last, which will most likely serve the next request too.
-    last: u64,
+    last_region: u64,
 }
 
 impl SessionState {
     /// Merges the session token of a receipt. `sent_token` is the token that the request carried, or empty.
-    pub(crate) fn note(&self, namespace: &str, receipt: &Receipt, sent_token: &[u8]) {
+    pub(crate) fn record_receipt(&self, namespace: &str, receipt: &Receipt, sent_token: &[u8]) {
         if receipt.session.is_empty() {
             return;
         }
         let mut namespaces = self.0.lock();
         let cached = namespaces.entry(namespace.to_owned()).or_default();
-        cached.last = receipt.region_id;
+        cached.last_region = receipt.region_id;
         let token = cached.tokens.entry(receipt.region_id).or_default();
         *token = joined(token, sent_token, &receipt.session);
     }
 
     /// Records a version that was read or written.
-    pub(crate) fn saw(&self, namespace: &str, version: u64) {
+    pub(crate) fn record_version(&self, namespace: &str, version: u64) {
         if version > 0 {
             let mut namespaces = self.0.lock();
             let cached = namespaces.entry(namespace.to_owned()).or_default();
-            cached.newest = cached.newest.max(version);
+            cached.newest_version = cached.newest_version.max(version);
         }
     }
 
     /// The newest version that was read or written, or 0. The next write gets a newer version on any store.
-    pub(crate) fn newest(&self, namespace: &str) -> u64 {
-        self.0.lock().get(namespace).map_or(0, |cached| cached.newest)
+    pub(crate) fn newest_version(&self, namespace: &str) -> u64 {
+        self.0.lock().get(namespace).map_or(0, |cached| cached.newest_version)
     }
 
     /// Continues the session with the token `fresh`, after a write that `sent_token` depends on was quarantined.
-    pub(crate) fn lost(&self, namespace: &str, sent_token: &[u8], fresh: &Bytes) {
+    pub(crate) fn replace_lost_token(&self, namespace: &str, sent_token: &[u8], fresh: &Bytes) {
         let Some(region) = SessionToken::decode(fresh).map(|token| token.region().0) else {
             return;
         };
@@ -208,7 +208,7 @@ impl SessionState {
         let namespaces = self.0.lock();
         let cached = namespaces.get(namespace);
         cached
-            .and_then(|cached| cached.tokens.get(&region.unwrap_or(cached.last)).cloned())
+            .and_then(|cached| cached.tokens.get(&region.unwrap_or(cached.last_region)).cloned())
             .unwrap_or_default()
     }
 }
@@ -239,15 +239,15 @@ mod tests {
     fn mode_follows_newest_epoch_and_seen_epoch_follows_slowest_region() {
         let cache = ModeCache::default();
         assert_eq!((cache.is_eventual("n"), cache.seen_epoch("n")), (false, 0));
-        cache.note("n", &receipt(Mode::Eventual, 2, 4));
-        cache.note("n", &receipt(Mode::Strong, 2, 3));
+        cache.record_receipt("n", &receipt(Mode::Eventual, 2, 4));
+        cache.record_receipt("n", &receipt(Mode::Strong, 2, 3));
         assert!(cache.is_eventual("n"), "an older answer came late");
-        cache.note("n", &receipt(Mode::Eventual, 3, 2));
+        cache.record_receipt("n", &receipt(Mode::Eventual, 3, 2));
         assert_eq!((cache.seen_epoch("n"), cache.common_epoch("n")), (2, 0));
-        cache.note("n", &receipt(Mode::Strong, 3, 5));
+        cache.record_receipt("n", &receipt(Mode::Strong, 3, 5));
         assert_eq!((cache.is_eventual("n"), cache.seen_epoch("n")), (false, 4));
         assert!(cache.may_be_eventual("n"), "one region still is");
-        cache.note("n", &receipt(Mode::Strong, 2, 5));
+        cache.record_receipt("n", &receipt(Mode::Strong, 2, 5));
         assert!(!cache.may_be_eventual("n"));
         assert_eq!((cache.seen_epoch("n"), cache.common_epoch("n")), (5, 5));
     }
@@ -255,35 +255,35 @@ mod tests {
     #[test]
     fn rejections_update_the_mode_in_both_directions() {
         let cache = ModeCache::default();
-        cache.note("n", &receipt(Mode::Strong, 2, 1));
+        cache.record_receipt("n", &receipt(Mode::Strong, 2, 1));
         let at = |epoch, state| [("region", "2"), ("epoch", epoch), ("state", state)];
-        cache.note_rejection("n", &rejection("MODE_CHANGED", &at("2", "eventual")));
+        cache.record_rejection("n", &rejection("MODE_CHANGED", &at("2", "eventual")));
         assert!(cache.is_eventual("n") && cache.may_be_eventual("n"));
-        cache.note_rejection("n", &rejection("MODE_SWITCHING", &at("3", "sealing")));
+        cache.record_rejection("n", &rejection("MODE_SWITCHING", &at("3", "sealing")));
         assert!(cache.is_eventual("n"));
         assert_eq!(cache.seen_epoch("n"), 3);
-        cache.note_rejection("n", &rejection("MODE_CHANGED", &at("4", "strong")));
+        cache.record_rejection("n", &rejection("MODE_CHANGED", &at("4", "strong")));
         assert!(!cache.is_eventual("n"));
         // Outdated and unrelated rejections change nothing.
-        cache.note_rejection("n", &rejection("MODE_CHANGED", &at("2", "eventual")));
-        cache.note_rejection("n", &rejection("NO_QUORUM", &at("9", "eventual")));
-        cache.note_rejection("n", &rejection("STALE_REPLICA", &at("1", "")));
+        cache.record_rejection("n", &rejection("MODE_CHANGED", &at("2", "eventual")));
+        cache.record_rejection("n", &rejection("NO_QUORUM", &at("9", "eventual")));
+        cache.record_rejection("n", &rejection("STALE_REPLICA", &at("1", "")));
         assert_eq!((cache.is_eventual("n"), cache.seen_epoch("n")), (false, 4));
     }
 
     #[test]
     fn stale_replica_error_records_the_epoch_only_of_an_unknown_region() {
         let cache = ModeCache::default();
-        cache.note("n", &receipt(Mode::Strong, 2, 7));
+        cache.record_receipt("n", &receipt(Mode::Strong, 2, 7));
         let stale = rejection("STALE_REPLICA", &[("region", "3"), ("epoch", "4")]);
-        cache.note_rejection("n", &stale);
+        cache.record_rejection("n", &stale);
         assert_eq!(cache.seen_epoch("n"), 4);
         assert!(!cache.is_eventual("n"));
         // Once the region is known, the rejection only means that this replica lags, so the cache is unchanged.
-        cache.note("n", &receipt(Mode::Eventual, 3, 5));
-        cache.note_rejection("n", &stale);
+        cache.record_receipt("n", &receipt(Mode::Eventual, 3, 5));
+        cache.record_rejection("n", &stale);
         let ahead = rejection("STALE_REPLICA", &[("region", "3"), ("epoch", "6")]);
-        cache.note_rejection("n", &ahead);
+        cache.record_rejection("n", &ahead);
         assert!(cache.may_be_eventual("n"));
         assert_eq!(cache.seen_epoch("n"), 5);
     }
@@ -304,49 +304,49 @@ mod tests {
 
     #[test]
     fn session_merges_the_tokens_of_all_responses() {
-        let seen = SessionState::default();
-        assert!(seen.token("n", None).is_empty());
+        let session = SessionState::default();
+        assert!(session.token("n", None).is_empty());
         // Responses from two stores, each missing a write that the other has.
-        seen.note("n", &receipt_with(&token_after_seal(0, &[(1, 9)])), b"");
-        seen.note("n", &receipt_with(&token_after_seal(0, &[(1, 3), (2, 4)])), b"");
+        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(1, 9)])), b"");
+        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(1, 3), (2, 4)])), b"");
         let merged = token_after_seal(0, &[(1, 9), (2, 4)]).encode();
-        assert_eq!(seen.token("n", None), merged);
-        assert_eq!(seen.token("n", Some(2)), merged);
-        assert!(seen.token("n", Some(3)).is_empty());
-        assert!(seen.token("other", None).is_empty());
+        assert_eq!(session.token("n", None), merged);
+        assert_eq!(session.token("n", Some(2)), merged);
+        assert!(session.token("n", Some(3)).is_empty());
+        assert!(session.token("other", None).is_empty());
     }
 
     #[test]
     fn session_tracks_the_newest_version() {
-        let seen = SessionState::default();
-        assert_eq!(seen.newest("n"), 0);
+        let session = SessionState::default();
+        assert_eq!(session.newest_version("n"), 0);
         for version in [7, 9, 0, 8] {
-            seen.saw("n", version);
+            session.record_version("n", version);
         }
-        assert_eq!((seen.newest("n"), seen.newest("other")), (9, 0));
+        assert_eq!((session.newest_version("n"), session.newest_version("other")), (9, 0));
     }
 
     #[test]
     fn session_keeps_pre_switch_writes_until_a_store_checks_them() {
-        let seen = SessionState::default();
-        seen.note("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
+        let session = SessionState::default();
+        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
         // A later strong write keeps the dependency, because no store has checked the first write yet.
-        seen.note("n", &receipt_with(&token(3).at_revision(1)), b"");
-        let sent_token = seen.token("n", None);
+        session.record_receipt("n", &receipt_with(&token(3).at_revision(1)), b"");
+        let sent_token = session.token("n", None);
         assert!(SessionToken::decode(&sent_token).unwrap().writes(Epoch(0)).is_some());
-        seen.note("n", &receipt_with(&token(3).at_revision(2)), &sent_token);
-        assert_eq!(seen.token("n", None), token(3).at_revision(2).encode());
+        session.record_receipt("n", &receipt_with(&token(3).at_revision(2)), &sent_token);
+        assert_eq!(session.token("n", None), token(3).at_revision(2).encode());
     }
 
     #[test]
     fn session_keeps_other_dependencies_after_a_lost_write() {
-        let seen = SessionState::default();
-        seen.note("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
-        seen.note("n", &receipt_with(&token(3).at_revision(4)), b"");
-        let sent_token = seen.token("n", None);
+        let session = SessionState::default();
+        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
+        session.record_receipt("n", &receipt_with(&token(3).at_revision(4)), b"");
+        let sent_token = session.token("n", None);
         // Meanwhile, another call of the session gets a response.
-        seen.note("n", &receipt_with(&token(3).at_revision(6)), b"");
-        seen.lost("n", &sent_token, &token(3).at_revision(4).encode());
-        assert_eq!(seen.token("n", None), token(3).at_revision(6).encode());
+        session.record_receipt("n", &receipt_with(&token(3).at_revision(6)), b"");
+        session.replace_lost_token("n", &sent_token, &token(3).at_revision(4).encode());
+        assert_eq!(session.token("n", None), token(3).at_revision(6).encode());
     }
 }

@@ -44,8 +44,8 @@ pub(crate) struct Call<'a> {
     pub(crate) timeout: Option<Duration>,
     /// Retry until the deadline, ignoring `max_attempts` and `wait_for_ready`.
     pub(crate) until_deadline: bool,
-    /// A single-key operation, which a healthy store answers immediately.
-    pub(crate) short: bool,
+    /// A single-key operation or a transaction, which a healthy store answers immediately.
+    pub(crate) expects_prompt_response: bool,
 }
 
 /// Parameters of an attempt that depend on earlier attempts.
@@ -75,7 +75,7 @@ impl<'a> Call<'a> {
             may_be_repeat: false,
             timeout,
             until_deadline: false,
-            short: false,
+            expects_prompt_response: false,
         }
     }
 
@@ -94,7 +94,7 @@ impl<'a> Call<'a> {
             may_be_repeat: false,
             timeout: None,
             until_deadline: false,
-            short: false,
+            expects_prompt_response: false,
         }
     }
 }
@@ -145,29 +145,30 @@ impl Client {
         let (mut state, token_file) = (CallState::default(), self.cluster_pin().token_file());
         loop {
             let began = Instant::now();
-            let (position, node) = match state.bound_to.take() {
-                Some(there) => there,
+            let (position, node) = match state.required_endpoint.take() {
+                Some(endpoint) => endpoint,
                 None => self.route(call.namespace, &state.tried, began),
             };
             state.attempts += 1;
             let params = AttemptParams { only_epoch: state.only_epoch };
             state.tried.push(position);
             let attempt = attempt(node.clone(), deadline, params);
-            let failure = match self.watched(&call, &node, &state, deadline, attempt).await {
-                Ok(()) => {
-                    node.answered(Instant::now());
-                    if let Some(file) = token_file {
-                        file.note_accepted();
+            let failure =
+                match self.await_with_failover(&call, &node, &state, deadline, attempt).await {
+                    Ok(()) => {
+                        node.record_success(Instant::now());
+                        if let Some(file) = token_file {
+                            file.record_accepted();
+                        }
+                        if state.attempts > 1 {
+                            tracing::Span::current().record("attempts", state.attempts);
+                            self.endpoints().prefer(call.namespace, position);
+                        }
+                        self.discover_if_due(&node);
+                        return Ok(());
                     }
-                    if state.attempts > 1 {
-                        tracing::Span::current().record("attempts", state.attempts);
-                        self.endpoints().prefer(call.namespace, position);
-                    }
-                    self.discover_if_due(&node);
-                    return Ok(());
-                }
-                Err(failure) => failure,
-            };
+                    Err(failure) => failure,
+                };
             let now = Instant::now();
             tracing::debug!(
                 endpoint = node.address(),
@@ -176,7 +177,7 @@ impl Client {
                 error = failure.message,
                 "attempt failed"
             );
-            self.cache().note_rejection(call.namespace, &failure);
+            self.cache().record_rejection(call.namespace, &failure);
             if failure.may_be_applied {
                 state.maybe_applied_at(position, &node);
                 // The mode determines where the write may be retried.
@@ -187,9 +188,9 @@ impl Client {
             let eventual =
                 self.cache().is_eventual(call.namespace) || failure.reports_eventual_mode();
             state.eventual = self.cache().may_be_eventual(call.namespace);
-            let bound = match call.idempotency {
+            let retry_target = match call.idempotency {
                 Idempotency::Identified | Idempotency::Anonymous if state.eventual => {
-                    state.bound(position)
+                    state.retry_target(position)
                 }
                 _ => RetryTarget::Any,
             };
@@ -197,31 +198,31 @@ impl Client {
             let hangs =
                 failure.kind == ErrorKind::Deadline && now.duration_since(began) >= HANG_THRESHOLD;
             if failure.kind == ErrorKind::Refused {
-                node.refused(now);
+                node.record_rejection(now);
             }
-            let write_hangs = hangs && call.short && call.idempotency.is_write();
+            let write_hangs = hangs && call.expects_prompt_response && call.idempotency.is_write();
             if eventual && (failure.is_store_specific() || write_hangs) {
-                node.unfit(now, now.duration_since(began));
-                self.endpoints().leave(call.namespace, position);
+                node.mark_unfit(now, now.duration_since(began));
+                self.endpoints().clear_preference(call.namespace, position);
             }
             if failure.is_network() || hangs {
-                node.failed(now);
+                node.mark_failed(now);
             } else if !eventual {
                 follow_leader(self.endpoints(), call.namespace, &failure, &mut state.tried);
             }
             let awaits_token = failure.code == Code::Unauthenticated
-                && token_file.is_some_and(TokenFile::note_rejected);
+                && token_file.is_some_and(TokenFile::record_rejected);
             let context = RetryContext {
                 idempotency: call.idempotency,
-                attempts: state.counted(),
-                other_endpoint: self.has_other_than(&state.tried, now),
+                attempts: state.counted_attempts(),
+                other_endpoint: self.has_untried_endpoint(&state.tried, now),
                 wait_for_ready: options.wait_for_ready || call.until_deadline,
                 eventual,
-                bound,
-                heard: state.last_answer.as_ref(),
+                retry_target,
+                last_rejection: state.last_rejection.as_ref(),
                 awaits_token,
                 policy: &policy,
-                draw: draw(),
+                random_fraction: random_fraction(),
             };
             let Next::Again { wait, elsewhere } = retry::next(&failure, &context) else {
                 return Err(state.error(&call, failure));
@@ -231,7 +232,7 @@ impl Client {
                 return Err(state.error(&call, failure));
             }
             if !elsewhere {
-                state.bound_to = match bound {
+                state.required_endpoint = match retry_target {
                     RetryTarget::Any => None,
                     _ => state.maybe_applied.first().cloned(),
                 };
@@ -240,11 +241,11 @@ impl Client {
                 // Start a new round over all endpoints, with the one that just failed last.
                 state.tried.drain(..state.tried.len() - 1);
             }
-            state.outlasted += u32::from(
+            state.exempt_attempts += u32::from(
                 awaits_token || policy.outlast_switches && retry::is_being_switched(&failure),
             );
             if failure.kind == ErrorKind::Refused {
-                state.last_answer = Some(failure);
+                state.last_rejection = Some(failure);
             } else {
                 state.last_transport_failure = Some(failure);
             }
@@ -264,7 +265,7 @@ impl Client {
     /// If another store could serve the call, a read fails over immediately. A write may have been applied, so it keeps
     /// waiting, and only later calls go elsewhere. For that reason, a write is sent only to a store that has responded
     /// recently.
-    async fn watched(
+    async fn await_with_failover(
         &self,
         call: &Call<'_>,
         node: &Node,
@@ -279,18 +280,23 @@ impl Client {
         // The timeout grows with each attempt, in case the request is slow on every store.
         let silence_timeout = node.silence_timeout() * state.attempts;
         // There is no failover after the last attempt that the policy allows.
-        let most = self.options().retry.max_attempts;
-        let is_last = !call.until_deadline && most.is_some_and(|most| state.counted() >= most);
-        let replaceable = |now| !is_last && self.has_other_than(&state.tried, now);
-        if call.short && call.idempotency.is_write() && !self.has_single_endpoint() {
-            let until = match replaceable(since) {
+        let max_attempts = self.options().retry.max_attempts;
+        let is_last = !call.until_deadline
+            && max_attempts.is_some_and(|max_attempts| state.counted_attempts() >= max_attempts);
+        let can_fail_over = |now| !is_last && self.has_untried_endpoint(&state.tried, now);
+        if call.expects_prompt_response
+            && call.idempotency.is_write()
+            && !self.has_single_endpoint()
+        {
+            let until = match can_fail_over(since) {
                 true => deadline.min(since + silence_timeout),
                 false => deadline,
             };
             node.ensure_alive(since, until).await?;
         }
         // In a strong namespace the store may be waiting for its peers, and any other store would wait as well.
-        if !call.short || self.cache().mode(call.namespace) == Some(Mode::Strong) {
+        if !call.expects_prompt_response || self.cache().mode(call.namespace) == Some(Mode::Strong)
+        {
             return attempt.await;
         }
         loop {
@@ -300,10 +306,10 @@ impl Client {
                 () = node.wait_for_silence(since, silence_timeout) => {}
             }
             since = Instant::now();
-            if !replaceable(since) {
+            if !can_fail_over(since) {
                 continue;
             }
-            node.failed(since);
+            node.mark_failed(since);
             if !call.idempotency.is_write() {
                 return Err(Failure::silent(node.address(), silence_timeout));
             }
@@ -323,7 +329,7 @@ impl Client {
 struct CallState {
     attempts: u32,
     /// Attempts that do not count toward the limit. See [`crate::RetryPolicy::outlast_switches`].
-    outlasted: u32,
+    exempt_attempts: u32,
     /// See [`AttemptParams`].
     only_epoch: u64,
     /// The endpoints at which an attempt may have been applied.
@@ -331,18 +337,18 @@ struct CallState {
     /// The namespace is known to be eventual in at least one region.
     eventual: bool,
     /// The endpoint that the next attempt must use, if any.
-    bound_to: Option<(usize, Arc<Node>)>,
+    required_endpoint: Option<(usize, Arc<Node>)>,
     /// The positions of the endpoints tried in this round.
     tried: Vec<usize>,
     /// The last failure that a store returned, and the last failure without a response.
-    last_answer: Option<Failure>,
+    last_rejection: Option<Failure>,
     last_transport_failure: Option<Failure>,
 }
 
 impl CallState {
     /// Attempts that count toward the caller's limit.
-    fn counted(&self) -> u32 {
-        self.attempts - self.outlasted
+    fn counted_attempts(&self) -> u32 {
+        self.attempts - self.exempt_attempts
     }
 
     fn maybe_applied_at(&mut self, position: usize, node: &Arc<Node>) {
@@ -353,7 +359,7 @@ impl CallState {
 
     /// Determines where an eventual write may be retried after an attempt at `position`.
     /// Attempts sent under another mode count too, because the store may have applied them in the new mode.
-    fn bound(&self, position: usize) -> RetryTarget {
+    fn retry_target(&self, position: usize) -> RetryTarget {
         match &self.maybe_applied[..] {
             [] => RetryTarget::Any,
             [(at, _)] if *at == position => RetryTarget::Current,
@@ -368,13 +374,13 @@ impl CallState {
             self.most_informative(failure);
         // An invalid request was also invalid in any earlier call. The exception is a request id under which a
         // different request was applied.
-        let is_of_id = !metadata.contains_key("limit")
+        let is_request_id_error = !metadata.contains_key("limit")
             && metadata.get("field").is_some_and(|field| field == "request_id");
-        let was_refused_before = reason == Some(Reason::InvalidArgument) && !is_of_id;
-        let earlier = call.may_be_repeat && !was_refused_before;
+        let was_refused_before = reason == Some(Reason::InvalidArgument) && !is_request_id_error;
+        let earlier_call_may_have_applied = call.may_be_repeat && !was_refused_before;
         let outcome = match (call.idempotency.is_write(), self.maybe_applied.is_empty()) {
             (false, _) => Outcome::NotAWrite,
-            (true, true) if !earlier => Outcome::NotApplied,
+            (true, true) if !earlier_call_may_have_applied => Outcome::NotApplied,
             (true, _) => Outcome::Unknown,
         };
         // Replace the last attempt's outcome, in the metadata and in the text, because another attempt may have been
@@ -407,11 +413,11 @@ impl CallState {
 impl CallState {
     /// Prefers a store's own error to a later connection failure or timeout.
     fn most_informative(&self, failure: Failure) -> Failure {
-        let why = |failure: &Failure| match failure.reason {
+        let describe = |failure: &Failure| match failure.reason {
             Some(reason) => format!("{reason}: {}", failure.message),
             None => failure.message.clone(),
         };
-        match (failure.kind, &self.last_answer, &self.last_transport_failure) {
+        match (failure.kind, &self.last_rejection, &self.last_transport_failure) {
             (ErrorKind::Connect | ErrorKind::Broken | ErrorKind::Deadline, Some(answer), _) => {
                 Failure {
                     message: format!("{}; and {}", answer.message, failure.message),
@@ -421,7 +427,7 @@ impl CallState {
             (ErrorKind::Deadline, None, Some(before)) => {
                 let mut metadata = before.metadata.clone();
                 metadata.extend(failure.metadata);
-                let message = format!("{}; before that: {}", failure.message, why(before));
+                let message = format!("{}; before that: {}", failure.message, describe(before));
                 Failure { message, metadata, ..failure }
             }
             _ => failure,
@@ -432,9 +438,9 @@ impl CallState {
 /// Removes the clauses in which a store says that its own attempt was not applied. This only edits the text for
 /// display: released stores put the clause in the message, and the outcome comes from the metadata.
 fn strip_not_applied(message: &str) -> String {
-    ["; ", " and ", ". "]
-        .iter()
-        .fold(message.to_owned(), |text, joint| text.replace(&format!("{joint}{NOT_APPLIED}"), ""))
+    ["; ", " and ", ". "].iter().fold(message.to_owned(), |text, separator| {
+        text.replace(&format!("{separator}{NOT_APPLIED}"), "")
+    })
 }
 
 /// Routes the next attempt to the leader, if the error names one that is a known endpoint.
@@ -454,7 +460,7 @@ fn follow_leader(
 }
 
 /// Returns a uniform random number in `[0, 1]`. It uses `Uuid`, which is already this crate's source of randomness.
-pub(crate) fn draw() -> f64 {
+pub(crate) fn random_fraction() -> f64 {
     let bits = Uuid::new_v4().as_u128() & u128::from(u32::MAX);
     u32::try_from(bits).map_or(0.5, |bits| f64::from(bits) / f64::from(u32::MAX))
 }

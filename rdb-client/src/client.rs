@@ -167,7 +167,7 @@ impl Client {
     }
 
     /// Encodes read options, with the session's token for `region`, or by default for the region that responded last.
-    pub(crate) fn in_session(
+    pub(crate) fn read_options_with_session(
         &self,
         namespace: &str,
         read: &ReadOptions,
@@ -183,36 +183,36 @@ impl Client {
     }
 
     /// Records a version that was read or written.
-    pub(crate) fn saw(&self, namespace: &str, version: u64) {
+    pub(crate) fn record_version(&self, namespace: &str, version: u64) {
         if let Some(session) = &self.session {
-            session.saw(namespace, version);
+            session.record_version(namespace, version);
         }
     }
 
     /// The version that this session's next write must exceed. 0 unless the namespace may be eventual.
-    pub(crate) fn newest(&self, namespace: &str) -> u64 {
+    pub(crate) fn newest_version(&self, namespace: &str) -> u64 {
         let eventual = self.inner.cache.may_be_eventual(namespace);
         let session = self.session.as_ref().filter(|_| eventual);
-        session.map_or(0, |session| session.newest(namespace))
+        session.map_or(0, |session| session.newest_version(namespace))
     }
 
     /// Records the receipt of a write. A write does not check the session's earlier dependencies.
-    pub(crate) fn note(&self, namespace: &str, receipt: Option<&kv::Receipt>) {
-        self.note_read(namespace, receipt, &kv::ReadOptions::default());
+    pub(crate) fn record_write_receipt(&self, namespace: &str, receipt: Option<&kv::Receipt>) {
+        self.record_read_receipt(namespace, receipt, &kv::ReadOptions::default());
     }
 
-    /// Records the receipt of a read that was sent with the options `asked`.
-    pub(crate) fn note_read(
+    /// Records the receipt of a read that was sent with the options `sent_options`.
+    pub(crate) fn record_read_receipt(
         &self,
         namespace: &str,
         receipt: Option<&kv::Receipt>,
-        asked: &kv::ReadOptions,
+        sent_options: &kv::ReadOptions,
     ) {
         let Some(receipt) = receipt else { return };
-        self.inner.cache.note(namespace, receipt);
+        self.inner.cache.record_receipt(namespace, receipt);
         if let Some(session) = &self.session {
-            session.note(namespace, receipt, &asked.session);
-            session.saw(namespace, receipt.hidden_version);
+            session.record_receipt(namespace, receipt, &sent_options.session);
+            session.record_version(namespace, receipt.hidden_version);
         }
     }
 
@@ -221,12 +221,12 @@ impl Client {
     pub(crate) fn handle_session_lost<T>(
         &self,
         namespace: &str,
-        asked: &kv::ReadOptions,
+        sent_options: &kv::ReadOptions,
         answer: Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         answer.inspect_err(|error| {
             if let (Some(session), Some(fresh)) = (&self.session, error.fresh_session()) {
-                session.lost(namespace, &asked.session, &fresh);
+                session.replace_lost_token(namespace, &sent_options.session, &fresh);
             }
         })
     }
@@ -287,8 +287,8 @@ impl Client {
         self.is_pinned() || self.inner.endpoints.len() < 2
     }
 
-    pub(crate) fn has_other_than(&self, tried: &[usize], now: Instant) -> bool {
-        !self.is_pinned() && self.inner.endpoints.other_than(tried, now)
+    pub(crate) fn has_untried_endpoint(&self, tried: &[usize], now: Instant) -> bool {
+        !self.is_pinned() && self.inner.endpoints.has_untried(tried, now)
     }
 }
 

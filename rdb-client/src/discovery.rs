@@ -45,25 +45,25 @@ impl Client {
 
     async fn discover(&self, node: &Arc<Node>) {
         let deadline = Instant::now() + TIMEOUT;
-        let Some(status) = status_of(node, deadline).await else {
+        let Some(status) = fetch_status(node, deadline).await else {
             return;
         };
-        let map = read(&status);
-        let reached = map.addresses.into_iter().map(async |address| {
+        let topology = topology_of(&status);
+        let reached = topology.addresses.into_iter().map(async |address| {
             let position = self.reachable(&address, &status.cluster_id).await;
             position.map(|position| (address, position))
         });
         let reached = futures::future::join_all(reached).await;
         let positions: BTreeMap<String, usize> = reached.into_iter().flatten().collect();
         let deadline = Instant::now() + TIMEOUT;
-        for (namespace, address) in map.leaders {
+        for (namespace, address) in topology.leaders {
             if let Some(position) = positions.get(&address)
                 && !self.cache().is_eventual(&namespace)
             {
                 self.endpoints().prefer(&namespace, *position);
             }
         }
-        self.measure(deadline).await;
+        self.measure_latencies(deadline).await;
     }
 
     /// Learns a namespace's mode from the first store that responds.
@@ -73,13 +73,13 @@ impl Client {
         if !self.may_use_any_endpoint() {
             nodes.truncate(1);
         }
-        let asked = nodes.iter().map(|node| async move {
+        let probes = nodes.iter().map(|node| async move {
             let receipt = probe(node, namespace, deadline).await.ok()?.receipt?;
-            self.cache().note(namespace, &receipt);
+            self.cache().record_receipt(namespace, &receipt);
             Some(())
         });
-        let mut asked: FuturesUnordered<_> = asked.collect();
-        while let Some(answer) = asked.next().await {
+        let mut probes: FuturesUnordered<_> = probes.collect();
+        while let Some(answer) = probes.next().await {
             if answer.is_some() {
                 return;
             }
@@ -87,7 +87,7 @@ impl Client {
     }
 
     /// Measures each store's latency and prefers the nearest, if any namespace is eventual.
-    async fn measure(&self, deadline: Instant) {
+    async fn measure_latencies(&self, deadline: Instant) {
         let eventual = self.cache().eventual();
         let Some(namespace) = eventual.first() else {
             return;
@@ -97,7 +97,7 @@ impl Client {
             let answer = probe(node, namespace, deadline).await;
             // Otherwise its last measured latency would attract calls again.
             if answer.is_err_and(|failure| failure.kind != ErrorKind::Refused) {
-                node.unfit(Instant::now(), Duration::ZERO);
+                node.mark_unfit(Instant::now(), Duration::ZERO);
             }
         });
         futures::future::join_all(measured).await;
@@ -112,21 +112,21 @@ impl Client {
         let known = self.endpoints().position_of(address).and_then(|at| self.endpoints().node(at));
         if let Some(node) = known {
             node.connection(deadline).await.ok()?;
-            return self.endpoints().learn(node);
+            return self.endpoints().add(node);
         }
         let address = crate::address::parse(address).ok()?;
         let node = Arc::new(self.new_node(address).ok()?);
-        let theirs = status_of(&node, deadline).await?.cluster_id;
-        if theirs != cluster {
+        let cluster_id = fetch_status(&node, deadline).await?.cluster_id;
+        if cluster_id != cluster {
             tracing::debug!(endpoint = node.address(), "a store of another cluster answers there");
             return None;
         }
-        self.endpoints().learn(node)
+        self.endpoints().add(node)
     }
 }
 
 /// Fetches a store's view of the cluster.
-async fn status_of(node: &Arc<Node>, deadline: Instant) -> Option<ClusterStatusResponse> {
+async fn fetch_status(node: &Arc<Node>, deadline: Instant) -> Option<ClusterStatusResponse> {
     let answer = node
         .unary(deadline, async |channel| {
             AdminClient::new(channel)
@@ -177,7 +177,7 @@ async fn probe(
         Err(failure) => failure.kind == ErrorKind::Refused,
     };
     if answered {
-        node.measured(began.elapsed());
+        node.record_latency(began.elapsed());
     }
     answer
 }
@@ -191,7 +191,7 @@ struct Topology {
     leaders: BTreeMap<String, String>,
 }
 
-fn read(status: &ClusterStatusResponse) -> Topology {
+fn topology_of(status: &ClusterStatusResponse) -> Topology {
     let mut addresses = BTreeMap::new();
     // Region -> (term, leader): the report of the highest term is the newest.
     let mut leaders: BTreeMap<u64, (u64, u32)> = BTreeMap::new();
@@ -207,8 +207,8 @@ fn read(status: &ClusterStatusResponse) -> Topology {
             .flat_map(|status| &status.regions)
             .filter(|region| region.leader != 0)
         {
-            let newest = leaders.entry(region.region_id).or_default();
-            *newest = (*newest).max((region.term, region.leader));
+            let highest_term = leaders.entry(region.region_id).or_default();
+            *highest_term = (*highest_term).max((region.term, region.leader));
         }
     }
     let leader_of = |namespace_id: u32| {
@@ -277,10 +277,10 @@ mod tests {
             namespaces: vec![namespace(1, "default"), namespace(7, "logs")],
             ..Default::default()
         };
-        let map = read(&status);
-        assert_eq!(map.addresses, ["s1:1", "s2:1"]);
+        let topology = topology_of(&status);
+        assert_eq!(topology.addresses, ["s1:1", "s2:1"]);
         // Region 3 is led by store 3, which cannot be reached: no preference for `logs`.
-        assert_eq!(map.leaders, [("default".to_owned(), "s2:1".to_owned())].into());
+        assert_eq!(topology.leaders, [("default".to_owned(), "s2:1".to_owned())].into());
     }
 
     /// Regression: every three seconds, all calls returned to an unresponsive store.
@@ -289,10 +289,10 @@ mod tests {
         let client = Client::new(crate::ClientOptions::new(["127.0.0.1:1"])).unwrap();
         let receipt =
             kv::Receipt { mode: kv::Mode::Eventual as i32, epoch: 1, ..Default::default() };
-        client.cache().note("n", &receipt);
+        client.cache().record_receipt("n", &receipt);
         let node = client.endpoints().node(0).unwrap();
-        node.measured(Duration::from_millis(1));
-        client.measure(Instant::now() + TIMEOUT).await;
+        node.record_latency(Duration::from_millis(1));
+        client.measure_latencies(Instant::now() + TIMEOUT).await;
         assert_eq!(node.distance(Instant::now()), None);
     }
 }

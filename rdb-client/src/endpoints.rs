@@ -66,14 +66,14 @@ impl Endpoints {
     }
 
     /// Whether a healthy endpoint is left that this call has not tried.
-    pub(crate) fn other_than(&self, tried: &[usize], now: Instant) -> bool {
+    pub(crate) fn has_untried(&self, tried: &[usize], now: Instant) -> bool {
         let state = self.state.read();
         (0..state.nodes.len())
             .any(|at| !tried.contains(&at) && state.nodes[at].avoided_until(now).is_none())
     }
 
     /// Clears the preference of `namespace` if it is `position`.
-    pub(crate) fn leave(&self, namespace: &str, position: usize) {
+    pub(crate) fn clear_preference(&self, namespace: &str, position: usize) {
         let mut state = self.state.write();
         if state.preferred.get(namespace) == Some(&position) {
             state.preferred.remove(namespace);
@@ -117,7 +117,7 @@ impl Endpoints {
     }
 
     /// Adds a discovered endpoint and returns its position, or `None` if the list is full.
-    pub(crate) fn learn(&self, node: Arc<Node>) -> Option<usize> {
+    pub(crate) fn add(&self, node: Arc<Node>) -> Option<usize> {
         let mut state = self.state.write();
         if let Some(at) = state.nodes.iter().position(|known| known.address() == node.address()) {
             return Some(at);

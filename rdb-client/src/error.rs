@@ -119,8 +119,8 @@ impl ClientError {
         if self.metadata.contains_key(MODE) {
             return false;
         }
-        let passes = self.is_unavailable() || matches!(self.kind, ErrorKind::Broken);
-        self.outcome == Outcome::Unknown && self.request_id.is_some() && passes
+        let is_transient = self.is_unavailable() || matches!(self.kind, ErrorKind::Broken);
+        self.outcome == Outcome::Unknown && self.request_id.is_some() && is_transient
     }
 
     /// After `SESSION_LOST`, the token to continue with. Only callers that manage their own tokens

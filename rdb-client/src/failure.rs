@@ -196,7 +196,13 @@ impl Failure {
             let message = format!("cannot use {address}: {}", status.message());
             return Failure { metadata, ..Failure::foreign(message) };
         }
-        Failure::answered(status.code(), reason, status.message().to_owned(), metadata, retry_after)
+        Failure::from_response(
+            status.code(),
+            reason,
+            status.message().to_owned(),
+            metadata,
+            retry_after,
+        )
     }
 
     /// Classifies a failure in a Batch response.
@@ -204,7 +210,7 @@ impl Failure {
         let retry_after =
             (wire.retry_after_ms > 0).then(|| Duration::from_millis(wire.retry_after_ms));
         let reason = wire.reason.parse().ok();
-        Failure::answered(
+        Failure::from_response(
             Code::from_i32(wire.code),
             reason,
             wire.message,
@@ -213,7 +219,7 @@ impl Failure {
         )
     }
 
-    fn answered(
+    fn from_response(
         code: Code,
         reason: Option<Reason>,
         message: String,

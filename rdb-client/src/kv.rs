@@ -31,7 +31,7 @@ impl Client {
         read: ReadOptions,
     ) -> Result<kv::GetResponse, ClientError> {
         let key = key.into();
-        let mut options = self.in_session(namespace, &read, None);
+        let mut options = self.read_options_with_session(namespace, &read, None);
         loop {
             let request = kv::GetRequest {
                 namespace: namespace.to_owned(),
@@ -48,13 +48,13 @@ impl Client {
             // Only the response reveals the key's region. The session may have seen more of that region than the
             // response reflects.
             let region = answer.receipt.as_ref().map(|receipt| receipt.region_id);
-            let wanted = self.in_session(namespace, &read, region);
-            if self.satisfies_session(answer.receipt.as_ref(), &options, &wanted) {
-                self.note_read(namespace, answer.receipt.as_ref(), &options);
-                self.saw(namespace, answer.version);
+            let required_options = self.read_options_with_session(namespace, &read, region);
+            if self.satisfies_session(answer.receipt.as_ref(), &options, &required_options) {
+                self.record_read_receipt(namespace, answer.receipt.as_ref(), &options);
+                self.record_version(namespace, answer.version);
                 return Ok(answer);
             }
-            options = wanted;
+            options = required_options;
         }
     }
 
@@ -62,14 +62,15 @@ impl Client {
     fn satisfies_session(
         &self,
         receipt: Option<&kv::Receipt>,
-        asked: &kv::ReadOptions,
-        wanted: &kv::ReadOptions,
+        sent_options: &kv::ReadOptions,
+        required_options: &kv::ReadOptions,
     ) -> bool {
         let region = |token: &[u8]| SessionToken::decode(token).map(|token| token.region().0);
         // Any token for the responding region is enough.
-        wanted.session.is_empty()
-            || wanted.session == asked.session
-            || receipt.is_none_or(|receipt| region(&asked.session) == Some(receipt.region_id))
+        required_options.session.is_empty()
+            || required_options.session == sent_options.session
+            || receipt
+                .is_none_or(|receipt| region(&sent_options.session) == Some(receipt.region_id))
     }
 
     /// Writes a key.
@@ -86,7 +87,7 @@ impl Client {
             key: key.into(),
             value: value.into(),
             ttl_ms: ttl_ms("put", options.ttl)?,
-            after_version: self.newest(namespace),
+            after_version: self.newest_version(namespace),
             // Each attempt fills in the latest known epoch.
             ..Default::default()
         };
@@ -95,8 +96,8 @@ impl Client {
             _ => None,
         });
         let answer = answer.await?;
-        self.note(namespace, answer.receipt.as_ref());
-        self.saw(namespace, answer.version);
+        self.record_write_receipt(namespace, answer.receipt.as_ref());
+        self.record_version(namespace, answer.version);
         Ok(answer)
     }
 
@@ -111,7 +112,7 @@ impl Client {
         let request = kv::DeleteRequest {
             namespace: namespace.to_owned(),
             key: key.into(),
-            after_version: self.newest(namespace),
+            after_version: self.newest_version(namespace),
             // Each attempt fills in the latest known epoch.
             ..Default::default()
         };
@@ -120,8 +121,8 @@ impl Client {
             _ => None,
         });
         let answer = answer.await?;
-        self.note(namespace, answer.receipt.as_ref());
-        self.saw(namespace, answer.version);
+        self.record_write_receipt(namespace, answer.receipt.as_ref());
+        self.record_version(namespace, answer.version);
         Ok(answer)
     }
 
@@ -153,7 +154,7 @@ impl Client {
             _ => None,
         });
         let answer = answer.await?;
-        self.note(namespace, answer.receipt.as_ref());
+        self.record_write_receipt(namespace, answer.receipt.as_ref());
         Ok(answer)
     }
 
@@ -166,9 +167,9 @@ impl Client {
     ) -> Call<'a> {
         let given = options.request_id.filter(|id| !id.is_empty());
         let may_be_repeat = given.is_some() && !options.request_id_is_new;
-        let aged = !self.untimestamped_ids().load(Ordering::Relaxed);
+        let timestamped = !self.untimestamped_ids().load(Ordering::Relaxed);
         let request_id =
-            (!options.no_request_id).then(|| given.unwrap_or_else(|| fresh_id(aged, false)));
+            (!options.no_request_id).then(|| given.unwrap_or_else(|| fresh_id(timestamped, false)));
         Call {
             idempotency: match request_id {
                 Some(_) => Idempotency::Identified,
@@ -185,13 +186,13 @@ impl Client {
         &self,
         call: Call<'_>,
         op: Op,
-        read: fn(Answer) -> Option<T>,
+        extract_response: fn(Answer) -> Option<T>,
     ) -> Result<T, ClientError> {
-        let call = Call { short: true, ..call };
+        let call = Call { expects_prompt_response: true, ..call };
         self.with_usable_id(call, |call| {
             let mut op = op.clone();
-            name(&mut op, &call.request_id.clone().unwrap_or_default());
-            async move { self.operate(call, &op, read).await }
+            set_request_id(&mut op, &call.request_id.clone().unwrap_or_default());
+            async move { self.run_operation(call, &op, extract_response).await }
         })
         .await
     }
@@ -223,34 +224,34 @@ impl Client {
     }
 
     /// Runs an operation through the retry loop, batched if possible.
-    async fn operate<T: Send>(
+    async fn run_operation<T: Send>(
         &self,
         call: Call<'_>,
         op: &Op,
-        read: fn(Answer) -> Option<T>,
+        extract_response: fn(Answer) -> Option<T>,
     ) -> Result<T, ClientError> {
         let options = self.options();
         let encoded_bytes = encoded_bytes(op);
         let namespace = call.namespace;
         // Also set when a message is rejected as too large, because this operation may be the cause.
-        let alone = &AtomicBool::new(!options.batch);
+        let send_unbatched = &AtomicBool::new(!options.batch);
         self.run(call, |node, deadline, params| {
             let mut op = op.clone();
             self.set_epoch(namespace, &mut op, params);
             // An operation too large for a batch is sent alone, so that its rejection affects no other.
-            let batched =
-                !alone.load(Ordering::Relaxed) && encoded_bytes <= node.max_batch_bytes(options);
+            let batched = !send_unbatched.load(Ordering::Relaxed)
+                && encoded_bytes <= node.max_batch_bytes(options);
             let waits = self.may_wait_for_others(namespace, &op);
             async move {
                 let answer = if batched {
                     let session = node.session(options, waits, deadline).await?;
                     session.call(op, deadline).await.inspect_err(|failure| {
-                        alone.fetch_or(failure.oversized.is_some(), Ordering::Relaxed);
+                        send_unbatched.fetch_or(failure.oversized.is_some(), Ordering::Relaxed);
                     })?
                 } else {
                     unary(&node, op, deadline).await?
                 };
-                read(answer).ok_or_else(|| {
+                extract_response(answer).ok_or_else(|| {
                     Failure::bad_response(node.address(), "with the wrong response type")
                 })
             }
@@ -287,9 +288,9 @@ impl Client {
     }
 }
 
-/// Generates a request id, as raw bytes or as text. With `aged`, it contains its creation time.
-fn fresh_id(aged: bool, as_text: bool) -> Bytes {
-    let id = if aged { Uuid::now_v7() } else { Uuid::new_v4() };
+/// Generates a request id, as raw bytes or as text. With `timestamped`, it contains its creation time.
+fn fresh_id(timestamped: bool, as_text: bool) -> Bytes {
+    let id = if timestamped { Uuid::now_v7() } else { Uuid::new_v4() };
     match as_text {
         true => id.to_string().into(),
         false => Bytes::copy_from_slice(id.as_bytes()),
@@ -297,7 +298,7 @@ fn fresh_id(aged: bool, as_text: bool) -> Bytes {
 }
 
 /// Sets the request id of a write.
-fn name(op: &mut Op, id: &Bytes) {
+fn set_request_id(op: &mut Op, id: &Bytes) {
     match op {
         Op::Get(_) => {}
         Op::Put(put) => put.request_id = id.clone(),

@@ -6,7 +6,7 @@
 //! - The holder counts its lease from before it sent a request, and gives up at two thirds of it. It therefore reports a
 //!   loss before anybody else can acquire the lock, unless it is paused or the stores' clocks jump.
 
-use crate::call::{LONGEST_TIMEOUT, draw};
+use crate::call::{LONGEST_TIMEOUT, random_fraction};
 use crate::client::Client;
 use crate::error::{ClientError, ErrorKind};
 use crate::options::{ReadOptions, WriteOptions};
@@ -116,7 +116,7 @@ impl Client {
                 return error.filter(|_| !was_held).map_or(Ok(None), Err);
             }
             on_wait(error.as_ref());
-            sleep(POLL_INTERVAL.mul_f64(draw())).await;
+            sleep(POLL_INTERVAL.mul_f64(random_fraction())).await;
             attempt = match error {
                 Some(error) if error.is_rate_limited() => {
                     // Waiting leaves the rate quota to the holder's renewals. The retry skips the read, which would use
@@ -183,7 +183,7 @@ impl Lease {
             Lock {
                 lease: self.clone(),
                 fencing_token: response.version,
-                renewal: tokio::spawn(async move { lease.keep(renewals).await }),
+                renewal: tokio::spawn(async move { lease.keep_renewed(renewals).await }),
                 renewed,
             }
         }))
@@ -204,11 +204,11 @@ impl Lease {
     /// Renews the lease. A frozen or partitioned store can take longer to fail than the lease lasts, so a slow renewal
     /// is hedged through every endpoint, and the first success counts.
     async fn renew(&self) -> Result<bool, ClientError> {
-        let through = async |client: Client| {
+        let renew_through = async |client: Client| {
             let op = TxnOp::set_expiry(self.key.clone(), Some(self.ttl));
             self.if_held(&client, op, WriteOptions::default()).await
         };
-        let mut first = pin!(through(self.client.clone()));
+        let mut first = pin!(renew_through(self.client.clone()));
         if let Ok(renewed) = timeout(self.ttl / 6, &mut first).await {
             return renewed;
         }
@@ -216,7 +216,8 @@ impl Lease {
             return first.await;
         }
         let endpoints = 0..self.client.endpoints().len();
-        let hedged = select_ok(endpoints.map(|at| Box::pin(through(self.client.on_endpoint(at)))));
+        let hedged =
+            select_ok(endpoints.map(|at| Box::pin(renew_through(self.client.on_endpoint(at)))));
         tokio::select! {
             renewed = first => renewed,
             Ok((renewed, _)) = hedged => Ok(renewed),
@@ -224,7 +225,7 @@ impl Lease {
     }
 
     /// Renews the lease until it is lost.
-    async fn keep(&self, renewed: watch::Sender<Instant>) {
+    async fn keep_renewed(&self, renewed: watch::Sender<Instant>) {
         let mut next = *renewed.borrow() + self.ttl / 6;
         loop {
             let give_up = self.held_until(*renewed.borrow());
@@ -239,7 +240,8 @@ impl Lease {
                     next = sent + self.ttl / 6;
                 }
                 Ok(Err(_)) => {
-                    next = Instant::now() + POLL_INTERVAL.min(self.ttl / 20).mul_f64(draw());
+                    next = Instant::now()
+                        + POLL_INTERVAL.min(self.ttl / 20).mul_f64(random_fraction());
                 }
                 _ => return,
             }
@@ -283,12 +285,12 @@ impl Lock {
         loop {
             let delete = TxnOp::delete(lease.key.clone());
             let released = lease.if_held(&lease.client, delete, options.clone()).await;
-            let pause = POLL_INTERVAL.mul_f64(draw());
-            let left = limit.saturating_sub(started.elapsed() + pause);
+            let pause = POLL_INTERVAL.mul_f64(random_fraction());
+            let time_left = limit.saturating_sub(started.elapsed() + pause);
             match released {
-                Err(error) if is_transient(&error) && !left.is_zero() => {
+                Err(error) if is_transient(&error) && !time_left.is_zero() => {
                     // With a new id, a delete whose response was lost would look like a lost lock.
-                    (options.request_id, options.timeout) = (error.request_id, Some(left));
+                    (options.request_id, options.timeout) = (error.request_id, Some(time_left));
                     sleep(pause).await;
                 }
                 released => return released,

@@ -79,7 +79,7 @@ struct Health {
     /// The store is joining, leaving or removed.
     out_of_service: bool,
     /// The time of the last response. `None` before the first one and after a failure.
-    answered: Option<Instant>,
+    last_response_at: Option<Instant>,
 }
 
 /// A numbered connection. The number keeps a caller that saw it break from dropping a newer one.
@@ -148,26 +148,26 @@ impl Node {
     }
 
     /// Records a failed call, after which the endpoint is avoided for a while.
-    pub(crate) fn failed(&self, now: Instant) {
+    pub(crate) fn mark_failed(&self, now: Instant) {
         let mut health = self.health.lock();
-        (health.avoided_until, health.answered) = (Some(now + FAILURE_BACKOFF), None);
+        (health.avoided_until, health.last_response_at) = (Some(now + FAILURE_BACKOFF), None);
     }
 
     /// Records an error response, which shows that the store is alive.
-    pub(crate) fn refused(&self, now: Instant) {
-        self.health.lock().answered = Some(now);
+    pub(crate) fn record_rejection(&self, now: Instant) {
+        self.health.lock().last_response_at = Some(now);
     }
 
     /// Records a successful response.
-    pub(crate) fn answered(&self, now: Instant) {
+    pub(crate) fn record_success(&self, now: Instant) {
         let mut health = self.health.lock();
-        (health.avoided_until, health.answered) = (None, Some(now));
+        (health.avoided_until, health.last_response_at) = (None, Some(now));
     }
 
     /// Records that the store did not respond, or rejected an eventual write for a local reason (its clock, disk or
-    /// data). `lost` is the time that the caller waited.
-    pub(crate) fn unfit(&self, now: Instant, lost: Duration) {
-        let until = now + UNFIT_PENALTY.max(UNFIT_PENALTY_FACTOR * lost);
+    /// data). `waited` is the time that the caller waited.
+    pub(crate) fn mark_unfit(&self, now: Instant, waited: Duration) {
+        let until = now + UNFIT_PENALTY.max(UNFIT_PENALTY_FACTOR * waited);
         let mut health = self.health.lock();
         health.unfit_until = health.unfit_until.max(Some(until));
     }
@@ -192,8 +192,9 @@ impl Node {
     /// # Errors
     /// The store is unreachable, or does not respond by `until`. Nothing that could be applied was sent.
     pub(crate) async fn ensure_alive(&self, now: Instant, until: Instant) -> Result<(), Failure> {
-        let heard = self.health.lock().answered;
-        let is_recent = heard.is_some_and(|heard| now.duration_since(heard) < LIVENESS_WINDOW);
+        let last_response_at = self.health.lock().last_response_at;
+        let is_recent = last_response_at
+            .is_some_and(|last_response_at| now.duration_since(last_response_at) < LIVENESS_WINDOW);
         if is_recent && self.channel.lock().is_some() {
             return Ok(());
         }
@@ -219,7 +220,7 @@ impl Node {
                     })
                 }
                 _ => {
-                    self.health.lock().answered = Some(Instant::now());
+                    self.health.lock().last_response_at = Some(Instant::now());
                     Ok(())
                 }
             }
@@ -229,8 +230,10 @@ impl Node {
     /// Resolves once the endpoint has responded to nobody for `silence_timeout`, counting from `since` at the earliest.
     pub(crate) async fn wait_for_silence(&self, since: Instant, silence_timeout: Duration) {
         loop {
-            let heard = self.health.lock().answered;
-            let silent_at = heard.map_or(since, |heard| heard.max(since)) + silence_timeout;
+            let last_response_at = self.health.lock().last_response_at;
+            let silent_at = last_response_at
+                .map_or(since, |last_response_at| last_response_at.max(since))
+                + silence_timeout;
             if Instant::now() >= silent_at {
                 return;
             }
@@ -247,18 +250,18 @@ impl Node {
     }
 
     /// Records the latency of a request that costs the store almost nothing.
-    pub(crate) fn measured(&self, took: Duration) {
-        let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
+    pub(crate) fn record_latency(&self, sample: Duration) {
+        let sample = u64::try_from(sample.as_micros()).unwrap_or(u64::MAX).max(1);
         let smoothed = match self.smoothed_latency_us.load(Ordering::Relaxed) {
-            0 => took,
+            0 => sample,
             // A new sample has a weight of 1/4, so that one slow response does not move calls.
-            known => (known / 4 * 3).saturating_add(took / 4).max(1),
+            known => (known / 4 * 3).saturating_add(sample / 4).max(1),
         };
         self.smoothed_latency_us.store(smoothed, Ordering::Relaxed);
     }
 
     /// Records the message size limit that a rejection reports.
-    fn learn(&self, failure: &Failure) {
+    fn record_size_limit(&self, failure: &Failure) {
         if let Some(limit) = failure.oversized.and_then(|it| it.limit_bytes) {
             self.max_message_bytes.store(limit, Ordering::Relaxed);
         }
@@ -286,13 +289,13 @@ impl Node {
     }
 
     async fn connect(&self) -> Result<Connection, Failure> {
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         let mut last_failure = self.connecting.lock().await;
         if let Some(connection) = self.channel.lock().clone() {
             return Ok(connection);
         }
         if let Some((at, failure)) = &*last_failure
-            && *at >= asked_at
+            && *at >= requested_at
         {
             return Err(failure.clone());
         }
@@ -339,7 +342,7 @@ impl Node {
 
     /// Records the failure of a call or stream on `connection`.
     fn record_failure(&self, connection: &Connection, failure: &Failure) {
-        self.learn(failure);
+        self.record_size_limit(failure);
         if failure.is_network() {
             self.drop_connection(connection);
         }

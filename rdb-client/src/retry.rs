@@ -67,22 +67,23 @@ pub(crate) struct RetryContext<'a> {
     /// The namespace is eventual, so any store serves the call locally.
     pub(crate) eventual: bool,
     /// The endpoints at which an eventual write that may have been applied can be retried.
-    pub(crate) bound: RetryTarget,
+    pub(crate) retry_target: RetryTarget,
     /// The last error that a store returned for an earlier attempt of this call.
-    pub(crate) heard: Option<&'a Failure>,
+    pub(crate) last_rejection: Option<&'a Failure>,
     /// The token was rejected, and may be in the middle of a rotation.
     pub(crate) awaits_token: bool,
     pub(crate) policy: &'a RetryPolicy,
     /// A uniform random number in `[0, 1]`, for jitter.
-    pub(crate) draw: f64,
+    pub(crate) random_fraction: f64,
 }
 
 /// Decides from the failure and the call's history whether to retry, after what delay, and whether at another endpoint.
 pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
     let RetryContext { idempotency, attempts, policy, .. } = *context;
     let unsafe_repeat = idempotency == Idempotency::Anonymous && failure.may_be_applied;
-    let outlasted = context.awaits_token || policy.outlast_switches && is_being_switched(failure);
-    let exhausted = !outlasted && policy.max_attempts.is_some_and(|most| attempts >= most);
+    let is_exempt = context.awaits_token || policy.outlast_switches && is_being_switched(failure);
+    let exhausted =
+        !is_exempt && policy.max_attempts.is_some_and(|max_attempts| attempts >= max_attempts);
     let transient = is_transient(failure)
         || context.awaits_token
         // This store's clock is skewed, but another store timestamps the write with its own.
@@ -95,22 +96,22 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
         || failure.reason == Some(Reason::NoSpace)
             && context.eventual
             && context.other_endpoint;
-    let gone = match context.bound {
+    let has_no_target = match context.retry_target {
         // The only eligible store is down, and waiting for it would leave the outcome unknown anyway.
         RetryTarget::Current => failure.kind == ErrorKind::Connect,
         RetryTarget::None => true,
         RetryTarget::Any | RetryTarget::Earlier => false,
     };
-    if unsafe_repeat || exhausted || gone || !transient {
+    if unsafe_repeat || exhausted || has_no_target || !transient {
         return Next::GiveUp;
     }
     if let Some(reported) = failure.retry_after.filter(|_| is_being_switched(failure)) {
         // Wait as long as the store asks, without exponential backoff. Jitter spreads out callers that were rejected
         // together.
-        let spread = if policy.jitter { context.draw.clamp(0.0, 1.0) } else { 0.0 };
+        let spread = if policy.jitter { context.random_fraction.clamp(0.0, 1.0) } else { 0.0 };
         return Next::Again { wait: reported + reported.mul_f64(spread), elsewhere: false };
     }
-    let elsewhere = is_endpoint_specific(failure) && context.bound == RetryTarget::Any;
+    let elsewhere = is_endpoint_specific(failure) && context.retry_target == RetryTarget::Any;
     let at_once = failure.is_network() || context.eventual;
     if at_once && elsewhere && context.other_endpoint {
         return Next::Again { wait: Duration::ZERO, elsewhere };
@@ -118,7 +119,7 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
     if !context.wait_for_ready && !context.other_endpoint {
         let reported = match failure.kind {
             ErrorKind::Refused => Some(failure),
-            _ => context.heard,
+            _ => context.last_rejection,
         };
         // A store already waits for a quorum before it reports that there is none, so give up. Any other response means
         // that the cluster may soon be ready.
@@ -130,13 +131,17 @@ pub(crate) fn next(failure: &Failure, context: &RetryContext<'_>) -> Next {
             return Next::GiveUp;
         }
     }
-    let bound = bound(policy, attempts);
-    let drawn = if policy.jitter { bound.mul_f64(context.draw.clamp(0.0, 1.0)) } else { bound };
-    Next::Again { wait: drawn.max(failure.retry_after.unwrap_or_default()), elsewhere }
+    let backoff_limit = backoff_limit(policy, attempts);
+    let backoff = if policy.jitter {
+        backoff_limit.mul_f64(context.random_fraction.clamp(0.0, 1.0))
+    } else {
+        backoff_limit
+    };
+    Next::Again { wait: backoff.max(failure.retry_after.unwrap_or_default()), elsewhere }
 }
 
 /// The upper bound of the backoff after `attempts` attempts.
-fn bound(policy: &RetryPolicy, attempts: u32) -> Duration {
+fn backoff_limit(policy: &RetryPolicy, attempts: u32) -> Duration {
     let doublings = attempts.saturating_sub(1).min(20);
     policy.initial_backoff.saturating_mul(1 << doublings).min(policy.max_backoff)
 }
@@ -167,7 +172,9 @@ fn is_endpoint_specific(failure: &Failure) -> bool {
         None if failure.oversized.is_some() => false,
         None => true,
         // Only the store's own limit is specific to it. A region's queue is shared.
-        Some(Reason::Overloaded) => failure.metadata.get("scope").is_some_and(|of| of == "store"),
+        Some(Reason::Overloaded) => {
+            failure.metadata.get("scope").is_some_and(|scope| scope == "store")
+        }
         Some(reason) => matches!(
             reason,
             Reason::NoQuorum
@@ -206,7 +213,7 @@ mod tests {
         idempotency: Idempotency,
         attempts: u32,
         other_endpoint: bool,
-        draw: f64,
+        random_fraction: f64,
     ) -> Next {
         let policy = RetryPolicy::default();
         next(
@@ -217,11 +224,11 @@ mod tests {
                 other_endpoint,
                 wait_for_ready: true,
                 eventual: false,
-                bound: RetryTarget::Any,
-                heard: None,
+                retry_target: RetryTarget::Any,
+                last_rejection: None,
                 awaits_token: false,
                 policy: &policy,
-                draw,
+                random_fraction,
             },
         )
     }
@@ -300,9 +307,9 @@ mod tests {
         assert_eq!(waits, [10, 20, 40, 320, 500, 500]);
         assert_eq!(wait_ms(decide(&failure, Idempotency::Read, 3, false, 0.5)), 20);
         assert_eq!(wait_ms(decide(&failure, Idempotency::Read, 3, false, 0.0)), 0);
-        let asks = refused(Code::Unavailable, "NO_QUORUM", "not_applied", 200);
-        assert_eq!(wait_ms(decide(&asks, Idempotency::Read, 1, true, 0.0)), 200);
-        assert_eq!(wait_ms(decide(&asks, Idempotency::Read, 9, true, 1.0)), 500);
+        let with_retry_after = refused(Code::Unavailable, "NO_QUORUM", "not_applied", 200);
+        assert_eq!(wait_ms(decide(&with_retry_after, Idempotency::Read, 1, true, 0.0)), 200);
+        assert_eq!(wait_ms(decide(&with_retry_after, Idempotency::Read, 9, true, 1.0)), 500);
     }
 
     #[test]
@@ -317,56 +324,56 @@ mod tests {
             other_endpoint: false,
             wait_for_ready: false,
             eventual: false,
-            bound: RetryTarget::Any,
-            heard: None,
+            retry_target: RetryTarget::Any,
+            last_rejection: None,
             awaits_token: false,
             policy: &policy,
-            draw: 0.0,
+            random_fraction: 0.0,
         };
         assert_eq!(next(&failure, &fail_fast), Next::GiveUp);
 
         // It also gives up on a missing quorum, for which the store has already waited. It does wait for a store that
         // is starting.
         for (reason, gives_up) in [("NO_QUORUM", true), ("NOT_READY", false)] {
-            let said = refused(Code::Unavailable, reason, "not_applied", 0);
-            let then_away = RetryContext { heard: Some(&said), ..fail_fast };
-            assert_eq!(next(&said, &fail_fast) == Next::GiveUp, gives_up, "{reason}");
-            assert_eq!(next(&failure, &then_away) == Next::GiveUp, gives_up, "{reason}");
-            let elsewhere = RetryContext { other_endpoint: true, ..then_away };
-            assert_ne!(next(&said, &elsewhere), Next::GiveUp, "{reason}");
+            let rejection = refused(Code::Unavailable, reason, "not_applied", 0);
+            let after_rejection = RetryContext { last_rejection: Some(&rejection), ..fail_fast };
+            assert_eq!(next(&rejection, &fail_fast) == Next::GiveUp, gives_up, "{reason}");
+            assert_eq!(next(&failure, &after_rejection) == Next::GiveUp, gives_up, "{reason}");
+            let elsewhere = RetryContext { other_endpoint: true, ..after_rejection };
+            assert_ne!(next(&rejection, &elsewhere), Next::GiveUp, "{reason}");
         }
     }
 
     #[test]
     fn uncertain_eventual_write_is_retried_only_at_the_same_store() {
         let policy = RetryPolicy::default();
-        let context = |eventual, bound: RetryTarget| RetryContext {
+        let context = |eventual, retry_target: RetryTarget| RetryContext {
             idempotency: Idempotency::Identified,
             attempts: 1,
             other_endpoint: true,
             wait_for_ready: true,
             eventual,
-            bound,
-            heard: None,
+            retry_target,
+            last_rejection: None,
             awaits_token: false,
             policy: &policy,
-            draw: 1.0,
+            random_fraction: 1.0,
         };
         let broken = Failure::stream_ended("a:1");
         let wait = Duration::from_millis(10);
-        let there = Next::Again { wait, elsewhere: false };
-        assert_eq!(next(&broken, &context(true, RetryTarget::Current)), there);
-        let gone = Failure::connect("a:1", &"refused");
-        assert_eq!(next(&gone, &context(true, RetryTarget::Current)), Next::GiveUp);
+        let same_endpoint = Next::Again { wait, elsewhere: false };
+        assert_eq!(next(&broken, &context(true, RetryTarget::Current)), same_endpoint);
+        let unreachable = Failure::connect("a:1", &"refused");
+        assert_eq!(next(&unreachable, &context(true, RetryTarget::Current)), Next::GiveUp);
         // The failed attempt went to a different endpoint than the one that may have applied the write.
-        assert_eq!(next(&gone, &context(true, RetryTarget::Earlier)), there);
+        assert_eq!(next(&unreachable, &context(true, RetryTarget::Earlier)), same_endpoint);
         assert_eq!(next(&broken, &context(true, RetryTarget::None)), Next::GiveUp);
         // A write that was certainly not applied fails over immediately.
         let at_once = Next::Again { wait: Duration::ZERO, elsewhere: true };
         let stale = refused(Code::Unavailable, "STALE_REPLICA", "not_applied", 50);
         let skewed = refused(Code::FailedPrecondition, "CLOCK_SKEW", "not_applied", 0);
         let full = refused(Code::ResourceExhausted, "NO_SPACE", "not_applied", 1000);
-        for failure in [&gone, &stale, &skewed, &full] {
+        for failure in [&unreachable, &stale, &skewed, &full] {
             assert_eq!(next(failure, &context(true, RetryTarget::Any)), at_once);
         }
         // In a strong namespace, a full disk blocks the region at every endpoint.
@@ -383,18 +390,19 @@ mod tests {
             ("MODE_SWITCHING", Idempotency::Read),
         ] {
             let failure = refused(Code::Unavailable, reason, "not_applied", 20);
-            for (attempts, draw, wait_ms) in [(1, 0.0, 20), (1, 1.0, 40), (30, 0.5, 30)] {
+            for (attempts, random_fraction, wait_ms) in [(1, 0.0, 20), (1, 1.0, 40), (30, 0.5, 30)]
+            {
                 let context = RetryContext {
                     idempotency,
                     attempts,
                     other_endpoint: true,
                     wait_for_ready: false,
                     eventual: true,
-                    bound: RetryTarget::Any,
-                    heard: None,
+                    retry_target: RetryTarget::Any,
+                    last_rejection: None,
                     awaits_token: false,
                     policy: &policy,
-                    draw,
+                    random_fraction,
                 };
                 let again = Next::Again { wait: Duration::from_millis(wait_ms), elsewhere: false };
                 assert_eq!(next(&failure, &context), again, "{reason}");
@@ -415,11 +423,11 @@ mod tests {
                 other_endpoint: true,
                 wait_for_ready: true,
                 eventual: false,
-                bound: RetryTarget::Any,
-                heard: None,
+                retry_target: RetryTarget::Any,
+                last_rejection: None,
                 awaits_token: false,
                 policy: &policy,
-                draw: 0.0,
+                random_fraction: 0.0,
             };
             next(failure, &context)
         };

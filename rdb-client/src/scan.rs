@@ -61,7 +61,7 @@ impl Client {
         Scanner {
             client: self.clone(),
             cursor: Cursor::new(namespace, &options),
-            asked: kv::ReadOptions::default(),
+            sent_options: kv::ReadOptions::default(),
             options,
             stream: None,
             done: false,
@@ -79,7 +79,7 @@ pub struct Scanner {
     options: ScanOptions,
     cursor: Cursor,
     /// The read options with which the open stream was requested.
-    asked: kv::ReadOptions,
+    sent_options: kv::ReadOptions,
     stream: Option<(Arc<Node>, Streaming<kv::ScanResponse>)>,
     done: bool,
     single_snapshot: bool,
@@ -116,13 +116,13 @@ impl Scanner {
         if self.done {
             return None;
         }
-        let page = self.fill().await;
+        let page = self.fetch_page().await;
         self.done |= !matches!(page, Ok(Some(_)));
         page.transpose()
     }
 
     /// Fetches the next page from the open stream, or from a new stream over the remaining range.
-    async fn fill(&mut self) -> Result<Option<kv::ScanResponse>, ClientError> {
+    async fn fetch_page(&mut self) -> Result<Option<kv::ScanResponse>, ClientError> {
         let timeout = self
             .options
             .read
@@ -133,7 +133,7 @@ impl Scanner {
             let deadline = Instant::now() + timeout;
             match page(node, stream, deadline).await {
                 Ok(page) => {
-                    return Ok(self.take(page));
+                    return Ok(self.record_page(page));
                 }
                 // Resume after any failure, even a deadline: the store ends a stream at its deadline although it made
                 // progress. The retry loop of the new stream decides when to give up.
@@ -155,16 +155,18 @@ impl Scanner {
                 }
             }
         }
-        let read = self.client.in_session(&self.cursor.namespace, &self.options.read, None);
-        self.asked.clone_from(&read);
+        let read =
+            self.client.read_options_with_session(&self.cursor.namespace, &self.options.read, None);
+        self.sent_options.clone_from(&read);
         let request = kv::ScanRequest {
             knows_types: self.knows_types,
             ..self.cursor.request(&self.options, read)
         };
         let call = Call::read("scan", &self.cursor.namespace, Some(timeout));
-        let (client, namespace, asked) = (&self.client, &self.cursor.namespace, &self.asked);
+        let (client, namespace, sent_options) =
+            (&self.client, &self.cursor.namespace, &self.sent_options);
         let single_snapshot = self.single_snapshot;
-        let begun = self
+        let opened = self
             .client
             .run(call, |node, deadline, _| {
                 let mut request = request.clone();
@@ -191,27 +193,35 @@ impl Scanner {
                         && let Some(next) = page(&node, &mut stream, deadline).await?
                     {
                         // The session must also record the deletions that a skipped page saw.
-                        let passed = first.replace(next).and_then(|page| page.receipt);
-                        client.note_read(namespace, passed.as_ref(), asked);
+                        let skipped_receipt = first.replace(next).and_then(|page| page.receipt);
+                        client.record_read_receipt(
+                            namespace,
+                            skipped_receipt.as_ref(),
+                            sent_options,
+                        );
                     }
                     Ok(((node, stream), first))
                 }
             })
             .await;
         let (stream, first) =
-            self.client.handle_session_lost(&self.cursor.namespace, &self.asked, begun)?;
+            self.client.handle_session_lost(&self.cursor.namespace, &self.sent_options, opened)?;
         self.stream = Some(stream);
-        Ok(self.take(first))
+        Ok(self.record_page(first))
     }
 
     /// Records the page's receipt and versions, and advances the cursor.
-    fn take(&mut self, page: Option<kv::ScanResponse>) -> Option<kv::ScanResponse> {
+    fn record_page(&mut self, page: Option<kv::ScanResponse>) -> Option<kv::ScanResponse> {
         if let Some(page) = &page {
-            self.client.note_read(&self.cursor.namespace, page.receipt.as_ref(), &self.asked);
+            self.client.record_read_receipt(
+                &self.cursor.namespace,
+                page.receipt.as_ref(),
+                &self.sent_options,
+            );
             let mode = page.receipt.as_ref().and_then(|it| convert::mode(it.mode));
             self.has_strong_pages |= mode != Some(Mode::Eventual);
-            let newest = page.entries.iter().map(|entry| entry.version).max();
-            self.client.saw(&self.cursor.namespace, newest.unwrap_or(0));
+            let newest_version = page.entries.iter().map(|entry| entry.version).max();
+            self.client.record_version(&self.cursor.namespace, newest_version.unwrap_or(0));
             self.cursor.advance(&page.entries, self.options.reverse);
             self.done = self.cursor.is_empty();
         }

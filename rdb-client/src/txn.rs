@@ -1,7 +1,7 @@
 //! Transactions, and the helpers built on them.
 
 use crate::batch::MAX_ANSWER_BYTES;
-use crate::call::{Call, LONGEST_TIMEOUT, draw};
+use crate::call::{Call, LONGEST_TIMEOUT, random_fraction};
 use crate::client::Client;
 use crate::error::{ClientError, ErrorKind};
 use crate::options::{ScanOptions, WriteOptions};
@@ -41,27 +41,28 @@ impl Client {
             true => self.identified("transaction", namespace, options),
             false => Call::read("transaction", namespace, options.timeout),
         };
-        let response = self.with_usable_id(Call { short: true, ..call }, |call| {
-            let request = TxnRequest {
-                namespace: namespace.to_owned(),
-                request_id: call.request_id.clone().unwrap_or_default(),
-                ..request.clone()
-            };
-            let connect =
-                |channel| KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
-            self.call_service(
-                call,
-                connect,
-                request,
-                |mut client, mut request: tonic::Request<TxnRequest>| {
-                    request.get_mut().seen_epoch = self.cache().seen_epoch(namespace);
-                    async move { client.txn(request).await }
-                },
-            )
-        });
+        let response =
+            self.with_usable_id(Call { expects_prompt_response: true, ..call }, |call| {
+                let request = TxnRequest {
+                    namespace: namespace.to_owned(),
+                    request_id: call.request_id.clone().unwrap_or_default(),
+                    ..request.clone()
+                };
+                let connect =
+                    |channel| KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+                self.call_service(
+                    call,
+                    connect,
+                    request,
+                    |mut client, mut request: tonic::Request<TxnRequest>| {
+                        request.get_mut().seen_epoch = self.cache().seen_epoch(namespace);
+                        async move { client.txn(request).await }
+                    },
+                )
+            });
         let response = response.await?;
-        self.note(namespace, response.receipt.as_ref());
-        self.saw(namespace, response.version);
+        self.record_write_receipt(namespace, response.receipt.as_ref());
+        self.record_version(namespace, response.version);
         Ok(response)
     }
 
@@ -123,7 +124,7 @@ impl Client {
                 return Ok(response);
             }
             conflicts += 1;
-            sleep((BACKOFF_STEP * conflicts.min(50)).mul_f64(draw())).await;
+            sleep((BACKOFF_STEP * conflicts.min(50)).mul_f64(random_fraction())).await;
         }
         let text = format!(
             "other clients changed the keys {conflicts} times until the timeout; nothing was applied"

@@ -103,11 +103,11 @@ impl Watch {
                 "watch interrupted"
             );
             if failure.is_network() || failure.kind == ErrorKind::Deadline {
-                node.failed(Instant::now());
+                node.mark_failed(Instant::now());
             }
             self.stream = None;
             let cache = self.client.cache();
-            cache.note_rejection(&self.cursor.namespace, &failure);
+            cache.record_rejection(&self.cursor.namespace, &failure);
             let may_be_rotated = failure.code == Code::Unauthenticated
                 && self.client.cluster_pin().token_file().is_some();
             if !is_resumable(&failure) && !may_be_rotated {
@@ -115,13 +115,13 @@ impl Watch {
             }
             sleep(failure.retry_after.unwrap_or_default().min(MAX_RESUME_DELAY)).await;
         }
-        let (stream, first) = self.begin().await?;
+        let (stream, first) = self.open().await?;
         self.stream = Some(stream);
         Ok(first)
     }
 
     /// Opens a stream at the cursor, on a store that still retains the changes.
-    async fn begin(
+    async fn open(
         &self,
     ) -> Result<((Arc<Node>, Streaming<kv::WatchResponse>), kv::WatchResponse), ClientError> {
         let call = Call {
@@ -136,7 +136,7 @@ impl Watch {
             .run(call, |node, deadline, _| {
                 let (request, compacted) = (request.clone(), &compacted);
                 async move {
-                    let opened = begin_at(&node, request, deadline).await;
+                    let opened = open_at(&node, request, deadline).await;
                     opened.map_err(|failure| {
                         let pinned = self.client.is_pinned();
                         let endpoint_count = self.client.endpoints().len();
@@ -153,7 +153,7 @@ impl Watch {
     }
 }
 
-async fn begin_at(
+async fn open_at(
     node: &Arc<Node>,
     request: kv::WatchRequest,
     deadline: Instant,

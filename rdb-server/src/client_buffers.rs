@@ -65,7 +65,7 @@ pub(crate) struct ClientBuffers {
 struct Registry {
     accounts: BTreeMap<u64, Weak<Account>>,
     next_id: u64,
-    searched: Option<Instant>,
+    last_search_at: Option<Instant>,
 }
 
 impl ClientBuffers {
@@ -116,22 +116,22 @@ impl ClientBuffers {
         };
         let accounts: Vec<Arc<Account>> = {
             let mut registry = self.registry.lock();
-            if registry.searched.is_some_and(|at| now < at + interval) {
+            if registry.last_search_at.is_some_and(|at| now < at + interval) {
                 return;
             }
-            registry.searched = Some(now);
+            registry.last_search_at = Some(now);
             registry.accounts.values().filter_map(Weak::upgrade).collect()
         };
         let open = accounts.iter().filter(|account| !account.evicted.is_cancelled());
         let mut open: Vec<_> = open.map(|account| (*account.usage.lock(), account)).collect();
         open.sort_by_key(|(usage, _)| Reverse(usage.held));
         let total: usize = open.iter().map(|(usage, _)| usage.held).sum();
-        let (mut rest, mut closed) = (total, 0);
+        let (mut remaining, mut closed) = (total, 0);
         for (usage, account) in open {
-            let Some(since) = usage.since.filter(|_| rest > target) else {
+            let Some(since) = usage.since.filter(|_| remaining > target) else {
                 break;
             };
-            rest -= usage.held;
+            remaining -= usage.held;
             if total >= self.budget * 2 || now >= since + STALL_TIMEOUT {
                 account.evicted.cancel();
                 closed += 1;
@@ -240,7 +240,7 @@ impl Charge {
         let _reserving = buffers.reserving.lock();
         let held = self.account.usage.lock().held + buffers.total.load(Ordering::Relaxed);
         let others = held.saturating_sub(2 * self.bytes);
-        if bytes > SMALL_BYTES && others > self.most_others_for(bytes) {
+        if bytes > SMALL_BYTES && others > self.max_held_by_others(bytes) {
             return Err(buffers.overloaded());
         }
         self.resize(bytes);
@@ -257,14 +257,14 @@ impl Charge {
             if Instant::now() + RETRY_INTERVAL >= deadline {
                 return Err(error);
             }
-            self.account.buffers.evict(self.most_others_for(bytes));
+            self.account.buffers.evict(self.max_held_by_others(bytes));
             sleep(RETRY_INTERVAL).await;
         }
         Ok(())
     }
 
     /// The most that other charges may hold when `bytes` are reserved.
-    fn most_others_for(&self, bytes: usize) -> usize {
+    fn max_held_by_others(&self, bytes: usize) -> usize {
         let budget = self.account.buffers.budget;
         budget - bytes.min(budget / 2)
     }
@@ -291,11 +291,11 @@ impl Charge {
             }
         }
         let buffers = &self.account.buffers;
-        let Some(more) = bytes.checked_sub(before) else {
+        let Some(growth) = bytes.checked_sub(before) else {
             buffers.total.fetch_sub(before - bytes, Ordering::Relaxed);
             return;
         };
-        if buffers.total.fetch_add(more, Ordering::Relaxed) + more >= buffers.budget / 8 * 7 {
+        if buffers.total.fetch_add(growth, Ordering::Relaxed) + growth >= buffers.budget / 8 * 7 {
             buffers.evict(buffers.budget / 4 * 3);
         }
     }

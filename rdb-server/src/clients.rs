@@ -34,7 +34,7 @@ impl Client {
 
 /// Lists a connection until it is dropped.
 pub(crate) struct Listing {
-    /// No connection to another store has the same.
+    /// The connection id, which is unique in the cluster.
     pub(crate) id: i64,
     client: Arc<Mutex<Client>>,
     clients: Arc<Clients>,

@@ -73,8 +73,8 @@ pub struct Cluster {
     has_met_older_store: AtomicBool,
 }
 
-/// Something learned from another store that must survive a restart.
-pub enum Learned {
+/// State from another store that must survive a restart.
+pub enum MembershipUpdate {
     /// The latest incarnation of that store.
     Start(u32, Start),
     /// A newer roster.
@@ -82,7 +82,7 @@ pub enum Learned {
 }
 
 /// Queues a write without waiting for it. What this store writes afterwards must not be durable before it.
-pub type Persist = Box<dyn Fn(Learned) + Send + Sync>;
+pub type Persist = Box<dyn Fn(MembershipUpdate) + Send + Sync>;
 
 /// The settings that concern other stores.
 #[derive(Default)]
@@ -127,9 +127,9 @@ struct State {
     claimed_by: Option<String>,
     foreign: ForeignClusters,
     /// The coordinator's disk, from its handshake. The promise to it is not persisted yet.
-    wanted: Option<Member>,
+    pending_promise: Option<Member>,
     /// A bootstrap config received from another store, not yet persisted here.
-    offered: Option<(BootstrapConfig, Option<Roster>)>,
+    offered_bootstrap: Option<(BootstrapConfig, Option<Roster>)>,
     fatal: Option<Error>,
     /// Stores without a cluster that agreed with this one when they were last dialled.
     agreed: BTreeMap<u32, Member>,
@@ -165,7 +165,7 @@ impl State {
         if let Some(bootstrap) = &self.own_handshake.bootstrap {
             return Ok(Step::Run(bootstrap.clone()));
         }
-        if let Some((bootstrap, roster)) = &self.offered {
+        if let Some((bootstrap, roster)) = &self.offered_bootstrap {
             return Ok(Step::Adopt(bootstrap.clone(), roster.clone()));
         }
         if let Some(error) = &self.fatal {
@@ -174,8 +174,9 @@ impl State {
         if let Some(why) = &self.joining {
             return Ok(Step::Join(why.clone()));
         }
-        if let (None, Some(wanted)) = (&self.own_handshake.promised, &self.wanted) {
-            return Ok(Step::Promise(wanted.clone()));
+        if let (None, Some(pending_promise)) = (&self.own_handshake.promised, &self.pending_promise)
+        {
+            return Ok(Step::Promise(pending_promise.clone()));
         }
         let me = self.own_handshake.member.store_id;
         let coordinator = self.own_handshake.coordinator().unwrap_or(me);
@@ -199,7 +200,7 @@ impl State {
         let moved =
             roster.members.iter().filter(|member| !self.own_handshake.members().contains(member));
         for member in moved.collect::<Vec<_>>() {
-            self.addresses.advertises(member);
+            self.addresses.record_advertised(member);
         }
         if let Some(error) = roster::removal(&roster, self.own_handshake.member.store_id) {
             self.outdated.get_or_init(|| error);
@@ -208,7 +209,7 @@ impl State {
     }
 
     fn set_bootstrap_config(&mut self, bootstrap: BootstrapConfig, roster: Option<Roster>) {
-        self.addresses.bootstrapped(&bootstrap);
+        self.addresses.record_bootstrap_config(&bootstrap);
         self.own_handshake.bootstrap = Some(bootstrap);
         if let Some(roster) = roster {
             self.set_roster(roster);
@@ -222,7 +223,12 @@ impl State {
 
     /// Applies a handshake's verdict. Returns whether requests may be exchanged, and whether the next step may have
     /// changed.
-    fn take(&mut self, them: &Member, verdict: Verdict, end: End) -> (Result<bool, Error>, bool) {
+    fn apply_verdict(
+        &mut self,
+        them: &Member,
+        verdict: Verdict,
+        end: End,
+    ) -> (Result<bool, Error>, bool) {
         // Only the store that currently listens at a listed address counts.
         let counted = match end {
             End::Caller => self.agreed.remove(&them.store_id),
@@ -231,24 +237,24 @@ impl State {
         match verdict {
             Verdict::Member => {
                 self.admitted = true;
-                self.addresses.met(them);
+                self.addresses.record_handshake(them);
                 (Ok(true), false)
             }
             Verdict::Wait => (Ok(false), false),
             Verdict::Agree => {
-                let news = counted.as_ref() != Some(them);
+                let step_changed = counted.as_ref() != Some(them);
                 self.agreed.insert(them.store_id, them.clone());
-                (Ok(false), news)
+                (Ok(false), step_changed)
             }
             Verdict::Promise(coordinator) => {
-                let news = self.wanted.is_none();
-                self.wanted.get_or_insert(coordinator);
-                (Ok(false), news)
+                let step_changed = self.pending_promise.is_none();
+                self.pending_promise.get_or_insert(coordinator);
+                (Ok(false), step_changed)
             }
             Verdict::Adopt(bootstrap, roster) => {
-                let news = self.offered.is_none();
-                self.offered.get_or_insert((bootstrap, roster));
-                (Ok(false), news)
+                let step_changed = self.offered_bootstrap.is_none();
+                self.offered_bootstrap.get_or_insert((bootstrap, roster));
+                (Ok(false), step_changed)
             }
             Verdict::NotMember(error) if end == End::Called => {
                 tracing::warn!(store = them.store_id, %error, "rejected a store that is not a member");
@@ -265,9 +271,9 @@ impl State {
                 (Err(error), true)
             }
             Verdict::Fatal(error) => {
-                let news = self.fatal.is_none();
+                let step_changed = self.fatal.is_none();
                 self.fatal.get_or_insert_with(|| error.clone());
-                (Err(error), news)
+                (Err(error), step_changed)
             }
             Verdict::Outdated(error) => {
                 self.outdated.get_or_init(|| error.clone());
@@ -282,10 +288,10 @@ impl Cluster {
     pub fn new(
         me: Member,
         configured: Configured,
-        kept: StoredMembership,
+        stored: StoredMembership,
         persist: Persist,
     ) -> Option<Arc<Cluster>> {
-        let StoredMembership { bootstrap, roster, promised, incarnations, seen } = kept;
+        let StoredMembership { bootstrap, roster, promised, incarnations, seen } = stored;
         let Configured { peers, mut join, separate_from } = configured;
         join.retain(|address| *address != me.address);
         let id = StoreId::new(u64::from(me.store_id))?;
@@ -321,8 +327,8 @@ impl Cluster {
             outdated: Arc::default(),
             claimed_by: None,
             foreign: ForeignClusters::new(separate_from),
-            wanted: None,
-            offered: None,
+            pending_promise: None,
+            offered_bootstrap: None,
             fatal: None,
             agreed: BTreeMap::new(),
         };
@@ -413,22 +419,22 @@ impl Cluster {
     }
 
     /// Adopts a roster of this cluster, if it is newer.
-    pub fn learn(&self, roster: Roster) {
-        self.learn_in(&mut self.state.lock(), roster);
+    pub fn adopt_roster(&self, roster: Roster) {
+        self.adopt_roster_locked(&mut self.state.lock(), roster);
     }
 
-    /// As [`Cluster::learn`], for a roster from the local store table, whose revision grows with every metadata change.
-    pub fn learn_if_changed(&self, roster: Roster) {
+    /// As [`Cluster::adopt_roster`], for a roster from the local store table, whose revision grows with every metadata change.
+    pub fn adopt_roster_if_changed(&self, roster: Roster) {
         let mut state = self.state.lock();
         let removed = state.own_handshake.roster.as_ref().map_or(&[][..], |known| &known.removed);
         if roster.members != state.own_handshake.members() || roster.removed != removed {
-            self.learn_in(&mut state, roster);
+            self.adopt_roster_locked(&mut state, roster);
         }
     }
 
-    fn learn_in(&self, state: &mut State, roster: Roster) {
+    fn adopt_roster_locked(&self, state: &mut State, roster: Roster) {
         if roster.revision > state.own_handshake.revision() {
-            (self.persist)(Learned::Roster(roster.clone()));
+            (self.persist)(MembershipUpdate::Roster(roster.clone()));
             state.set_roster(roster);
             self.ended.notify_one();
         }
@@ -441,9 +447,9 @@ impl Cluster {
     }
 
     /// Records another member's [`Cluster::moved`].
-    pub fn learn_moved(&self, moved: Vec<Member>) {
+    pub fn record_moved(&self, moved: Vec<Member>) {
         let addresses = &mut self.state.lock().addresses;
-        moved.into_iter().for_each(|it| addresses.reported(it));
+        moved.into_iter().for_each(|it| addresses.record_reported(it));
     }
 
     /// Why a store's requests are rejected, if it was removed.
@@ -501,7 +507,7 @@ impl Cluster {
     }
 
     /// Processes a handshake, and returns whether requests may be exchanged.
-    fn meet(&self, them: &HandshakeInfo, end: End) -> Result<bool, Error> {
+    fn process_handshake(&self, them: &HandshakeInfo, end: End) -> Result<bool, Error> {
         let mut state = self.state.lock();
         let me = state.handshake_for(them.member.store_id);
         let verdict = state.foreign.review(validate(&me, them, end), &me, them, end);
@@ -511,13 +517,13 @@ impl Cluster {
             // Queue the write under the lock, so that incarnations are persisted in order. Queue it before serving the
             // other store, so that the resulting writes follow it.
             state.seen.insert(them.member.store_id, start);
-            (self.persist)(Learned::Start(them.member.store_id, start));
+            (self.persist)(MembershipUpdate::Start(them.member.store_id, start));
         }
         let is_same_cluster = me.bootstrap.is_some() && me.cluster_id() == them.cluster_id();
         if let Some(roster) = them.roster.clone().filter(|_| is_same_cluster) {
-            self.learn_in(&mut state, roster);
+            self.adopt_roster_locked(&mut state, roster);
         }
-        let (answer, changed) = state.take(&them.member, verdict, end);
+        let (answer, changed) = state.apply_verdict(&them.member, verdict, end);
         drop(state);
         if changed {
             self.changed.notify_one();

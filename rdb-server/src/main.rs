@@ -63,14 +63,14 @@ fn run_process() -> ExitCode {
     };
     loaded.warnings.extend(open_files::fit(&mut loaded.config));
     loaded.warnings.extend(preflight::memory_warning(&loaded.config));
-    let silent = loaded.config.namespaces.iter();
-    let silent = silent.filter(|(_, namespace)| namespace.mode.is_none());
-    let silent = silent.map(|(name, _)| {
+    let modeless = loaded.config.namespaces.iter();
+    let modeless = modeless.filter(|(_, namespace)| namespace.mode.is_none());
+    let modeless = modeless.map(|(name, _)| {
         format!(
             "namespaces.{name} has no mode: it declares nothing, and its other keys have no effect"
         )
     });
-    let warnings: Vec<String> = loaded.warnings.iter().cloned().chain(silent).collect();
+    let warnings: Vec<String> = loaded.warnings.iter().cloned().chain(modeless).collect();
     if cli.check_config || cli.print_config {
         return report(&cli, loaded.config, &origins, warnings);
     }
@@ -237,8 +237,8 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
         Err(error) => return fail_with(&error.to_string(), is_transient(&error)),
     };
     service_manager::ready();
-    let failed = {
-        let mut news = pin!(service_manager::report_status(|| store.missing()));
+    let fatal_error = {
+        let mut status_updates = pin!(service_manager::report_status(|| store.missing()));
         loop {
             tokio::select! {
                 ending = store.failed() => {
@@ -259,13 +259,13 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
                     drop(store.reload());
                     service_manager::ready();
                 }
-                () = &mut news => {}
+                () = &mut status_updates => {}
             }
         }
     };
-    let failed = failed.filter(|_| !store.has_left());
+    let fatal_error = fatal_error.filter(|_| !store.has_left());
     service_manager::stopping();
-    if failed.is_none() {
+    if fatal_error.is_none() {
         let linger = rdb_server::server::REMOVAL_LINGER * u32::from(store.has_left());
         tokio::select! {
             _ = async { tokio::join!(store.leave(), tokio::time::sleep(linger)) } => {}
@@ -276,7 +276,7 @@ async fn run(loaded: config::Loaded, cli: Cli, level: Arc<LogLevel>) -> ExitCode
     }
     store.shutdown().await;
     tracing::info!("stopped");
-    match failed {
+    match fatal_error {
         None => ExitCode::SUCCESS,
         Some(ending) => fail_with(&ending.why, ending.again),
     }

@@ -52,7 +52,7 @@ impl Namespaces {
 
     /// Looks a namespace up in the local metadata. If a region has already dropped it, the metadata is stale and the
     /// result is `None`.
-    fn known(&self, name: &NamespaceName) -> Option<NamespaceRow> {
+    fn local_row(&self, name: &NamespaceName) -> Option<NamespaceRow> {
         let tables = self.tables();
         let row = tables.namespace(name.as_str())?;
         (!self.regions.has_dropped(NamespaceId(row.id))).then(|| row.clone())
@@ -100,12 +100,12 @@ impl Namespaces {
         let rows = tables.namespaces.iter().filter(|(_, row)| !row.deleted);
         rows.filter_map(|(id, row)| {
             let missing = row.accept_missing.iter();
-            let order = DesiredMode {
+            let desired = DesiredMode {
                 target: convert::mode(row.target)?,
                 attempt: row.attempt,
                 accept_missing: missing.filter_map(|id| StoreId::new(u64::from(*id))).collect(),
             };
-            Some((*id, order))
+            Some((*id, desired))
         })
         .collect()
     }
@@ -115,14 +115,14 @@ impl Namespaces {
         self.regions.get(RegionId::META).map_or(0, |meta| meta.applied_index())
     }
 
-    /// Waits until the metadata is applied past index `seen`, for at most `limit`.
-    pub async fn changed(&self, seen: u64, limit: Duration) {
+    /// Waits until the metadata is applied past index `seen_index`, for at most `limit`.
+    pub async fn changed(&self, seen_index: u64, limit: Duration) {
         let Some(meta) = self.regions.get(RegionId::META) else {
             return tokio::time::sleep(limit).await;
         };
         tokio::select! {
             biased;
-            () = meta.wait_applied(seen + 1) => {}
+            () = meta.wait_applied(seen_index + 1) => {}
             () = tokio::time::sleep(limit) => {}
         }
     }
@@ -142,11 +142,11 @@ impl Namespaces {
         let until = deadline.min(Instant::now() + REGISTRATION_TIMEOUT);
         self.refresh(deadline).await?;
         loop {
-            let (seen, tables) = (self.applied_index(), self.tables());
+            let (seen_index, tables) = (self.applied_index(), self.tables());
             if tables.stores.values().all(|row| row.registered) || Instant::now() >= until {
                 return Ok(tables);
             }
-            self.changed(seen, until.saturating_duration_since(Instant::now())).await;
+            self.changed(seen_index, until.saturating_duration_since(Instant::now())).await;
         }
     }
 
@@ -161,9 +161,9 @@ impl Namespaces {
         match self.refresh(deadline).await {
             Ok(tables) => Ok(tables),
             Err(error) => {
-                let own = self.tables();
-                let known = own.cluster.is_some();
-                known.then_some(own).ok_or(error)
+                let local = self.tables();
+                let is_initialised = local.cluster.is_some();
+                is_initialised.then_some(local).ok_or(error)
             }
         }
     }
@@ -179,7 +179,7 @@ impl Namespaces {
     /// Finds the namespace of a read, or fails with `NAMESPACE_NOT_FOUND`.
     pub async fn find(&self, name: &str, deadline: Instant) -> Result<NamespaceRow, Error> {
         let name = Self::parse(name)?;
-        if let Some(row) = self.known(&name) {
+        if let Some(row) = self.local_row(&name) {
             return Ok(row);
         }
         let tables = self.refresh(deadline).await?;
@@ -195,7 +195,7 @@ impl Namespaces {
     /// The namespace does not exist, or this store cannot know yet.
     pub(crate) fn find_local(&self, name: &str) -> Result<NamespaceRow, Error> {
         let name = Self::parse(name)?;
-        if let Some(row) = self.known(&name) {
+        if let Some(row) = self.local_row(&name) {
             return Ok(row);
         }
         // If the local metadata has not been confirmed since the start, the namespace may still exist.
@@ -209,16 +209,16 @@ impl Namespaces {
         }
     }
 
-    /// The namespace of a write. An unknown one is created only if the write `stores` a value in
+    /// The namespace of a write. An unknown one is created only if `stores_value` holds for
     /// the mode that it would get.
     pub(crate) async fn find_or_create(
         &self,
         name: &str,
-        stores: impl Fn(Mode) -> bool,
+        stores_value: impl Fn(Mode) -> bool,
         deadline: Instant,
     ) -> Result<Lookup, Error> {
         let parsed = Self::parse(name)?;
-        if let Some(row) = self.known(&parsed) {
+        if let Some(row) = self.local_row(&parsed) {
             return Ok(Lookup::Found(row));
         }
         // `default` is created with the cluster.
@@ -227,7 +227,7 @@ impl Namespaces {
         {
             return self.find(name, deadline).await.map(Lookup::Found);
         }
-        if !(stores(Mode::Strong) && stores(Mode::Eventual)) {
+        if !(stores_value(Mode::Strong) && stores_value(Mode::Eventual)) {
             let tables = self.refresh(deadline).await?;
             tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
             if let Some(row) = tables.namespace(name) {
@@ -238,7 +238,7 @@ impl Namespaces {
                 return Err(meta::not_found(name));
             }
             let mode = tables.mode_of_new(name);
-            if !stores(mode) {
+            if !stores_value(mode) {
                 return Ok(Lookup::Absent(mode));
             }
         }
@@ -252,7 +252,7 @@ impl Namespaces {
         )
         .await
         .map(Lookup::Found)
-        .map_err(|error| not_created(parsed.as_str(), error))
+        .map_err(|error| auto_create_error(parsed.as_str(), error))
     }
 
     /// Proposes a change to the namespace table and waits for it to apply locally, so that the caller's next write sees
@@ -297,7 +297,7 @@ impl Namespaces {
             // An older replica would ignore `only` and diverge, so until all are upgraded the
             // update replaces all policies.
             let minor = rdb_proto::WIRE_MINOR_PARTIAL_UPDATES;
-            if tables.all_know(minor, "update single policies").is_err() {
+            if tables.require_wire_minor(minor, "update single policies").is_err() {
                 update.only.clear();
             }
         }
@@ -317,7 +317,7 @@ impl Namespaces {
     ) -> Result<NamespaceRow, Error> {
         let (mode, cancel) = (set.mode, set.cancel);
         let kind = command::Kind::SetTarget(set);
-        let row = self.change(kind, deadline).await.map_err(may_switch)?;
+        let row = self.change(kind, deadline).await.map_err(add_switch_hint)?;
         tracing::info!(
             namespace = %row.name,
             asked = convert::mode(mode).map_or("none", Mode::as_str),
@@ -353,15 +353,15 @@ impl Namespaces {
             && let Some((mode, policies)) = self.tables().declared_by_all(&create.name)
         {
             create.mode = mode;
-            let asked = convert::policies(create.policies.as_ref());
-            if asked.is_ok_and(|asked| asked == Policies::default()) {
+            let requested = convert::policies(create.policies.as_ref());
+            if requested.is_ok_and(|requested| requested == Policies::default()) {
                 create.policies = policies;
             }
         }
         let row = self
             .change(command::Kind::CreateNamespace(create), deadline)
             .await
-            .map_err(may_exist)?;
+            .map_err(add_creation_hint)?;
         tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), from_default = row.from_default, "namespace created or already present");
         for region in self.regions.data() {
             // The namespace now exists. If a region is unavailable, the first write to it or the reconciler installs it
@@ -383,14 +383,15 @@ impl Namespaces {
         let name = Self::parse(name)?.as_str().to_owned();
         let tables = self.refresh(deadline).await;
         let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
-        tables.all_know(rdb_proto::WIRE_MINOR_DELETES, "delete a namespace")?;
-        let meant = tables.namespace(&name).map(|row| NamespaceId(row.id));
+        tables.require_wire_minor(rdb_proto::WIRE_MINOR_DELETES, "delete a namespace")?;
+        let target_id = tables.namespace(&name).map(|row| NamespaceId(row.id));
         let delete = command::Kind::DeleteNamespace(raft::DeleteNamespaceCommand { name });
         let row = match self.change(delete, deadline).await {
-            Err(error) if error.is_unknown() => {
-                self.deleted(meant, deadline).await.ok_or_else(|| may_be_deleted(error))?
-            }
-            answered => answered?,
+            Err(error) if error.is_unknown() => self
+                .deleted_row(target_id, deadline)
+                .await
+                .ok_or_else(|| add_deletion_hint(error))?,
+            result => result?,
         };
         tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), "namespace deleted");
         if let Err(error) = self.finish_deletion(&row, deadline).await {
@@ -400,7 +401,11 @@ impl Namespaces {
     }
 
     /// Returns the namespace's row if it is deleted. Resolves a deletion whose outcome is unknown.
-    async fn deleted(&self, id: Option<NamespaceId>, deadline: Instant) -> Option<NamespaceRow> {
+    async fn deleted_row(
+        &self,
+        id: Option<NamespaceId>,
+        deadline: Instant,
+    ) -> Option<NamespaceRow> {
         let tables = self.refresh(deadline).await.ok()?;
         let row = tables.namespaces.get(&id?)?;
         row.deleted.then(|| row.clone())
@@ -458,23 +463,23 @@ impl Namespaces {
 }
 
 /// Explains an unknown outcome in terms of the creation. The meta region's error describes only a generic command.
-fn may_exist(mut error: Error) -> Error {
+fn add_creation_hint(mut error: Error) -> Error {
     if error.is_unknown() {
         error.message.push_str("; the namespace may have been created");
     }
     error
 }
 
-/// Like [`may_exist`], for a deletion.
-fn may_be_deleted(mut error: Error) -> Error {
+/// Like [`add_creation_hint`], for a deletion.
+fn add_deletion_hint(mut error: Error) -> Error {
     if error.is_unknown() {
         error.message.push_str("; the namespace may have been deleted: `flaredb ns list` shows it");
     }
     error
 }
 
-/// Like [`may_exist`], for a mode switch.
-fn may_switch(mut error: Error) -> Error {
+/// Like [`add_creation_hint`], for a mode switch.
+fn add_switch_hint(mut error: Error) -> Error {
     if error.is_unknown() {
         error.message.push_str(
             "; the switch may have been requested: `flaredb ns modes` shows it, and it is safe to retry",
@@ -485,7 +490,7 @@ fn may_switch(mut error: Error) -> Error {
 
 /// The error for a write whose namespace could not be created automatically. The write is not applied, even if the
 /// outcome of the creation is unknown.
-fn not_created(name: &str, mut error: Error) -> Error {
+fn auto_create_error(name: &str, mut error: Error) -> Error {
     error.message = format!(
         "could not create namespace {name:?} automatically: {}; {}",
         error.message,
@@ -502,16 +507,16 @@ mod tests {
     fn failed_auto_create_message_matches_its_outcome() {
         let refused = |outcome: Outcome| {
             let error = Error::new(Reason::NoQuorum, "region 1 has no quorum").outcome(outcome);
-            not_created("n", may_exist(error))
+            auto_create_error("n", add_creation_hint(error))
         };
         for (error, created) in
             [(refused(Outcome::Unknown), true), (refused(Outcome::NotApplied), false)]
         {
             assert_eq!(error.released_metadata()["outcome"], "not_applied");
-            let says = |part: &str| error.message.contains(part);
-            assert!(says("; the write was not applied"), "{error}");
-            assert!(!says("whether"), "{error}");
-            assert_eq!(says("the namespace may have been created"), created, "{error}");
+            let mentions = |part: &str| error.message.contains(part);
+            assert!(mentions("; the write was not applied"), "{error}");
+            assert!(!mentions("whether"), "{error}");
+            assert_eq!(mentions("the namespace may have been created"), created, "{error}");
         }
     }
 }

@@ -332,12 +332,12 @@ impl Peer {
         ops: Vec<WriteOp>,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
-        self.write_new(ops, false, deadline).await
+        self.write_strong(ops, false, deadline).await
     }
 
     /// Writes the operations that were not already answered during an eventual period of their namespace. If a follower
     /// cannot check an operation, the leader does.
-    async fn write_unanswered(
+    async fn write_deduplicated(
         &self,
         ops: Vec<WriteOp>,
         forwarded: bool,
@@ -347,45 +347,46 @@ impl Peer {
             true => Proposer::Here,
             false => Proposer::Any,
         };
-        let mut answers = BTreeMap::new();
+        let mut past_responses = BTreeMap::new();
         for op in &ops {
             let namespace = NamespaceId(op.namespace_id);
-            if let Entry::Vacant(entry) = answers.entry(namespace) {
-                let known = self.eventual.past_responses(namespace);
-                entry.insert(known.map_err(|error| error.outcome(Outcome::Unknown))?);
+            if let Entry::Vacant(entry) = past_responses.entry(namespace) {
+                let past_response = self.eventual.past_responses(namespace);
+                entry.insert(past_response.map_err(|error| error.outcome(Outcome::Unknown))?);
             }
         }
-        if answers.values().all(Option::is_none) {
+        if past_responses.values().all(Option::is_none) {
             return self.queue.write(ops, proposer, deadline).await;
         }
         loop {
             let mut proposer = proposer;
             let mut results = Vec::with_capacity(ops.len());
-            let mut new = Vec::with_capacity(ops.len());
+            let mut new_ops = Vec::with_capacity(ops.len());
             for op in &ops {
-                let answers = answers.get(&NamespaceId(op.namespace_id));
-                let known = match answers.and_then(Option::as_ref).map(|it| it.of(op)) {
-                    None | Some(Ok(None)) => None,
-                    Some(Ok(Some(answered))) => Some(answered),
-                    Some(Err(error)) if error.reason == Reason::NotLeader => {
-                        if forwarded {
-                            return Err(error);
+                let past_responses = past_responses.get(&NamespaceId(op.namespace_id));
+                let past_response =
+                    match past_responses.and_then(Option::as_ref).map(|it| it.response_to(op)) {
+                        None | Some(Ok(None)) => None,
+                        Some(Ok(Some(response))) => Some(response),
+                        Some(Err(error)) if error.reason == Reason::NotLeader => {
+                            if forwarded {
+                                return Err(error);
+                            }
+                            proposer = Proposer::Elsewhere;
+                            None
                         }
-                        proposer = Proposer::Elsewhere;
-                        None
-                    }
-                    // The record of whether it was applied in that period is unreadable.
-                    Some(Err(error)) => Some(error.outcome(Outcome::Unknown).to_write_result()),
-                };
-                if known.is_none() {
-                    new.push(op.clone());
+                        // The record of whether it was applied in that period is unreadable.
+                        Some(Err(error)) => Some(error.outcome(Outcome::Unknown).to_write_result()),
+                    };
+                if past_response.is_none() {
+                    new_ops.push(op.clone());
                 }
-                results.push(known);
+                results.push(past_response);
             }
-            let count = new.len();
+            let count = new_ops.len();
             let mut written = match count {
                 0 => Vec::new(),
-                _ => match self.queue.write(new, proposer, deadline).await {
+                _ => match self.queue.write(new_ops, proposer, deadline).await {
                     // This replica has become the leader, so it checks the operations itself.
                     Err(error) if error.reason == Reason::NotLeader && !forwarded => {
                         if !error.is_unknown() {
@@ -405,7 +406,7 @@ impl Peer {
             .into_iter();
             let results = results.into_iter();
             return Ok(results
-                .map(|known| known.or_else(|| written.next()).unwrap_or_default())
+                .map(|past_response| past_response.or_else(|| written.next()).unwrap_or_default())
                 .collect());
         }
     }
@@ -449,15 +450,15 @@ impl Peer {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
         if let peer_request::Body::Append(append) = &request {
-            self.quorum.heard_leader(Duration::from_millis(append.quorum_age_ms));
+            self.quorum.record_leader_contact(Duration::from_millis(append.quorum_age_ms));
             if !self.log.agrees(append) {
                 // The process will exit; see [`monitor`].
                 let message = format!(
                     "region {} has a divergent history on this store; stopping the store",
                     self.id()
                 );
-                let refused = Error::new(Reason::Refused, message).with("region", self.id());
-                return Box::pin(std::future::ready(Err(refused)));
+                let rejection = Error::new(Reason::Refused, message).with("region", self.id());
+                return Box::pin(std::future::ready(Err(rejection)));
             }
         }
         if let peer_request::Body::TransferLeader(transfer) = &request
@@ -469,17 +470,17 @@ impl Peer {
             let declined = peer_response::Body::TransferLeader(declined);
             return Box::pin(std::future::ready(Ok(declined)));
         }
-        if let Some(refused) = self.held_back(&request) {
-            return Box::pin(std::future::ready(Err(refused)));
+        if let Some(rejection) = self.reject_if_no_space(&request) {
+            return Box::pin(std::future::ready(Err(rejection)));
         }
         let request = match self.inbound.handle(from, request) {
-            Ok(answer) => return answer,
+            Ok(response) => return response,
             Err(request) => request,
         };
         let deadline = Instant::now() + timeout;
         let peer = Arc::clone(self);
         let request = match self.eventual.handle(from, request) {
-            Ok(answer) => return answer,
+            Ok(response) => return response,
             Err(request) => request,
         };
         Box::pin(async move {
@@ -498,7 +499,7 @@ impl Peer {
                     Ok(peer_response::Body::ReadIndex(raft::ReadIndexReply { index }))
                 }
                 peer_request::Body::Write(write) => {
-                    let results = peer.write_new(write.ops, true, deadline).await?;
+                    let results = peer.write_strong(write.ops, true, deadline).await?;
                     Ok(peer_response::Body::Write(raft::WriteForwardReply { results }))
                 }
                 peer_request::Body::Propose(propose) => {
@@ -586,10 +587,10 @@ impl Peer {
             // An unreachable store may have the whole log, but cannot take over.
             .filter(|(store, _)| !self.is_silent(*store))
             .max_by_key(|(store, matched)| (!retired.contains(store), *matched));
-        let Some(best) = to.or(caught_up.map(|(store, _)| store)) else {
+        let Some(target) = to.or(caught_up.map(|(store, _)| store)) else {
             return Ok(false);
         };
-        self.raft.transfer_leader(best).await?;
+        self.raft.transfer_leader(target).await?;
         Ok(true)
     }
 

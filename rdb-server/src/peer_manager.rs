@@ -345,11 +345,11 @@ impl PeerHandler for PeerManager {
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
         self.contacts.heard_from(from);
         // Also for a removed store, which learns of its removal from the roster.
-        if let peer_request::Body::ClockReading(asked) = request {
+        if let peer_request::Body::ClockReading(body) = request {
             let reading = peer_response::Body::ClockReading(raft::ClockReading {
                 unix_ms: self.context.clock.unix_ms(),
                 disk_level: self.context.disk_levels.own().to_wire(),
-                roster: self.cluster.roster_after(asked.roster_revision),
+                roster: self.cluster.roster_after(body.roster_revision),
                 moved: self.cluster.moved(),
             });
             return Box::pin(async move { Ok(reading) });
@@ -365,14 +365,14 @@ impl PeerHandler for PeerManager {
             let reply = self.hub.receive(from, relay);
             return Box::pin(async move { Ok(peer_response::Body::Relay(reply)) });
         }
-        if let peer_request::Body::ListClients(asked) = &request {
+        if let peer_request::Body::ListClients(body) = &request {
             let reply =
-                raft::ListClientsReply { clients: self.clients.lines(asked.token.as_deref()) };
+                raft::ListClientsReply { clients: self.clients.lines(body.token.as_deref()) };
             return Box::pin(async move { Ok(peer_response::Body::ListClients(reply)) });
         }
-        if let peer_request::Body::LogLevel(asked) = &request {
+        if let peer_request::Body::LogLevel(body) = &request {
             let mut reply = raft::LogLevelReply::default();
-            match self.reloader.set_log_level(&asked.level) {
+            match self.reloader.set_log_level(&body.level) {
                 Ok(levels) => (reply.before, reply.level) = levels,
                 Err(error) => reply.error = Some(error.to_wire()),
             }

@@ -65,7 +65,7 @@ pub struct Router {
 const MAX_RESPONSE_VALUE_BYTES: usize = 32 << 20;
 
 /// Whether the error says that a region has dropped the namespace.
-fn is_gone(error: &Error) -> bool {
+fn is_namespace_dropped(error: &Error) -> bool {
     error.reason == Reason::NamespaceNotFound
 }
 
@@ -165,10 +165,10 @@ impl Router {
     async fn recreated_error(
         &self,
         row: &NamespaceRow,
-        gone: bool,
+        is_dropped: bool,
         deadline: Instant,
     ) -> Option<Error> {
-        if !gone {
+        if !is_dropped {
             return None;
         }
         let tables = self.namespaces.refresh(deadline).await.ok()?;
@@ -191,16 +191,16 @@ impl Router {
         &self,
         row: &NamespaceRow,
         mut answers: Vec<Result<T, Error>>,
-        said: fn(Error) -> Error,
+        adjust_error: fn(Error) -> Error,
         deadline: Instant,
     ) -> Vec<Result<T, Error>> {
         let mut rejections = answers.iter().filter_map(|answer| answer.as_ref().err());
-        let gone = rejections.any(is_gone);
-        if let Some(again) = self.recreated_error(row, gone, deadline).await {
+        let is_dropped = rejections.any(is_namespace_dropped);
+        if let Some(recreated) = self.recreated_error(row, is_dropped, deadline).await {
             let rejections = answers.iter_mut().filter_map(|answer| answer.as_mut().err());
             rejections
-                .filter(|error| is_gone(error))
-                .for_each(|error| *error = said(again.clone()));
+                .filter(|error| is_namespace_dropped(error))
+                .for_each(|error| *error = adjust_error(recreated.clone()));
         }
         answers
     }
@@ -212,8 +212,8 @@ impl Router {
         error: Error,
         deadline: Instant,
     ) -> Error {
-        let again = self.recreated_error(row, is_gone(&error), deadline).await;
-        again.map_or(error, Error::without_outcome)
+        let recreated = self.recreated_error(row, is_namespace_dropped(&error), deadline).await;
+        recreated.map_or(error, Error::without_outcome)
     }
 
     /// Waits, for a bounded time, until a local write to the key would be newer than everything the session has seen.

@@ -112,8 +112,8 @@ async fn run_request(
     clear_cache(engine).await?;
     for peer in peers {
         let mut scrub = Scrub::new(peer.descriptor(), &[namespace]);
-        while let Some((rest, bytes)) = step(engine, &peer, scrub).await? {
-            scrub = rest;
+        while let Some((advanced, bytes)) = step(engine, &peer, scrub).await? {
+            scrub = advanced;
             let mut request = request.lock();
             request.progress.read_bytes += bytes;
             if request.is_abandoned() {
@@ -183,19 +183,19 @@ async fn scrub_store(
         let mut scrub = Scrub::new(peer.descriptor(), &namespaces);
         loop {
             let reading = scrubs.reading.lock().await;
-            let Some((rest, mut unpaid)) = step(engine, &peer, scrub).await? else {
+            let Some((advanced, mut unthrottled_bytes)) = step(engine, &peer, scrub).await? else {
                 break;
             };
             drop(reading);
-            (scrub, total) = (rest, total + unpaid);
+            (scrub, total) = (advanced, total + unthrottled_bytes);
             // A second at a time, so that a very low rate delays neither a reload nor the snapshot's release.
-            while unpaid > 0 {
+            while unthrottled_bytes > 0 {
                 let Some(rate) = rate(context) else {
                     return Ok(None);
                 };
-                let paid = unpaid.min(rate);
-                sleep(Duration::from_secs_f64(paid as f64 / rate as f64)).await;
-                unpaid -= paid;
+                let slice_bytes = unthrottled_bytes.min(rate);
+                sleep(Duration::from_secs_f64(slice_bytes as f64 / rate as f64)).await;
+                unthrottled_bytes -= slice_bytes;
                 if let Some(namespace) = scrub.release_snapshot(MAX_SNAPSHOT_AGE) {
                     tracing::info!(
                         region = peer.id().0,
@@ -225,7 +225,7 @@ async fn step(
             0
         }
         Err(error) if error.is_bad_read() => {
-            peer.corruption().met(ReadKind::Scrub, &error);
+            peer.corruption().record_error(ReadKind::Scrub, &error);
             0
         }
         Err(error) => return Err(error.into()),

@@ -273,10 +273,10 @@ impl Store {
 
     /// Shuts down gracefully.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.end())
+        Box::pin(self.run_shutdown())
     }
 
-    async fn end(mut self) {
+    async fn run_shutdown(mut self) {
         self.front_ends.health().begin_shutdown();
         // The store may have been re-elected since an earlier transfer.
         self.front_ends.core().manager().hand_over(TRANSFER_TIMEOUT).await;
@@ -313,9 +313,9 @@ impl Store {
         // Blocks on disk I/O.
         let _ = tokio::task::spawn_blocking(move || committer.shutdown()).await;
         stop_probes.cancel();
-        let answers = async { while probes.join_next().await.is_some() {} };
+        let probes_drained = async { while probes.join_next().await.is_some() {} };
         // Abort whatever has not finished by then.
-        let _ = tokio::time::timeout(PROBE_DRAIN_TIMEOUT, answers).await;
+        let _ = tokio::time::timeout(PROBE_DRAIN_TIMEOUT, probes_drained).await;
         probes.shutdown().await;
         self.front_ends.core().tasks().abort_all();
     }

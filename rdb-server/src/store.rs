@@ -162,7 +162,7 @@ pub fn store_id(config: &Config) -> Result<StoreId, StartError> {
 
 impl StoreCore {
     /// Wires the components together. `connect` builds the peer transport from the cluster's membership. Nothing runs
-    /// before [`StoreCore::live`].
+    /// before [`StoreCore::run`].
     ///
     /// # Errors
     /// The disk cannot be used, or belongs to another cluster.
@@ -217,8 +217,8 @@ impl StoreCore {
             promised: stored_promise(engine.as_ref(), &member, initial_members.as_ref())?,
             bootstrap,
             roster,
-            seen: incarnations::seen(engine.as_ref())?,
-            incarnations: incarnations::count_start(
+            seen: incarnations::last_seen(engine.as_ref())?,
+            incarnations: incarnations::record_incarnation(
                 engine.as_ref(),
                 incarnation,
                 &config.cluster.separate_from,
@@ -377,14 +377,18 @@ impl StoreCore {
             let result = tokio::select! {
                 biased;
                 outdated = core.cluster.ended() => Err(outdated),
-                result = core.live() => result,
+                result = core.run() => result,
             };
             if let Some(outdated) = core.cluster.outdated() {
                 let (engine, why) = (core.engine.as_ref(), &outdated.message);
                 // If this fails, the other stores reject the next start again.
-                if let Err(error) =
-                    incarnations::refuse(engine, &core.committer, why, core.cluster.claimed_by())
-                        .await
+                if let Err(error) = incarnations::mark_unusable(
+                    engine,
+                    &core.committer,
+                    why,
+                    core.cluster.claimed_by(),
+                )
+                .await
                 {
                     tracing::warn!(%error, "could not mark this data directory as unusable");
                 }
@@ -401,7 +405,7 @@ impl StoreCore {
     }
 
     /// Joins the cluster and runs the store's background loops.
-    async fn live(&self) -> Result<(), Error> {
+    async fn run(&self) -> Result<(), Error> {
         let bootstrap = self.join().await?;
         tracing::info!(cluster = %bootstrap.cluster_id, members = self.cluster.others().len() + 1, regions = bootstrap.regions.len(), "member of the cluster");
         // Start before the regions open: no timestamp may be issued until the clock knows that there are other stores.
@@ -423,18 +427,18 @@ impl StoreCore {
                 peer.initialize(Cluster::nodes(&bootstrap)).await?;
             }
         }
-        self.follow_meta();
+        self.follow_meta_clock();
         let scrub = self.manager.clone().scrub_in_background();
         self.tasks.spawn(scrub);
         let registered = async {
             self.register(&bootstrap).await?;
             futures::join!(
-                self.declare_changes(),
+                self.publish_declared_modes(),
                 self.install_namespaces(),
                 self.finish_joining(),
                 self.change_members(),
                 self.drive_switches(),
-                self.look_for_mismatches(),
+                self.monitor_mismatches(),
             );
             Ok(())
         };

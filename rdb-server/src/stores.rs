@@ -45,12 +45,12 @@ impl Stores {
         &self,
         tables: &MetaState,
     ) -> BTreeMap<StoreId, (Result<StoreStatus, String>, Duration)> {
-        let asked = tables.stores.keys().map(|store| async move {
-            let asked = Instant::now();
+        let queries = tables.stores.keys().map(|store| async move {
+            let sent = Instant::now();
             let status = self.status(*store).await;
-            (*store, (status, asked.elapsed()))
+            (*store, (status, sent.elapsed()))
         });
-        join_all(asked).await.into_iter().collect()
+        join_all(queries).await.into_iter().collect()
     }
 
     pub(crate) async fn status(&self, store: StoreId) -> Result<StoreStatus, String> {

@@ -20,7 +20,7 @@ const PROBES: usize = 5;
 pub struct Contacts {
     started: Instant,
     /// Milliseconds since `started`, plus one; 0: never.
-    heard: Vec<AtomicU64>,
+    last_contact_ms: Vec<AtomicU64>,
     round_trips: Mutex<BTreeMap<StoreId, VecDeque<Duration>>>,
 }
 
@@ -29,7 +29,7 @@ impl Contacts {
     pub fn new() -> Contacts {
         Contacts {
             started: Instant::now(),
-            heard: (0..=StoreId::MAX).map(|_| AtomicU64::new(0)).collect(),
+            last_contact_ms: (0..=StoreId::MAX).map(|_| AtomicU64::new(0)).collect(),
             round_trips: Mutex::default(),
         }
     }
@@ -59,12 +59,12 @@ impl Contacts {
     /// Records a request or a response from `store`.
     pub fn heard_from(&self, store: StoreId) {
         let now = self.started.elapsed().as_millis() as u64 + 1;
-        self.heard[usize::from(store.get())].store(now, Ordering::Relaxed);
+        self.last_contact_ms[usize::from(store.get())].store(now, Ordering::Relaxed);
     }
 
     /// The time since the last contact with `store`, or `None` if there has been none since startup.
     pub fn age(&self, store: StoreId) -> Option<Duration> {
-        match self.heard[usize::from(store.get())].load(Ordering::Relaxed) {
+        match self.last_contact_ms[usize::from(store.get())].load(Ordering::Relaxed) {
             0 => None,
             at => Some(self.started.elapsed().saturating_sub(Duration::from_millis(at - 1))),
         }
@@ -99,14 +99,14 @@ impl Transport for ContactTracker {
         request: peer_request::Body,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, TransportError>> {
-        let answer = self.inner.call(to, lane, region, request, timeout);
+        let response = self.inner.call(to, lane, region, request, timeout);
         let contacts = self.contacts.clone();
         Box::pin(async move {
-            let answer = answer.await;
-            if matches!(answer, Ok(_) | Err(TransportError::Refused(_))) {
+            let response = response.await;
+            if matches!(response, Ok(_) | Err(TransportError::Refused(_))) {
                 contacts.heard_from(to);
             }
-            answer
+            response
         })
     }
 }

@@ -20,22 +20,27 @@ use std::time::Duration;
 struct HeartbeatResult {
     from: u64,
     round: u64,
-    answer: Result<StreamAppendResult<TypeConfig>, RpcError>,
+    response: Result<StreamAppendResult<TypeConfig>, RpcError>,
 }
 
 /// A leader's in-flight confirmation heartbeats, by follower.
 pub struct Followers {
     network: RegionNetwork,
     round: u64,
-    /// The followers with a heartbeat in flight. `answers` yields their responses.
-    asked: BTreeSet<u64>,
-    answers: FuturesUnordered<BoxFuture<'static, HeartbeatResult>>,
+    /// The followers with a heartbeat in flight. `responses` yields their responses.
+    awaiting_response: BTreeSet<u64>,
+    responses: FuturesUnordered<BoxFuture<'static, HeartbeatResult>>,
 }
 
 impl Followers {
     /// Creates a tracker with no heartbeats in flight.
     pub fn new(network: RegionNetwork) -> Followers {
-        Followers { network, round: 0, asked: BTreeSet::new(), answers: FuturesUnordered::new() }
+        Followers {
+            network,
+            round: 0,
+            awaiting_response: BTreeSet::new(),
+            responses: FuturesUnordered::new(),
+        }
     }
 
     /// Confirms that `me`, the leader with `vote`, still has a quorum of each set in `voters` (two sets during a
@@ -43,7 +48,7 @@ impl Followers {
     ///
     /// `true` means that there was no other leader when the call began. Returns `false` on a higher vote, or if too few
     /// followers respond within `timeout`.
-    pub async fn follow(
+    pub async fn confirm_leadership(
         &mut self,
         me: u64,
         vote: Vote,
@@ -57,28 +62,28 @@ impl Followers {
             leader_commit: None,
             entries: Vec::new(),
         };
-        let others: BTreeSet<u64> = voters.iter().flatten().copied().collect();
-        let others: BTreeSet<u64> = others.into_iter().filter(|id| *id != me).collect();
-        for id in &others {
-            self.ask(*id, &heartbeat, timeout);
+        let follower_ids: BTreeSet<u64> = voters.iter().flatten().copied().collect();
+        let follower_ids: BTreeSet<u64> = follower_ids.into_iter().filter(|id| *id != me).collect();
+        for id in &follower_ids {
+            self.send_heartbeat(*id, &heartbeat, timeout);
         }
-        let mut following = BTreeSet::from([me]);
-        while !is_quorum(&following, voters) {
-            let Some(heard) = self.answers.next().await else {
+        let mut acknowledged = BTreeSet::from([me]);
+        while !is_quorum(&acknowledged, voters) {
+            let Some(result) = self.responses.next().await else {
                 return false;
             };
-            self.asked.remove(&heard.from);
-            if heard.round < self.round {
+            self.awaiting_response.remove(&result.from);
+            if result.round < self.round {
                 // The old heartbeat is answered, so this round's can be sent now.
-                if others.contains(&heard.from) {
-                    self.ask(heard.from, &heartbeat, timeout);
+                if follower_ids.contains(&result.from) {
+                    self.send_heartbeat(result.from, &heartbeat, timeout);
                 }
                 continue;
             }
-            match heard.answer {
+            match result.response {
                 // A follower with a conflicting log still acknowledges the leader.
                 Ok(Ok(_) | Err(StreamAppendError::Conflict(_))) => {
-                    following.insert(heard.from);
+                    acknowledged.insert(result.from);
                 }
                 Ok(Err(StreamAppendError::HigherVote(_))) => return false,
                 Err(_) => {}
@@ -87,20 +92,27 @@ impl Followers {
         true
     }
 
-    fn ask(&mut self, id: u64, heartbeat: &AppendEntriesRequest<TypeConfig>, timeout: Duration) {
+    fn send_heartbeat(
+        &mut self,
+        id: u64,
+        heartbeat: &AppendEntriesRequest<TypeConfig>,
+        timeout: Duration,
+    ) {
         let Some(to) = StoreId::new(id) else { return };
-        if !self.asked.insert(id) {
+        if !self.awaiting_response.insert(id) {
             return;
         }
         let round = self.round;
-        let answer = self.network.heartbeat(to, heartbeat, timeout);
-        let heard = answer.map(move |answer| HeartbeatResult { from: id, round, answer });
-        self.answers.push(heard.boxed());
+        let response = self.network.heartbeat(to, heartbeat, timeout);
+        let result = response.map(move |response| HeartbeatResult { from: id, round, response });
+        self.responses.push(result.boxed());
     }
 }
 
-fn is_quorum(these: &BTreeSet<u64>, voters: &[BTreeSet<u64>]) -> bool {
-    let has_majority = |of: &BTreeSet<u64>| 2 * of.intersection(these).count() > of.len();
+fn is_quorum(acknowledged: &BTreeSet<u64>, voters: &[BTreeSet<u64>]) -> bool {
+    let has_majority = |voter_set: &BTreeSet<u64>| {
+        2 * voter_set.intersection(acknowledged).count() > voter_set.len()
+    };
     voters.iter().all(has_majority)
 }
 
@@ -144,19 +156,19 @@ mod tests {
         let (quorum, settings) = (Arc::new(QuorumView::new()), NetworkSettings::default());
         let network =
             RegionNetwork::new(RegionId(2), transport.clone(), quorum, settings, Arc::new(|_| ()));
-        let asked = |id| transport.0.lock()[&StoreId::new(id).unwrap()];
+        let calls_to = |id| transport.0.lock()[&StoreId::new(id).unwrap()];
         let (vote, timeout) = (Vote::new_committed(1, 1), Duration::from_secs(1));
         let mut followers = Followers::new(network);
         for _ in 0..100 {
             let voters = [BTreeSet::from([1, 2, 3])];
-            assert!(followers.follow(1, vote, &voters, timeout).await);
+            assert!(followers.confirm_leadership(1, vote, &voters, timeout).await);
         }
-        assert_eq!((asked(2), asked(3)), (100, 1));
+        assert_eq!((calls_to(2), calls_to(3)), (100, 1));
         // A response to an earlier round does not count, so a new heartbeat is sent.
-        let alone = [BTreeSet::from([1, 3])];
+        let needs_slow_store = [BTreeSet::from([1, 3])];
         let began = tokio::time::Instant::now();
-        assert!(followers.follow(1, vote, &alone, timeout).await);
-        assert_eq!(asked(3), 2);
+        assert!(followers.confirm_leadership(1, vote, &needs_slow_store, timeout).await);
+        assert_eq!(calls_to(3), 2);
         assert!(began.elapsed() >= Duration::from_secs(59));
     }
 }

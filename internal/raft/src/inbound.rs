@@ -50,7 +50,7 @@ where
     /// Locked while a chunk is written or a snapshot is installed.
     snapshots: Arc<tokio::sync::Mutex<SnapshotReceiver>>,
     /// The time at which a snapshot was last discarded for lack of disk space.
-    did_not_fit: Mutex<Option<Instant>>,
+    last_no_space_at: Mutex<Option<Instant>>,
 }
 
 /// Snapshots are rejected for this long after one did not fit on the disk.
@@ -79,7 +79,7 @@ where
             raft,
             senders: Mutex::new(BTreeMap::new()),
             snapshots,
-            did_not_fit: Mutex::default(),
+            last_no_space_at: Mutex::default(),
         }
     }
 
@@ -90,7 +90,7 @@ where
             return;
         };
         if receiver.give_up() {
-            *self.did_not_fit.lock() = Some(Instant::now());
+            *self.last_no_space_at.lock() = Some(Instant::now());
             tracing::warn!(
                 region = self.region.0,
                 "not enough disk space for a snapshot; discarded the partial transfer and will \
@@ -102,7 +102,7 @@ where
 
     /// Whether a snapshot was recently discarded for lack of disk space.
     pub fn did_not_fit(&self) -> bool {
-        let at = *self.did_not_fit.lock();
+        let at = *self.last_no_space_at.lock();
         at.is_some_and(|at| at.elapsed() < NO_SPACE_BACKOFF)
     }
 
@@ -210,8 +210,8 @@ where
         let (raft, region, snapshots) = (self.raft.clone(), self.region, self.snapshots.clone());
         // Runs in its own task. If the connection breaks during a long install, the caller drops its future, but the
         // install must still finish and be recorded.
-        let taken = TypeConfig::spawn(receive_chunk(raft, region, snapshots, chunk));
-        async move { taken.await.unwrap_or_else(|error| Err(stopped(region, error))) }.boxed()
+        let task = TypeConfig::spawn(receive_chunk(raft, region, snapshots, chunk));
+        async move { task.await.unwrap_or_else(|error| Err(stopped(region, error))) }.boxed()
     }
 }
 
@@ -252,7 +252,7 @@ where
                     let refused = result.is_err();
                     open.answer(&result);
                     if refused {
-                        open.give_up(|| {
+                        open.fail_all(|| {
                             let message = format!("an earlier append to region {region} was rejected; resend from that \
                              position");
                             Error::new(Reason::NotReady, message).with("region", region)
@@ -261,11 +261,11 @@ where
                     }
                 }
                 Some(Err(fatal)) => {
-                    open.give_up(|| stopped(region, &fatal));
+                    open.fail_all(|| stopped(region, &fatal));
                     return Some(());
                 }
                 None => {
-                    open.give_up(|| stopped(region, "it was shut down"));
+                    open.fail_all(|| stopped(region, "it was shut down"));
                     return Some(());
                 }
             },
@@ -293,9 +293,9 @@ impl OpenAppends {
         }
     }
 
-    fn give_up(&mut self, why: impl Fn() -> Error) {
+    fn fail_all(&mut self, make_error: impl Fn() -> Error) {
         for (_, reply) in self.0.drain(..) {
-            let _ = reply.send(Err(why()));
+            let _ = reply.send(Err(make_error()));
         }
     }
 }
@@ -312,11 +312,11 @@ where
     let reply = |received, vote: super::Vote, installed| {
         Ok(raft::SnapshotChunkReply { received, vote: Some(wire::vote_to_wire(&vote)), installed })
     };
-    let sender = wire::leader_vote(chunk.vote.as_ref(), "SnapshotChunk")
+    let sender_vote = wire::leader_vote(chunk.vote.as_ref(), "SnapshotChunk")
         .map_err(|error| invalid("vote", &error))?;
-    let own = raft.metrics().borrow_watched().vote;
-    if own > sender {
-        return reply(0, own, false);
+    let own_vote = raft.metrics().borrow_watched().vote;
+    if own_vote > sender_vote {
+        return reply(0, own_vote, false);
     }
     let id = chunk.meta.as_ref().map(|meta| meta.snapshot_id.clone()).unwrap_or_default();
     // A chunk that is resent during an install must not wait for it, holding its data in memory.
@@ -334,8 +334,8 @@ where
     let (mut receiver, received) =
         runtime::blocking(write).await.map_err(|error| stopped(region, error))?;
     match received? {
-        Received::Next(offset) => reply(offset, sender, false),
-        Received::Installed => reply(0, sender, true),
+        Received::Next(offset) => reply(offset, sender_vote, false),
+        Received::Installed => reply(0, sender_vote, true),
         Received::HigherVote(vote) => reply(0, vote, false),
         Received::Complete { vote, snapshot } => {
             tracing::info!(region = region.0, snapshot = %id, "snapshot received; installing it");

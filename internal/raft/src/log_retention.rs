@@ -84,8 +84,8 @@ impl EntrySizes {
     }
 
     pub(crate) fn truncate_from(&mut self, index: u64) {
-        let kept = self.ends.partition_point(|(at, _)| *at < index);
-        self.ends.truncate(kept);
+        let new_len = self.ends.partition_point(|(at, _)| *at < index);
+        self.ends.truncate(new_len);
     }
 
     pub(crate) fn purge_through(&mut self, index: u64) {

@@ -120,9 +120,11 @@ impl LogContents {
             return true; // nothing is committed, or the leader is stale
         };
         let conflicts = |id: LogId| {
-            let later = id.leader_id.term > committed.leader_id.term;
-            let known = (id.index == committed.index).then_some(committed);
-            id.index <= committed.index && (later || known.is_some_and(|known| known != id))
+            let is_later_term = id.leader_id.term > committed.leader_id.term;
+            let committed_here = (id.index == committed.index).then_some(committed);
+            id.index <= committed.index
+                && (is_later_term
+                    || committed_here.is_some_and(|committed_here| committed_here != id))
         };
         if ids.into_iter().any(conflicts) {
             self.contradicted = Some(committed);
@@ -194,11 +196,11 @@ impl LogContents {
         self.sizes.purge_through(through.index);
         self.purged = Some(through);
         let first = std::mem::replace(&mut self.first, through.index + 1);
-        let beyond = self.last.is_none_or(|last| last.index < through.index);
-        if beyond {
+        let is_past_last = self.last.is_none_or(|last| last.index < through.index);
+        if is_past_last {
             self.last = Some(through);
         }
-        Ok((first, beyond.then_some(through.index + 1)))
+        Ok((first, is_past_last.then_some(through.index + 1)))
     }
 
     /// Records that this write and all earlier ones are durable.

@@ -281,7 +281,7 @@ impl RaftLogReader<TypeConfig> for RaftLogStore {
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let (start, end) = bounds(&range);
-        let reader = RangeRead { log: self.clone(), next: start, end, piece: VecDeque::new() };
+        let reader = RangeRead { log: self.clone(), next: start, end, chunk: VecDeque::new() };
         futures::stream::try_unfold(reader, RangeRead::next)
     }
 }
@@ -291,16 +291,16 @@ struct RangeRead {
     log: RaftLogStore,
     next: u64,
     end: u64,
-    piece: VecDeque<Entry>,
+    chunk: VecDeque<Entry>,
 }
 
 impl RangeRead {
     async fn next(mut self) -> io::Result<Option<(Entry, RangeRead)>> {
-        if self.piece.is_empty() {
+        if self.chunk.is_empty() {
             let limit_bytes = self.log.shared.options.read_bytes;
-            self.piece = self.log.read(self.next, self.end, limit_bytes).await?.into();
+            self.chunk = self.log.read(self.next, self.end, limit_bytes).await?.into();
         }
-        let Some(entry) = self.piece.pop_front() else {
+        let Some(entry) = self.chunk.pop_front() else {
             return Ok(None);
         };
         self.next = entry.log_id.index + 1;

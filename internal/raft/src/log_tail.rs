@@ -25,7 +25,7 @@ struct CachedEntry {
 
 /// The newest entries of a log.
 pub(crate) struct LogTail {
-    held: VecDeque<CachedEntry>,
+    entries: VecDeque<CachedEntry>,
     size_bytes: usize,
     limit_bytes: usize,
     /// All writes through this sequence number are durable.
@@ -35,12 +35,12 @@ pub(crate) struct LogTail {
 impl LogTail {
     /// Creates a cache that keeps about `limit_bytes` of durable entries.
     pub(crate) fn new(limit_bytes: usize) -> LogTail {
-        LogTail { held: VecDeque::new(), size_bytes: 0, limit_bytes, synced: 0 }
+        LogTail { entries: VecDeque::new(), size_bytes: 0, limit_bytes, synced: 0 }
     }
 
     /// The index of the first cached entry.
     pub(crate) fn first(&self) -> Option<u64> {
-        self.held.front().map(|held| held.entry.log_id.index)
+        self.entries.front().map(|cached| cached.entry.log_id.index)
     }
 
     /// The size of the cached entries, including overhead.
@@ -51,10 +51,12 @@ impl LogTail {
     /// Adds the next entry, which the write numbered `write` persists. Write numbers never decrease.
     pub(crate) fn push(&mut self, entry: Entry, size_bytes: usize, write: u64) {
         debug_assert!(
-            self.held.back().is_none_or(|last| last.entry.log_id.index + 1 == entry.log_id.index)
+            self.entries
+                .back()
+                .is_none_or(|last| last.entry.log_id.index + 1 == entry.log_id.index)
         );
         self.size_bytes += size_bytes + ENTRY_OVERHEAD_BYTES;
-        self.held.push_back(CachedEntry { entry, size_bytes, write });
+        self.entries.push_back(CachedEntry { entry, size_bytes, write });
         self.shrink();
     }
 
@@ -66,7 +68,7 @@ impl LogTail {
 
     /// Removes the entries from `index` on.
     pub(crate) fn truncate_from(&mut self, index: u64) {
-        while self.held.back().is_some_and(|last| last.entry.log_id.index >= index) {
+        while self.entries.back().is_some_and(|last| last.entry.log_id.index >= index) {
             self.drop_one(VecDeque::pop_back);
         }
     }
@@ -85,25 +87,27 @@ impl LogTail {
         };
         let skip = usize::try_from(start.saturating_sub(first)).unwrap_or(usize::MAX);
         let mut byte_budget = ReadBudget::new(limit_bytes);
-        self.held
+        self.entries
             .iter()
             .skip(skip)
-            .take_while(|held| held.entry.log_id.index < end && byte_budget.take(held.size_bytes))
-            .map(|held| held.entry.clone())
+            .take_while(|cached| {
+                cached.entry.log_id.index < end && byte_budget.take(cached.size_bytes)
+            })
+            .map(|cached| cached.entry.clone())
             .collect()
     }
 
     fn shrink(&mut self) {
         while self.size_bytes > self.limit_bytes
-            && self.held.front().is_some_and(|held| held.write <= self.synced)
+            && self.entries.front().is_some_and(|cached| cached.write <= self.synced)
         {
             self.drop_one(VecDeque::pop_front);
         }
     }
 
     fn drop_one(&mut self, pop: fn(&mut VecDeque<CachedEntry>) -> Option<CachedEntry>) {
-        if let Some(held) = pop(&mut self.held) {
-            self.size_bytes -= held.size_bytes + ENTRY_OVERHEAD_BYTES;
+        if let Some(cached) = pop(&mut self.entries) {
+            self.size_bytes -= cached.size_bytes + ENTRY_OVERHEAD_BYTES;
         }
     }
 }
@@ -181,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_stay_within_what_is_held_and_within_their_limit() {
+    fn reads_stay_within_the_cache_and_the_byte_limit() {
         let tail = tail(100, 10..15);
         assert_eq!(read(&tail, 10, 15, 1 << 20), [10, 11, 12, 13, 14]);
         assert_eq!(read(&tail, 3, 12, 1 << 20), [10, 11]);

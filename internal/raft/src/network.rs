@@ -211,7 +211,10 @@ impl PeerClient {
     }
 
     /// Sends one request on the control lane.
-    async fn ask(&mut self, request: peer_request::Body) -> Result<peer_response::Body, RpcError> {
+    async fn call_control(
+        &mut self,
+        request: peer_request::Body,
+    ) -> Result<peer_response::Body, RpcError> {
         let to = self.store()?;
         let timeout = self.outbound.settings.election.response_timeout();
         let response = self.outbound.call(to, Lane::Control, request, timeout);
@@ -240,15 +243,15 @@ impl Outbound {
     ) -> BoxFuture<'static, Result<StreamAppendResult<TypeConfig>, RpcError>> {
         let (prev, last) = (request.prev_log_id, wire::last_of(request));
         let message = wire::append_to_wire(request, &self.quorum);
-        let answer = self.call(to, lane, peer_request::Body::Append(message), timeout);
-        let read = move |answer| match answer {
+        let response = self.call(to, lane, peer_request::Body::Append(message), timeout);
+        let decode = move |response| match response {
             Ok(peer_response::Body::Append(reply)) => {
                 wire::append_reply(&reply, prev, last).map_err(wire_error)
             }
             Ok(other) => Err(unexpected("append", &other)),
             Err(error) => Err(rpc_error(error)),
         };
-        answer.map(read).boxed()
+        response.map(decode).boxed()
     }
 }
 
@@ -296,8 +299,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             }
             let (timeout, window) =
                 (outbound.settings.append_timeout, outbound.settings.append_window);
-            let longest = timeout * window as u32;
-            let send = move |request| outbound.append(to, Lane::Append, &request, longest);
+            let window_timeout = timeout * window as u32;
+            let send = move |request| outbound.append(to, Lane::Append, &request, window_timeout);
             AppendStream::new(Piggyback::new(input), window, Some(Timeouts::new(to, timeout)), send)
                 .boxed()
         });
@@ -310,7 +313,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let message = peer_request::Body::Vote(wire::vote_request_to_wire(&request));
-        match self.ask(message).await? {
+        match self.call_control(message).await? {
             peer_response::Body::Vote(reply) => wire::vote_reply(&reply).map_err(wire_error),
             other => Err(unexpected("vote", &other)),
         }
@@ -323,7 +326,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let message = peer_request::Body::PreVote(wire::vote_request_to_wire(&request));
         let sent = Instant::now();
-        let response = match self.ask(message).await? {
+        let response = match self.call_control(message).await? {
             peer_response::Body::Vote(reply) => wire::vote_reply(&reply).map_err(wire_error)?,
             other => return Err(unexpected("pre-vote", &other)),
         };
@@ -357,7 +360,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         let message = peer_request::Body::TransferLeader(wire::transfer_to_wire(&request));
-        match self.ask(message).await? {
+        match self.call_control(message).await? {
             peer_response::Body::TransferLeader(reply) if reply.accepted => Ok(Ok(())),
             peer_response::Body::TransferLeader(_) => {
                 // The response omits the reason for the rejection, because the leader continues either way.
@@ -394,9 +397,9 @@ fn wire_error(error: WireError) -> RpcError {
 }
 
 /// The error for a response of the wrong type. It comes from a different build, so an immediate retry would not help.
-fn unexpected(request: &str, answer: &peer_response::Body) -> RpcError {
+fn unexpected(request: &str, response: &peer_response::Body) -> RpcError {
     // Omit the contents, which may be user data.
-    let kind = match answer {
+    let kind = match response {
         peer_response::Body::Error(_) => "an error",
         peer_response::Body::Append(_) => "an append response",
         peer_response::Body::Vote(_) => "a vote response",

@@ -113,7 +113,7 @@ impl<M: StateMachine> Replica<M> {
         let linearizer = self.raft.get_read_linearizer(option).await.ok()?;
         let index = linearizer.read_log_id().index();
         let leads = vote.committed && vote.leader_id.voted_for == me;
-        let confirmed = leads && followers.follow(me, vote, &voters, timeout).await;
+        let confirmed = leads && followers.confirm_leadership(me, vote, &voters, timeout).await;
         confirmed.then_some(index)
     }
 

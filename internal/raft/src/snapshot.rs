@@ -83,7 +83,7 @@ impl InFlightSnapshots {
     /// is dropped.
     pub fn begin(&self) -> InFlightSnapshot {
         InFlightSnapshot {
-            all: self.clone(),
+            registry: self.clone(),
             number: self.0.lock().number(),
             began: Instant::now(),
         }
@@ -102,10 +102,9 @@ impl InFlightSnapshots {
     pub fn take_deferred_compaction(&self) -> bool {
         let mut transfers = self.0.lock();
         let now = Instant::now();
-        let take_deferred_compaction =
-            transfers.deferred && transfers.until.values().all(|until| *until <= now);
-        transfers.deferred &= !take_deferred_compaction;
-        take_deferred_compaction
+        let is_due = transfers.deferred && transfers.until.values().all(|until| *until <= now);
+        transfers.deferred &= !is_due;
+        is_due
     }
 
     /// Allows the next log compaction despite any transfers, because the disk is full.
@@ -123,7 +122,7 @@ impl Transfers {
 
 /// One outgoing snapshot transfer.
 pub struct InFlightSnapshot {
-    all: InFlightSnapshots,
+    registry: InFlightSnapshots,
     number: u64,
     began: Instant,
 }
@@ -132,14 +131,14 @@ impl InFlightSnapshot {
     /// Records progress, and blocks log compaction for `time` from now.
     pub fn hold_log_for(&self, time: Duration) {
         let until = Instant::now() + time;
-        self.all.0.lock().until.insert(self.number, until);
+        self.registry.0.lock().until.insert(self.number, until);
     }
 
     /// Records that the snapshot is installed. The log is retained for as long again as the transfer took, at least 5
     /// s, so that the receiver can catch up on the entries written meanwhile.
-    pub fn arrived(&self) {
+    pub fn record_installed(&self) {
         let took = self.began.elapsed().max(Duration::from_secs(5));
-        let mut transfers = self.all.0.lock();
+        let mut transfers = self.registry.0.lock();
         let number = transfers.number();
         transfers.until.insert(number, Instant::now() + took);
     }
@@ -147,7 +146,7 @@ impl InFlightSnapshot {
 
 impl Drop for InFlightSnapshot {
     fn drop(&mut self) {
-        self.all.0.lock().until.remove(&self.number);
+        self.registry.0.lock().until.remove(&self.number);
     }
 }
 
@@ -195,10 +194,14 @@ impl FrozenSnapshot {
 
     /// The same view with further ranges. Its id changes, because its bytes do.
     #[must_use]
-    pub fn with_ranges(self, more: Vec<(Family, KeyRange)>, id_suffix: u64) -> FrozenSnapshot {
+    pub fn with_ranges(
+        self,
+        extra_ranges: Vec<(Family, KeyRange)>,
+        id_suffix: u64,
+    ) -> FrozenSnapshot {
         FrozenSnapshot {
             id: format!("{}-{id_suffix:016x}", self.id).into(),
-            ranges: self.ranges.iter().cloned().chain(more).collect(),
+            ranges: self.ranges.iter().cloned().chain(extra_ranges).collect(),
             ..self
         }
     }
@@ -215,7 +218,11 @@ impl FrozenSnapshot {
 
     /// Returns a reader at the start of the stream.
     pub fn reader(&self) -> SnapshotReader {
-        SnapshotReader { snapshot: self.clone(), at: Position::start(&self.ranges), before: None }
+        SnapshotReader {
+            snapshot: self.clone(),
+            at: Position::start(&self.ranges),
+            previous_start: None,
+        }
     }
 
     fn into_records(self) -> impl Iterator<Item = Result<SnapshotItem, StorageError>> + Send {
@@ -250,8 +257,8 @@ impl FrozenSnapshot {
         mut visit: impl FnMut(SnapshotItem, u64) -> bool,
     ) -> Result<Option<Position>, StorageError> {
         while let Some((family, range)) = self.ranges.get(at.range) {
-            let rest = KeyRange { start: at.key.clone(), end: range.end.clone() };
-            for found in self.view.scan(*family, &rest, false) {
+            let remaining = KeyRange { start: at.key.clone(), end: range.end.clone() };
+            for found in self.view.scan(*family, &remaining, false) {
                 let (key, value) = found?;
                 let item = SnapshotItem { family: *family, key, value };
                 at.offset += encoded_len(&item) as u64;
@@ -303,7 +310,7 @@ pub struct SnapshotReader {
     /// The start of the next chunk.
     at: Position,
     /// The start of the previous chunk, at which a transfer resumes if that chunk was lost.
-    before: Option<Position>,
+    previous_start: Option<Position>,
 }
 
 impl SnapshotReader {
@@ -327,12 +334,12 @@ impl SnapshotReader {
         let done = next.is_none();
         let end = Position { offset: start.offset + data.len() as u64, ..start.clone() };
         self.at = next.unwrap_or(end);
-        self.before = Some(start);
+        self.previous_start = Some(start);
         Ok(Some(Chunk { offset, data: data.freeze(), done }))
     }
 
     fn seek(&self, offset: u64) -> Result<Option<Position>, StorageError> {
-        let known = [Some(&self.at), self.before.as_ref()];
+        let known = [Some(&self.at), self.previous_start.as_ref()];
         if let Some(position) =
             known.into_iter().flatten().find(|position| position.offset == offset)
         {
@@ -405,7 +412,7 @@ impl ReceivedSnapshot {
     }
 }
 
-fn wire(item: &SnapshotItem) -> SnapshotRecord {
+fn record_to_wire(item: &SnapshotItem) -> SnapshotRecord {
     // Cloning `Bytes` copies no data.
     SnapshotRecord {
         family: family_to_wire(item.family),
@@ -415,12 +422,12 @@ fn wire(item: &SnapshotItem) -> SnapshotRecord {
 }
 
 fn encoded_len(item: &SnapshotItem) -> usize {
-    let len = wire(item).encoded_len();
+    let len = record_to_wire(item).encoded_len();
     len + prost::length_delimiter_len(len)
 }
 
 fn encode(item: &SnapshotItem, into: &mut BytesMut) {
-    into.extend_from_slice(&wire(item).encode_length_delimited_to_vec());
+    into.extend_from_slice(&record_to_wire(item).encode_length_delimited_to_vec());
 }
 
 /// Reads the next record, or `None` at the end of the stream.

@@ -55,7 +55,7 @@ pub trait Spooled: Send {
     ///
     /// # Errors
     /// Disk I/O failed. The spooled chunks are then unusable.
-    fn append(&mut self, piece: &Bytes) -> io::Result<()>;
+    fn append(&mut self, chunk: &Bytes) -> io::Result<()>;
 
     /// Makes the complete snapshot durable. It replaces any earlier one as the result of [`SnapshotSpool::finished`].
     ///
@@ -151,8 +151,8 @@ impl Drop for SpoolFile {
 }
 
 impl Spooled for SpoolFile {
-    fn append(&mut self, piece: &Bytes) -> io::Result<()> {
-        self.file.write_all(piece)
+    fn append(&mut self, chunk: &Bytes) -> io::Result<()> {
+        self.file.write_all(chunk)
     }
 
     fn finish(mut self: Box<Self>) -> io::Result<SnapshotStream> {
@@ -175,12 +175,12 @@ pub struct MemorySpool {
 
 impl SnapshotSpool for MemorySpool {
     fn create(&self, region: RegionId) -> io::Result<Box<dyn Spooled>> {
-        Ok(Box::new(SpoolMemory { region, spool: self.clone(), pieces: VecDeque::new() }))
+        Ok(Box::new(SpoolMemory { region, spool: self.clone(), chunks: VecDeque::new() }))
     }
 
     fn finished(&self, region: RegionId) -> io::Result<Option<SnapshotStream>> {
-        let pieces = self.finished.lock().get(&region).cloned();
-        Ok(pieces.map(|pieces| Box::new(MemoryStream(pieces)) as SnapshotStream))
+        let chunks = self.finished.lock().get(&region).cloned();
+        Ok(chunks.map(|chunks| Box::new(MemoryStream(chunks)) as SnapshotStream))
     }
 
     fn discard(&self, region: RegionId) -> io::Result<()> {
@@ -192,19 +192,19 @@ impl SnapshotSpool for MemorySpool {
 struct SpoolMemory {
     region: RegionId,
     spool: MemorySpool,
-    pieces: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
 }
 
 impl Spooled for SpoolMemory {
-    fn append(&mut self, piece: &Bytes) -> io::Result<()> {
-        self.pieces.push_back(piece.clone());
+    fn append(&mut self, chunk: &Bytes) -> io::Result<()> {
+        self.chunks.push_back(chunk.clone());
         Ok(())
     }
 
     fn finish(self: Box<Self>) -> io::Result<SnapshotStream> {
-        let SpoolMemory { region, spool, pieces } = *self;
-        spool.finished.lock().insert(region, pieces.clone());
-        Ok(Box::new(MemoryStream(pieces)))
+        let SpoolMemory { region, spool, chunks } = *self;
+        spool.finished.lock().insert(region, chunks.clone());
+        Ok(Box::new(MemoryStream(chunks)))
     }
 }
 
@@ -215,10 +215,10 @@ impl Read for MemoryStream {
         while self.0.front().is_some_and(Bytes::is_empty) {
             self.0.pop_front();
         }
-        let Some(piece) = self.0.front_mut() else {
+        let Some(chunk) = self.0.front_mut() else {
             return Ok(0);
         };
-        let taken = piece.split_to(piece.len().min(buffer.len()));
+        let taken = chunk.split_to(chunk.len().min(buffer.len()));
         buffer[..taken.len()].copy_from_slice(&taken);
         Ok(taken.len())
     }
@@ -495,9 +495,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = || FileSpool::new(dir.path()).unwrap();
         let memory = MemorySpool::default();
-        let again: [(Arc<dyn SnapshotSpool>, Arc<dyn SnapshotSpool>); 2] =
+        let spools: [(Arc<dyn SnapshotSpool>, Arc<dyn SnapshotSpool>); 2] =
             [(Arc::new(files()), Arc::new(files())), (Arc::new(memory.clone()), Arc::new(memory))];
-        for (spool, reopened) in again {
+        for (spool, reopened) in spools {
             assert!(spool.finished(RegionId(2)).unwrap().is_none());
             let mut receiver = SnapshotReceiver::new(RegionId(2), spool);
             drop(complete(receiver.take(chunk("a", 1, 0, "aa", true))));

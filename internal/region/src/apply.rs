@@ -52,7 +52,7 @@ pub struct Applier<'a> {
     state: &'a mut RegionState,
     view: &'a dyn View,
     batch: WriteBatch,
-    /// Records that entries of this batch wrote (`None`: deleted), by global key.
+    /// Records that entries of this batch wrote (`None`: deleted), by global key. The view does not have them yet.
     fresh: HashMap<GlobalKey, Option<Record>>,
     /// Like `fresh`, for the keys under the prefix of the rows. They are sorted, because sweeps read ranges of them.
     fresh_rows: BTreeMap<Bytes, Option<Record>>,
@@ -64,7 +64,7 @@ pub struct Applier<'a> {
     touched: BTreeSet<NamespaceId>,
     /// This replica's local state of the namespaces that the log owns in this batch: those that are strong, or were at
     /// its start.
-    own: BTreeMap<NamespaceId, EventualState>,
+    local_states: BTreeMap<NamespaceId, EventualState>,
     conflicts: ConflictChanges,
     entries: usize,
     /// The changes visible to readers, in order. `nth` counts those of the current entry.
@@ -88,7 +88,7 @@ impl<'a> Applier<'a> {
             vacant: None,
             fresh_ids: FreshIds::default(),
             touched: BTreeSet::new(),
-            own: BTreeMap::new(),
+            local_states: BTreeMap::new(),
             conflicts: ConflictChanges::default(),
             entries: 0,
             changes: Vec::new(),
@@ -162,8 +162,8 @@ impl<'a> Applier<'a> {
     /// A read failed.
     pub fn finish(mut self) -> Result<(WriteBatch, BTreeSet<NamespaceId>), StorageError> {
         self.sweep()?;
-        for (namespace, own) in &self.own {
-            own.write_row(self.state.id(), *namespace, &mut self.batch);
+        for (namespace, local_state) in &self.local_states {
+            local_state.write_row(self.state.id(), *namespace, &mut self.batch);
         }
         for namespace in &self.touched {
             self.state.write_namespace_row(*namespace, &mut self.batch);
@@ -234,7 +234,7 @@ impl<'a> Applier<'a> {
                 self.state.revision += RECOVERY_REVISION_GAP;
                 done()
             }
-            None => return Err(newer("command")),
+            None => return Err(unknown_to_this_build("command")),
         };
         self.state.take_checkpoints(before);
         Ok(CommandOutcome { outcome: Some(answer) })
@@ -283,17 +283,17 @@ impl<'a> Applier<'a> {
         let global = GlobalKey::new(NamespaceId(op.namespace_id), &op.key);
         let region = self.state.id();
         let id = RequestId::new(op.request_id.clone());
-        let asked = id.as_ref().map(|id| IdentifiedWrite {
+        let identified = id.as_ref().map(|id| IdentifiedWrite {
             region,
             namespace: NamespaceId(op.namespace_id),
             fingerprint: fingerprint(op),
             id,
             now: timestamp,
         });
-        if let Some(asked) = asked {
-            match self.state.ids.look_up(self.view, &self.fresh_ids, asked, retention_ms)? {
+        if let Some(identified) = identified {
+            match self.state.ids.look_up(self.view, &self.fresh_ids, identified, retention_ms)? {
                 Ok(Known::New) => {}
-                Ok(Known::Answered(applied)) => {
+                Ok(Known::AlreadyApplied(applied)) => {
                     let reserved = self.reserve_result(applied.txn.len());
                     return Ok(reserved
                         .map(|()| applied)
@@ -307,7 +307,7 @@ impl<'a> Applier<'a> {
         if let Err(error) = self.admit(op, &global) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));
         }
-        let applied = match Kind::try_from(op.kind).map_err(|_| newer("write"))? {
+        let applied = match Kind::try_from(op.kind).map_err(|_| unknown_to_this_build("write"))? {
             Kind::Txn | Kind::Collections if !op.jobs.is_empty() => {
                 self.txn_of_jobs(op, (timestamp, time))?
             }
@@ -317,9 +317,9 @@ impl<'a> Applier<'a> {
             }
             _ => Ok(self.write_key(op, global, (timestamp, time))?),
         };
-        if let (Some(asked), Ok(applied)) = (asked, &applied) {
+        if let (Some(identified), Ok(applied)) = (identified, &applied) {
             let ids = &mut self.state.ids;
-            ids.remember(&mut self.batch, &mut self.fresh_ids, asked, applied.clone());
+            ids.record_result(&mut self.batch, &mut self.fresh_ids, identified, applied.clone());
         }
         Ok(applied)
     }
@@ -526,7 +526,7 @@ impl<'a> Applier<'a> {
         debug_assert!(self.fresh.is_empty(), "a tick starts its batch");
         self.sweep_budget = sweep::SLICE;
         let mut due = Vec::new();
-        for first in expiring::firsts(self.view, region) {
+        for first in expiring::earliest_per_namespace(self.view, region) {
             let (namespace, at_ms) = first?;
             if at_ms > now.unix_ms() || !self.state.is_strong(namespace) {
                 continue;
@@ -589,11 +589,11 @@ impl<'a> Applier<'a> {
         if self.state.dropped.contains_key(&namespace) || namespace == NamespaceId::META {
             return Ok(done());
         }
-        let known = self.state.namespaces.remove(&namespace);
-        let last = known.map_or(rdb_types::Epoch(0), |state| state.epoch);
+        let removed = self.state.namespaces.remove(&namespace);
+        let last = removed.map_or(rdb_types::Epoch(0), |state| state.epoch);
         self.state.dropped.insert(namespace, last);
         self.state.unswept.remove(&namespace);
-        self.own.remove(&namespace);
+        self.local_states.remove(&namespace);
         self.touched.insert(namespace);
         let ranges = dropping::ranges(self.view, self.state, namespace)?;
         for (family, range) in ranges {
@@ -642,7 +642,7 @@ impl<'a> Applier<'a> {
 
 /// The error for a log entry that this build cannot read. Skipping the entry would make this replica diverge, so the
 /// region stops.
-fn newer(what: &str) -> StorageError {
+fn unknown_to_this_build(what: &str) -> StorageError {
     StorageError::Internal {
         doing: "applying a log entry",
         detail: format!("it holds a {what} that this build does not know: upgrade this store")

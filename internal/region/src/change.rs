@@ -17,17 +17,17 @@ pub enum Kind {
 
 /// A period that a namespace spends in one mode. Periods sort chronologically: strong, eventual, sealing, strong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Time {
+pub struct Period {
     /// The epoch of the preceding seal, or 0 if there was none.
     pub since: Epoch,
     /// Whether this is the eventual period after that seal, rather than the strong one.
     pub eventual: bool,
 }
 
-impl Time {
+impl Period {
     /// The period in `mode` that follows the seal at `since`.
-    pub fn new(since: Epoch, mode: Mode) -> Time {
-        Time { since, eventual: mode == Mode::Eventual }
+    pub fn new(since: Epoch, mode: Mode) -> Period {
+        Period { since, eventual: mode == Mode::Eventual }
     }
 }
 
@@ -42,7 +42,7 @@ pub enum At {
         nth: u32,
     },
     /// In the order in which this replica applied eventual writes.
-    Own {
+    Eventual {
         /// The write that caused it, or `None` if that predates the eventual period.
         dot: Option<Dot>,
         /// The Unix time of an expiry, or 0 for other changes.
@@ -52,7 +52,7 @@ pub enum At {
 
 /// A replica's progress in an eventual namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Own {
+pub struct EventualProgress {
     /// The writes applied.
     pub vector: rdb_types::VersionVector,
     /// The Unix time up to which records have been expired.
@@ -106,7 +106,7 @@ pub struct Change {
     /// The position within the period.
     pub at: At,
     /// The replica's progress after the batch. Set only on the last change of an eventual batch.
-    pub mark: Option<Arc<Own>>,
+    pub mark: Option<Arc<EventualProgress>>,
 }
 
 impl Change {
@@ -133,8 +133,8 @@ impl Change {
     }
 
     /// The period in which the change happened.
-    pub fn time(&self) -> Time {
-        Time { since: self.since, eventual: matches!(self.at, At::Own { .. }) }
+    pub fn time(&self) -> Period {
+        Period { since: self.since, eventual: matches!(self.at, At::Eventual { .. }) }
     }
 
     /// Whether one transaction made both changes.

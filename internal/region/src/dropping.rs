@@ -4,7 +4,7 @@
 
 use crate::eventual::state::load_ids;
 use crate::layout;
-use crate::layout::eventual as own;
+use crate::layout::eventual as eventual_layout;
 use crate::state::RegionState;
 use rdb_proto::raft::RegionDescriptor;
 use rdb_storage::{Family, KeyRange, StorageError, View};
@@ -20,13 +20,13 @@ pub(crate) fn ranges(
     namespace: NamespaceId,
 ) -> Result<Vec<(Family, KeyRange)>, StorageError> {
     let region = state.id();
-    let mut ranges = own_ranges(view, region, namespace)?;
+    let mut ranges = local_namespace_ranges(view, region, namespace)?;
     ranges.push((Family::Data, data(&state.descriptor, namespace)));
     let index = layout::region_namespace(region, namespace);
     ranges.push((Family::Expiry, KeyRange::prefix(&index)));
-    let quarantined = own::all_quarantined(region, namespace);
+    let quarantined = eventual_layout::all_quarantined(region, namespace);
     ranges.push((Family::Conflicts, quarantined));
-    for generation in state.ids.remembered() {
+    for generation in state.ids.retained_generations() {
         let prefix = layout::request_id(region, generation, namespace, &[]);
         ranges.push((Family::RequestIds, KeyRange::prefix(&prefix)));
     }
@@ -37,17 +37,17 @@ pub(crate) fn ranges(
 ///
 /// # Errors
 /// A read failed.
-pub(crate) fn own_ranges(
+pub(crate) fn local_namespace_ranges(
     view: &dyn View,
     region: RegionId,
     namespace: NamespaceId,
 ) -> Result<Vec<(Family, KeyRange)>, StorageError> {
     let mut ranges = vec![
-        (Family::OriginLog, own::all_entries(region, namespace)),
-        (Family::Conflicts, own::all_conflicts(region, namespace)),
-        (Family::Region, KeyRange::prefix(&own::state(region, namespace))),
+        (Family::OriginLog, eventual_layout::all_entries(region, namespace)),
+        (Family::Conflicts, eventual_layout::all_conflicts(region, namespace)),
+        (Family::Region, KeyRange::prefix(&eventual_layout::state(region, namespace))),
     ];
-    ranges.extend(answers(view, region, namespace)?);
+    ranges.extend(response_ranges(view, region, namespace)?);
     Ok(ranges)
 }
 
@@ -55,17 +55,18 @@ pub(crate) fn own_ranges(
 ///
 /// # Errors
 /// A read failed.
-pub(crate) fn answers(
+pub(crate) fn response_ranges(
     view: &dyn View,
     region: RegionId,
     namespace: NamespaceId,
 ) -> Result<Vec<(Family, KeyRange)>, StorageError> {
     let ids = load_ids(region, view)?;
     let range = |generation| {
-        let prefix = layout::request_id(own::beside(region), generation, namespace, &[]);
+        let prefix =
+            layout::request_id(eventual_layout::with_top_bit(region), generation, namespace, &[]);
         (Family::RequestIds, KeyRange::prefix(&prefix))
     };
-    Ok(ids.remembered().map(range).collect())
+    Ok(ids.retained_generations().map(range).collect())
 }
 
 fn data(descriptor: &RegionDescriptor, namespace: NamespaceId) -> KeyRange {

@@ -5,7 +5,7 @@ use rdb_storage::{Family, StorageError, View};
 use rdb_types::{NamespaceId, RegionId};
 
 /// The earliest Unix expiry time of each namespace that has one, in namespace id order.
-pub fn firsts(
+pub fn earliest_per_namespace(
     view: &dyn View,
     region: RegionId,
 ) -> impl Iterator<Item = Result<(NamespaceId, u64), StorageError>> {

@@ -26,7 +26,7 @@ pub mod ring;
 #[cfg(test)]
 mod tests;
 
-use crate::change::{Change, Own, Time};
+use crate::change::{Change, EventualProgress, Period};
 use crate::eventual::EventualState;
 use crate::state::{NamespaceState, RegionState};
 use parking_lot::RwLock;
@@ -40,13 +40,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// The maximum size of a region's retained changes.
 pub(crate) const HISTORY_BYTES: usize = 64 << 20;
 /// The default number of changes retained per namespace.
-const CHANGES: usize = 10_000;
+const DEFAULT_MAX_CHANGES: usize = 10_000;
 
 /// A region's recent changes.
 pub struct History {
     inner: RwLock<Inner>,
     changes: AtomicUsize,
-    grown: watch::Sender<u64>,
+    notifier: watch::Sender<u64>,
 }
 
 #[derive(Default)]
@@ -73,21 +73,21 @@ pub struct Compacted {
     pub oldest: Position,
 }
 
-fn time_of(state: &NamespaceState) -> Time {
-    Time::new(state.last_seal(), state.mode)
+fn period_of(state: &NamespaceState) -> Period {
+    Period::new(state.last_seal(), state.mode)
 }
 
 /// The progress at the start of an eventual period.
-fn opened(state: &NamespaceState) -> Own {
+fn initial_progress(state: &NamespaceState) -> EventualProgress {
     let fence = state.fences.last();
-    Own {
+    EventualProgress {
         vector: fence.map(|fence| fence.vector.clone()).unwrap_or_default(),
         expired_through_ms: state.expired_through_ms,
     }
 }
 
-fn applied(own: &EventualState) -> Own {
-    Own { vector: own.vector.clone(), expired_through_ms: own.expired_through_ms }
+fn progress_of(own: &EventualState) -> EventualProgress {
+    EventualProgress { vector: own.vector.clone(), expired_through_ms: own.expired_through_ms }
 }
 
 /// The starting point of a watch.
@@ -96,50 +96,50 @@ pub enum Begin {
     /// At the next change.
     Now,
     /// After a position.
-    Behind(Position),
+    After(Position),
     /// After a revision of the region.
-    BehindRevision(u64),
+    AfterRevision(u64),
 }
 
 /// Marks all of a namespace's changes so far as evicted.
-fn all(state: &NamespaceState, own: Option<&EventualState>, head: Head) -> Evicted {
-    let mut lost = Evicted {
-        time: time_of(state),
+fn all_evicted(state: &NamespaceState, own: Option<&EventualState>, head: Head) -> Evicted {
+    let mut evicted = Evicted {
+        time: period_of(state),
         next: state.changed.unwrap_or((head.next_index, 0)),
         revision: head.revision,
         own: own.map(applied).unwrap_or_default(),
     };
     if let Some(own) = own {
         // Numbers skipped by a restart are never delivered, so tokens do not cover them.
-        lost.own.vector = own.skipped.trimmed(&own.vector);
+        evicted.own.vector = own.skipped.trimmed(&own.vector);
         // Synced records may be present before the vector covers them.
-        lost.own.vector.join(&own.partial);
+        evicted.own.vector.join(&own.partial);
     }
-    lost
+    evicted
 }
 
 impl Default for History {
     fn default() -> History {
         History {
             inner: RwLock::default(),
-            changes: AtomicUsize::new(CHANGES),
-            grown: watch::channel(0).0,
+            changes: AtomicUsize::new(DEFAULT_MAX_CHANGES),
+            notifier: watch::channel(0).0,
         }
     }
 }
 
 impl History {
-    /// Creates the history of a newly opened region, with all earlier changes evicted. `own` reads this replica's state
+    /// Creates the history of a newly opened region, with all earlier changes evicted. `load_local_state` reads this replica's state
     /// of an eventual namespace.
     ///
     /// # Errors
     /// A read failed.
     pub fn open<E>(
         state: &RegionState,
-        own: impl FnMut(NamespaceId) -> Result<EventualState, E>,
+        load_local_state: impl FnMut(NamespaceId) -> Result<EventualState, E>,
     ) -> Result<History, E> {
         let history = History::default();
-        history.replace(state, &BTreeSet::new(), own)?;
+        history.replace(state, &BTreeSet::new(), load_local_state)?;
         Ok(history)
     }
 
@@ -151,12 +151,12 @@ impl History {
 
     /// Returns a receiver that is notified of new changes and of events that end watches.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
-        self.grown.subscribe()
+        self.notifier.subscribe()
     }
 
     fn notify(&self) {
-        self.grown.send_if_modified(|turn| {
-            *turn += 1;
+        self.notifier.send_if_modified(|version| {
+            *version += 1;
             true
         });
     }
@@ -170,20 +170,20 @@ impl History {
         changes: Vec<(NamespaceId, Change)>,
     ) {
         let grew = !changes.is_empty();
-        let mut turned = false;
+        let mut period_changed = false;
         {
             let inner = &mut *self.inner.write();
             inner.head = head;
             for (namespace, state) in states {
-                let (time, begin) = (time_of(state), || opened(state));
+                let (time, begin) = (period_of(state), || initial_progress(state));
                 let ring = inner.rings.entry(namespace);
                 let ring = ring.or_insert_with(|| Ring::new(time, state.epoch, begin(), None));
-                turned |= ring.time() != time;
+                period_changed |= ring.time() != time;
                 ring.set_period(time, state.epoch, head.revision, begin);
             }
             inner.push(changes, self.changes.load(Ordering::Relaxed));
         }
-        if grew || turned {
+        if grew || period_changed {
             self.notify();
         }
     }
@@ -195,10 +195,10 @@ impl History {
             if let Some(ring) = inner.rings.get_mut(&namespace) {
                 inner.bytes -= ring.bytes();
                 ring.replace(
-                    time_of(state),
+                    period_of(state),
                     state.epoch,
-                    Own::default(),
-                    all(state, None, inner.head),
+                    EventualProgress::default(),
+                    all_evicted(state, None, inner.head),
                 );
             }
         }
@@ -206,11 +206,11 @@ impl History {
     }
 
     /// Drops the changes of deleted namespaces and ends their watches.
-    pub fn drop_namespaces<'n>(&self, gone: impl Iterator<Item = &'n NamespaceId>) {
+    pub fn drop_namespaces<'n>(&self, deleted: impl Iterator<Item = &'n NamespaceId>) {
         let mut dropped = false;
         {
             let inner = &mut *self.inner.write();
-            for namespace in gone {
+            for namespace in deleted {
                 dropped |= inner.drop_namespace(*namespace);
             }
         }
@@ -256,7 +256,7 @@ impl History {
             inner.push(changes, self.changes.load(Ordering::Relaxed));
             for (namespace, own) in states {
                 if let Some(ring) = inner.rings.get_mut(&namespace) {
-                    ring.mark(applied(own), own.epoch, changed.contains(&namespace));
+                    ring.mark(progress_of(own), own.epoch, changed.contains(&namespace));
                 }
             }
         }
@@ -265,7 +265,7 @@ impl History {
         }
     }
 
-    /// Resets the history after a snapshot install, except for the eventual namespaces in `kept`. `own` is as in
+    /// Resets the history after a snapshot install, except for the eventual namespaces in `unchanged`. `load_local_state` is as in
     /// [`History::open`].
     ///
     /// # Errors
@@ -273,13 +273,13 @@ impl History {
     pub fn replace<E>(
         &self,
         state: &RegionState,
-        kept: &BTreeSet<NamespaceId>,
-        mut own: impl FnMut(NamespaceId) -> Result<EventualState, E>,
+        unchanged: &BTreeSet<NamespaceId>,
+        mut load_local_state: impl FnMut(NamespaceId) -> Result<EventualState, E>,
     ) -> Result<(), E> {
-        let mut owns = BTreeMap::new();
-        for (namespace, of) in &state.namespaces {
-            if of.mode == Mode::Eventual {
-                owns.insert(*namespace, own(*namespace)?);
+        let mut local_states = BTreeMap::new();
+        for (namespace, namespace_state) in &state.namespaces {
+            if namespace_state.mode == Mode::Eventual {
+                local_states.insert(*namespace, load_local_state(*namespace)?);
             }
         }
         {
@@ -291,21 +291,39 @@ impl History {
             for namespace in state.dropped.keys() {
                 inner.drop_namespace(*namespace);
             }
-            for (namespace, of) in &state.namespaces {
-                let own = owns.get(namespace);
-                let lost = all(of, own, inner.head);
-                let begin = own.map(applied).unwrap_or_default();
+            for (namespace, namespace_state) in &state.namespaces {
+                let own = local_states.get(namespace);
+                let evicted = all_evicted(namespace_state, own, inner.head);
+                let begin = own.map(progress_of).unwrap_or_default();
                 match inner.rings.get_mut(namespace) {
                     None => {
-                        let ring = Ring::new(time_of(of), of.epoch, begin, Some(lost));
+                        let ring = Ring::new(
+                            period_of(namespace_state),
+                            namespace_state.epoch,
+                            begin,
+                            Some(evicted),
+                        );
                         inner.rings.insert(*namespace, ring);
                     }
-                    Some(ring) if kept.contains(namespace) && ring.time() == time_of(of) => {
-                        ring.set_period(time_of(of), of.epoch, inner.head.revision, Own::default);
+                    Some(ring)
+                        if unchanged.contains(namespace)
+                            && ring.time() == period_of(namespace_state) =>
+                    {
+                        ring.set_period(
+                            period_of(namespace_state),
+                            namespace_state.epoch,
+                            inner.head.revision,
+                            EventualProgress::default,
+                        );
                     }
                     Some(ring) => {
                         inner.bytes -= ring.bytes();
-                        ring.replace(time_of(of), of.epoch, begin, lost);
+                        ring.replace(
+                            period_of(namespace_state),
+                            namespace_state.epoch,
+                            begin,
+                            evicted,
+                        );
                     }
                 }
             }
@@ -326,14 +344,14 @@ impl History {
     ) -> Result<Cursor, Box<Compacted>> {
         let inner = &mut *self.inner.write();
         let ring = inner.rings.entry(namespace).or_insert_with(|| {
-            let time = Time::new(rdb_types::Epoch(0), mode);
-            Ring::new(time, rdb_types::Epoch::FIRST, Own::default(), None)
+            let time = Period::new(rdb_types::Epoch(0), mode);
+            Ring::new(time, rdb_types::Epoch::FIRST, EventualProgress::default(), None)
         });
         let begun = match from {
             Begin::Now => Some(ring.watch_from_now(inner.head)),
-            Begin::Behind(position) => ring.watch_from(position),
-            Begin::BehindRevision(revision) => {
-                ring.behind(revision).and_then(|position| ring.watch_from(position))
+            Begin::After(position) => ring.watch_from(position),
+            Begin::AfterRevision(revision) => {
+                ring.position_after(revision).and_then(|position| ring.watch_from(position))
             }
         };
         begun.ok_or_else(|| {
@@ -353,7 +371,7 @@ impl History {
     ///
     /// # Errors
     /// The watch has ended.
-    pub fn look(
+    pub fn read_changes(
         &self,
         namespace: NamespaceId,
         cursor: &mut Cursor,
@@ -361,7 +379,7 @@ impl History {
     ) -> Result<ChangeBatch, Ended> {
         let inner = self.inner.read();
         match inner.rings.get(&namespace) {
-            Some(ring) => ring.look(cursor, keys, inner.head),
+            Some(ring) => ring.read_changes(cursor, keys, inner.head),
             None => Err(Ended::Deleted),
         }
     }
@@ -379,7 +397,7 @@ impl Inner {
         ring.is_some()
     }
 
-    fn push(&mut self, changes: Vec<(NamespaceId, Change)>, most: usize) {
+    fn push(&mut self, changes: Vec<(NamespaceId, Change)>, max_changes: usize) {
         let mut pushed: BTreeMap<NamespaceId, usize> = BTreeMap::new();
         for (namespace, change) in changes {
             let Some(ring) = self.rings.get_mut(&namespace) else {
@@ -391,10 +409,10 @@ impl Inner {
         }
         for (namespace, batch) in pushed {
             // Retain the whole batch, so that an up-to-date watch can read it.
-            let most = most.max(batch);
+            let max_changes = max_changes.max(batch);
             if let Some(ring) = self.rings.get_mut(&namespace) {
                 let before = ring.bytes();
-                while ring.count() > most && ring.evict_oldest() {}
+                while ring.count() > max_changes && ring.evict_oldest() {}
                 self.bytes -= before - ring.bytes();
             }
         }
@@ -403,8 +421,8 @@ impl Inner {
             let Some(ring) = largest else { return };
             let before = ring.bytes();
             // Evict in bulk, because finding the largest ring scans them all.
-            let enough = before - before.min(HISTORY_BYTES / 64);
-            while ring.bytes() > enough && ring.evict_oldest() {}
+            let target_bytes = before - before.min(HISTORY_BYTES / 64);
+            while ring.bytes() > target_bytes && ring.evict_oldest() {}
             self.bytes -= before - ring.bytes();
             if before == ring.bytes() {
                 return;

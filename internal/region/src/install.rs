@@ -22,7 +22,7 @@
 use crate::dropping;
 use crate::eventual::EventualState;
 use crate::layout;
-use crate::layout::eventual as own;
+use crate::layout::eventual as eventual_layout;
 use crate::quarantine::{FenceScan, SnapshotCheck};
 use crate::state::{NamespaceState, RegionState};
 use crate::switching;
@@ -74,7 +74,7 @@ struct Replaced {
     /// The fence that ended this replica's eventual period, if it may hold writes that the snapshot lacks.
     fence: Option<VersionVector>,
     /// Whether this replica took part until the last seal, and so has the earlier responses.
-    was_there: bool,
+    took_part_in_seal: bool,
     /// The source's state.
     row: EventualState,
 }
@@ -107,10 +107,10 @@ impl Installer {
             return Ok(None);
         };
         let at = format!("the snapshot install marker of region {}", self.region());
-        let wrong = |why: String| io::Error::other(StorageError::corruption(at.clone(), why));
-        let mark = raft::InstallMark::decode(row).map_err(|error| wrong(error.to_string()))?;
+        let corruption = |why: String| io::Error::other(StorageError::corruption(at.clone(), why));
+        let mark = raft::InstallMark::decode(row).map_err(|error| corruption(error.to_string()))?;
         let meta = mark.meta.clone().unwrap_or_default();
-        let meta = wire::snapshot_meta(&meta).map_err(|error| wrong(error.to_string()))?;
+        let meta = wire::snapshot_meta(&meta).map_err(|error| corruption(error.to_string()))?;
         tracing::info!(region = self.descriptor.id, "resuming an interrupted snapshot install");
         if is_begun {
             self.replace(mark).await?;
@@ -143,7 +143,7 @@ impl Installer {
     }
 
     /// Makes a snapshot durable in the spool, unless it is there already.
-    pub(crate) async fn keep(&self, snapshot: SnapshotData) -> io::Result<()> {
+    pub(crate) async fn spool_snapshot(&self, snapshot: SnapshotData) -> io::Result<()> {
         let SnapshotData::Frozen(frozen) = snapshot else {
             return Ok(()); // the receiver has spooled it
         };
@@ -151,10 +151,10 @@ impl Installer {
         blocking(move || {
             let mut spooled = spool.create(region)?;
             let (mut reader, mut offset) = (frozen.reader(), 0);
-            while let Some(piece) = reader.read(offset, FILL_BYTES).map_err(io::Error::other)? {
-                spooled.append(&piece.data)?;
-                offset += piece.data.len() as u64;
-                if piece.done {
+            while let Some(chunk) = reader.read(offset, FILL_BYTES).map_err(io::Error::other)? {
+                spooled.append(&chunk.data)?;
+                offset += chunk.data.len() as u64;
+                if chunk.done {
                     break;
                 }
             }
@@ -176,10 +176,11 @@ impl Installer {
         blocking(move || {
             let found = check(RegionId(descriptor.id), &ranges, meta.last_log_id, records)
                 .map_err(io::Error::other)?;
-            let here = RegionState::load(descriptor, engine.as_ref()).map_err(io::Error::other)?;
+            let local_state =
+                RegionState::load(descriptor, engine.as_ref()).map_err(io::Error::other)?;
             let (mut kept, mut replaced) = (BTreeSet::new(), BTreeMap::new());
             for (namespace, state) in &found.namespaces {
-                let known = here.namespaces.get(namespace);
+                let known = local_state.namespaces.get(namespace);
                 if known.is_some_and(|known| switching::same_period(known, state)) {
                     kept.insert(*namespace);
                     continue;
@@ -194,14 +195,14 @@ impl Installer {
                     let fence = switching::fence_after(known, state);
                     fence.map(|fence| fence.vector.clone()).unwrap_or_default()
                 });
-                let was_there = known.is_some_and(|known| {
+                let took_part_in_seal = known.is_some_and(|known| {
                     let strong = known.mode == Mode::Strong && state.mode == Mode::Strong;
                     strong && known.last_seal() == state.last_seal()
                 });
-                let replace = Replaced { fence, was_there, row: row.unwrap_or_default() };
+                let replace = Replaced { fence, took_part_in_seal, row: row.unwrap_or_default() };
                 replaced.insert(*namespace, replace);
             }
-            let known = here.namespaces.into_keys();
+            let known = local_state.namespaces.into_keys();
             let dropped = known.filter(|namespace| found.dropped.contains(namespace));
             Ok(Plan { meta, slot, first, kept, replaced, dropped: dropped.collect() })
         })
@@ -221,19 +222,21 @@ impl Installer {
         };
         for (namespace, replaced) in plan.replaced {
             let engine = self.engine.clone();
-            let here = EventualState::load(self.region(), namespace, engine.as_ref())
+            let local_state = EventualState::load(self.region(), namespace, engine.as_ref())
                 .map_err(io::Error::other)?;
             if replaced.fence.is_none() {
                 mark.answered.push(namespace.0);
             }
             if let Some(fence) = replaced.fence {
-                let mut beyond = FenceScan::new(&self.descriptor, namespace, fence, &here);
+                let mut fence_scan =
+                    FenceScan::new(&self.descriptor, namespace, fence, &local_state);
                 // Quarantine durably before anything is deleted.
-                self.walk(Durability::Synced, move |view| beyond.next_batch(view)).await?;
+                self.commit_batches(Durability::Synced, move |view| fence_scan.next_batch(view))
+                    .await?;
             }
             let row = match plan.first {
                 true => replaced.row.for_new_replica(),
-                false => here.replaced_by(self.me, replaced.row, replaced.was_there),
+                false => local_state.replaced_by(self.me, replaced.row, replaced.took_part_in_seal),
             };
             mark.own.insert(namespace.0, row.to_row());
         }
@@ -241,19 +244,19 @@ impl Installer {
     }
 
     /// Commits the batches that `next` returns, until it returns `None`.
-    async fn walk(
+    async fn commit_batches(
         &self,
         durability: Durability,
         mut next: impl FnMut(&dyn View) -> Result<Option<WriteBatch>, StorageError> + Send + 'static,
     ) -> io::Result<()> {
         loop {
             let engine = self.engine.clone();
-            let (walked, batch) = blocking(move || {
+            let (returned, batch) = blocking(move || {
                 let batch = next(engine.as_ref());
                 Ok((next, batch.map_err(io::Error::other)?))
             })
             .await?;
-            next = walked;
+            next = returned;
             let Some(batch) = batch else { return Ok(()) };
             self.commit(batch, durability).await?;
         }
@@ -267,21 +270,23 @@ impl Installer {
         let mut batch = WriteBatch::new();
         batch.put(Family::Region, key.clone(), mark.encode_to_vec());
         batch.delete(Family::Region, store_keys::received(region));
-        let (view, mut gone) = (self.engine.as_ref(), Vec::new());
+        let (view, mut to_delete) = (self.engine.as_ref(), Vec::new());
         for namespace in mark.own.keys() {
             // The origin logs no longer describe the data, and stored responses may be for quarantined writes.
             let is_answered = mark.answered.contains(namespace);
             let namespace = NamespaceId(*namespace);
-            gone.push((Family::OriginLog, own::all_entries(region, namespace)));
+            to_delete.push((Family::OriginLog, eventual_layout::all_entries(region, namespace)));
             if !is_answered {
-                gone.extend(dropping::answers(view, region, namespace).map_err(io::Error::other)?);
+                to_delete.extend(
+                    dropping::response_ranges(view, region, namespace).map_err(io::Error::other)?,
+                );
             }
         }
         for namespace in &mark.dropped {
-            let own = dropping::own_ranges(view, region, NamespaceId(*namespace));
-            gone.extend(own.map_err(io::Error::other)?);
+            let own = dropping::local_namespace_ranges(view, region, NamespaceId(*namespace));
+            to_delete.extend(own.map_err(io::Error::other)?);
         }
-        for (family, range) in ranges.iter().chain(&gone) {
+        for (family, range) in ranges.iter().chain(&to_delete) {
             // All of these ranges are bounded.
             if let Some(end) = &range.end {
                 batch.delete_range(*family, range.start.clone(), end.clone());
@@ -294,18 +299,19 @@ impl Installer {
         let ranges = Arc::new(ranges);
         loop {
             let ranges = ranges.clone();
-            let (rest, batch) = blocking(move || next_batch(records, &ranges)).await?;
-            records = rest;
+            let (remaining, batch) = blocking(move || next_batch(records, &ranges)).await?;
+            records = remaining;
             let Some(batch) = batch else { break };
             self.commit(batch, Durability::Written).await?;
         }
         for namespace in mark.own.keys() {
-            let mut compared = SnapshotCheck::new(region, NamespaceId(*namespace));
-            self.walk(Durability::Written, move |view| compared.next_batch(view)).await?;
+            let mut snapshot_check = SnapshotCheck::new(region, NamespaceId(*namespace));
+            self.commit_batches(Durability::Written, move |view| snapshot_check.next_batch(view))
+                .await?;
         }
         let mut batch = WriteBatch::new();
         for (namespace, row) in &mark.own {
-            let key = own::state(region, NamespaceId(*namespace));
+            let key = eventual_layout::state(region, NamespaceId(*namespace));
             batch.put(Family::Region, key, row.encode_to_vec());
         }
         batch.delete(Family::Region, key);
@@ -338,7 +344,7 @@ type Records = Box<dyn Iterator<Item = Result<SnapshotItem, StorageError>> + Sen
 
 /// The namespace states in a snapshot.
 #[derive(Default)]
-struct Found {
+struct SnapshotStates {
     namespaces: BTreeMap<NamespaceId, NamespaceState>,
     dropped: BTreeSet<NamespaceId>,
     own: BTreeMap<NamespaceId, EventualState>,
@@ -350,22 +356,22 @@ fn check(
     ranges: &[(Family, KeyRange)],
     last: Option<rdb_raft::LogId>,
     records: Records,
-) -> Result<Found, StorageError> {
-    let wrong =
+) -> Result<SnapshotStates, StorageError> {
+    let corruption =
         |why: String| StorageError::corruption(format!("a snapshot of region {region}"), why);
-    let states = own::states(region);
-    let (mut applied, mut found) = (None, Found::default());
+    let states = eventual_layout::states(region);
+    let (mut applied, mut found) = (None, SnapshotStates::default());
     for item in records {
         let item = item?;
-        if !holds(ranges, &item) {
-            return Err(wrong("it holds a row that does not belong to it".into()));
+        if !in_ranges(ranges, &item) {
+            return Err(corruption("it holds a row that does not belong to it".into()));
         }
-        if item.family != Family::Region || item.key == own::ids(region) {
+        if item.family != Family::Region || item.key == eventual_layout::ids(region) {
             continue;
         }
         if item.key.starts_with(&states) {
-            let namespace = own::namespace_of(&item.key)
-                .ok_or_else(|| wrong("the key of a vector is too short".into()))?;
+            let namespace = eventual_layout::namespace_of(&item.key)
+                .ok_or_else(|| corruption("the key of a vector is too short".into()))?;
             let state = EventualState::decode(region, namespace, item.value)?;
             found.own.insert(namespace, state);
             continue;
@@ -373,29 +379,30 @@ fn check(
         match layout::namespace_of(&item.key) {
             None => {
                 let row = raft::RegionRow::decode(item.value)
-                    .map_err(|error| wrong(error.to_string()))?;
+                    .map_err(|error| corruption(error.to_string()))?;
                 applied = row.applied.as_ref().map(wire::log_id);
             }
             Some(namespace) => {
                 let row = raft::RegionNamespaceRow::decode(item.value)
-                    .map_err(|error| wrong(error.to_string()))?;
+                    .map_err(|error| corruption(error.to_string()))?;
                 if row.dropped {
                     found.dropped.insert(namespace);
                     continue;
                 }
-                let state = NamespaceState::from_row(&row)
-                    .ok_or_else(|| wrong(format!("namespace {namespace} has no mode or digest")))?;
+                let state = NamespaceState::from_row(&row).ok_or_else(|| {
+                    corruption(format!("namespace {namespace} has no mode or digest"))
+                })?;
                 found.namespaces.insert(namespace, state);
             }
         }
     }
     if applied != last {
-        return Err(wrong(format!("it ends at {applied:?} but says {last:?}")));
+        return Err(corruption(format!("it ends at {applied:?} but says {last:?}")));
     }
     Ok(found)
 }
 
-fn holds(ranges: &[(Family, KeyRange)], item: &SnapshotItem) -> bool {
+fn in_ranges(ranges: &[(Family, KeyRange)], item: &SnapshotItem) -> bool {
     ranges.iter().any(|(family, range)| *family == item.family && range.contains(&item.key))
 }
 
@@ -407,7 +414,7 @@ fn next_batch(
     let (mut batch, mut bytes, mut ended) = (WriteBatch::new(), 0, true);
     for item in records.by_ref() {
         let item = item.map_err(io::Error::other)?;
-        if !holds(ranges, &item) {
+        if !in_ranges(ranges, &item) {
             continue;
         }
         bytes += item.key.len() + item.value.len();

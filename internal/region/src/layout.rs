@@ -18,7 +18,6 @@
 pub mod eventual;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use eventual as own;
 use rdb_proto::raft::RegionDescriptor;
 use rdb_storage::{Family, KeyRange};
 use rdb_types::collection::PREFIX;
@@ -166,12 +165,12 @@ pub fn data_range(descriptor: &RegionDescriptor) -> KeyRange {
 
 /// The part of a range of global keys that lies in a region.
 pub fn intersect(descriptor: &RegionDescriptor, range: &KeyRange) -> KeyRange {
-    let held = data_range(descriptor);
-    let end = match (held.end, range.end.clone()) {
+    let region_range = data_range(descriptor);
+    let end = match (region_range.end, range.end.clone()) {
         (Some(a), Some(b)) => Some(a.min(b)),
         (a, b) => a.or(b),
     };
-    KeyRange { start: held.start.max(range.start.clone()), end }
+    KeyRange { start: region_range.start.max(range.start.clone()), end }
 }
 
 /// Splits a range among `regions`, which must be in key order. `None` if they do not cover it.
@@ -199,8 +198,8 @@ pub(crate) fn replicated_ranges(
 ) -> Vec<(Family, KeyRange)> {
     let id = RegionId(descriptor.id);
     let prefix = region(id);
-    let without = |family: Family, whole: KeyRange, of: &dyn Fn(NamespaceId) -> KeyRange| {
-        let parts = subtract_ranges(whole, kept.iter().map(|namespace| of(*namespace)));
+    let without = |family: Family, whole: KeyRange, range_of: &dyn Fn(NamespaceId) -> KeyRange| {
+        let parts = subtract_ranges(whole, kept.iter().map(|namespace| range_of(*namespace)));
         parts.into_iter().map(move |range| (family, range))
     };
     let data = |namespace| KeyRange {
@@ -208,13 +207,13 @@ pub(crate) fn replicated_ranges(
         end: GlobalKey::namespace_end(namespace),
     };
     let index = |namespace| KeyRange::prefix(&region_namespace(id, namespace));
-    let state = |namespace| KeyRange::prefix(&own::state(id, namespace));
+    let state = |namespace| KeyRange::prefix(&eventual::state(id, namespace));
     let mut ranges: Vec<_> = without(Family::Data, data_range(descriptor), &data).collect();
     ranges.extend(without(Family::Expiry, KeyRange::prefix(&prefix), &index));
     ranges.push((Family::RequestIds, KeyRange::prefix(&prefix)));
-    ranges.push((Family::Conflicts, own::quarantined_in(id)));
+    ranges.push((Family::Conflicts, eventual::quarantined_in(id)));
     ranges.push((Family::Region, KeyRange::prefix(&prefix)));
-    let states = KeyRange::prefix(&own::states(id));
+    let states = KeyRange::prefix(&eventual::states(id));
     ranges.extend(without(Family::Region, states, &state));
     ranges
 }
@@ -222,29 +221,30 @@ pub(crate) fn replicated_ranges(
 /// The rows that a new replica's first snapshot has in addition: the source's own conflict logs and eventual request ids.
 pub fn local_ranges(id: RegionId) -> Vec<(Family, KeyRange)> {
     vec![
-        (Family::RequestIds, KeyRange::prefix(&region(own::beside(id)))),
+        (Family::RequestIds, KeyRange::prefix(&region(eventual::with_top_bit(id)))),
         (Family::Conflicts, KeyRange::prefix(&region(id))),
-        (Family::Region, KeyRange::prefix(&own::ids(id))),
+        (Family::Region, KeyRange::prefix(&eventual::ids(id))),
     ]
 }
 
 /// Subtracts the sorted ranges `without` from `whole`.
 fn subtract_ranges(whole: KeyRange, without: impl Iterator<Item = KeyRange>) -> Vec<KeyRange> {
     let mut parts = Vec::new();
-    let mut rest = Some(whole);
-    for gone in without {
-        let Some(range) = rest.take() else { break };
+    let mut remaining = Some(whole);
+    for excluded in without {
+        let Some(range) = remaining.take() else { break };
         let before = KeyRange {
             start: range.start.clone(),
             end: Some(match &range.end {
-                Some(end) => end.clone().min(gone.start.clone()),
-                None => gone.start.clone(),
+                Some(end) => end.clone().min(excluded.start.clone()),
+                None => excluded.start.clone(),
             }),
         };
         parts.push(before);
-        rest = gone.end.map(|end| KeyRange { start: range.start.max(end), end: range.end });
+        remaining =
+            excluded.end.map(|end| KeyRange { start: range.start.max(end), end: range.end });
     }
-    parts.extend(rest);
+    parts.extend(remaining);
     parts.retain(|range| !range.is_empty());
     parts
 }
@@ -367,11 +367,13 @@ mod tests {
                 (Family::Data, key.as_bytes().clone()),
                 (Family::Expiry, expiring(region, 5, &key)),
                 (Family::Expiry, dead(region, namespace, dot)),
-                (Family::Region, own::state(region, namespace)),
+                (Family::Region, eventual::state(region, namespace)),
             ]
-            .map(|(of, key)| {
+            .map(|(wanted_family, key)| {
                 let found = ranges.iter();
-                found.filter(|(family, range)| *family == of && range.contains(&key)).count()
+                found
+                    .filter(|(family, range)| *family == wanted_family && range.contains(&key))
+                    .count()
             })
         };
         for namespace in [1, 2, 3, 4, 5] {
@@ -389,7 +391,7 @@ mod tests {
             ranges.iter().any(|(family, range)| *family == Family::Region && range.contains(&row))
         );
         // The replicated quarantine list is replaced too, but the local lists never are.
-        let lists = own::lists_after(region, NamespaceId(2), None);
+        let lists = eventual::lists_after(region, NamespaceId(2), None);
         let replaced = lists.map(|list| {
             let mut ranges = ranges.iter();
             ranges

@@ -209,21 +209,21 @@ impl RegionMachine {
             .map_err(io::Error::other)?;
         state.membership = meta.last_membership.clone();
         self.state = state;
-        self.break_history(&replacing).await?;
+        self.reset_history(&replacing).await?;
         self.cell.replace(&self.state);
         Ok(())
     }
 
     /// Resets the watch history after an install, except for eventual namespaces that kept their local data.
-    async fn break_history(&self, replaced: &BTreeSet<NamespaceId>) -> io::Result<()> {
+    async fn reset_history(&self, replaced: &BTreeSet<NamespaceId>) -> io::Result<()> {
         // Block eventual writes between reading a namespace's state and using it.
         let _owner = self.cell.own().await;
         let states = self.state.namespaces.keys();
         let kept = states.filter(|namespace| !replaced.contains(namespace));
         let load =
             |namespace| EventualState::load(self.state.id(), namespace, self.engine.as_ref());
-        let broken = self.cell.history().replace(&self.state, &kept.copied().collect(), load);
-        broken.map_err(io::Error::other)
+        let result = self.cell.history().replace(&self.state, &kept.copied().collect(), load);
+        result.map_err(io::Error::other)
     }
 
     fn apply_one(applier: &mut Applier<'_>, payload: Decoded) -> Result<Outcome, StorageError> {
@@ -291,10 +291,10 @@ impl StateMachine for RegionMachine {
         &mut self,
         mut entries: impl Stream<Item = io::Result<EntryResponder>> + Unpin + Send,
     ) -> io::Result<()> {
-        let mut held = None;
+        let mut carried_over = None;
         loop {
-            let first = match held.take() {
-                Some(held) => held,
+            let first = match carried_over.take() {
+                Some(carried_over) => carried_over,
                 None => match entries.next().await {
                     Some(item) => {
                         let item = item?;
@@ -325,7 +325,7 @@ impl StateMachine for RegionMachine {
             {
                 drop(owner);
                 self.resync(&why, index).await?;
-                held = Some(first);
+                carried_over = Some(first);
                 continue;
             }
             let mut answers = Vec::new();
@@ -351,10 +351,10 @@ impl StateMachine for RegionMachine {
                         let decoded = decode(&item.0.payload)?;
                         match &decoded {
                             Decoded::Command(command) if Applier::starts_batch(command) => {
-                                held = Some((item, decoded))
+                                carried_over = Some((item, decoded))
                             }
                             _ if prefetch::is_needed(self.engine.as_ref(), decoded.keys()) => {
-                                held = Some((item, decoded))
+                                carried_over = Some((item, decoded))
                             }
                             _ => next = Some((item, decoded)),
                         }
@@ -418,7 +418,7 @@ impl StateMachine for RegionMachine {
             // A snapshot resync has passed this index meanwhile.
             return Ok(());
         }
-        self.installer.keep(snapshot).await?;
+        self.installer.spool_snapshot(snapshot).await?;
         self.installer.accept(meta).await?;
         self.received = Some(meta.clone());
         Ok(())

@@ -116,8 +116,10 @@ pub fn next(tables: &MetaState, region: &Region) -> Next {
     }
     for (store, row) in tables.removed.iter().chain(&tables.stores) {
         let decision = match row.state() {
-            MemberState::Joining | MemberState::Up => region.staying(tables, *store, row),
-            MemberState::Leaving | MemberState::Removed => region.leaving(tables, *store, row),
+            MemberState::Joining | MemberState::Up => region.step_for_staying(tables, *store, row),
+            MemberState::Leaving | MemberState::Removed => {
+                region.step_for_leaving(tables, *store, row)
+            }
         };
         match decision {
             Ok(Some(step)) if matches!(step, Step::Retire(_)) || !region.is_sealing => {
@@ -153,7 +155,7 @@ impl Region {
         self.health.get(&store).copied().unwrap_or(Health::Unreachable)
     }
 
-    fn staying(&self, tables: &MetaState, store: StoreId, row: &StoreRow) -> Decision {
+    fn step_for_staying(&self, tables: &MetaState, store: StoreId, row: &StoreRow) -> Decision {
         if !self.members.all.contains(&store) {
             // Otherwise this leader has not applied the first membership yet.
             if row.state() != MemberState::Joining || self.members.all.is_empty() {
@@ -179,7 +181,7 @@ impl Region {
         }
     }
 
-    fn leaving(&self, tables: &MetaState, store: StoreId, row: &StoreRow) -> Decision {
+    fn step_for_leaving(&self, tables: &MetaState, store: StoreId, row: &StoreRow) -> Decision {
         if !self.members.all.contains(&store) {
             return Ok(None);
         }

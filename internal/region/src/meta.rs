@@ -257,8 +257,9 @@ impl MetaState {
 
     /// The mode that every member's configuration declares for a name, with the policies if those agree too.
     pub fn declared_by_all(&self, name: &str) -> Option<(i32, Option<raft::Policies>)> {
-        let of = |row: &'_ raft::StoreRow| row.declared.iter().find(|it| it.name == name).cloned();
-        let all: Vec<_> = self.stores.values().map(of).collect::<Option<_>>()?;
+        let declaration_in =
+            |row: &'_ raft::StoreRow| row.declared.iter().find(|it| it.name == name).cloned();
+        let all: Vec<_> = self.stores.values().map(declaration_in).collect::<Option<_>>()?;
         let first = all.first()?;
         let policies = first.policies.clone();
         let policies = policies.filter(|_| all.iter().all(|it| it.policies == first.policies));
@@ -334,7 +335,7 @@ impl MetaState {
 
     /// Checks that every store supports a command of this wire version. Call it before proposing, because a store
     /// cannot skip an entry that is already in the log.
-    pub fn all_know(&self, wire_minor: u32, what: &str) -> Result<(), Error> {
+    pub fn require_wire_minor(&self, wire_minor: u32, what: &str) -> Result<(), Error> {
         let older: Vec<String> = self
             .stores
             .iter()
@@ -563,7 +564,7 @@ mod tests {
     }
 
     /// Registers the only store with this wire version.
-    fn runs(state: &mut MetaState, wire_minor: u32) {
+    fn register_with_version(state: &mut MetaState, wire_minor: u32) {
         let register = raft::RegisterStore {
             member: bootstrap_config().members.pop(),
             wire_minor,
@@ -577,16 +578,16 @@ mod tests {
         let mut state = MetaState::default();
         state.init_cluster(&bootstrap_config());
         let refused = |state: &MetaState| {
-            let error = state.all_know(1, "delete a namespace").unwrap_err();
+            let error = state.require_wire_minor(1, "delete a namespace").unwrap_err();
             assert_eq!(error.reason, Reason::Unimplemented);
             assert_eq!(error.metadata["stores"], "1");
             assert_eq!(error.released_metadata()["outcome"], "not_applied");
         };
         refused(&state);
-        runs(&mut state, 0);
+        register_with_version(&mut state, 0);
         refused(&state);
-        runs(&mut state, 1);
-        assert!(state.all_know(1, "delete a namespace").is_ok());
+        register_with_version(&mut state, 1);
+        assert!(state.require_wire_minor(1, "delete a namespace").is_ok());
     }
 
     #[test]
@@ -600,18 +601,18 @@ mod tests {
             }],
             ..Default::default()
         };
-        let of = |rows: [raft::StoreRow; 2]| {
+        let agreed_declaration = |rows: [raft::StoreRow; 2]| {
             let state = MetaState {
                 stores: (1..).filter_map(StoreId::new).zip(rows).collect(),
                 ..Default::default()
             };
             state.declared_by_all("pay")
         };
-        let alike = of([declares(2, 5), declares(2, 5)]);
+        let alike = agreed_declaration([declares(2, 5), declares(2, 5)]);
         assert_eq!(alike, Some((2, Some(ttl(5)))));
-        assert_eq!(of([declares(2, 5), declares(2, 6)]), Some((2, None)));
-        assert_eq!(of([declares(2, 5), declares(1, 5)]), None);
-        assert_eq!(of([declares(2, 5), raft::StoreRow::default()]), None);
+        assert_eq!(agreed_declaration([declares(2, 5), declares(2, 6)]), Some((2, None)));
+        assert_eq!(agreed_declaration([declares(2, 5), declares(1, 5)]), None);
+        assert_eq!(agreed_declaration([declares(2, 5), raft::StoreRow::default()]), None);
     }
 
     #[test]

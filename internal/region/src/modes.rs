@@ -16,7 +16,7 @@ use rdb_types::{Mode, NamespaceId, RegionId};
 use std::collections::BTreeMap;
 
 /// The name of a wire-encoded mode.
-pub fn text_of(mode: i32) -> &'static str {
+pub fn mode_name(mode: i32) -> &'static str {
     convert::mode(mode).map_or("nothing", Mode::as_str)
 }
 
@@ -45,7 +45,7 @@ pub struct RegionView {
     /// The number of replicas that report the namespace.
     pub replicas: usize,
     /// The number of those [`RegionView::replicas`] that are at the newest epoch.
-    pub replicas_there: usize,
+    pub replicas_at_epoch: usize,
 }
 
 impl RegionView {
@@ -58,11 +58,11 @@ impl RegionView {
         self.replicas += 1;
         let newest = (report.epoch, report.attempt) >= (self.epoch, self.attempt);
         if report.epoch > self.epoch {
-            self.replicas_there = 0;
+            self.replicas_at_epoch = 0;
             self.write_pause_us = 0;
         }
         if report.epoch >= self.epoch {
-            self.replicas_there += 1;
+            self.replicas_at_epoch += 1;
             self.write_pause_us = self.write_pause_us.max(report.write_pause_us);
         }
         if newest {
@@ -94,8 +94,8 @@ pub fn regions<'r>(
             continue;
         };
         let mut namespaces = report.namespaces.iter();
-        if let Some(of) = namespaces.find(|of| of.namespace_id == namespace.0) {
-            view.add(of);
+        if let Some(reported) = namespaces.find(|reported| reported.namespace_id == namespace.0) {
+            view.add(reported);
         }
     }
     views
@@ -156,7 +156,7 @@ mod tests {
             let view = view(&order);
             assert_eq!((view.mode, view.epoch, view.attempt), (2, 3, 5));
             assert!(!view.sealing);
-            assert_eq!((view.replicas, view.replicas_there), (3, 2));
+            assert_eq!((view.replicas, view.replicas_at_epoch), (3, 2));
         }
     }
 
@@ -189,15 +189,15 @@ mod tests {
 
     #[test]
     fn a_region_has_followed_once_it_has_the_mode_and_is_not_sealing() {
-        let there = RegionView { mode: 2, attempt: 4, ..Default::default() };
-        assert!(there.followed(2, 4) && there.followed(2, 3));
-        assert!(!there.followed(2, 5) && !there.followed(1, 4));
-        let sealing = RegionView { sealing: true, ..there };
+        let switched = RegionView { mode: 2, attempt: 4, ..Default::default() };
+        assert!(switched.followed(2, 4) && switched.followed(2, 3));
+        assert!(!switched.followed(2, 5) && !switched.followed(1, 4));
+        let sealing = RegionView { sealing: true, ..switched };
         assert!(!sealing.followed(2, 4));
-        let of = |view: &RegionView| BTreeMap::from([(RegionId(2), view.clone())]);
-        assert_eq!(state(true, &of(&sealing)), State::Sealing);
+        let regions_with = |view: &RegionView| BTreeMap::from([(RegionId(2), view.clone())]);
+        assert_eq!(state(true, &regions_with(&sealing)), State::Sealing);
         let still = RegionView { sealing: false, ..sealing };
-        assert_eq!(state(true, &of(&still)), State::Switching);
-        assert_eq!(state(false, &of(&still)), State::Stable);
+        assert_eq!(state(true, &regions_with(&still)), State::Switching);
+        assert_eq!(state(false, &regions_with(&still)), State::Stable);
     }
 }

@@ -31,40 +31,42 @@ pub(crate) struct FenceScan {
     namespace: NamespaceId,
     fence: VersionVector,
     /// Origin log and record ranges still to scan, taken from the end.
-    left: Vec<(Family, KeyRange)>,
+    remaining: Vec<(Family, KeyRange)>,
 }
 
 impl FenceScan {
-    /// Starts a scan. `own` is the namespace's state on disk.
+    /// Starts a scan. `local_state` is the namespace's state on disk.
     pub(crate) fn new(
         descriptor: &RegionDescriptor,
         namespace: NamespaceId,
         fence: VersionVector,
-        own: &EventualState,
+        local_state: &EventualState,
     ) -> FenceScan {
         let region = RegionId(descriptor.id);
-        let mut held = own.vector.clone();
-        held.join(&own.partial);
-        let beyond = || held.iter().filter(|(origin, last)| *last > fence.get(*origin));
-        let mut left = Vec::new();
+        let mut applied = local_state.vector.clone();
+        applied.join(&local_state.partial);
+        let origins_beyond_fence =
+            || applied.iter().filter(|(origin, last)| *last > fence.get(*origin));
+        let mut remaining = Vec::new();
         // Scan the records too if a log was truncated beyond the fence, or if a sync brought records without log
         // entries.
-        if beyond().any(|(origin, _)| own.truncated.get(origin) > fence.get(origin))
-            || !own.partial.is_empty()
+        if origins_beyond_fence()
+            .any(|(origin, _)| local_state.truncated.get(origin) > fence.get(origin))
+            || !local_state.partial.is_empty()
         {
             let whole = KeyRange {
                 start: GlobalKey::namespace_start(namespace),
                 end: GlobalKey::namespace_end(namespace),
             };
             // Sequence numbers from another region's logs are meaningless here.
-            left.push((Family::Data, rows::intersect(descriptor, &whole)));
+            remaining.push((Family::Data, rows::intersect(descriptor, &whole)));
         }
-        left.extend(beyond().map(|(origin, last)| {
+        remaining.extend(origins_beyond_fence().map(|(origin, last)| {
             let first = fence.get(origin) + 1;
             let range = layout::entries(region, namespace, origin, first, last);
             (Family::OriginLog, range)
         }));
-        FenceScan { region, namespace, fence, left }
+        FenceScan { region, namespace, fence, remaining }
     }
 
     /// Returns the next batch of rows for the list, or `None` at the end.
@@ -76,19 +78,19 @@ impl FenceScan {
         view: &dyn View,
     ) -> Result<Option<WriteBatch>, StorageError> {
         let (mut batch, mut bytes) = (WriteBatch::new(), 0);
-        'full: while let Some((family, mut range)) = self.left.pop() {
+        'full: while let Some((family, mut range)) = self.remaining.pop() {
             for item in view.scan(family, &range, false) {
                 let (key, value) = item?;
                 let row = match family {
-                    Family::OriginLog => self.entry(&key, value)?,
-                    _ => self.record(&key, value)?,
+                    Family::OriginLog => self.row_from_entry(&key, value)?,
+                    _ => self.row_from_record(&key, value)?,
                 };
                 let Some(row) = row else { continue };
                 bytes += row.encoded_len();
                 self.add(row, &mut batch);
                 if bytes >= BATCH_BYTES {
-                    range.start = layout::behind(&key);
-                    self.left.push((family, range));
+                    range.start = layout::key_after(&key);
+                    self.remaining.push((family, range));
                     break 'full;
                 }
             }
@@ -96,13 +98,17 @@ impl FenceScan {
         Ok((!batch.is_empty()).then_some(batch))
     }
 
-    fn entry(&self, key: &[u8], stored: Bytes) -> Result<Option<ConflictRow>, StorageError> {
-        let wrong = |why: String| {
+    fn row_from_entry(
+        &self,
+        key: &[u8],
+        stored: Bytes,
+    ) -> Result<Option<ConflictRow>, StorageError> {
+        let corrupt = |why: String| {
             StorageError::corruption(format!("an entry of a log in region {}", self.region), why)
         };
         let (_, _, dot) =
-            layout::entry_of(key).ok_or_else(|| wrong("its key is too short".into()))?;
-        let entry = OriginEntry::decode(stored).map_err(|error| wrong(error.to_string()))?;
+            layout::entry_of(key).ok_or_else(|| corrupt("its key is too short".into()))?;
+        let entry = OriginEntry::decode(stored).map_err(|error| corrupt(error.to_string()))?;
         Ok((entry.filler_from == 0).then(|| ConflictRow {
             key: entry.key,
             timestamp: entry.timestamp,
@@ -117,35 +123,43 @@ impl FenceScan {
         }))
     }
 
-    fn record(&self, key: &Bytes, stored: Bytes) -> Result<Option<ConflictRow>, StorageError> {
+    fn row_from_record(
+        &self,
+        key: &Bytes,
+        stored: Bytes,
+    ) -> Result<Option<ConflictRow>, StorageError> {
         let record = Record::decode(stored).map_err(|error| {
             StorageError::corruption(format!("record in region {}", self.region), error.to_string())
         })?;
-        let beyond = conflicts::dot(&record).is_some_and(|dot| !self.fence.has(dot));
-        let global = GlobalKey::from_bytes(key.clone()).filter(|_| beyond);
-        let none = Record::default();
-        Ok(global.map(|global| conflicts::row(&global.user_key(), &record, &none, "")))
+        let is_beyond_fence = conflicts::dot(&record).is_some_and(|dot| !self.fence.has(dot));
+        let global = GlobalKey::from_bytes(key.clone()).filter(|_| is_beyond_fence);
+        let no_winner = Record::default();
+        Ok(global.map(|global| conflicts::row(&global.user_key(), &record, &no_winner, "")))
     }
 
     fn add(&self, row: ConflictRow, batch: &mut WriteBatch) {
         let row = ConflictRow { quarantined: true, reason: REASON.to_owned(), ..row };
-        let at =
+        let row_key =
             layout::unreported(self.region, self.namespace, Timestamp(row.timestamp), &row.key);
-        batch.put(Family::Conflicts, at, row.encode_to_vec());
+        batch.put(Family::Conflicts, row_key, row.encode_to_vec());
     }
 }
 
 /// Checks quarantined writes against the installed snapshot.
 pub(crate) struct SnapshotCheck {
     /// The range still to check.
-    left: Option<KeyRange>,
+    remaining: Option<KeyRange>,
     region: RegionId,
     namespace: NamespaceId,
 }
 
 impl SnapshotCheck {
     pub(crate) fn new(region: RegionId, namespace: NamespaceId) -> SnapshotCheck {
-        SnapshotCheck { left: Some(layout::all_unreported(region, namespace)), region, namespace }
+        SnapshotCheck {
+            remaining: Some(layout::all_unreported(region, namespace)),
+            region,
+            namespace,
+        }
     }
 
     /// Returns the next batch, or `None` at the end. It releases writes that the snapshot holds with the same
@@ -157,18 +171,18 @@ impl SnapshotCheck {
         &mut self,
         view: &dyn View,
     ) -> Result<Option<WriteBatch>, StorageError> {
-        let Some(mut left) = self.left.take() else {
+        let Some(mut remaining) = self.remaining.take() else {
             return Ok(None);
         };
         let (mut batch, mut bytes) = (WriteBatch::new(), 0);
-        for item in view.scan(Family::Conflicts, &left, false) {
-            let (at, stored) = item?;
+        for item in view.scan(Family::Conflicts, &remaining, false) {
+            let (row_key, stored) = item?;
             if bytes >= BATCH_BYTES {
-                left.start = at;
-                self.left = Some(left);
+                remaining.start = row_key;
+                self.remaining = Some(remaining);
                 return Ok(Some(batch));
             }
-            bytes += at.len() + stored.len();
+            bytes += row_key.len() + stored.len();
             // An earlier build wrote empty markers, which have nothing to compare.
             if stored.is_empty() {
                 continue;
@@ -185,7 +199,7 @@ impl SnapshotCheck {
                 )
             })?;
             if existing.timestamp.0 == row.timestamp {
-                batch.delete(Family::Conflicts, at);
+                batch.delete(Family::Conflicts, row_key);
                 continue;
             }
             let row = ConflictRow {
@@ -194,7 +208,7 @@ impl SnapshotCheck {
                 winner_sequence: existing.origin_sequence,
                 ..row
             };
-            batch.put(Family::Conflicts, at, row.encode_to_vec());
+            batch.put(Family::Conflicts, row_key, row.encode_to_vec());
         }
         Ok((!batch.is_empty()).then_some(batch))
     }

@@ -11,7 +11,7 @@ use rdb_storage::{Family, StorageError, View};
 use rdb_types::{Epoch, GlobalKey, Record, RegionId, Timestamp};
 
 /// Encodes a removal marker.
-pub fn note((epoch, timestamp): (Epoch, Timestamp)) -> Bytes {
+pub fn encode_marker((epoch, timestamp): (Epoch, Timestamp)) -> Bytes {
     [epoch.0.to_be_bytes(), timestamp.0.to_be_bytes()].concat().into()
 }
 
@@ -34,11 +34,12 @@ pub fn removed_in(
         // The record died no later than the period that the last seal ended, and is not swept yet.
         return Ok(Some((state.before_last_seal(), dead.timestamp)));
     }
-    let Some(note) = view.get(Family::Expiry, &layout::removed(region, global))? else {
+    let Some(marker) = view.get(Family::Expiry, &layout::removed(region, global))? else {
         return Ok(None);
     };
-    let part =
-        |range: std::ops::Range<usize>| Some(u64::from_be_bytes(note.get(range)?.try_into().ok()?));
+    let part = |range: std::ops::Range<usize>| {
+        Some(u64::from_be_bytes(marker.get(range)?.try_into().ok()?))
+    };
     match (part(0..8), part(8..16)) {
         (Some(epoch), Some(timestamp)) => Ok(Some((Epoch(epoch), Timestamp(timestamp)))),
         _ => Err(StorageError::corruption(

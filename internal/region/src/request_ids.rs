@@ -41,7 +41,7 @@ pub enum Known {
     /// Not seen: the write is new.
     New,
     /// The same request was already applied, with this result.
-    Answered(Applied),
+    AlreadyApplied(Applied),
 }
 
 /// Hashes a write to 64 bits, to distinguish a retry from a reuse of the id for another write.
@@ -90,7 +90,7 @@ impl IdentifiedWrite<'_> {
 
 impl IdTable {
     /// The retained generations, newest first.
-    pub(crate) fn remembered(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn retained_generations(&self) -> impl Iterator<Item = u64> {
         [Some(self.generation), self.generation.checked_sub(1)].into_iter().flatten()
     }
 
@@ -106,7 +106,7 @@ impl IdTable {
         namespace: NamespaceId,
         id: &[u8],
     ) -> Result<Option<Timestamp>, StorageError> {
-        for generation in self.remembered() {
+        for generation in self.retained_generations() {
             let key = layout::request_id(region, generation, namespace, id);
             if let Some(stored) = view.get(Family::RequestIds, &key)? {
                 return Ok(Some(Timestamp(row(region, stored)?.timestamp)));
@@ -119,16 +119,16 @@ impl IdTable {
     ///
     /// # Errors
     /// Reading failed.
-    pub fn knows(
+    pub fn contains(
         &self,
         view: &dyn View,
-        fresh: &FreshIds,
+        batch_ids: &FreshIds,
         (region, namespace): (RegionId, NamespaceId),
         id: &[u8],
     ) -> Result<bool, StorageError> {
-        for generation in self.remembered() {
+        for generation in self.retained_generations() {
             let key = layout::request_id(region, generation, namespace, id);
-            if fresh.contains_key(&key) || view.get(Family::RequestIds, &key)?.is_some() {
+            if batch_ids.contains_key(&key) || view.get(Family::RequestIds, &key)?.is_some() {
                 return Ok(true);
             }
         }
@@ -139,35 +139,35 @@ impl IdTable {
     pub fn look_up(
         &self,
         view: &dyn View,
-        fresh: &FreshIds,
-        asked: IdentifiedWrite<'_>,
+        batch_ids: &FreshIds,
+        write: IdentifiedWrite<'_>,
         retention_ms: u64,
     ) -> Result<Result<Known, Error>, StorageError> {
-        let IdentifiedWrite { region, id, now, .. } = asked;
-        for generation in self.remembered() {
-            let key = asked.key(generation);
-            let row = match fresh.get(&key) {
+        let IdentifiedWrite { region, id, now, .. } = write;
+        for generation in self.retained_generations() {
+            let key = write.key(generation);
+            let row = match batch_ids.get(&key) {
                 Some(row) => row.clone(),
                 None => match view.get(Family::RequestIds, &key)? {
                     Some(stored) => row(region, stored)?,
                     None => continue,
                 },
             };
-            if row.fingerprint != asked.fingerprint {
+            if row.fingerprint != write.fingerprint {
                 return Ok(Err(Error::invalid(
                     "request_id",
                     "this request id was already used for another write; use a fresh id for every write, and reuse one only to retry the same request",
                 )
                 .outcome(Outcome::NotApplied)));
             }
-            return Ok(Ok(Known::Answered(Applied {
+            return Ok(Ok(Known::AlreadyApplied(Applied {
                 replayed: true,
                 ..row.applied.unwrap_or_default()
             })));
         }
-        let too_old = id.made_at_ms().is_some_and(|made_ms| {
-            made_ms <= self.evicted_through_ms
-                || made_ms.saturating_add(retention_ms) < now.unix_ms()
+        let too_old = id.made_at_ms().is_some_and(|created_ms| {
+            created_ms <= self.evicted_through_ms
+                || created_ms.saturating_add(retention_ms) < now.unix_ms()
         });
         if too_old {
             return Ok(Err(Error::new(
@@ -181,21 +181,21 @@ impl IdTable {
     }
 
     /// Records the result of a write under its id.
-    pub fn remember(
+    pub fn record_result(
         &mut self,
         batch: &mut WriteBatch,
-        fresh: &mut FreshIds,
-        asked: IdentifiedWrite<'_>,
+        batch_ids: &mut FreshIds,
+        write: IdentifiedWrite<'_>,
         applied: Applied,
     ) {
-        let key = asked.key(self.generation);
+        let key = write.key(self.generation);
         let row = raft::RequestIdRow {
-            fingerprint: asked.fingerprint,
+            fingerprint: write.fingerprint,
             applied: Some(applied),
-            timestamp: asked.now.0,
+            timestamp: write.now.0,
         };
         batch.put(Family::RequestIds, &key, row.encode_to_vec());
-        fresh.insert(key, row);
+        batch_ids.insert(key, row);
         self.count += 1;
     }
 
@@ -212,8 +212,8 @@ impl IdTable {
             self.started_ms = now.unix_ms();
             return;
         }
-        let old = now.unix_ms() >= self.started_ms.saturating_add(retention_ms);
-        if !old && self.count < MAX_IDS_PER_GENERATION {
+        let is_old = now.unix_ms() >= self.started_ms.saturating_add(retention_ms);
+        if !is_old && self.count < MAX_IDS_PER_GENERATION {
             return;
         }
         if let Some(evicted) = self.generation.checked_sub(1) {

@@ -11,7 +11,7 @@
 //! - A range ends at the last key that it had when it was started, so a scrub ends under any write load.
 
 use crate::eventual::EventualState;
-use crate::layout::{self, eventual as own};
+use crate::layout::{self, eventual as eventual_layout};
 use crate::state::NamespaceState;
 use bytes::Bytes;
 use prost::Message;
@@ -75,14 +75,14 @@ impl Scrub {
         let region = RegionId(descriptor.id);
         let mut pending = Vec::new();
         for family in Family::ALL.into_iter().filter(|it| *it != Family::Data) {
-            for id in [region, own::beside(region)] {
+            for id in [region, eventual_layout::with_top_bit(region)] {
                 pending.push((family, KeyRange::prefix(&layout::region(id)), None));
             }
         }
         // The meta region's scrub covers the rows that belong to the store.
         let local = match region {
             RegionId::META => store_keys::row(""),
-            _ => own::states(region),
+            _ => eventual_layout::states(region),
         };
         pending.push((Family::Region, KeyRange::prefix(&local), None));
         for namespace in namespaces {
@@ -119,8 +119,8 @@ impl Scrub {
             bytes += (key.len() + value.len()) as u64;
             if cursor.family == Family::Data {
                 let record = Record::decode(value).map_err(|error| {
-                    let at = format!("record in region {}", self.region);
-                    StorageError::corruption(at, error.to_string())
+                    let location = format!("record in region {}", self.region);
+                    StorageError::corruption(location, error.to_string())
                 })?;
                 if let Some(recount) = &mut cursor.recount {
                     recount.add(&key, &record);
@@ -152,7 +152,7 @@ impl Scrub {
         }
         let last = snapshot.scan_uncached(family, &range, true).next();
         range.end = Some(match last.transpose()? {
-            Some((key, _)) => own::behind(&key),
+            Some((key, _)) => eventual_layout::key_after(&key),
             None => range.start.clone(),
         });
         let recount = match namespace {

@@ -30,7 +30,7 @@ use rdb_types::{
 pub use rdb_types::SessionToken;
 
 /// Metadata key of the replacement token (base64) in a `SESSION_LOST` error.
-const FRESH: &str = "session";
+const REPLACEMENT_TOKEN_KEY: &str = "session";
 
 /// A session token presented by a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,12 +141,12 @@ pub enum Missing {
 
 /// Checks a token against the replica's state. A token from another region imposes nothing. A token from another
 /// namespace imposes only its revision.
-pub fn evaluate(token: &SessionToken, here: LocalState<'_>) -> Verdict {
-    if token.region() != here.region {
+pub fn evaluate(token: &SessionToken, local: LocalState<'_>) -> Verdict {
+    if token.region() != local.region {
         return Verdict::Ready;
     }
-    if token.namespace() == here.namespace {
-        let state = here.state;
+    if token.namespace() == local.namespace {
+        let state = local.state;
         if token.epoch() > state.map_or(Epoch::FIRST, |state| state.epoch) {
             return Verdict::Wait(Missing::Epoch(token.epoch()));
         }
@@ -158,7 +158,7 @@ pub fn evaluate(token: &SessionToken, here: LocalState<'_>) -> Verdict {
             if !ended {
                 continue;
             }
-            let beyond = end_of(since, fences).map(|fence| fence.vector.missing(seen));
+            let beyond = fence_ending_period(since, fences).map(|fence| fence.vector.missing(seen));
             lost |= beyond != Some(0);
             writes = writes.zip(beyond).map(|(sum, beyond)| sum + beyond);
         }
@@ -173,21 +173,21 @@ pub fn evaluate(token: &SessionToken, here: LocalState<'_>) -> Verdict {
             return Verdict::Lost { fresh, writes };
         }
         if let Some(seen) = token.writes(last_seal)
-            && !here.vector.covers(seen)
+            && !local.vector.covers(seen)
             // In a strong namespace, the writes were compared with the fence above.
             && state.is_none_or(|state| state.mode == Mode::Eventual)
         {
             return Verdict::Wait(Missing::Writes(seen.clone()));
         }
     }
-    if token.revision() > here.revision {
+    if token.revision() > local.revision {
         return Verdict::Wait(Missing::Revision(token.revision()));
     }
     Verdict::Ready
 }
 
 /// Returns the fence that ended the eventual period after seal `since`, if it is still retained.
-fn end_of(since: Epoch, fences: &[Fence]) -> Option<&Fence> {
+fn fence_ending_period(since: Epoch, fences: &[Fence]) -> Option<&Fence> {
     let before = fences.iter().position(|fence| fence.epoch == since);
     match before {
         Some(at) => fences.get(at + 1),
@@ -198,27 +198,28 @@ fn end_of(since: Epoch, fences: &[Fence]) -> Option<&Fence> {
 }
 
 /// The error for a read that timed out before this replica caught up with its session.
-pub fn not_seen(store: StoreId, here: LocalState<'_>, missing: &Missing) -> Error {
-    let refuse = |has: String, seen: String| {
+pub fn not_seen(store: StoreId, local: LocalState<'_>, missing: &Missing) -> Error {
+    let stale_error = |replica_position: String, session_position: String| {
         Error::new(
             Reason::StaleReplica,
             format!(
-                "store {store} has seen {has}, and this session {seen}; ask another one or try again"
+                "store {store} has seen {replica_position}, and this session {session_position}; ask another one or try again"
             ),
         )
-        .with("region", here.region)
+        .with("region", local.region)
     };
     match missing {
         Missing::Epoch(epoch) => {
-            let own = here.state.map_or(Epoch::FIRST, |state| state.epoch);
-            refuse(format!("epoch {own}"), format!("epoch {epoch}")).with("epoch", own)
+            let local_epoch = local.state.map_or(Epoch::FIRST, |state| state.epoch);
+            stale_error(format!("epoch {local_epoch}"), format!("epoch {epoch}"))
+                .with("epoch", local_epoch)
         }
         Missing::Revision(revision) => {
-            refuse(format!("revision {}", here.revision), format!("revision {revision}"))
+            stale_error(format!("revision {}", local.revision), format!("revision {revision}"))
                 .with("revision", revision)
         }
-        Missing::Writes(seen) => refuse(here.vector.to_string(), seen.to_string())
-            .with("missing", here.vector.missing(seen)),
+        Missing::Writes(seen) => stale_error(local.vector.to_string(), seen.to_string())
+            .with("missing", local.vector.missing(seen)),
     }
 }
 
@@ -242,7 +243,7 @@ pub fn lost(region: RegionId, name: &str, fresh: &SessionToken, writes: Option<u
     error
         .with("namespace", name)
         .with("region", region)
-        .with(FRESH, BASE64_STANDARD.encode(fresh.encode()))
+        .with(REPLACEMENT_TOKEN_KEY, BASE64_STANDARD.encode(fresh.encode()))
 }
 
 #[cfg(test)]
@@ -276,16 +277,16 @@ mod tests {
         token: &SessionToken,
         state: &NamespaceState,
         revision: u64,
-        own: &[(u64, u64)],
+        local_vector: &[(u64, u64)],
     ) -> Verdict {
-        let here = LocalState {
+        let local = LocalState {
             region: REGION,
             namespace: NAMESPACE,
             state: Some(state),
             revision,
-            vector: &vector(own),
+            vector: &vector(local_vector),
         };
-        evaluate(token, here)
+        evaluate(token, local)
     }
 
     #[test]
@@ -296,13 +297,16 @@ mod tests {
             verdict_for(&seen, &behind, 9, &[(1, 9)]),
             Verdict::Wait(Missing::Epoch(Epoch(4)))
         );
-        let there = state(Mode::Eventual, 4, &[(3, &[(1, 2)])]);
+        let caught_up = state(Mode::Eventual, 4, &[(3, &[(1, 2)])]);
         assert_eq!(
-            verdict_for(&seen, &there, 9, &[(1, 4)]),
+            verdict_for(&seen, &caught_up, 9, &[(1, 4)]),
             Verdict::Wait(Missing::Writes(vector(&[(1, 5)])))
         );
-        assert_eq!(verdict_for(&seen, &there, 8, &[(1, 5)]), Verdict::Wait(Missing::Revision(9)));
-        assert_eq!(verdict_for(&seen, &there, 9, &[(1, 5)]), Verdict::Ready);
+        assert_eq!(
+            verdict_for(&seen, &caught_up, 8, &[(1, 5)]),
+            Verdict::Wait(Missing::Revision(9))
+        );
+        assert_eq!(verdict_for(&seen, &caught_up, 9, &[(1, 5)]), Verdict::Ready);
     }
 
     #[test]
@@ -329,8 +333,8 @@ mod tests {
         // Later periods continue the sequence numbers past quarantined writes, so their vectors prove nothing.
         let later: &[(u64, u64)] = &[(1, 9), (3, 9)];
         for (mode, epoch) in [(Mode::Strong, 3), (Mode::Eventual, 4)] {
-            let kept = state(mode, epoch, &[(3, covers)]);
-            assert_eq!(verdict_for(&seen, &kept, 0, covers), Verdict::Ready);
+            let covered = state(mode, epoch, &[(3, covers)]);
+            assert_eq!(verdict_for(&seen, &covered, 0, covers), Verdict::Ready);
             let left_out = state(mode, epoch, &[(3, leaves_out)]);
             assert_eq!(
                 verdict_for(&seen, &left_out, 0, later),
@@ -339,8 +343,8 @@ mod tests {
         }
         let twice = state(Mode::Strong, 6, &[(3, leaves_out), (6, later)]);
         assert!(matches!(verdict_for(&seen, &twice, 0, later), Verdict::Lost { .. }));
-        let meanwhile = token(4).with_writes(Epoch(3), &vector(&[(3, 9)]));
-        assert_eq!(verdict_for(&meanwhile, &twice, 0, later), Verdict::Ready);
+        let second_period_token = token(4).with_writes(Epoch(3), &vector(&[(3, 9)]));
+        assert_eq!(verdict_for(&second_period_token, &twice, 0, later), Verdict::Ready);
     }
 
     #[test]
@@ -353,8 +357,8 @@ mod tests {
         let Verdict::Lost { fresh, .. } = verdict_for(&seen, &left_out, 7, &[(1, 7)]) else {
             panic!("not lost");
         };
-        let rest = token(4).at_revision(7).with_writes(Epoch(3), &vector(&[(1, 8)]));
-        assert_eq!(fresh, rest);
+        let expected = token(4).at_revision(7).with_writes(Epoch(3), &vector(&[(1, 8)]));
+        assert_eq!(fresh, expected);
         assert!(matches!(
             verdict_for(&fresh, &left_out, 7, &[(1, 7)]),
             Verdict::Wait(Missing::Writes(_))
@@ -385,14 +389,14 @@ mod tests {
     #[test]
     fn no_token_is_answered_with_the_same_loss_for_ever() {
         // No store ever issued these tokens.
-        let made_up = [
+        let forged = [
             token(3).with_writes(Epoch(3), &vector(&[(1, 99)])),
             token(3).with_writes(Epoch(u64::MAX), &vector(&[(1, 99)])),
         ];
-        let here = state(Mode::Strong, 3, &[(3, &[(1, 9)])]);
-        for made_up in made_up {
-            if let Verdict::Lost { fresh, .. } = verdict_for(&made_up, &here, 0, &[(1, 9)]) {
-                let again = verdict_for(&fresh, &here, 0, &[(1, 9)]);
+        let local = state(Mode::Strong, 3, &[(3, &[(1, 9)])]);
+        for forged in forged {
+            if let Verdict::Lost { fresh, .. } = verdict_for(&forged, &local, 0, &[(1, 9)]) {
+                let again = verdict_for(&fresh, &local, 0, &[(1, 9)]);
                 assert!(!matches!(again, Verdict::Lost { .. }), "{again:?}");
             }
         }
@@ -400,33 +404,33 @@ mod tests {
 
     #[test]
     fn other_regions_token_is_ignored_and_other_namespaces_requires_revision() {
-        let here = state(Mode::Eventual, 1, &[]);
+        let local = state(Mode::Eventual, 1, &[]);
         let elsewhere = SessionToken::new(RegionId(3), NAMESPACE, Epoch(9)).at_revision(9);
-        assert_eq!(verdict_for(&elsewhere, &here, 0, &[]), Verdict::Ready);
+        assert_eq!(verdict_for(&elsewhere, &local, 0, &[]), Verdict::Ready);
         let other = SessionToken::new(REGION, NamespaceId(6), Epoch(9))
             .at_revision(9)
             .with_writes(Epoch(0), &vector(&[(1, 1)]));
-        assert_eq!(verdict_for(&other, &here, 8, &[]), Verdict::Wait(Missing::Revision(9)));
-        assert_eq!(verdict_for(&other, &here, 9, &[]), Verdict::Ready);
+        assert_eq!(verdict_for(&other, &local, 8, &[]), Verdict::Wait(Missing::Revision(9)));
+        assert_eq!(verdict_for(&other, &local, 9, &[]), Verdict::Ready);
     }
 
     #[test]
     fn a_namespace_that_is_not_installed_yet_is_in_its_first_epoch() {
-        let here = LocalState {
+        let local = LocalState {
             region: REGION,
             namespace: NAMESPACE,
             state: None,
             revision: 0,
             vector: &VersionVector::new(),
         };
-        assert_eq!(evaluate(&token(1), here), Verdict::Ready);
-        assert_eq!(evaluate(&token(2), here), Verdict::Wait(Missing::Epoch(Epoch(2))));
+        assert_eq!(evaluate(&token(1), local), Verdict::Ready);
+        assert_eq!(evaluate(&token(2), local), Verdict::Wait(Missing::Epoch(Epoch(2))));
     }
 
     #[test]
     fn session_lost_carries_the_replacement_token() {
         let error = lost(REGION, "cart", &token(3), Some(2));
-        let fresh = BASE64_STANDARD.decode(&error.metadata[FRESH]).unwrap();
+        let fresh = BASE64_STANDARD.decode(&error.metadata[REPLACEMENT_TOKEN_KEY]).unwrap();
         assert_eq!(decode(&fresh).unwrap(), Some(Token::Session(token(3))));
         assert_eq!(error.metadata["lost"], "2");
         assert_eq!(error.retry_after(true), None, "the same token is refused again");

@@ -158,7 +158,9 @@ impl NamespaceState {
         // If the seal's fence is no longer retained, assume the earliest possible epoch.
         let seal = seal.map_or(Epoch(epoch.0 + 1), |fence| fence.epoch);
         // An older write of the same period has already lost to this one.
-        let is_newer = |(of, at): (Epoch, Timestamp)| of >= seal || at > timestamp;
+        let is_newer = |(write_epoch, written_at): (Epoch, Timestamp)| {
+            write_epoch >= seal || written_at > timestamp
+        };
         let Some(record) = existing else {
             // An eventual period starts with `removed_through` equal to the previous fence: nothing beyond it is
             // removed yet.

@@ -37,7 +37,7 @@ const BYTES_PER_UNIT: usize = 2048;
 const SEEK_UNITS: usize = 4;
 
 /// A stored record, or a failed read.
-pub(crate) type Stored = Result<(Bytes, Record), StorageError>;
+pub(crate) type StoredRecord = Result<(Bytes, Record), StorageError>;
 
 /// Rows to remove.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(crate) struct Sweep {
 /// One step of a sweep.
 pub(crate) struct Slice {
     pub(crate) rows: Vec<(GlobalKey, Record)>,
-    pub(crate) rest: Option<Sweep>,
+    pub(crate) remaining: Option<Sweep>,
     /// The part of the budget that it used. The last row may exceed the budget.
     pub(crate) cost: usize,
 }
@@ -107,10 +107,10 @@ impl Sweep {
     /// Takes the next slice from `records`, which are those of [`Sweep::range`] by user key.
     pub(crate) fn slice(
         self,
-        records: impl Iterator<Item = Stored>,
+        records: impl Iterator<Item = StoredRecord>,
         budget: usize,
     ) -> Result<Slice, StorageError> {
-        let mut slice = Slice { rows: Vec::new(), rest: None, cost: SEEK_UNITS };
+        let mut slice = Slice { rows: Vec::new(), remaining: None, cost: SEEK_UNITS };
         for found in records {
             let (key, record) = found?;
             // Replicas can hold different tombstones of users' keys, so those must cost nothing.
@@ -118,7 +118,7 @@ impl Sweep {
                 continue;
             }
             if slice.cost >= budget {
-                slice.rest = Some(Sweep { keys: key..self.keys.end, ..self });
+                slice.remaining = Some(Sweep { keys: key..self.keys.end, ..self });
                 break;
             }
             slice.cost += 1 + (key.len() + record.value.len()) / BYTES_PER_UNIT;
@@ -134,7 +134,7 @@ impl Sweep {
 pub(crate) fn stored<'a>(
     view: &'a dyn View,
     range: &KeyRange,
-) -> impl Iterator<Item = Stored> + use<'a> {
+) -> impl Iterator<Item = StoredRecord> + use<'a> {
     view.scan(Family::Data, range, false).map(|row| {
         let (key, value) = row?;
         let record = Record::decode(value)

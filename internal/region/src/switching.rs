@@ -151,7 +151,7 @@ pub fn check_can_seal(
     state: &NamespaceState,
     me: StoreId,
     seal: &raft::Seal,
-    own: &EventualState,
+    local_state: &EventualState,
 ) -> Result<(), String> {
     let is_participant =
         state.sealing.as_ref().is_some_and(|sealing| sealing.participants.contains(&me));
@@ -159,13 +159,13 @@ pub fn check_can_seal(
         return Err("the namespace became strong without this store".to_owned());
     }
     let fence = convert::vector(&seal.fence).unwrap_or_default();
-    if own.vector != fence {
-        return Err(format!("this replica holds {} and the fence is {fence}", own.vector));
+    if local_state.vector != fence {
+        return Err(format!("this replica holds {} and the fence is {fence}", local_state.vector));
     }
-    if !own.partial.is_empty() {
+    if !local_state.partial.is_empty() {
         return Err("an anti-entropy sync on this replica is incomplete".to_owned());
     }
-    if own.digest.to_bytes()[..] != seal.digest[..] {
+    if local_state.digest.to_bytes()[..] != seal.digest[..] {
         return Err("this replica has seen the same writes and holds different data".to_owned());
     }
     Ok(())

@@ -139,7 +139,8 @@ pub fn evaluate<R: Records>(
     request: &TxnRequest,
     commit: Commit,
 ) -> Result<(TxnResponse, Writes), R::Error> {
-    let mut txn = Evaluation { records, commit, writes: Writes::new(), used: Used::default() };
+    let mut txn =
+        Evaluation { records, commit, writes: Writes::new(), used: ResourceUsage::default() };
     let mut succeeded = true;
     for compare in &request.compare {
         succeeded = succeeded && txn.holds(compare)?;
@@ -160,11 +161,11 @@ struct Evaluation<'a, R> {
     records: &'a R,
     commit: Commit,
     writes: Writes,
-    used: Used,
+    used: ResourceUsage,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Used {
+struct ResourceUsage {
     read_bytes: usize,
     result_bytes: usize,
     range_keys: usize,
@@ -172,7 +173,7 @@ struct Used {
     range_key_bytes: usize,
 }
 
-impl Used {
+impl ResourceUsage {
     fn check(&self) -> Result<(), Error> {
         let limits = [
             (self.read_bytes, "bytes read", MAX_READ_BYTES),
@@ -284,7 +285,7 @@ impl<R: Records> Evaluation<'_, R> {
             Op::Put(put) => {
                 let old = read(self, &put.key)?;
                 let ttl_ms = if put.ttl_ms == 0 { self.commit.default_ttl_ms } else { put.ttl_ms };
-                self.put(&put.key, old.as_ref(), put.value.clone(), self.after(ttl_ms));
+                self.put(&put.key, old.as_ref(), put.value.clone(), self.expiry_from_ttl(ttl_ms));
             }
             Op::Delete(delete) => {
                 read(self, &delete.key)?;
@@ -312,7 +313,7 @@ impl<R: Records> Evaluation<'_, R> {
                 self.update(&append.key, old.as_ref(), [start, &append.value].concat().into());
             }
             Op::SetExpiry(set) => {
-                let at_ms = self.after(set.ttl_ms).max(set.expires_at_ms.unsigned_abs());
+                let at_ms = self.expiry_from_ttl(set.ttl_ms).max(set.expires_at_ms.unsigned_abs());
                 match read(self, &set.key)? {
                     Some(_) if (1..=self.commit.timestamp.unix_ms()).contains(&at_ms) => {
                         self.writes.insert(set.key.clone(), None);
@@ -329,7 +330,7 @@ impl<R: Records> Evaluation<'_, R> {
     }
 
     /// The expiry time for a time to live. 0 means never in both.
-    fn after(&self, ttl_ms: i64) -> u64 {
+    fn expiry_from_ttl(&self, ttl_ms: i64) -> u64 {
         match ttl_ms {
             ..=0 => 0,
             _ => self.commit.timestamp.unix_ms().saturating_add(ttl_ms.unsigned_abs()),
@@ -339,7 +340,7 @@ impl<R: Records> Evaluation<'_, R> {
     /// Writes a value and keeps the key's expiry.
     fn update(&mut self, key: &Bytes, old: Option<&Record>, value: Bytes) {
         let expires_at_ms =
-            old.map_or(self.after(self.commit.default_ttl_ms), |old| old.expires_at_ms);
+            old.map_or(self.expiry_from_ttl(self.commit.default_ttl_ms), |old| old.expires_at_ms);
         self.put(key, old, value, expires_at_ms);
     }
 

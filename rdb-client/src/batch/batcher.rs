@@ -24,9 +24,9 @@ pub(super) struct Batcher {
     pub(super) max_ops: usize,
     pub(super) max_bytes: usize,
     /// Operations that are dequeued but not yet in a message.
-    pub(super) taken: Vec<Submission>,
+    pub(super) dequeued: Vec<Submission>,
     /// Whether the batcher has yielded since the last message.
-    pub(super) paused: bool,
+    pub(super) has_yielded: bool,
 }
 
 impl Stream for Batcher {
@@ -38,22 +38,22 @@ impl Stream for Batcher {
             if this.ended.poll_unpin(cx).is_ready() {
                 return Poll::Ready(None);
             }
-            let capacity = this.max_ops.saturating_sub(this.taken.len());
+            let capacity = this.max_ops.saturating_sub(this.dequeued.len());
             if capacity > 0 {
-                match this.queue.poll_recv_many(cx, &mut this.taken, capacity) {
-                    Poll::Ready(0) if this.taken.is_empty() => return Poll::Ready(None),
-                    Poll::Pending if this.taken.is_empty() => return Poll::Pending,
+                match this.queue.poll_recv_many(cx, &mut this.dequeued, capacity) {
+                    Poll::Ready(0) if this.dequeued.is_empty() => return Poll::Ready(None),
+                    Poll::Pending if this.dequeued.is_empty() => return Poll::Pending,
                     // Callers woken by one response message submit their next operations one after another. Yielding
                     // once lets them join this batch, and costs less than a microsecond if no task is ready.
-                    Poll::Ready(count) if count < capacity && !this.paused => {
-                        this.paused = true;
+                    Poll::Ready(count) if count < capacity && !this.has_yielded => {
+                        this.has_yielded = true;
                         cx.waker().wake_by_ref();
                         return Poll::Pending;
                     }
                     _ => {}
                 }
             }
-            this.paused = false;
+            this.has_yielded = false;
             if let Some(message) = this.message() {
                 return Poll::Ready(Some(message));
             }
@@ -64,24 +64,24 @@ impl Stream for Batcher {
 impl Batcher {
     /// Builds a message from the dequeued operations that fit. Returns `None` if none of them can be sent any more.
     fn message(&mut self) -> Option<kv::BatchRequest> {
-        let fitting = fitting(&self.taken, self.max_bytes);
+        let fitting = count_fitting(&self.dequeued, self.max_bytes);
         let now = Instant::now();
         let mut message: Option<kv::BatchRequest> = None;
         let mut table = self.outstanding.lock();
         if table.is_closed() {
             // Dropping the operations fails their callers as unsent. The next poll ends the stream.
-            self.taken.clear();
+            self.dequeued.clear();
             return None;
         }
-        for submission in self.taken.drain(..fitting) {
+        for submission in self.dequeued.drain(..fitting) {
             let Submission { id, op, deadline, reply, .. } = submission;
-            let left = deadline.saturating_duration_since(now);
+            let time_left = deadline.saturating_duration_since(now);
             // An expired or abandoned operation is dropped, and its caller sees it as unsent.
-            if left.is_zero() || !table.enter(id, reply) {
+            if time_left.is_zero() || !table.register(id, reply) {
                 continue;
             }
             // At least 1 ms, because 0 selects the store's default timeout.
-            let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
+            let timeout_ms = u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX).max(1);
             let request = kv::BatchRequest { id, op: Some(op), also: Vec::new(), timeout_ms };
             match &mut message {
                 None => message = Some(request),
@@ -93,11 +93,11 @@ impl Batcher {
 }
 
 /// The number of leading operations that fit into one message.
-fn fitting(taken: &[Submission], max_bytes: usize) -> usize {
+fn count_fitting(dequeued: &[Submission], max_bytes: usize) -> usize {
     let mut bytes = 0_usize;
-    let over = taken.iter().position(|submission| {
+    let first_excess = dequeued.iter().position(|submission| {
         bytes = bytes.saturating_add(submission.encoded_bytes);
         bytes > max_bytes
     });
-    over.unwrap_or(taken.len()).max(1).min(taken.len())
+    first_excess.unwrap_or(dequeued.len()).max(1).min(dequeued.len())
 }

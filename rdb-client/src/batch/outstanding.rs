@@ -26,7 +26,7 @@ impl Table {
     }
 
     /// Registers an operation that is about to be sent. Returns `false` if its caller is gone or the table is closed.
-    pub(super) fn enter(&mut self, id: u64, reply: oneshot::Sender<Answer>) -> bool {
+    pub(super) fn register(&mut self, id: u64, reply: oneshot::Sender<Answer>) -> bool {
         // Checked under the lock, because a caller that gives up first closes its receiver and then looks up its id.
         let wanted = !reply.is_closed() && !self.closed;
         if wanted {

@@ -44,7 +44,8 @@ impl Session {
             _end: end,
         };
         tokio::spawn(async move {
-            let status = read(&closer.address, &channel, batcher, &closer.outstanding).await;
+            let status =
+                read_responses(&closer.address, &channel, batcher, &closer.outstanding).await;
             let failure = match &status {
                 Ok(()) => Failure::stream_ended(&closer.address),
                 Err(status) => Failure::from_stream_end(&closer.address, status),
@@ -76,8 +77,8 @@ impl Session {
             ended,
             max_ops: options.max_batch_ops.max(1),
             max_bytes: max_message_bytes,
-            taken: Vec::new(),
-            paused: false,
+            dequeued: Vec::new(),
+            has_yielded: false,
         };
         (Session { address, queue, outstanding, next_id: AtomicU64::new(1) }, batcher, end)
     }
@@ -160,7 +161,7 @@ fn body_bytes(op: &kv::batch_request::Op) -> usize {
 }
 
 /// Delivers responses until the stream ends. Returns `Ok` if the store ended it cleanly.
-async fn read(
+async fn read_responses(
     address: &str,
     channel: &PinnedChannel,
     batcher: Batcher,
@@ -311,9 +312,9 @@ mod tests {
     async fn dropped_caller_leaves_no_table_entry() {
         let (session, mut batcher, _end) =
             Session::parts("a:1", &ClientOptions::default(), 1 << 20);
-        let (mut sent, mut stays) =
+        let (mut sent, mut waiting) =
             (Box::pin(session.call(put(b"1"), soon())), Box::pin(session.call(put(b"2"), soon())));
-        assert!(poll!(&mut sent).is_pending() && poll!(&mut stays).is_pending());
+        assert!(poll!(&mut sent).is_pending() && poll!(&mut waiting).is_pending());
         let message = batcher.next().await.unwrap();
         assert_eq!(session.outstanding.len(), 2);
         drop(sent);
@@ -323,7 +324,7 @@ mod tests {
         session
             .outstanding
             .answer([(message.id, answer()), (message.also[0].id, answer())].into_iter());
-        assert!(stays.await.is_ok());
+        assert!(waiting.await.is_ok());
 
         let mut unsent = Box::pin(session.call(put(b"3"), soon()));
         assert!(poll!(&mut unsent).is_pending());

@@ -67,7 +67,7 @@ struct State {
     header: HeaderValue,
     version: u64,
     read_at: Instant,
-    /// Why the file could not be used then.
+    /// The error of the last read, if the file was unusable.
     error: Option<String>,
     grace_ends: Option<Instant>,
 }
@@ -78,12 +78,12 @@ impl TokenFile {
         self.current(REREAD_INTERVAL).version
     }
 
-    pub(crate) fn note_accepted(&self) {
+    pub(crate) fn record_accepted(&self) {
         self.deserves_grace.store(true, Relaxed);
     }
 
     /// Reads the file after an `UNAUTHENTICATED`, and returns whether the call should be retried.
-    pub(crate) fn note_rejected(&self) -> bool {
+    pub(crate) fn record_rejected(&self) -> bool {
         let (mut state, now) = (self.current(Duration::ZERO), Instant::now());
         if self.deserves_grace.swap(false, Relaxed) {
             state.grace_ends = Some(now + GRACE);
@@ -152,15 +152,15 @@ mod tests {
         let Token::File(file) = &token else {
             panic!("a regular file is read again");
         };
-        assert!(!file.note_rejected());
+        assert!(!file.record_rejected());
 
-        file.note_accepted();
-        assert!(file.note_rejected() && file.note_rejected());
+        file.record_accepted();
+        assert!(file.record_rejected() && file.record_rejected());
         advance(GRACE).await;
-        assert!(!file.note_rejected());
+        assert!(!file.record_rejected());
 
         fs::write(&path, "new\n").unwrap();
-        assert!(file.note_rejected());
+        assert!(file.record_rejected());
         assert_eq!(token.header(), "Bearer new");
 
         for (text, expected) in [("", "new"), ("two words", "new"), ("newer", "newer")] {

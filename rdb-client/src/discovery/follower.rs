@@ -46,8 +46,8 @@ impl Follower {
             self.addresses.iter().filter(|it| client.endpoints().position_of(it).is_none());
         let unknown = unknown.filter_map(|address| client.new_node(address.clone()).ok());
         nodes.extend(unknown.map(Arc::new));
-        for turn in 0..nodes.len() {
-            let at = (self.source + turn) % nodes.len();
+        for offset in 0..nodes.len() {
+            let at = (self.source + offset) % nodes.len();
             match list(&nodes[at]).await {
                 Ok(list) => {
                     // A partitioned store lists outdated members, so rotate through the stores.
@@ -73,8 +73,8 @@ impl Follower {
         let serving = in_state(&[MemberState::Up]).map(|member| &member.address);
         self.addresses =
             serving.filter_map(|address| crate::address::parse(address).ok()).collect();
-        for gone in in_state(&[MemberState::Leaving, MemberState::Removed]) {
-            if self.first_store == Some(gone.store_id) {
+        for departing in in_state(&[MemberState::Leaving, MemberState::Removed]) {
+            if self.first_store == Some(departing.store_id) {
                 client.discovery().enable();
             }
         }

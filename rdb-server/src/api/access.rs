@@ -69,7 +69,7 @@ impl Principal {
     }
 
     /// Whether listings show this namespace to the caller.
-    pub(super) fn sees(&self, namespace: &str) -> bool {
+    pub(super) fn can_list(&self, namespace: &str) -> bool {
         self.may(&Operation::DescribeNamespace.on(namespace))
     }
 }
@@ -267,10 +267,12 @@ impl Access {
         operation: Operation,
         opened_as: &Principal,
     ) -> Result<(), Error> {
-        let now = self.authenticate(context, operation);
-        let now =
-            now.map_err(|error| self.deny(context, opened_as.token(), &operation.into(), error))?;
-        if now.token().map(|token| &token.grants) == opened_as.token().map(|token| &token.grants) {
+        let current = self.authenticate(context, operation);
+        let current = current
+            .map_err(|error| self.deny(context, opened_as.token(), &operation.into(), error))?;
+        if current.token().map(|token| &token.grants)
+            == opened_as.token().map(|token| &token.grants)
+        {
             return Ok(());
         }
         let text = "the caller's grants have changed; try again";

@@ -62,7 +62,7 @@ impl Api {
             return self.run(context, Operation::ClusterStatus, work).await;
         }
         let (caller, mut status) = self.run_as(context, Operation::Routing, work).await?;
-        status.namespaces.retain(|row| !row.deleted && caller.sees(&row.name));
+        status.namespaces.retain(|row| !row.deleted && caller.can_list(&row.name));
         Ok(routes_of(status))
     }
 
@@ -92,10 +92,10 @@ impl Api {
                 }
             }
             if regions.is_empty() {
-                let elsewhere = targets.iter().find_map(|region| region.not_leader_error());
-                let nobody =
+                let not_leader = targets.iter().find_map(|region| region.not_leader_error());
+                let no_candidate =
                     || Error::invalid("to_store", "no other store could lead these regions");
-                return Err(elsewhere.unwrap_or_else(nobody));
+                return Err(not_leader.unwrap_or_else(no_candidate));
             }
             Ok(admin::TransferLeaderResponse { regions })
         };

@@ -151,7 +151,7 @@ impl Api {
     ) -> ApiResult<()> {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh_versions(deadline).await?;
-            tables.all_know(WIRE_MINOR_BACKUPS, "record a backup")?;
+            tables.require_wire_minor(WIRE_MINOR_BACKUPS, "record a backup")?;
             // A time in the future would silence the alert.
             let created_at_ms = created_at_ms.min(self.router.unix_ms());
             let confirm = command::Kind::ConfirmBackup(raft::ConfirmBackup { created_at_ms });
@@ -217,7 +217,7 @@ impl Sender {
         for (position, (namespace, logs)) in namespaces.into_iter().enumerate() {
             self.totals.namespaces += 1;
             self.send(Kind::Namespace(namespace)).await?;
-            while let Some((_, page)) = next.take_if(|(of, _)| *of == position) {
+            while let Some((_, page)) = next.take_if(|(at, _)| *at == position) {
                 self.send_records(page).await?;
                 next = pages.next().await.transpose()?;
             }

@@ -162,7 +162,7 @@ impl ConflictLogs {
 
 /// Converts a row to its public form.
 fn to_wire(row: MergedRow) -> raft::Conflict {
-    let id = ConflictId::of(&row).to_string();
+    let id = ConflictId::from_row(&row).to_string();
     let MergedRow { row, stores, .. } = row;
     raft::Conflict {
         id,

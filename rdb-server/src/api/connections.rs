@@ -47,8 +47,9 @@ impl Api {
 
     /// Whether databases 1 to 15 exist without being mapped. `None` until this store has the cluster's metadata.
     pub(crate) fn has_numbered_databases(&self) -> Option<bool> {
-        let of_cluster = || Some(self.namespaces.tables().cluster.as_ref()?.numbered_databases);
-        self.config.load().resp.numbered_databases.or_else(of_cluster)
+        let cluster_setting =
+            || Some(self.namespaces.tables().cluster.as_ref()?.numbered_databases);
+        self.config.load().resp.numbered_databases.or_else(cluster_setting)
     }
 
     /// The number of keys in this store's replica of a namespace, if it exists and the caller may list them.

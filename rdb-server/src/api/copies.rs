@@ -39,7 +39,11 @@ fn sequence_of(vector: &[VectorPart], origin: u32) -> u64 {
 
 impl Target {
     /// The position of this store's replica of a namespace.
-    fn of(me: StoreId, region: &RegionReport, namespace: &NamespaceReport) -> Target {
+    fn for_local_replica(
+        me: StoreId,
+        region: &RegionReport,
+        namespace: &NamespaceReport,
+    ) -> Target {
         let origin = u32::from(me.get());
         match convert::mode(namespace.mode) {
             Some(Mode::Eventual) => Target::Origin {
@@ -56,8 +60,8 @@ impl Target {
 
     fn is_reached_by(&self, store: StoreId, reports: &Reports) -> bool {
         let (Target::Log { region, .. } | Target::Origin { region, .. }) = self;
-        let of = |store| reports.get(&store)?.iter().find(|it| it.region_id == *region);
-        let Some(own) = of(store) else {
+        let report_of = |store| reports.get(&store)?.iter().find(|it| it.region_id == *region);
+        let Some(replica) = report_of(store) else {
             return false;
         };
         match *self {
@@ -68,12 +72,12 @@ impl Target {
                     let mut lags = leader.namespaces.iter().flat_map(|it| &it.lags);
                     lags.any(|lag| lag.store_id == id && leader.commit_index >= index + lag.writes)
                 };
-                let leader = StoreId::new(u64::from(own.leader)).and_then(of);
-                own.applied_index >= index
-                    && (own.leader == id || leader.is_some_and(is_acknowledged))
+                let leader = StoreId::new(u64::from(replica.leader)).and_then(report_of);
+                replica.applied_index >= index
+                    && (replica.leader == id || leader.is_some_and(is_acknowledged))
             }
             Target::Origin { namespace, epoch, origin, sequence, .. } => {
-                own.namespaces.iter().any(|it| {
+                replica.namespaces.iter().any(|it| {
                     it.namespace_id == namespace
                         && (it.epoch, sequence_of(&it.vector, origin)) >= (epoch, sequence)
                 })
@@ -97,7 +101,9 @@ impl Api {
             let id = self.namespaces.tables().namespace(name).map(|row| row.id);
             for region in self.regions.data_reports() {
                 let reports = region.namespaces.iter().filter(|it| Some(it.namespace_id) == id);
-                targets.extend(reports.map(|it| Target::of(self.store_id, &region, it)));
+                targets.extend(
+                    reports.map(|it| Target::for_local_replica(self.store_id, &region, it)),
+                );
             }
         }
         let mut stores = self.store.context().cluster.others();

@@ -115,7 +115,7 @@ fn membership_problem(cluster: &Cluster) -> Option<String> {
     if cluster.bootstrap_config().is_some() {
         return None;
     }
-    let waits = match cluster.next_step() {
+    let waiting_for = match cluster.next_step() {
         Ok(Step::Ask { missing, coordinator }) if missing.is_empty() => {
             format!("waiting for store {coordinator} to bootstrap one")
         }
@@ -127,7 +127,7 @@ fn membership_problem(cluster: &Cluster) -> Option<String> {
         Ok(_) => "it is joining one".to_owned(),
         Err(error) => error.message,
     };
-    Some(format!("this store belongs to no cluster yet: {waits}"))
+    Some(format!("this store belongs to no cluster yet: {waiting_for}"))
 }
 
 impl Health {
@@ -226,7 +226,7 @@ pub(crate) struct Note {
 }
 
 /// Formats a byte count for humans.
-fn readable(bytes: u64) -> String {
+fn format_bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     match UNITS.iter().find(|(_, unit)| bytes >= *unit) {
         Some((name, unit)) => format!("{:.1} {name}", bytes as f64 / *unit as f64),
@@ -247,8 +247,8 @@ impl Health {
     /// Reports the stores that disagree with the cluster about modes, among those that this store monitors.
     fn mismatches(&self) -> Result<String, String> {
         let tables = self.namespaces.tables();
-        let known = self.store.mismatches();
-        let disagree: Vec<String> = known
+        let mismatches = self.store.mismatches();
+        let disagree: Vec<String> = mismatches
             .iter()
             .map(|mismatch| {
                 let row = tables.namespaces.get(&NamespaceId(mismatch.namespace_id));
@@ -269,7 +269,7 @@ impl Health {
     fn storage(&self) -> Vec<Note> {
         let stats = self.store.context().engine.stats();
         let storage = match stats.background_errors {
-            0 => Ok(format!("{} on disk", readable(stats.disk_bytes))),
+            0 => Ok(format!("{} on disk", format_bytes(stats.disk_bytes))),
             errors => Err(format!(
                 "{errors} background errors in the storage engine since startup; see the log"
             )),
@@ -286,24 +286,24 @@ impl Health {
                     .to_owned())
             }
             Some(space) => {
-                let kept = kept_bytes(context.reserve_bytes, space.total_bytes);
+                let min_free_bytes = kept_bytes(context.reserve_bytes, space.total_bytes);
                 // The reserve file counts as available, because the store releases it when needed.
-                let seen = format!(
+                let summary = format!(
                     "{} free, {} in the reserve file; puts are rejected when the sum is below {}",
-                    readable(space.free_bytes),
-                    readable(context.reserve.held_bytes()),
-                    readable(kept)
+                    format_bytes(space.free_bytes),
+                    format_bytes(context.reserve.held_bytes()),
+                    format_bytes(min_free_bytes)
                 );
                 match context.disk_levels.own() {
                     _ if context.disk_levels.stalled() => Err(format!(
-                        "the disk is full ({seen}) and a write has stalled: all writes are blocked; free some disk space"
+                        "the disk is full ({summary}) and a write has stalled: all writes are blocked; free some disk space"
                     )),
-                    Level::Normal => Ok(seen),
+                    Level::Normal => Ok(summary),
                     Level::AlmostFull => Err(format!(
-                        "the disk is full ({seen}): writes are rejected (NO_SPACE), deletes and reads still work; delete keys or free some disk space"
+                        "the disk is full ({summary}): writes are rejected (NO_SPACE), deletes and reads still work; delete keys or free some disk space"
                     )),
                     Level::Full => Err(format!(
-                        "the disk is full and its reserve is used ({seen}): writes are rejected (NO_SPACE) and replication to this store is paused; free some disk space"
+                        "the disk is full and its reserve is used ({summary}): writes are rejected (NO_SPACE) and replication to this store is paused; free some disk space"
                     )),
                 }
             }

@@ -25,7 +25,7 @@ use super::{Api, ApiError, ApiResult, ApiStream, Operation, Principal, RequestCo
 use crate::client_buffers::{Charge, SMALL_BYTES};
 use crate::telemetry::metrics::{Streamed, Timed};
 use futures::stream::{self, StreamExt};
-use group::{Done, Group, OpResult, call_of};
+use group::{Group, OpOutput, OpResult, call_of};
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Level, Reason};
@@ -259,7 +259,7 @@ impl Api {
         let result = match admitted.and_then(|admitted| Ok((self.validate(op)?, admitted))) {
             Ok((op, (caller, deadline))) => {
                 match self.execute(context, &caller, op.into_group(), deadline).await.pop() {
-                    Some((_, result)) => result.and_then(Done::into_response),
+                    Some((_, result)) => result.and_then(OpOutput::into_response),
                     None => Err(ApiError::idempotent(Error::new(Reason::NotReady, "no response"))),
                 }
             }

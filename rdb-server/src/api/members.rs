@@ -16,7 +16,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId};
 use std::sync::Arc;
 use tokio::time::Instant;
-use view::{View, recorded};
+use view::{View, recorded_info};
 
 impl Api {
     /// Adds the calling store to the store table, and returns what it needs to start its regions.
@@ -77,18 +77,20 @@ impl Api {
             let cluster = tables.cluster.as_ref().ok_or_else(Error::joining)?;
             let rows = tables.stores.iter().chain(&tables.removed);
             let mut members: Vec<_> = if request.local {
-                rows.map(|(id, row)| recorded(*id, row)).collect()
+                rows.map(|(id, row)| recorded_info(*id, row)).collect()
             } else {
                 let view = self.members(tables.clone()).await;
                 rows.map(|(id, row)| view.info(*id, row)).collect()
             };
             // A store leaves the meta region before its removal is recorded there, and learns of it from the roster.
             let me = u32::from(self.store_id.get());
-            let own = members.iter_mut().find(|member| member.store_id == me);
-            if let Some(own) = own.filter(|_| self.store.context().cluster.has_left()) {
-                own.set_state(MemberState::Removed);
-                own.pending.clear();
-                own.reachable = false;
+            let this_member = members.iter_mut().find(|member| member.store_id == me);
+            if let Some(this_member) =
+                this_member.filter(|_| self.store.context().cluster.has_left())
+            {
+                this_member.set_state(MemberState::Removed);
+                this_member.pending.clear();
+                this_member.reachable = false;
             }
             members.sort_by_key(|member| member.store_id);
             Ok(admin::ListMembersResponse {
@@ -202,7 +204,7 @@ impl Api {
         let change = raft::ChangeMember { store_id, change: Some(change) };
         let mut after = tables.clone();
         after.change_member(&change)?;
-        after.all_know(WIRE_MINOR_MEMBERSHIP, "change the members")?;
+        after.require_wire_minor(WIRE_MINOR_MEMBERSHIP, "change the members")?;
         let Some(deadline) = commit_deadline else {
             return Ok(after);
         };

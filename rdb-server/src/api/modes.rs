@@ -22,7 +22,7 @@ impl Api {
             let tables = self.namespaces.refresh_or_local(deadline).await?;
             let row = find_row(&tables, name)?;
             let statuses = self.stores.statuses(&tables).await;
-            Ok(listing::of(row, &tables, &statuses, self.router.unix_ms()))
+            Ok(listing::mode_report(row, &tables, &statuses, self.router.unix_ms()))
         };
         self.run(context, Operation::GetMode.on(name), work).await
     }
@@ -37,10 +37,12 @@ impl Api {
             let statuses = self.stores.statuses(&tables).await;
             let now_ms = self.router.unix_ms();
             let rows = tables.namespaces.values().filter(|row| !row.deleted);
-            Ok(rows.map(|row| listing::of(row, &tables, &statuses, now_ms)).collect::<Vec<_>>())
+            Ok(rows
+                .map(|row| listing::mode_report(row, &tables, &statuses, now_ms))
+                .collect::<Vec<_>>())
         };
         let (caller, mut modes) = self.run_as(context, Operation::ListNamespaceModes, work).await?;
-        modes.retain(|mode| caller.sees(&mode.namespace));
+        modes.retain(|mode| caller.can_list(&mode.namespace));
         Ok(modes)
     }
 

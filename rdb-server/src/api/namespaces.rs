@@ -43,7 +43,7 @@ impl Api {
         let call = Operation::CreateNamespace.on(&request.name).detail(format!(
             "mode={} {}",
             convert::mode(request.mode).map_or("default", Mode::as_str),
-            show(request.policies.as_ref())
+            format_policies(request.policies.as_ref())
         ));
         self.run(context, call, work).await
     }
@@ -63,7 +63,7 @@ impl Api {
         let call = Operation::UpdateNamespace.on(name).detail(format!(
             "only={} {}",
             only.join(","),
-            show(policies.as_ref())
+            format_policies(policies.as_ref())
         ));
         self.run(context, call, work).await
     }
@@ -85,7 +85,7 @@ impl Api {
         let work = |deadline| async move {
             explicit_name(name)?;
             let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
-            tables.all_know(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
+            tables.require_wire_minor(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
             let command = raft::command::Kind::SetQuota(request.clone());
             self.regions.require(RegionId::META)?.propose(command, deadline).await?;
             Ok(self.describe(find_row(&self.namespaces.tables(), name)?))
@@ -137,7 +137,7 @@ impl Api {
         };
         let (caller, mut namespaces) =
             self.run_as(context, Operation::ListNamespaces, work).await?;
-        namespaces.retain(|namespace| caller.sees(&namespace.name));
+        namespaces.retain(|namespace| caller.can_list(&namespace.name));
         Ok(namespaces)
     }
 
@@ -153,7 +153,7 @@ impl Api {
             let statuses = self.stores.statuses(&tables).await;
             let cluster = tables.cluster.clone().unwrap_or_default();
             let age = |store| self.stores.contact_age(store);
-            Ok(replication::of(&row, &cluster.regions, &statuses, age))
+            Ok(replication::region_statuses(&row, &cluster.regions, &statuses, age))
         };
         self.run(context, Operation::ReplicationStatus.on(name), work).await
     }
@@ -162,11 +162,11 @@ impl Api {
     pub(super) fn count(&self, row: &NamespaceRow) -> (u64, u64, u32) {
         let (mut keys, mut bytes, mut regions) = (0, 0, 0);
         for region in self.regions.data() {
-            let Some((its_keys, its_bytes)) = region.usage(NamespaceId(row.id)) else {
+            let Some((region_keys, region_bytes)) = region.usage(NamespaceId(row.id)) else {
                 continue;
             };
-            keys += its_keys;
-            bytes += its_bytes;
+            keys += region_keys;
+            bytes += region_bytes;
             regions += 1;
         }
         (keys, bytes, regions)
@@ -205,8 +205,8 @@ impl Api {
     fn region_views(&self, row: &NamespaceRow) -> BTreeMap<RegionId, modes::RegionView> {
         let regions = self.regions.data();
         let ids: Vec<_> = regions.iter().map(|region| region.id()).collect();
-        let own: Vec<_> = regions.iter().map(|region| region.report()).collect();
-        modes::regions(NamespaceId(row.id), &ids, &own)
+        let reports: Vec<_> = regions.iter().map(|region| region.report()).collect();
+        modes::regions(NamespaceId(row.id), &ids, &reports)
     }
 
     /// Looks up a namespace, in the local metadata first.
@@ -244,7 +244,7 @@ fn policies_of(wire: Option<&raft::Policies>) -> Result<Policies, Error> {
 }
 
 /// Formats policies for the audit log.
-fn show(policies: Option<&raft::Policies>) -> String {
+fn format_policies(policies: Option<&raft::Policies>) -> String {
     let raft::Policies { durability, max_lag_ms, ttl_ms, conflict_log_bytes } =
         policies.cloned().unwrap_or_default();
     format!(

@@ -7,13 +7,14 @@ use tokio::time::Instant;
 #[derive(Default)]
 pub(super) struct Bucket {
     used: f64,
-    at: Option<Instant>,
+    refilled_at: Option<Instant>,
 }
 
 impl Bucket {
     /// Takes up to `wanted` tokens, and returns how many.
     pub(super) fn take(&mut self, wanted: usize, per_second: u64, now: Instant) -> usize {
-        let elapsed = self.at.replace(now).map_or(Duration::ZERO, |at| now - at);
+        let elapsed =
+            self.refilled_at.replace(now).map_or(Duration::ZERO, |refilled_at| now - refilled_at);
         let rate = per_second as f64;
         self.used = (self.used.min(rate) - elapsed.as_secs_f64() * rate).max(0.0);
         let taken = wanted.min((rate - self.used) as usize);

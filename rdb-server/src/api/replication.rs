@@ -18,7 +18,7 @@ pub(super) type Statuses = BTreeMap<StoreId, Result<StoreStatus, String>>;
 
 /// Builds a namespace's replication status for each region. `contact_age` returns the time since the last contact with
 /// a store.
-pub(super) fn of(
+pub(super) fn region_statuses(
     row: &NamespaceRow,
     regions: &[RegionDescriptor],
     statuses: &Statuses,
@@ -27,7 +27,9 @@ pub(super) fn of(
     regions
         .iter()
         .filter(|region| RegionId(region.id) != RegionId::META)
-        .map(|region| Region::of(row, region.id, statuses).status(statuses, &contact_age))
+        .map(|region| {
+            Region::from_statuses(row, region.id, statuses).status(statuses, &contact_age)
+        })
         .collect()
 }
 
@@ -44,7 +46,7 @@ struct Region<'s> {
 }
 
 impl<'s> Region<'s> {
-    fn of(row: &NamespaceRow, id: u64, statuses: &'s Statuses) -> Region<'s> {
+    fn from_statuses(row: &NamespaceRow, id: u64, statuses: &'s Statuses) -> Region<'s> {
         let answered =
             statuses.iter().filter_map(|(store, status)| Some((*store, status.as_ref().ok()?)));
         let reports: BTreeMap<_, _> = answered
@@ -57,7 +59,7 @@ impl<'s> Region<'s> {
             .iter()
             .filter_map(|(store, report)| {
                 let mut namespaces = report.namespaces.iter();
-                Some((*store, namespaces.find(|of| of.namespace_id == row.id)?))
+                Some((*store, namespaces.find(|namespace| namespace.namespace_id == row.id)?))
             })
             .collect();
         let newest = namespaces.values().max_by_key(|report| report.epoch);
@@ -93,14 +95,15 @@ impl<'s> Region<'s> {
     fn replica(&self, store: StoreId, contact_age: Option<Duration>) -> ReplicaStatus {
         let report = self.reports.get(&store);
         let namespace = self.namespaces.get(&store).copied();
-        let own = namespace.and_then(|namespace| vector(&namespace.vector)).unwrap_or_default();
+        let replica_vector =
+            namespace.and_then(|namespace| vector(&namespace.vector)).unwrap_or_default();
         // This replica's lag as the other replicas report it.
-        let seen = self
+        let reported_lags = self
             .namespaces
             .values()
             .flat_map(|namespace| &namespace.lags)
             .filter(|lag| lag.store_id == u32::from(store.get()));
-        let last_contact = seen
+        let last_contact = reported_lags
             .clone()
             .map(|lag| lag.contact_age_ms)
             .filter(|age_ms| *age_ms != u64::MAX) // never
@@ -111,14 +114,17 @@ impl<'s> Region<'s> {
             (Some(report), false) => self.commit_index.saturating_sub(report.applied_index),
             (Some(_), true) => {
                 let (known, skipped) = &self.known;
-                skipped.writes(&own, known)
+                skipped.writes(&replica_vector, known)
             }
             // A replica never loses writes, so the smallest reported lag is the most accurate.
-            (None, true) => seen.clone().map(|lag| lag.writes).min().unwrap_or(0),
-            (None, false) => seen.clone().map(|lag| lag.writes).max().unwrap_or(0),
+            (None, true) => reported_lags.clone().map(|lag| lag.writes).min().unwrap_or(0),
+            (None, false) => reported_lags.clone().map(|lag| lag.writes).max().unwrap_or(0),
         };
-        let lag_ms =
-            if lag_writes == 0 { 0 } else { seen.map(|lag| lag.oldest_ms).max().unwrap_or(0) };
+        let lag_ms = if lag_writes == 0 {
+            0
+        } else {
+            reported_lags.map(|lag| lag.oldest_ms).max().unwrap_or(0)
+        };
         let namespace = namespace.cloned().unwrap_or_default();
         ReplicaStatus {
             store_id: u32::from(store.get()),
@@ -126,7 +132,7 @@ impl<'s> Region<'s> {
             last_contact_ms: last_contact.map_or(-1, saturated),
             lag_writes,
             lag_ms: saturated(lag_ms),
-            vector: own
+            vector: replica_vector
                 .iter()
                 .map(|(origin, sequence)| (u32::from(origin.get()), sequence))
                 .collect(),
@@ -188,7 +194,11 @@ mod tests {
         }
     }
 
-    fn says(namespace: NamespaceReport, applied: u64, commit: u64) -> Result<StoreStatus, String> {
+    fn status_with(
+        namespace: NamespaceReport,
+        applied: u64,
+        commit: u64,
+    ) -> Result<StoreStatus, String> {
         Ok(StoreStatus {
             regions: vec![RegionReport {
                 region_id: 2,
@@ -205,30 +215,38 @@ mod tests {
     fn lag_is_measured_against_the_union_of_all_vectors() {
         let statuses: Statuses = [
             // Both sides of a partition wrote. The third store does not respond.
-            (store(1), says(eventual(&[(1, 10), (2, 3)], &[(2, 1, 5, 1), (3, 9, 700, 80)]), 4, 4)),
-            (store(2), says(eventual(&[(1, 7), (2, 4)], &[(1, 1, 8, 2), (3, 5, 900, 60)]), 4, 4)),
+            (
+                store(1),
+                status_with(eventual(&[(1, 10), (2, 3)], &[(2, 1, 5, 1), (3, 9, 700, 80)]), 4, 4),
+            ),
+            (
+                store(2),
+                status_with(eventual(&[(1, 7), (2, 4)], &[(1, 1, 8, 2), (3, 5, 900, 60)]), 4, 4),
+            ),
             (store(3), Err("gone".to_owned())),
         ]
         .into();
-        let regions =
-            of(&row(), &regions(), &statuses, |of| (of == store(1)).then_some(Duration::ZERO));
+        let regions = region_statuses(&row(), &regions(), &statuses, |id| {
+            (id == store(1)).then_some(Duration::ZERO)
+        });
         assert_eq!(regions.len(), 1, "the tables are no namespace's");
-        let seen: Vec<_> = regions[0]
+        let replicas: Vec<_> = regions[0]
             .replicas
             .iter()
             .map(|replica| {
                 (replica.reachable, replica.lag_writes, replica.lag_ms, replica.last_contact_ms)
             })
             .collect();
-        assert_eq!(seen, [(true, 1, 8, 0), (true, 3, 5, 1), (false, 5, 900, 60)]);
+        assert_eq!(replicas, [(true, 1, 8, 0), (true, 3, 5, 1), (false, 5, 900, 60)]);
         assert_eq!(regions[0].replicas[1].vector, [(1, 7), (2, 4)].into());
     }
 
     #[test]
     fn never_contacted_store_has_no_last_contact() {
         let statuses: Statuses =
-            [(store(1), says(eventual(&[], &[]), 1, 1)), (store(2), Err("gone".to_owned()))].into();
-        let regions = of(&row(), &regions(), &statuses, |_| None);
+            [(store(1), status_with(eventual(&[], &[]), 1, 1)), (store(2), Err("gone".to_owned()))]
+                .into();
+        let regions = region_statuses(&row(), &regions(), &statuses, |_| None);
         assert_eq!(regions[0].replicas[1].last_contact_ms, -1);
         assert!(!regions[0].replicas[1].reachable);
     }
@@ -242,9 +260,10 @@ mod tests {
             ..Default::default()
         };
         let statuses: Statuses =
-            [(store(1), says(strong(), 20, 20)), (store(2), says(strong(), 17, 18))].into();
+            [(store(1), status_with(strong(), 20, 20)), (store(2), status_with(strong(), 17, 18))]
+                .into();
         let row = NamespaceRow { mode: convert::mode_to_wire(Mode::Strong), ..row() };
-        let regions = of(&row, &regions(), &statuses, |_| None);
+        let regions = region_statuses(&row, &regions(), &statuses, |_| None);
         let lags: Vec<_> = regions[0].replicas.iter().map(|replica| replica.lag_writes).collect();
         assert_eq!(lags, [0, 3]);
     }

@@ -42,7 +42,7 @@ impl Api {
             let mut targets = Vec::with_capacity(names.len());
             if !names.is_empty() {
                 let tables = self.namespaces.refresh_versions(deadline).await?;
-                tables.all_know(WIRE_MINOR_BACKUPS, "restore a backup")?;
+                tables.require_wire_minor(WIRE_MINOR_BACKUPS, "restore a backup")?;
                 for region in self.regions.data() {
                     region.barrier(deadline).await?;
                 }
@@ -103,7 +103,7 @@ impl Api {
                 return Err(invalid("restore_id", "restore_id must not be 0"));
             }
             let tables = self.namespaces.refresh_versions(deadline).await?;
-            tables.all_know(WIRE_MINOR_BACKUPS, "restore a backup")?;
+            tables.require_wire_minor(WIRE_MINOR_BACKUPS, "restore a backup")?;
             if matches!(&step, Step::Records(batch) if batch.records.iter().any(|it| it.kind != 0))
             {
                 require_collections(&tables)?;
@@ -175,7 +175,7 @@ impl RestoreStep<'_> {
             (&record.key, if record.kind == Kind::String as u32 { &record.value } else { &[] })
         });
         for (region, records) in by_region? {
-            let epoch = self.loading(&region).await?.epoch.0;
+            let epoch = self.check_loading(&region).await?.epoch.0;
             let ops = records.into_iter().map(|record| WriteOp {
                 namespace_id: self.row.id,
                 epoch,
@@ -204,7 +204,7 @@ impl RestoreStep<'_> {
         for (region, conflicts) in
             self.by_region(conflicts, |conflict| (&conflict.key, &conflict.value))?
         {
-            self.loading(&region).await?;
+            self.check_loading(&region).await?;
             let rows = conflicts.into_iter().map(|conflict| raft::ConflictRow {
                 key: conflict.key,
                 value: conflict.value,
@@ -254,7 +254,7 @@ impl RestoreStep<'_> {
     }
 
     /// The namespace's current state, if this restore may load data into it.
-    async fn loading(&self, region: &Region) -> Result<NamespaceState, Error> {
+    async fn check_loading(&self, region: &Region) -> Result<NamespaceState, Error> {
         region.barrier(self.deadline).await?;
         let state = state_in(region, self.row);
         let state = state.ok_or_else(|| invalid("step", "a restore starts with Begin"))?;
@@ -282,7 +282,7 @@ impl RestoreStep<'_> {
 }
 
 fn require_collections(tables: &MetaState) -> Result<(), Error> {
-    tables.all_know(WIRE_MINOR_COLLECTIONS, "restore collections")
+    tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "restore collections")
 }
 
 fn state_in(region: &Region, row: &NamespaceRow) -> Option<NamespaceState> {

@@ -35,7 +35,7 @@ impl Api {
         let (caller, ()) = self.run_as(context, Operation::AuthStatus, async |_| Ok(())).await?;
         Ok(auth::StatusResponse {
             enabled: self.namespaces.tables().auth.row.enabled,
-            caller: caller.token().map(|token| public(&token.row)),
+            caller: caller.token().map(|token| without_secrets(&token.row)),
         })
     }
 
@@ -61,7 +61,7 @@ impl Api {
                 )));
             }
             self.commit_auth(Change::Enable(hash.clone()), deadline).await?;
-            let change = self.confirmed(ROOT, Some((secret, hash)), deadline, true).await;
+            let change = self.await_confirmation(ROOT, Some((secret, hash)), deadline, true).await;
             if change.pending_stores.is_empty() {
                 return Ok(change);
             }
@@ -95,13 +95,13 @@ impl Api {
                     .map_err(|why| not_applied(Error::invalid("grants", why)))?,
                 hash: hash.clone(),
                 created_at_ms: now_ms,
-                ttl_ms: bounded("ttl_ms", ttl_ms)?,
+                ttl_ms: check_duration_ms("ttl_ms", ttl_ms)?,
                 expires_at_ms: if ttl_ms == 0 { 0 } else { now_ms + ttl_ms },
                 client_certificate,
                 ..TokenRow::default()
             };
             self.commit_auth(Change::Create(row), deadline).await?;
-            Ok(self.confirmed(&name, Some((secret, hash)), deadline, false).await)
+            Ok(self.await_confirmation(&name, Some((secret, hash)), deadline, false).await)
         };
         self.run(context, Call::from(Operation::CreateToken).detail(detail), work).await
     }
@@ -120,10 +120,10 @@ impl Api {
             let rotate = Rotate {
                 name: name.clone(),
                 hash: hash.clone(),
-                overlap_ms: bounded("overlap_ms", overlap_ms)?,
+                overlap_ms: check_duration_ms("overlap_ms", overlap_ms)?,
             };
             self.commit_auth(Change::Rotate(rotate), deadline).await?;
-            Ok(self.confirmed(&name, Some((secret, hash)), deadline, false).await)
+            Ok(self.await_confirmation(&name, Some((secret, hash)), deadline, false).await)
         };
         self.run(context, call, work).await
     }
@@ -136,7 +136,7 @@ impl Api {
     ) -> ApiResult<TokenChange> {
         let work = |deadline| async move {
             self.commit_auth(Change::Revoke(name.to_owned()), deadline).await?;
-            Ok(self.confirmed(name, None, deadline, false).await)
+            Ok(self.await_confirmation(name, None, deadline, false).await)
         };
         self.run(context, Call::from(Operation::RevokeToken).detail(format!("name={name}")), work)
             .await
@@ -153,7 +153,7 @@ impl Api {
         let work = |deadline| async move {
             let name = row.name.clone();
             self.commit_auth(Change::Restore(TokenRow { revoked: false, ..row }), deadline).await?;
-            Ok(self.confirmed(&name, None, deadline, false).await)
+            Ok(self.await_confirmation(&name, None, deadline, false).await)
         };
         self.run(context, call, work).await
     }
@@ -165,7 +165,7 @@ impl Api {
     ) -> ApiResult<auth::ListTokensResponse> {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh(deadline).await?;
-            let tokens = tables.auth.tokens().map(|token| public(&token.row)).collect();
+            let tokens = tables.auth.tokens().map(|token| without_secrets(&token.row)).collect();
             Ok(auth::ListTokensResponse { tokens })
         };
         self.run(context, Operation::ListTokens, work).await
@@ -208,7 +208,7 @@ impl Api {
 
     async fn commit_auth(&self, change: Change, deadline: Instant) -> Result<(), Error> {
         let tables = self.namespaces.refresh_versions(deadline).await.map_err(not_applied)?;
-        tables.all_know(WIRE_MINOR_SECURITY, "use tokens")?;
+        tables.require_wire_minor(WIRE_MINOR_SECURITY, "use tokens")?;
         // Checked here and not in apply, where stores of release 0.2.0 would decide differently.
         if let Change::Create(row) = &change
             && row.client_certificate
@@ -229,7 +229,7 @@ impl Api {
     }
 
     /// Waits until the stores have synced this store's auth state: all of them, or those that respond.
-    async fn confirmed(
+    async fn await_confirmation(
         &self,
         name: &str,
         secret: Option<(String, Bytes)>,
@@ -260,7 +260,7 @@ impl Api {
         let row = tables.auth.named(name).map(|token| &token.row);
         let secret = secret.filter(|(_, hash)| row.is_some_and(|row| row.hash == *hash));
         TokenChange {
-            token: row.map(public),
+            token: row.map(without_secrets),
             secret: secret.map(|(secret, _)| secret).unwrap_or_default(),
             pending_stores: pending,
         }
@@ -284,14 +284,14 @@ fn secret_of(chosen: String) -> Result<(String, Bytes), Error> {
     Ok((secret, Bytes::copy_from_slice(&hash)))
 }
 
-fn bounded(field: &str, ms: u64) -> Result<u64, Error> {
+fn check_duration_ms(field: &str, ms: u64) -> Result<u64, Error> {
     match ms {
         ..=MAX_TTL_MS => Ok(ms),
         _ => Err(not_applied(Error::invalid(field, format!("{field} is at most 100 years")))),
     }
 }
 
-fn public(row: &TokenRow) -> auth::Token {
+fn without_secrets(row: &TokenRow) -> auth::Token {
     auth::Token {
         name: row.name.clone(),
         grants: row.grants.clone(),

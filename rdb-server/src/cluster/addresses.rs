@@ -15,7 +15,7 @@ pub(super) struct Addresses {
     advertised: BTreeMap<u32, String>,
     reported: BTreeMap<u32, String>,
     /// Stores that have completed a handshake since this one started.
-    met: BTreeSet<u32>,
+    handshaken: BTreeSet<u32>,
     /// For stores that could not be reached at some time: the number of failures, and the address to use now.
     fallback: BTreeMap<u32, (usize, String)>,
 }
@@ -26,15 +26,15 @@ impl Addresses {
     }
 
     /// Records the addresses of the bootstrap config.
-    pub(super) fn bootstrapped(&mut self, bootstrap: &BootstrapConfig) {
+    pub(super) fn record_bootstrap_config(&mut self, bootstrap: &BootstrapConfig) {
         for member in &bootstrap.members {
             self.bootstrap.insert(member.store_id, member.address.clone());
-            self.advertises(member);
+            self.record_advertised(member);
         }
     }
 
     /// Records a store's address from a roster.
-    pub(super) fn advertises(&mut self, member: &Member) {
+    pub(super) fn record_advertised(&mut self, member: &Member) {
         let id = member.store_id;
         let before = self.advertised.insert(id, member.address.clone());
         if before.as_ref() != Some(&member.address)
@@ -46,9 +46,9 @@ impl Addresses {
     }
 
     /// Records a store's address from its handshake.
-    pub(super) fn met(&mut self, member: &Member) {
-        self.met.insert(member.store_id);
-        self.advertises(member);
+    pub(super) fn record_handshake(&mut self, member: &Member) {
+        self.handshaken.insert(member.store_id);
+        self.record_advertised(member);
     }
 
     /// The members whose handshake named another address than `members` does.
@@ -62,18 +62,18 @@ impl Addresses {
     }
 
     /// Records an entry of another store's [`Addresses::moved`].
-    pub(super) fn reported(&mut self, member: Member) {
+    pub(super) fn record_reported(&mut self, member: Member) {
         self.reported.insert(member.store_id, member.address);
     }
 
-    pub(super) fn of(&self, id: u32) -> Option<&String> {
+    pub(super) fn current_address(&self, id: u32) -> Option<&String> {
         let fallback = self.fallback.get(&id).map(|(_, address)| address);
         fallback.or_else(|| self.configured.get(&id).or(self.advertised.get(&id)))
     }
 
     pub(super) fn dial_failed(&mut self, id: u32, address: &str) {
         // Several lanes report the same failure.
-        if self.of(id).is_none_or(|current| current != address) {
+        if self.current_address(id).is_none_or(|current| current != address) {
             return;
         }
         let failures = self.fallback.get(&id).map_or(0, |(count, _)| *count) + 1;
@@ -98,7 +98,7 @@ impl Addresses {
     /// Leaves out the known addresses of this store, and those at which another store was met.
     fn guesses(&self, id: u32) -> Vec<&String> {
         let mut taken = self.known(id);
-        taken.extend(self.met.iter().filter_map(|met| self.advertised.get(met)));
+        taken.extend(self.handshaken.iter().filter_map(|store| self.advertised.get(store)));
         let guesses = self.reported.get(&id).into_iter().chain(&self.join);
         guesses.filter(|guess| !taken.contains(guess)).collect()
     }
@@ -116,7 +116,7 @@ mod tests {
         let configured = peer.map(|peer| (2, peer.to_owned())).into_iter().collect();
         let join = join.iter().map(|it| (*it).to_owned()).collect();
         let mut addresses = Addresses::new(configured, join);
-        addresses.bootstrapped(&BootstrapConfig {
+        addresses.record_bootstrap_config(&BootstrapConfig {
             members: vec![member(2, "old")],
             ..BootstrapConfig::default()
         });
@@ -126,7 +126,7 @@ mod tests {
     /// The addresses of the next attempts to reach store 2, if each fails on two lanes.
     fn attempts(addresses: &mut Addresses, count: usize) -> Vec<String> {
         let attempt = |_| {
-            let address = addresses.of(2).unwrap().clone();
+            let address = addresses.current_address(2).unwrap().clone();
             addresses.dial_failed(2, &address);
             addresses.dial_failed(2, &address);
             address
@@ -138,7 +138,7 @@ mod tests {
     fn a_peer_address_is_abandoned_only_after_the_store_has_moved() {
         let mut addresses = addresses(Some("proxy"), &[]);
         assert_eq!(attempts(&mut addresses, 2), ["proxy", "proxy"]);
-        addresses.advertises(&member(2, "new"));
+        addresses.record_advertised(&member(2, "new"));
         let tried = attempts(&mut addresses, 4);
         assert_eq!(tried[0], "new");
         assert!(tried[1..].contains(&"proxy".into()) && tried[1..].contains(&"new".into()));
@@ -147,9 +147,9 @@ mod tests {
     #[test]
     fn guesses_alternate_with_the_known_address() {
         let mut addresses = addresses(None, &["a", "old", "third", "b"]);
-        addresses.met(&member(3, "third"));
+        addresses.record_handshake(&member(3, "third"));
         assert_eq!(attempts(&mut addresses, 4), ["old", "a", "old", "b"]);
-        addresses.reported(member(2, "reported"));
+        addresses.record_reported(member(2, "reported"));
         assert!(attempts(&mut addresses, 7).contains(&"reported".into()));
     }
 
@@ -157,7 +157,7 @@ mod tests {
     fn only_addresses_that_the_roster_lacks_are_reported() {
         let mut addresses = addresses(None, &[]);
         assert_eq!(addresses.moved(&[member(2, "old")]), []);
-        addresses.met(&member(2, "new"));
+        addresses.record_handshake(&member(2, "new"));
         assert_eq!(addresses.moved(&[member(2, "old")]), [member(2, "new")]);
     }
 }

@@ -170,12 +170,15 @@ fn check_incarnations(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Verdic
     Some(Verdict::NotMember(older_copy(them, seen, me)))
 }
 
-/// The error for `of`, whose directory lacks an incarnation that `by` has seen.
-fn older_copy(of: &HandshakeInfo, seen: Start, by: &HandshakeInfo) -> Error {
-    let id = of.member.store_id;
+/// The error for `outdated`, whose directory lacks an incarnation that `witness` has seen.
+fn older_copy(outdated: &HandshakeInfo, seen: Start, witness: &HandshakeInfo) -> Error {
+    let id = outdated.member.store_id;
     refused(format!(
         "the data directory of store {id} (UUID {}, start {}) is an older copy: store {} has seen start {} of store {id}, which this directory has no record of, so it lacks the writes and votes of store {id} since the copy was made. Never start it again; bring back the directory that store {id} used last, or replace store {id} (--join with --replace {id}): the others keep serving while they are a majority",
-        of.member.store_uuid, of.incarnations.count, by.member.store_id, seen.count
+        outdated.member.store_uuid,
+        outdated.incarnations.count,
+        witness.member.store_id,
+        seen.count
     ))
 }
 
@@ -231,14 +234,14 @@ fn two_coordinators_error(
     ))
 }
 
-/// Whether `info` is a member, with the right disk, according to the roster of `by`.
+/// Whether `info` is a member, with the right disk, according to the roster of `roster_holder`.
 fn check_listed_member(
     bootstrap: &BootstrapConfig,
-    by: &HandshakeInfo,
+    roster_holder: &HandshakeInfo,
     info: &HandshakeInfo,
 ) -> Result<(), Error> {
     let id = info.member.store_id;
-    let members = by.members();
+    let members = roster_holder.members();
     match roster::find(members, id) {
         None => {
             let members: BTreeSet<u32> = members.iter().map(|member| member.store_id).collect();
@@ -288,7 +291,7 @@ mod tests {
     }
 
     /// An initial member of the peer list 1, 2, 3. `promised` is a disk of store 1.
-    fn first(id: u32, uuid: &str, promised: Option<&str>) -> HandshakeInfo {
+    fn initial_member(id: u32, uuid: &str, promised: Option<&str>) -> HandshakeInfo {
         HandshakeInfo {
             wire_major: 1,
             member: member(id, uuid),
@@ -299,7 +302,7 @@ mod tests {
     }
 
     fn in_cluster(id: u32, uuid: &str, bootstrap: BootstrapConfig) -> HandshakeInfo {
-        HandshakeInfo { bootstrap: Some(bootstrap), ..first(id, uuid, None) }
+        HandshakeInfo { bootstrap: Some(bootstrap), ..initial_member(id, uuid, None) }
     }
 
     #[track_caller]
@@ -318,40 +321,40 @@ mod tests {
 
     #[test]
     fn promise_is_given_only_to_the_dialled_coordinator() {
-        let coordinator = first(1, "u1", Some("u1"));
-        let two = first(2, "u2", None);
+        let coordinator = initial_member(1, "u1", Some("u1"));
+        let two = initial_member(2, "u2", None);
         let Verdict::Promise(to) = validate(&two, &coordinator, End::Caller) else {
             panic!("the coordinator answers at its address")
         };
         assert_eq!(to.store_uuid, "u1");
         assert!(matches!(validate(&two, &coordinator, End::Called), Verdict::Wait));
-        let three = first(3, "u3", Some("u1"));
+        let three = initial_member(3, "u3", Some("u1"));
         assert!(matches!(validate(&two, &three, End::Caller), Verdict::Agree));
         // A promise is given only once.
-        let two = first(2, "u2", Some("u1"));
+        let two = initial_member(2, "u2", Some("u1"));
         assert!(matches!(validate(&two, &coordinator, End::Caller), Verdict::Agree));
     }
 
     #[test]
     fn coordinator_counts_only_promises_to_its_own_disk() {
-        let coordinator = first(1, "u1", Some("u1"));
-        let verdict = validate(&coordinator, &first(2, "u2", None), End::Caller);
+        let coordinator = initial_member(1, "u1", Some("u1"));
+        let verdict = validate(&coordinator, &initial_member(2, "u2", None), End::Caller);
         assert!(matches!(verdict, Verdict::Wait), "{verdict:?}");
-        let verdict = validate(&coordinator, &first(2, "u2", Some("u1")), End::Caller);
+        let verdict = validate(&coordinator, &initial_member(2, "u2", Some("u1")), End::Caller);
         assert!(matches!(verdict, Verdict::Agree), "{verdict:?}");
         // An inbound connection may come from any address, so it does not count.
-        let verdict = validate(&coordinator, &first(2, "u2", Some("u1")), End::Called);
+        let verdict = validate(&coordinator, &initial_member(2, "u2", Some("u1")), End::Called);
         assert!(matches!(verdict, Verdict::Wait), "{verdict:?}");
         refuses(
-            validate(&coordinator, &first(2, "u2", Some("twin")), End::Caller),
+            validate(&coordinator, &initial_member(2, "u2", Some("twin")), End::Caller),
             &["store 2 has promised itself to the data directory twin"],
         );
     }
 
     #[test]
     fn second_coordinator_disk_is_rejected_at_both_ends() {
-        let twin = first(1, "twin", Some("twin"));
-        let two = first(2, "u2", Some("u1"));
+        let twin = initial_member(1, "twin", Some("twin"));
+        let two = initial_member(2, "u2", Some("u1"));
         let parts = [
             "store 2 has promised itself to the data directory u1 of store 1 (at host1:1)",
             "another directory twin of that store",
@@ -361,7 +364,7 @@ mod tests {
             refuses(validate(&two, &twin, end), &parts);
             refuses(validate(&twin, &two, end), &parts);
             refuses(
-                validate(&first(3, "u3", Some("twin")), &two, end),
+                validate(&initial_member(3, "u3", Some("twin")), &two, end),
                 &["store 3 has promised itself to the data directory twin"],
             );
         }
@@ -372,15 +375,15 @@ mod tests {
         let one = bootstrap_config("c", &[(1, "u1"), (2, "u2"), (3, "u3")]);
         let other = bootstrap_config("d", &[(1, "u1"), (2, "u2"), (3, "u3")]);
         let infos = [
-            first(2, "u2", None),
-            first(2, "u2", Some("u1")),
+            initial_member(2, "u2", None),
+            initial_member(2, "u2", Some("u1")),
             in_cluster(2, "u2", other),
             in_cluster(2, "wiped", one.clone()),
         ];
         let mine = [
-            first(1, "u1", Some("u1")),
+            initial_member(1, "u1", Some("u1")),
             in_cluster(1, "u1", one.clone()),
-            first(1, "twin", Some("twin")),
+            initial_member(1, "twin", Some("twin")),
         ];
         for (me, them) in mine.iter().flat_map(|me| infos.iter().map(move |them| (me, them))) {
             for end in [End::Caller, End::Called] {
@@ -390,7 +393,7 @@ mod tests {
         let (me, them) = (in_cluster(1, "u1", one.clone()), in_cluster(2, "u2", one.clone()));
         assert!(matches!(validate(&me, &them, End::Called), Verdict::Member));
         // A store that has not joined yet adopts the bootstrap config that it receives.
-        let new = first(2, "u2", Some("u1"));
+        let new = initial_member(2, "u2", Some("u1"));
         assert!(matches!(validate(&me, &new, End::Called), Verdict::Wait));
         assert!(matches!(
             validate(&new, &me, End::Caller),
@@ -401,8 +404,9 @@ mod tests {
     #[test]
     fn non_member_is_rejected_and_stops() {
         let known = in_cluster(2, "u2", bootstrap_config("c", &[(1, "u1"), (2, "u2")]));
-        let wiped = first(1, "new", Some("new"));
-        let fourth = HandshakeInfo { peers: BTreeSet::from([1, 2, 4]), ..first(4, "u4", None) };
+        let wiped = initial_member(1, "new", Some("new"));
+        let fourth =
+            HandshakeInfo { peers: BTreeSet::from([1, 2, 4]), ..initial_member(4, "u4", None) };
         for (info, part) in [(&wiped, "was wiped"), (&fourth, "not a member of cluster c")] {
             let verdict = validate(&known, info, End::Called);
             assert!(matches!(verdict, Verdict::NotMember(_)), "{verdict:?}");
@@ -421,7 +425,7 @@ mod tests {
             ..IncarnationHistory::default()
         };
         let seen = |count, incarnation| Some(Start { count, incarnation });
-        let met = |seen| HandshakeInfo { seen, ..in_cluster(1, "u1", same_config.clone()) };
+        let having_seen = |seen| HandshakeInfo { seen, ..in_cluster(1, "u1", same_config.clone()) };
         let cases = [
             // The incarnation that store 1 saw of store 2, the history of store 2, and whether that is an older copy.
             (None, incarnations(1, &[7]), false),
@@ -439,19 +443,21 @@ mod tests {
                     bootstrap: joined.then(|| same_config.clone()),
                     ..in_cluster(2, "u2", same_config.clone())
                 };
-                let (here, there) = (
-                    validate(&met(seen), &copy, End::Called),
-                    validate(&copy, &met(seen), End::Caller),
+                let (at_witness, at_copy) = (
+                    validate(&having_seen(seen), &copy, End::Called),
+                    validate(&copy, &having_seen(seen), End::Caller),
                 );
-                let what = format!("{seen:?} {incarnations:?} joined {joined}: {here:?} {there:?}");
-                let stranger = matches!(here, Verdict::NotMember(_));
-                let outdated = matches!(there, Verdict::Outdated(_));
+                let what = format!(
+                    "{seen:?} {incarnations:?} joined {joined}: {at_witness:?} {at_copy:?}"
+                );
+                let stranger = matches!(at_witness, Verdict::NotMember(_));
+                let outdated = matches!(at_copy, Verdict::Outdated(_));
                 assert_eq!((stranger, outdated), (older, older), "{what}");
                 if older {
-                    refuses(here, &["store 2 (UUID u2", "is an older copy"]);
+                    refuses(at_witness, &["store 2 (UUID u2", "is an older copy"]);
                 } else if joined {
-                    assert!(matches!(here, Verdict::Member), "{what}");
-                    assert!(matches!(there, Verdict::Member), "{what}");
+                    assert!(matches!(at_witness, Verdict::Member), "{what}");
+                    assert!(matches!(at_copy, Verdict::Member), "{what}");
                 }
             }
         }
@@ -462,16 +468,17 @@ mod tests {
         let mine = in_cluster(1, "u1", bootstrap_config("a", &[(1, "u1"), (2, "u2")]));
         let cases = [
             (in_cluster(2, "u2", bootstrap_config("b", &[(2, "u2")])), "belongs to cluster b"),
-            (first(9, "u9", None), "not a member"),
-            (first(1, "u1", None), "both ends"),
-            (HandshakeInfo { wire_major: 2, ..first(2, "u2", None) }, "wire version"),
+            (initial_member(9, "u9", None), "not a member"),
+            (initial_member(1, "u1", None), "both ends"),
+            (HandshakeInfo { wire_major: 2, ..initial_member(2, "u2", None) }, "wire version"),
         ];
         for (them, part) in cases {
             refuses(validate(&mine, &them, End::Called), &[part]);
         }
-        let me = first(1, "u1", Some("u1"));
-        let other_list = HandshakeInfo { peers: BTreeSet::from([2, 3]), ..first(2, "u2", None) };
-        for them in [other_list, first(9, "u9", None)] {
+        let me = initial_member(1, "u1", Some("u1"));
+        let other_list =
+            HandshakeInfo { peers: BTreeSet::from([2, 3]), ..initial_member(2, "u2", None) };
+        for them in [other_list, initial_member(9, "u9", None)] {
             refuses(validate(&me, &them, End::Caller), &["the same --peer list"]);
         }
     }

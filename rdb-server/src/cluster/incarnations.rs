@@ -6,7 +6,7 @@
 //! directory only if that incarnation is in the directory's history.
 //!
 //! The counter alone is not enough, because restarting a copy often enough overtakes it. A store therefore reports
-//! its last [`REMEMBERED`] incarnations. An older one cannot be checked and is trusted. A copy cannot reach that
+//! its last [`RETAINED_INCARNATIONS`] incarnations. An older one cannot be checked and is trusted. A copy cannot reach that
 //! point by restarting, because it persists its first rejection (`refused`).
 //!
 //! Two cases go undetected: a copy made during the run that the others last saw, and a copy that meets only stores
@@ -17,11 +17,11 @@
 use rdb_proto::raft::{IncarnationHistory, Start};
 
 /// Number of incarnations that a data directory retains.
-pub(crate) const REMEMBERED: usize = 64;
+pub(crate) const RETAINED_INCARNATIONS: usize = 64;
 
 /// Adds a new incarnation to a directory's history.
 pub fn started(before: IncarnationHistory, incarnation: u64) -> IncarnationHistory {
-    let earlier = before.incarnations.into_iter().take(REMEMBERED - 1);
+    let earlier = before.incarnations.into_iter().take(RETAINED_INCARNATIONS - 1);
     IncarnationHistory {
         count: before.count + 1,
         incarnations: std::iter::once(incarnation).chain(earlier).collect(),
@@ -43,8 +43,8 @@ pub fn continues(history: &IncarnationHistory, seen: Start) -> bool {
     let Some(since) = history.count.checked_sub(seen.count) else {
         return false;
     };
-    let then = usize::try_from(since).ok();
-    match then.and_then(|since| history.incarnations.get(since)) {
+    let starts_since = usize::try_from(since).ok();
+    match starts_since.and_then(|since| history.incarnations.get(since)) {
         Some(incarnation) => *incarnation == seen.incarnation,
         None => true, // older than the retained history
     }
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn a_copy_does_not_become_the_original_by_being_started_more_often() {
         let original = directory([1, 2, 3]);
-        for again in 0..(REMEMBERED as u64 - 3) {
+        for again in 0..(RETAINED_INCARNATIONS as u64 - 3) {
             let copy = directory([1, 2].into_iter().chain(100..=100 + again));
             assert!(!continues(&copy, latest(&original).unwrap()), "{again}");
         }
@@ -93,12 +93,12 @@ mod tests {
 
     #[test]
     fn incarnation_history_is_bounded() {
-        let often = directory(1..=200);
-        assert_eq!(often.incarnations.len(), REMEMBERED);
-        assert_eq!(often.count, 200);
-        let oldest = 200 - REMEMBERED as u64 + 1;
-        assert!(continues(&often, seen(oldest, oldest)));
-        assert!(!continues(&often, seen(oldest, 1)));
-        assert!(continues(&often, seen(oldest - 1, 1)), "nobody can tell");
+        let history = directory(1..=200);
+        assert_eq!(history.incarnations.len(), RETAINED_INCARNATIONS);
+        assert_eq!(history.count, 200);
+        let oldest = 200 - RETAINED_INCARNATIONS as u64 + 1;
+        assert!(continues(&history, seen(oldest, oldest)));
+        assert!(!continues(&history, seen(oldest, 1)));
+        assert!(continues(&history, seen(oldest - 1, 1)), "nobody can tell");
     }
 }

@@ -60,7 +60,7 @@ impl Handshake for Cluster {
             seen: hello.seen,
             dialed: hello.dialed.clone(),
         };
-        let served = is_addressee && self.meet(&them, End::Called)?;
+        let served = is_addressee && self.process_handshake(&them, End::Called)?;
         let own_handshake = self.handshake_for(them.member.store_id);
         Ok(Greeting {
             served,
@@ -106,7 +106,7 @@ impl Handshake for Cluster {
         }
         self.has_met_older_store
             .fetch_or(reply.wire_minor < WIRE_MINOR_COLLECTIONS, Ordering::Relaxed);
-        if self.meet(&them, End::Caller)? {
+        if self.process_handshake(&them, End::Caller)? {
             return Ok(());
         }
         Err(Error::new(
@@ -120,7 +120,7 @@ impl Handshake for Cluster {
         let id = u32::from(store.get());
         let is_known = state.own_handshake.bootstrap.is_none()
             || roster::find(state.own_handshake.members(), id).is_some();
-        state.addresses.of(id).filter(|_| is_known).cloned()
+        state.addresses.current_address(id).filter(|_| is_known).cloned()
     }
 
     fn dial_failed(&self, store: StoreId, address: &str) {

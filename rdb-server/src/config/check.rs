@@ -14,22 +14,22 @@ use super::units::{ByteSize, show_duration};
 /// Adds errors, and warnings about legal but suspicious values, to `builder`.
 pub(crate) fn check(builder: &mut Builder) {
     // Skip the checks if the file is unreadable, because the configuration is then incomplete.
-    let blind =
+    let is_unreadable =
         |error: &ConfigError| matches!(error.problem, Problem::Syntax(_) | Problem::Unreadable(_));
-    if builder.errors.iter().any(blind) {
+    if builder.errors.iter().any(is_unreadable) {
         return;
     }
-    timing(builder);
-    sizes(builder);
-    listening(builder);
-    joining(builder);
-    security(builder);
+    check_timing(builder);
+    check_sizes(builder);
+    check_listen_addresses(builder);
+    check_join(builder);
+    check_security(builder);
     if !builder.errors.iter().any(|error| is_peer_path(&error.key)) {
-        membership(builder);
+        check_membership(builder);
     }
 }
 
-fn timing(builder: &mut Builder) {
+fn check_timing(builder: &mut Builder) {
     let raft = builder.config.raft.clone();
     let consistency = builder.config.consistency.clone();
     let (heartbeat, min, max) = (
@@ -37,8 +37,8 @@ fn timing(builder: &mut Builder) {
         ("raft.election_min", raft.election_min),
         ("raft.election_max", raft.election_max),
     );
-    less(builder, heartbeat, min, "a follower would campaign against a live leader");
-    if heartbeat.1 < min.1 && min.1 < heartbeat.1 * 2 && sound(builder, &[heartbeat.0, min.0]) {
+    require_less(builder, heartbeat, min, "a follower would campaign against a live leader");
+    if heartbeat.1 < min.1 && min.1 < heartbeat.1 * 2 && all_valid(builder, &[heartbeat.0, min.0]) {
         let (path, other) = last_set_first(builder, min.0, heartbeat.0);
         let (beat, election) = (show_duration(heartbeat.1), show_duration(min.1));
         let text = if path == min.0 {
@@ -50,9 +50,9 @@ fn timing(builder: &mut Builder) {
                 "{beat} must be at most half of {other} ({election}): one late heartbeat must not call an election"
             )
         };
-        add(builder, path, text);
+        reject(builder, path, text);
     }
-    less(builder, min, max, "election timeouts need a random range to avoid split votes");
+    require_less(builder, min, max, "election timeouts need a random range to avoid split votes");
 
     let quorum = ("consistency.quorum_timeout", consistency.quorum_timeout);
     let request = ("consistency.request_timeout", consistency.request_timeout);
@@ -80,40 +80,40 @@ fn timing(builder: &mut Builder) {
     );
 }
 
-fn sizes(builder: &mut Builder) {
+fn check_sizes(builder: &mut Builder) {
     let limits = builder.config.limits.clone();
     let request = ("limits.max_request", limits.max_request);
     let key = ("limits.max_key", limits.max_key);
     let value = ("limits.max_value", limits.max_value);
     for part in [key, value] {
-        if part.1 > request.1 && sound(builder, &[part.0, request.0]) {
+        if part.1 > request.1 && all_valid(builder, &[part.0, request.0]) {
             let (path, other) = last_set_first(builder, part.0, request.0);
             let text = if path == part.0 {
                 format!("{} must not be more than {} ({})", part.1, other, request.1)
             } else {
                 format!("{} must not be less than {} ({})", request.1, other, part.1)
             };
-            add(builder, path, text);
+            reject(builder, path, text);
         }
     }
-    let together = limits.max_key.as_bytes().saturating_add(limits.max_value.as_bytes());
+    let record_bytes = limits.max_key.as_bytes().saturating_add(limits.max_value.as_bytes());
     let fits_alone = value.1 <= request.1 && key.1 <= request.1;
-    if fits_alone && together > limits.max_request.as_bytes() {
+    if fits_alone && record_bytes > limits.max_request.as_bytes() {
         builder.warnings.push(format!(
             "limits.max_request ({}) is less than max_key and max_value together ({}): the largest record cannot be written",
             limits.max_request,
-            ByteSize::from_bytes(together)
+            ByteSize::from_bytes(record_bytes)
         ));
     }
 }
 
-fn listening(builder: &mut Builder) {
+fn check_listen_addresses(builder: &mut Builder) {
     let (addr, http) = (builder.config.store.addr, builder.config.store.http_addr);
     for (key, taken) in [("store.addr", addr), ("store.http_addr", http)] {
         if let Some(resp) = builder.config.resp.addr.filter(|resp| overlap(*resp, taken))
-            && sound(builder, &["resp.addr", key])
+            && all_valid(builder, &["resp.addr", key])
         {
-            add(
+            reject(
                 builder,
                 "resp.addr",
                 format!("{resp} is taken by {key} ({taken}): give each its own port"),
@@ -121,12 +121,13 @@ fn listening(builder: &mut Builder) {
         }
     }
     let (path, other) = last_set_first(builder, "store.http_addr", "store.addr");
-    if overlap(addr, http) && sound(builder, &[path, other]) {
-        let (mine, theirs) = if path == "store.addr" { (addr, http) } else { (http, addr) };
-        add(
+    if overlap(addr, http) && all_valid(builder, &[path, other]) {
+        let (this_addr, other_addr) =
+            if path == "store.addr" { (addr, http) } else { (http, addr) };
+        reject(
             builder,
             path,
-            format!("{mine} is taken by {other} ({theirs}): give each its own port"),
+            format!("{this_addr} is taken by {other} ({other_addr}): give each its own port"),
         );
     }
 }
@@ -137,7 +138,7 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() != 0 && a.port() == b.port() && same_ip
 }
 
-fn security(builder: &mut Builder) {
+fn check_security(builder: &mut Builder) {
     let config = &builder.config;
     let keys = ["tls.ca", "tls.cert", "tls.key", "auth.root_token_file"];
     let given = [&config.tls.ca, &config.tls.cert, &config.tls.key, &config.auth.root_token_file]
@@ -148,14 +149,14 @@ fn security(builder: &mut Builder) {
         .collect();
     if let Some(at) = given.iter().position(|is_given| *is_given)
         && !missing.is_empty()
-        && sound(builder, &keys)
+        && all_valid(builder, &keys)
     {
-        add(builder, keys[at], format!("it requires {}", missing.join(" and ")));
+        reject(builder, keys[at], format!("it requires {}", missing.join(" and ")));
     }
 }
 
-fn joining(builder: &mut Builder) {
-    if !sound(builder, &["store.id", "cluster.join", "cluster.replace", "cluster.non_voting"]) {
+fn check_join(builder: &mut Builder) {
+    if !all_valid(builder, &["store.id", "cluster.join", "cluster.replace", "cluster.non_voting"]) {
         return;
     }
     let (id, cluster) = (builder.config.store.id, builder.config.cluster.clone());
@@ -165,23 +166,23 @@ fn joining(builder: &mut Builder) {
             ("cluster.non_voting", cluster.non_voting),
         ];
         for (key, _) in given.into_iter().filter(|(_, is_given)| *is_given) {
-            add(builder, key, "it requires cluster.join (--join)".to_owned());
+            reject(builder, key, "it requires cluster.join (--join)".to_owned());
         }
     } else if builder.origin("store.id") == Origin::Default {
         let text = "store.id (--store-id) is not set: a joining store needs an unused id";
-        add(builder, "cluster.join", text.to_owned());
+        reject(builder, "cluster.join", text.to_owned());
     } else if cluster.replace == Some(id) {
         let text = format!(
             "store {id} cannot replace itself: ids are never reused, so choose a new --store-id"
         );
-        add(builder, "cluster.replace", text);
+        reject(builder, "cluster.replace", text);
     }
 }
 
-fn membership(builder: &mut Builder) {
+fn check_membership(builder: &mut Builder) {
     let config = builder.config.clone();
     let (id, peers) = (config.store.id, &config.cluster.peers);
-    let others = peers.keys().any(|peer| *peer != id) || !config.cluster.join.is_empty();
+    let has_other_stores = peers.keys().any(|peer| *peer != id) || !config.cluster.join.is_empty();
     let advertised = config.advertised_addr();
 
     let mut owners: BTreeMap<&str, u16> = BTreeMap::new();
@@ -191,34 +192,34 @@ fn membership(builder: &mut Builder) {
                 let text = format!(
                     "{addr} is also the address of store {owner}: addresses must be unique"
                 );
-                add(builder, &peer_path(*peer), text);
+                reject(builder, &peer_path(*peer), text);
             }
             None => {
                 owners.insert(addr, *peer);
             }
         }
     }
-    if !sound(builder, &["store.id", "store.addr", "store.advertise_addr"]) {
+    if !all_valid(builder, &["store.id", "store.addr", "store.advertise_addr"]) {
         return;
     }
     if let Some(first) = peers.keys().next()
         && builder.origin("store.id") == Origin::Default
     {
         let text = "store.id (--store-id) is not set: it is required when peers are configured";
-        add(builder, &peer_path(*first), text.to_owned());
+        reject(builder, &peer_path(*first), text.to_owned());
         return;
     }
     match peers.get(&id) {
-        Some(own) if *own != advertised => {
+        Some(peer_addr) if *peer_addr != advertised => {
             let (key, written) = match &config.store.advertise_addr {
                 Some(addr) => ("store.advertise_addr", addr.clone()),
                 None => ("store.addr", config.store.addr.to_string()),
             };
             let text = format!(
-                "{own} differs from {key} ({written}), and store {id} is this store: \
-                 make them equal, or set store.advertise_addr to {own}"
+                "{peer_addr} differs from {key} ({written}), and store {id} is this store: \
+                 make them equal, or set store.advertise_addr to {peer_addr}"
             );
-            add(builder, &peer_path(id), text);
+            reject(builder, &peer_path(id), text);
         }
         Some(_) => {}
         None => {
@@ -226,12 +227,12 @@ fn membership(builder: &mut Builder) {
                 let text = format!(
                     "{advertised} is the address of this store, which is store {id} and not {owner}"
                 );
-                add(builder, &peer_path(*owner), text);
+                reject(builder, &peer_path(*owner), text);
             }
         }
     }
-    let nowhere = advertised.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
-    if nowhere && others {
+    let is_wildcard = advertised.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
+    if is_wildcard && has_other_stores {
         let path = if config.store.advertise_addr.is_some() {
             "store.advertise_addr"
         } else {
@@ -241,13 +242,18 @@ fn membership(builder: &mut Builder) {
             "other stores cannot reach {advertised}: set store.advertise_addr (--advertise-addr) \
              to a reachable host and port"
         );
-        add(builder, path, text);
+        reject(builder, path, text);
     }
 }
 
 /// An error unless `small` is less than `large`.
-fn less(builder: &mut Builder, small: (&str, Duration), large: (&str, Duration), why: &str) {
-    if small.1 < large.1 || !sound(builder, &[small.0, large.0]) {
+fn require_less(
+    builder: &mut Builder,
+    small: (&str, Duration),
+    large: (&str, Duration),
+    why: &str,
+) {
+    if small.1 < large.1 || !all_valid(builder, &[small.0, large.0]) {
         return;
     }
     let (path, other) = last_set_first(builder, large.0, small.0);
@@ -257,7 +263,7 @@ fn less(builder: &mut Builder, small: (&str, Duration), large: (&str, Duration),
     } else {
         format!("{low} must be less than {other} ({high}): {why}")
     };
-    add(builder, path, text);
+    reject(builder, path, text);
 }
 
 /// A warning unless `small` is less than `large`.
@@ -267,7 +273,7 @@ fn warn_unless_less(
     large: (&str, Duration),
     what: &str,
 ) {
-    if small.1 >= large.1 && sound(builder, &[small.0, large.0]) {
+    if small.1 >= large.1 && all_valid(builder, &[small.0, large.0]) {
         let (low, high) = (show_duration(small.1), show_duration(large.1));
         builder
             .warnings
@@ -275,7 +281,7 @@ fn warn_unless_less(
     }
 }
 
-fn sound(builder: &Builder, paths: &[&str]) -> bool {
+fn all_valid(builder: &Builder, paths: &[&str]) -> bool {
     paths.iter().all(|path| builder.is_sound(path))
 }
 
@@ -284,6 +290,6 @@ fn last_set_first<'a>(builder: &Builder, first: &'a str, second: &'a str) -> (&'
     if builder.origin(second) > builder.origin(first) { (second, first) } else { (first, second) }
 }
 
-fn add(builder: &mut Builder, path: &str, text: String) {
+fn reject(builder: &mut Builder, path: &str, text: String) {
     builder.reject(path, Problem::Inconsistent(text));
 }

@@ -54,18 +54,18 @@ pub(crate) fn config_file(variables: &BTreeMap<String, String>) -> Option<PathBu
 pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
     let mut layer = Layer::default();
     for (name, value) in variables {
-        let Some(rest) = name.strip_prefix(PREFIX) else {
+        let Some(suffix) = name.strip_prefix(PREFIX) else {
             continue;
         };
         if name == CONFIG_FILE || CLIENT_VARIABLES.contains(&name.as_str()) {
             continue;
         }
-        let rest = rest.to_ascii_lowercase();
-        let known = rest
+        let suffix = suffix.to_ascii_lowercase();
+        let is_known = suffix
             .split_once(SEPARATOR)
-            .is_some_and(|(section, key)| variable(&mut layer, name, section, key, value));
-        if !known {
-            let hint = did_you_mean(suggestion(&rest).as_deref());
+            .is_some_and(|(section, key)| add_variable(&mut layer, name, section, key, value));
+        if !is_known {
+            let hint = did_you_mean(suggestion(&suffix).as_deref());
             layer.warnings.push(format!("{name}: unknown variable, ignored{hint}"));
         }
     }
@@ -73,7 +73,7 @@ pub(crate) fn read(variables: &BTreeMap<String, String>) -> Layer {
 }
 
 /// Adds one variable to the layer. Returns `false` if it names no key.
-fn variable(layer: &mut Layer, name: &str, section: &str, key: &str, value: &str) -> bool {
+fn add_variable(layer: &mut Layer, name: &str, section: &str, key: &str, value: &str) -> bool {
     let origin = Origin::Env(name.to_owned());
     let bare = || Value::Bare(value.to_owned());
     if section == NAMESPACES {
@@ -150,8 +150,8 @@ fn suggestion(rest: &str) -> Option<String> {
         .map(|(section, key)| (format!("{section}{SEPARATOR}{key}"), variable_of(section, key)))
         .collect();
     // The most common typo is one underscore instead of two.
-    let single = known.iter().find(|(name, _)| name.replacen(SEPARATOR, "_", 1) == rest);
-    let near = || nearest(rest, known.iter().map(|(name, _)| name.as_str()));
-    let name = single.map(|(name, _)| name.as_str()).or_else(near)?;
+    let one_underscore = known.iter().find(|(name, _)| name.replacen(SEPARATOR, "_", 1) == rest);
+    let nearest_name = || nearest(rest, known.iter().map(|(name, _)| name.as_str()));
+    let name = one_underscore.map(|(name, _)| name.as_str()).or_else(nearest_name)?;
     known.iter().find(|(known, _)| known == name).map(|(_, variable)| variable.clone())
 }

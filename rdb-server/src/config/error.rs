@@ -67,7 +67,7 @@ pub enum Problem {
         max: String,
     },
     /// One source sets the same item twice.
-    #[error("duplicate {what}{}", first_on(*.first_line))]
+    #[error("duplicate {what}{}", first_line_note(*.first_line))]
     Duplicate {
         /// `key`, `section`, `namespace` or `peer`.
         what: &'static str,
@@ -173,6 +173,6 @@ pub(crate) fn did_you_mean(suggestion: Option<&str>) -> String {
     suggestion.map(|name| format!(" (did you mean {name}?)")).unwrap_or_default()
 }
 
-fn first_on(line: Option<usize>) -> String {
+fn first_line_note(line: Option<usize>) -> String {
     line.map(|line| format!(" (first on line {line})")).unwrap_or_default()
 }

@@ -20,42 +20,41 @@ use super::value::{Value, quoted};
 
 /// Parses the text of a file. `path` is used in error messages.
 pub(crate) fn read(path: &Path, text: &str) -> Layer {
-    let (root, complaints) = DeTable::parse_recoverable(text);
+    let (root, parse_errors) = DeTable::parse_recoverable(text);
     let mut reader = Reader { path: Arc::new(path.to_owned()), text, layer: Layer::default() };
     let outline = Outline::of(text);
     let mut is_toml = true;
     let mut last_line = 0;
-    let mut repeated: Vec<String> = Vec::new();
-    for complaint in &complaints {
-        let span = complaint.span().unwrap_or(0..0);
+    let mut duplicate_paths: Vec<String> = Vec::new();
+    for parse_error in &parse_errors {
+        let span = parse_error.span().unwrap_or(0..0);
         let line = reader.line(&span);
-        let mistake = Mistake::of(complaint);
-        let duplicate = mistake == Mistake::DuplicateKey;
+        let error_kind = SyntaxErrorKind::of(parse_error);
+        let duplicate = error_kind == SyntaxErrorKind::DuplicateKey;
         // The parser's span is a key only for a duplicate-key error.
         let token = text.get(span).filter(|_| duplicate).unwrap_or_default();
         let location = outline.location(line, token);
         is_toml &= duplicate;
         // The parser may report one mistake several times, so keep only the first error on a line. Likewise, report a
         // duplicate section but not its keys.
-        let inside = |path: &String| {
+        let is_inside = |path: &String| {
             location.path.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.'))
         };
-        if (line == last_line && !duplicate) || repeated.iter().any(inside) {
+        if (line == last_line && !duplicate) || duplicate_paths.iter().any(is_inside) {
             continue;
         }
         last_line = line;
         let problem = if duplicate {
-            repeated.push(location.path.clone());
+            duplicate_paths.push(location.path.clone());
             Problem::Duplicate {
                 what: location.noun(),
                 first_line: outline.first_line(&location, line),
             }
         } else {
             let lookalike = text.lines().nth(line - 1).and_then(lookalike);
-            Problem::Syntax(
-                lookalike
-                    .unwrap_or_else(|| syntax(mistake, complaint.message(), outline.value(line))),
-            )
+            Problem::Syntax(lookalike.unwrap_or_else(|| {
+                syntax_message(error_kind, parse_error.message(), outline.value(line))
+            }))
         };
         reader.layer.error(reader.at(line), location.path, problem);
     }
@@ -74,9 +73,9 @@ pub(crate) fn unreadable(path: &Path, error: &std::io::Error) -> Layer {
     layer
 }
 
-/// The layer of a file that is not UTF-8. `wrong` is the offset of the first invalid byte.
-pub(crate) fn no_text(path: &Path, bytes: &[u8], wrong: usize) -> Layer {
-    let before = bytes.get(..wrong).unwrap_or(bytes);
+/// The layer of a file that is not UTF-8. `invalid_offset` is the offset of the first invalid byte.
+pub(crate) fn not_utf8(path: &Path, bytes: &[u8], invalid_offset: usize) -> Layer {
+    let before = bytes.get(..invalid_offset).unwrap_or(bytes);
     let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
     let mut layer = Layer::default();
     let origin = Origin::File {
@@ -84,8 +83,8 @@ pub(crate) fn no_text(path: &Path, bytes: &[u8], wrong: usize) -> Layer {
         line: Some(before.iter().filter(|byte| **byte == b'\n').count() + 1),
     };
     let problem = Problem::NoText {
-        position: wrong - line_start + 1,
-        byte: bytes.get(wrong).copied().unwrap_or_default(),
+        position: invalid_offset - line_start + 1,
+        byte: bytes.get(invalid_offset).copied().unwrap_or_default(),
     };
     layer.error(origin, "", problem);
     layer
@@ -108,39 +107,39 @@ fn lookalike(line: &str) -> Option<String> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mistake {
+enum SyntaxErrorKind {
     DuplicateKey,
     BadValue,
     Other,
 }
 
-impl Mistake {
+impl SyntaxErrorKind {
     /// Classifies an error by its message, because the `toml` crate has no error kinds.
-    fn of(error: &toml::de::Error) -> Mistake {
+    fn of(error: &toml::de::Error) -> SyntaxErrorKind {
         let starts_with = |prefix: &str| error.message().starts_with(prefix);
         if starts_with("duplicate key") {
-            Mistake::DuplicateKey
+            SyntaxErrorKind::DuplicateKey
         } else if starts_with("invalid ") || starts_with("string values must be quoted") {
             // The parser takes `heartbeat = 50ms` and `addr = 127.0.0.1:50051` for malformed numbers.
-            Mistake::BadValue
+            SyntaxErrorKind::BadValue
         } else {
-            Mistake::Other
+            SyntaxErrorKind::Other
         }
     }
 }
 
 /// Returns the parser's message, or a clearer one if the mistake is recognizable.
-fn syntax(mistake: Mistake, complaint: &str, value: Option<&str>) -> String {
+fn syntax_message(error_kind: SyntaxErrorKind, parse_error: &str, value: Option<&str>) -> String {
     match value {
         Some("") => "the value is missing".to_owned(),
         Some(value)
-            if mistake == Mistake::BadValue
+            if error_kind == SyntaxErrorKind::BadValue
                 && !value.starts_with(['"', '\'', '[', '{'])
                 && value.contains(|c: char| c.is_alphabetic() || matches!(c, '.' | ':' | '/')) =>
         {
             format!("text needs quotes: {}", quoted(value))
         }
-        _ => complaint.to_owned(),
+        _ => parse_error.to_owned(),
     }
 }
 
@@ -190,13 +189,13 @@ impl Reader<'_> {
                 DeValue::Table(table) if section == NAMESPACES => self.namespaces(table),
                 DeValue::Table(table) => self.section(section, table),
                 other if section == NAMESPACES => {
-                    self.error(key, NAMESPACES, value(other).not(NAMESPACES_TABLE));
+                    self.error(key, NAMESPACES, value(other).wrong_type(NAMESPACES_TABLE));
                 }
                 other => {
                     self.error(
                         key,
                         section,
-                        value(other).not("a section ([NAME] and keys below it)"),
+                        value(other).wrong_type("a section ([NAME] and keys below it)"),
                     );
                 }
             }
@@ -212,7 +211,7 @@ impl Reader<'_> {
                 self.set(key, Target::Key(row), node);
             } else {
                 let suggestion = nearest(name, keys::names_in(section)).map(str::to_owned);
-                let suggestion = suggestion.or_else(|| elsewhere(name));
+                let suggestion = suggestion.or_else(|| key_in_other_section(name));
                 self.error(
                     key,
                     format!("{section}.{}", dotted(name)),
@@ -226,7 +225,7 @@ impl Reader<'_> {
         let DeValue::Table(table) = node.get_ref() else {
             const EXPECTED: &str =
                 r#"a table of store ids and addresses ({ 1 = "127.0.0.1:50051" })"#;
-            self.error(key, format!("cluster.{PEERS}"), value(node.get_ref()).not(EXPECTED));
+            self.error(key, format!("cluster.{PEERS}"), value(node.get_ref()).wrong_type(EXPECTED));
             return;
         };
         for (key, node) in table {
@@ -249,7 +248,7 @@ impl Reader<'_> {
             }
             let DeValue::Table(table) = node.get_ref() else {
                 const EXPECTED: &str = r#"a table of its keys ({ mode = "eventual" })"#;
-                let problem = value(node.get_ref()).not(EXPECTED);
+                let problem = value(node.get_ref()).wrong_type(EXPECTED);
                 self.error(key, keys::namespace_path(name, ""), problem);
                 continue;
             };
@@ -291,12 +290,12 @@ fn unknown_at_top(name: &str, value: &DeValue<'_>) -> Problem {
             suggestion: nearest(name, SECTIONS).map(|section| format!("[{section}]")),
         }
     } else {
-        Problem::UnknownKey { suggestion: elsewhere(name) }
+        Problem::UnknownKey { suggestion: key_in_other_section(name) }
     }
 }
 
 /// Finds a key with this exact name in another section.
-fn elsewhere(name: &str) -> Option<String> {
+fn key_in_other_section(name: &str) -> Option<String> {
     keys::KEYS.iter().find(|key| key.name == name).map(keys::Key::path)
 }
 

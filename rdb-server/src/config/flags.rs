@@ -18,16 +18,16 @@ pub(super) fn read(cli: &Cli) -> Layer {
         }
     }
     for entry in &cli.peers {
-        peer(&mut layer, typed("--peer", entry), entry);
+        peer(&mut layer, origin_with_value("--peer", entry), entry);
     }
     for entry in &cli.namespace_mode {
-        namespace_mode(&mut layer, typed("--namespace-mode", entry), entry);
+        namespace_mode(&mut layer, origin_with_value("--namespace-mode", entry), entry);
     }
     layer
 }
 
 /// The origin of a repeatable flag. It includes the value, to identify the occurrence.
-fn typed(flag: &str, value: &str) -> Origin {
+fn origin_with_value(flag: &str, value: &str) -> Origin {
     const SHOWN_CHARS: usize = 100;
     let shown: String = value.chars().filter(|c| !c.is_control()).take(SHOWN_CHARS).collect();
     Origin::Flag(format!("{flag} {shown}"))

@@ -89,10 +89,10 @@ pub(crate) fn resolve(builder: &mut Builder, host: &dyn Host) {
         Err(problem) => builder.reject(DATA_DIR, problem),
     }
     for (key, file) in FILES {
-        let Some(written) = file(&mut builder.config).clone() else {
+        let Some(configured) = file(&mut builder.config).clone() else {
             continue;
         };
-        match meaning(&written, &builder.origin(key), host) {
+        match resolve_path(&configured, &builder.origin(key), host) {
             Ok(path) => *file(&mut builder.config) = Some(path),
             Err(problem) => builder.reject(key, problem),
         }
@@ -123,12 +123,13 @@ fn advertise(builder: &mut Builder, name: Option<String>, host: &dyn Host) {
     if store.advertise_addr.is_some() || addr.port() == 0 || addr.ip().is_unspecified() {
         return;
     }
-    let is_this_store = |own: &String| {
-        Some(own) == name.as_ref() || host.resolve(own).is_ok_and(|addrs| addrs.contains(&addr))
+    let is_this_store = |peer_entry: &String| {
+        Some(peer_entry) == name.as_ref()
+            || host.resolve(peer_entry).is_ok_and(|addrs| addrs.contains(&addr))
     };
     let name = match (peers.get(&store.id), &name) {
-        (Some(own), _) if own.parse::<SocketAddr>().is_ok() => return,
-        (Some(own), _) if is_this_store(own) => own.clone(),
+        (Some(peer_entry), _) if peer_entry.parse::<SocketAddr>().is_ok() => return,
+        (Some(peer_entry), _) if is_this_store(peer_entry) => peer_entry.clone(),
         (None, Some(name)) => name.clone(),
         _ => return,
     };
@@ -148,25 +149,25 @@ fn advertise(builder: &mut Builder, name: Option<String>, host: &dyn Host) {
 
 /// The data directory to use.
 fn data_dir(builder: &mut Builder, host: &dyn Host) -> Result<PathBuf, Problem> {
-    let (written, id) = (builder.config.store.data_dir.clone(), builder.config.store.id);
-    let meant = meaning(&written, &builder.origin(DATA_DIR), host);
-    if meant.as_ref() == Ok(&written) {
-        return meant;
+    let (configured, id) = (builder.config.store.data_dir.clone(), builder.config.store.id);
+    let resolved = resolve_path(&configured, &builder.origin(DATA_DIR), host);
+    if resolved.as_ref() == Ok(&configured) {
+        return resolved;
     }
-    let Some(literal) = host.find_store(&written, id) else {
-        return meant;
+    let Some(literal) = host.find_store(&configured, id) else {
+        return resolved;
     };
     let shown = literal.display();
-    match meant.ok().and_then(|meant| host.find_store(&meant, id)) {
+    match resolved.ok().and_then(|resolved| host.find_store(&resolved, id)) {
         Some(other) if other == literal => {}
         Some(other) => {
             return Err(Problem::Inconsistent(format!(
-                "{written:?} is ambiguous: both {shown} and {} hold data of store {id}; write the absolute path of the right one",
+                "{configured:?} is ambiguous: both {shown} and {} hold data of store {id}; write the absolute path of the right one",
                 other.display()
             )));
         }
         None => builder.warnings.push(format!(
-            "{DATA_DIR} {written:?} is taken relative to the working directory, because {shown} holds \
+            "{DATA_DIR} {configured:?} is taken relative to the working directory, because {shown} holds \
              this store's data: write that absolute path, so that a start from elsewhere finds it"
         )),
     }
@@ -174,8 +175,8 @@ fn data_dir(builder: &mut Builder, host: &dyn Host) -> Result<PathBuf, Problem> 
 }
 
 /// Resolves a path: `~` is the home directory, and a relative path in a file is relative to that file's directory.
-fn meaning(written: &Path, origin: &Origin, host: &dyn Host) -> Result<PathBuf, Problem> {
-    let path = expand_home(written.to_owned(), host);
+fn resolve_path(configured: &Path, origin: &Origin, host: &dyn Host) -> Result<PathBuf, Problem> {
+    let path = expand_home(configured.to_owned(), host);
     let text = path.to_string_lossy();
     if path.is_relative() && text.starts_with(['~', '$']) {
         let expected = "a usable path: variables and ~user are not expanded, and ~ needs a home directory; write the absolute path";

@@ -82,7 +82,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 const MONTH: Duration = Duration::from_secs(30 * 86_400);
 const CENTURY: Duration = Duration::from_secs(36_500 * 86_400);
 
-const NOTHING: ByteSize = ByteSize::from_bytes(0);
+const ZERO_BYTES: ByteSize = ByteSize::from_bytes(0);
 const BYTE: ByteSize = ByteSize::from_bytes(1);
 const KIB: ByteSize = ByteSize::from_kib(1);
 const MIB: ByteSize = ByteSize::from_mib(1);
@@ -184,12 +184,12 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(
         storage.memory,
         Restart,
-        |v: &Value| v.size(NOTHING..=NOTHING).or_else(|_| v.size(super::MIN_MEMORY..=TIB)),
+        |v: &Value| v.size(ZERO_BYTES..=ZERO_BYTES).or_else(|_| v.size(super::MIN_MEMORY..=TIB)),
         text
     ),
-    key!(storage.reserve, Restart, |v: &Value| v.size(NOTHING..=TIB), text),
+    key!(storage.reserve, Restart, |v: &Value| v.size(ZERO_BYTES..=TIB), text),
     key!(storage.scrub_interval, Live, |v: &Value| v.duration(Duration::ZERO..=CENTURY), duration),
-    key!(storage.scrub_rate, Live, |v: &Value| v.size(NOTHING..=TIB), text),
+    key!(storage.scrub_rate, Live, |v: &Value| v.size(ZERO_BYTES..=TIB), text),
     key!(limits.max_key, Live, |v: &Value| v.size(BYTE..=LARGEST_KEY), text),
     key!(limits.max_value, Live, |v: &Value| v.size(BYTE..=LARGEST_VALUE), text),
     key!(limits.max_request, Restart, |v: &Value| v.size(KIB..=GIB), text),

@@ -107,7 +107,7 @@ pub fn load_on<T: AsRef<[u8]>>(
         builder.apply(match read_file(path) {
             Ok(bytes) => match std::str::from_utf8(bytes.as_ref()) {
                 Ok(text) => file::read(path, text),
-                Err(error) => file::no_text(path, bytes.as_ref(), error.valid_up_to()),
+                Err(error) => file::not_utf8(path, bytes.as_ref(), error.valid_up_to()),
             },
             Err(error) => file::unreadable(path, &error),
         });

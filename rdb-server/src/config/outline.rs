@@ -12,7 +12,7 @@ pub(crate) struct Outline<'a> {
     /// Per line: the current section, and the key and value that the line sets.
     lines: Vec<(String, Option<(&'a str, &'a str)>)>,
     /// The first line that opened a section or set a key, by path.
-    first: BTreeMap<String, usize>,
+    first_lines: BTreeMap<String, usize>,
 }
 
 /// The key or section that an error refers to.
@@ -25,20 +25,20 @@ pub(crate) struct Location {
 impl<'a> Outline<'a> {
     /// Builds the outline in one pass over `text`.
     pub(crate) fn of(text: &'a str) -> Self {
-        let mut outline = Self { lines: Vec::new(), first: BTreeMap::new() };
+        let mut outline = Self { lines: Vec::new(), first_lines: BTreeMap::new() };
         let mut section = String::new();
         for (index, line) in text.lines().enumerate() {
             let line = line.trim();
             let mut key = None;
             if let Some(header) = line.strip_prefix('[') {
                 section =
-                    bare(header.trim_start_matches('[').split(']').next().unwrap_or_default());
-                outline.first.entry(section.clone()).or_insert(index + 1);
+                    unquoted(header.trim_start_matches('[').split(']').next().unwrap_or_default());
+                outline.first_lines.entry(section.clone()).or_insert(index + 1);
             } else if let Some((name, value)) = line.split_once('=')
                 && !line.starts_with('#')
             {
                 key = Some((name.trim(), value.split('#').next().unwrap_or_default().trim()));
-                outline.first.entry(join(&section, &bare(name))).or_insert(index + 1);
+                outline.first_lines.entry(join(&section, &unquoted(name))).or_insert(index + 1);
             }
             outline.lines.push((section.clone(), key));
         }
@@ -54,9 +54,9 @@ impl<'a> Outline<'a> {
         let Some((key, _)) = key else {
             return Location { path: section.clone(), is_header: true };
         };
-        let path = join(section, &bare(key));
+        let path = join(section, &unquoted(key));
         // A token that is not part of the text before `=` is a key inside an inline table.
-        let inner = bare(token);
+        let inner = unquoted(token);
         let is_inner = !inner.is_empty()
             && !key.contains(token)
             && inner.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
@@ -71,7 +71,7 @@ impl<'a> Outline<'a> {
 
     /// The first line before `line` that defines the same key or section as `location`.
     pub(crate) fn first_line(&self, location: &Location, line: usize) -> Option<usize> {
-        self.first.get(&location.path).copied().filter(|first| *first < line)
+        self.first_lines.get(&location.path).copied().filter(|first| *first < line)
     }
 }
 
@@ -93,7 +93,7 @@ impl Location {
 }
 
 /// Strips whitespace and quotes from a key.
-fn bare(written: &str) -> String {
+fn unquoted(written: &str) -> String {
     written.chars().filter(|c| !matches!(c, ' ' | '\t' | '"' | '\'')).collect()
 }
 

@@ -39,21 +39,21 @@ pub(crate) enum Value {
     Other(&'static str),
 }
 
-type Read<T> = Result<T, Problem>;
+type ParseResult<T> = Result<T, Problem>;
 
 impl Value {
     /// Returns `Text` or `Bare` as a string. `expected` describes the key in the error.
-    fn as_text(&self, expected: &'static str) -> Read<&str> {
+    fn as_text(&self, expected: &'static str) -> ParseResult<&str> {
         match self {
             Self::Bare(text) | Self::Text(text) => Ok(text),
             Self::Integer(_) | Self::Boolean(_) | Self::List(_) | Self::Other(_) => {
-                Err(self.not(expected))
+                Err(self.wrong_type(expected))
             }
         }
     }
 
     /// Builds the wrong-type error for a key that takes `expected`.
-    pub(crate) fn not(&self, expected: &'static str) -> Problem {
+    pub(crate) fn wrong_type(&self, expected: &'static str) -> Problem {
         let found = match self {
             Self::Bare(text) => quoted(text),
             Self::Text(text) => format!("the string {}", quoted(text)),
@@ -66,7 +66,7 @@ impl Value {
     }
 
     /// Text that is safe to show in a log line or on a status page.
-    pub(crate) fn name(&self) -> Read<String> {
+    pub(crate) fn name(&self) -> ParseResult<String> {
         let text = self.as_text("a name in quotes")?;
         if text.is_empty() || text.chars().any(char::is_control) {
             return Err(bad(text, "a name (not empty, no control characters)"));
@@ -75,13 +75,17 @@ impl Value {
     }
 
     /// A keyword. `parse` recognizes it, and `words` lists the choices for the error.
-    pub(crate) fn word<T>(&self, parse: fn(&str) -> Option<T>, words: &'static str) -> Read<T> {
+    pub(crate) fn word<T>(
+        &self,
+        parse: fn(&str) -> Option<T>,
+        words: &'static str,
+    ) -> ParseResult<T> {
         let text = self.as_text(words)?;
         parse(&text.trim().to_ascii_lowercase()).ok_or_else(|| bad(text, words))
     }
 
     /// A path that is not empty.
-    pub(crate) fn path(&self) -> Read<PathBuf> {
+    pub(crate) fn path(&self) -> ParseResult<PathBuf> {
         let text = self.as_text("a path in quotes")?;
         if text.is_empty() || text.contains('\0') {
             return Err(bad(text, "a path"));
@@ -90,7 +94,7 @@ impl Value {
     }
 
     /// `true` or `false`. Text may also say yes, no, on, off, 1 or 0.
-    pub(crate) fn boolean(&self) -> Read<bool> {
+    pub(crate) fn boolean(&self) -> ParseResult<bool> {
         const EXPECTED: &str = "true or false";
         match self {
             Self::Boolean(flag) => Ok(*flag),
@@ -101,12 +105,12 @@ impl Value {
                     _ => Err(bad(text, EXPECTED)),
                 }
             }
-            Self::Integer(_) | Self::List(_) | Self::Other(_) => Err(self.not(EXPECTED)),
+            Self::Integer(_) | Self::List(_) | Self::Other(_) => Err(self.wrong_type(EXPECTED)),
         }
     }
 
     /// A whole number in `range`.
-    pub(crate) fn integer(&self, range: RangeInclusive<u64>) -> Read<u64> {
+    pub(crate) fn integer(&self, range: RangeInclusive<u64>) -> ParseResult<u64> {
         const EXPECTED: &str = "a whole number";
         let number = match self {
             Self::Integer(number) => *number,
@@ -116,7 +120,7 @@ impl Value {
                 digits.parse().map_err(|_| bad(text, EXPECTED))?
             }
             Self::Boolean(_) | Self::List(_) | Self::Other(_) => {
-                return Err(self.not(EXPECTED));
+                return Err(self.wrong_type(EXPECTED));
             }
         };
         let fits = u64::try_from(number).ok().filter(|number| range.contains(number));
@@ -124,7 +128,7 @@ impl Value {
     }
 
     /// A duration in `range`.
-    pub(crate) fn duration(&self, range: RangeInclusive<Duration>) -> Read<Duration> {
+    pub(crate) fn duration(&self, range: RangeInclusive<Duration>) -> ParseResult<Duration> {
         let text = self.as_text(DURATION)?;
         let duration =
             try_parse_duration(text).map_err(|why| bad(text, &format!("{DURATION}: {why}")))?;
@@ -139,7 +143,7 @@ impl Value {
     }
 
     /// A size in `range`.
-    pub(crate) fn size(&self, range: RangeInclusive<ByteSize>) -> Read<ByteSize> {
+    pub(crate) fn size(&self, range: RangeInclusive<ByteSize>) -> ParseResult<ByteSize> {
         let (size, found) = match self {
             Self::Integer(bytes) => {
                 (u64::try_from(*bytes).ok().map(ByteSize::from_bytes), bytes.to_string())
@@ -148,14 +152,14 @@ impl Value {
                 Some(text.parse().map_err(|why| bad(text, &format!("{SIZE}: {why}")))?),
                 text.clone(),
             ),
-            Self::Boolean(_) | Self::List(_) | Self::Other(_) => return Err(self.not(SIZE)),
+            Self::Boolean(_) | Self::List(_) | Self::Other(_) => return Err(self.wrong_type(SIZE)),
         };
         size.filter(|size| range.contains(size))
             .ok_or_else(|| out_of_range(&found, range.start(), range.end()))
     }
 
     /// An address to listen on; port 0 lets the system choose.
-    pub(crate) fn socket_addr(&self) -> Read<SocketAddr> {
+    pub(crate) fn socket_addr(&self) -> ParseResult<SocketAddr> {
         let text = self.as_text(SOCKET_ADDR)?;
         text.trim().parse().map_err(|_| bad(text, SOCKET_ADDR))
     }
@@ -170,7 +174,7 @@ impl Value {
     }
 
     /// An address to connect to: a name or an IP address, and a port.
-    pub(crate) fn host_port(&self) -> Read<String> {
+    pub(crate) fn host_port(&self) -> ParseResult<String> {
         let text = self.as_text(HOST_PORT)?.trim();
         if let Some((scheme, rest)) = text.split_once("://") {
             let rest = rest.trim_end_matches('/');
@@ -189,13 +193,13 @@ impl Value {
     }
 
     /// Host names or IP addresses without ports, or `*`: an array, or text that separates them by commas.
-    pub(crate) fn hosts(&self) -> Read<Vec<String>> {
+    pub(crate) fn hosts(&self) -> ParseResult<Vec<String>> {
         const EXPECTED: &str = "a host name or an IP address, without a scheme or port";
         if let Self::List(items) = self {
             return items
                 .iter()
                 .map(Value::hosts)
-                .collect::<Read<Vec<_>>>()
+                .collect::<ParseResult<Vec<_>>>()
                 .map(|lists| lists.concat());
         }
         let host = |text: &str| {
@@ -209,7 +213,7 @@ impl Value {
     }
 
     /// Pairs such as `1=cart`: an array, or text that separates them by commas.
-    pub(crate) fn databases(&self) -> Read<std::collections::BTreeMap<u32, String>> {
+    pub(crate) fn databases(&self) -> ParseResult<std::collections::BTreeMap<u32, String>> {
         const EXPECTED: &str = "a new database number and a namespace, such as 1=cart";
         let items = match self {
             Self::List(items) => items.as_slice(),
@@ -232,7 +236,7 @@ impl Value {
     }
 
     /// Addresses: an array, or text that separates them by commas.
-    pub(crate) fn host_ports(&self) -> Read<Vec<String>> {
+    pub(crate) fn host_ports(&self) -> ParseResult<Vec<String>> {
         match self {
             Self::List(items) => items.iter().map(Value::host_port).collect(),
             _ => {
@@ -243,7 +247,7 @@ impl Value {
     }
 
     /// Cluster ids: an array, or text that separates them by commas.
-    pub(crate) fn cluster_ids(&self) -> Read<Vec<String>> {
+    pub(crate) fn cluster_ids(&self) -> ParseResult<Vec<String>> {
         const EXPECTED: &str = "a cluster id (a UUID)";
         let parse = |text: &str| match uuid::Uuid::parse_str(text.trim()) {
             Ok(id) => Ok(id.to_string()),
@@ -256,21 +260,21 @@ impl Value {
     }
 
     /// A log filter: a level, or levels per target.
-    pub(crate) fn log_level(&self) -> Read<String> {
+    pub(crate) fn log_level(&self) -> ParseResult<String> {
         let text = self.as_text(LOG_LEVEL)?;
         parse_log_level(text).ok_or_else(|| bad(text, LOG_LEVEL))
     }
 
     /// Distinct split keys: an array, or text that separates them by commas.
-    pub(crate) fn split_keys(&self) -> Read<Vec<SplitKey>> {
+    pub(crate) fn split_keys(&self) -> ParseResult<Vec<SplitKey>> {
         const EXPECTED: &str = r#"an array of split keys (["NAMESPACE_ID/KEY"])"#;
         let texts: Vec<&str> = match self {
             Self::Bare(text) => text.split(',').collect(),
             Self::List(items) => {
-                items.iter().map(|item| item.as_text(SPLIT_KEY)).collect::<Read<_>>()?
+                items.iter().map(|item| item.as_text(SPLIT_KEY)).collect::<ParseResult<_>>()?
             }
             Self::Text(_) | Self::Integer(_) | Self::Boolean(_) | Self::Other(_) => {
-                return Err(self.not(EXPECTED));
+                return Err(self.wrong_type(EXPECTED));
             }
         };
         let mut splits = Vec::with_capacity(texts.len());

@@ -100,7 +100,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .method_not_allowed_fallback(async |request: Request| {
             Problem::no_method(request.method().as_str(), request.uri().path())
         })
-        .layer(middleware::from_fn_with_state(api, callers::screen))
+        .layer(middleware::from_fn_with_state(api, callers::check_caller))
         .layer(middleware::from_fn(events::keep_reconnecting))
 }
 
@@ -115,6 +115,6 @@ pub(crate) fn shutdown_routes(api: Arc<Api>) -> Router {
                 "this store is shutting down: use another store",
             ))
         })
-        .layer(middleware::from_fn_with_state(api, callers::screen))
+        .layer(middleware::from_fn_with_state(api, callers::check_caller))
         .layer(middleware::from_fn(events::keep_reconnecting))
 }

@@ -49,9 +49,9 @@ impl AdmissionLimiter {
     /// # Errors
     /// The queue is full.
     pub fn take(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, Error> {
-        self.try_acquire(ops, bytes).map_err(|(before, bytes_before)| {
+        self.try_acquire(ops, bytes).map_err(|(ops_before, bytes_before)| {
             let message = format!(
-                "{before} writes of {bytes_before} bytes are already queued in this region; slow down, or raise limits.max_inflight ({})",
+                "{ops_before} writes of {bytes_before} bytes are already queued in this region; slow down, or raise limits.max_inflight ({})",
                 self.max_ops
             );
             self.overloaded_error(message).outcome(Outcome::NotApplied)
@@ -67,9 +67,9 @@ impl AdmissionLimiter {
         reads: usize,
         key_bytes: usize,
     ) -> Result<AdmissionPermit, Error> {
-        self.try_acquire(reads, key_bytes).map_err(|(before, _)| {
+        self.try_acquire(reads, key_bytes).map_err(|(ops_before, _)| {
             self.overloaded_error(format!(
-                "{before} reads are already in flight on this store; slow down, or raise limits.max_inflight ({})",
+                "{ops_before} reads are already in flight on this store; slow down, or raise limits.max_inflight ({})",
                 self.max_ops
             ))
             .of_this_store()
@@ -82,18 +82,19 @@ impl AdmissionLimiter {
 
     /// Acquires a permit. Over the limit, returns the operations and bytes already admitted.
     fn try_acquire(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, (usize, usize)> {
-        let before = self.count.ops.fetch_add(ops, Ordering::AcqRel);
+        let ops_before = self.count.ops.fetch_add(ops, Ordering::AcqRel);
         let bytes_before = self.count.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let slots = AdmissionPermit { ops, bytes, count: self.count.clone() };
+        let permit = AdmissionPermit { ops, bytes, count: self.count.clone() };
         // A request larger than the whole limit is admitted once the queue is half empty.
         let ops = match ops > self.max_ops {
             true => self.max_ops / 2,
             false => ops,
         };
-        if before > 0 && (before + ops > self.max_ops || bytes_before + bytes > QUEUE_BYTES) {
-            return Err((before, bytes_before));
+        if ops_before > 0 && (ops_before + ops > self.max_ops || bytes_before + bytes > QUEUE_BYTES)
+        {
+            return Err((ops_before, bytes_before));
         }
-        Ok(slots)
+        Ok(permit)
     }
 
     /// The number of operations currently admitted.
@@ -108,16 +109,16 @@ mod tests {
 
     #[test]
     fn rejects_over_the_limit_and_frees_capacity_on_drop() {
-        let load = AdmissionLimiter::new(3);
-        let first = load.take(2, 10).unwrap();
-        assert_eq!(load.take(2, 10).err().unwrap().reason, Reason::Overloaded);
-        assert!(load.take(1, QUEUE_BYTES).is_err());
-        assert_eq!(load.waiting(), 2);
+        let limiter = AdmissionLimiter::new(3);
+        let first = limiter.take(2, 10).unwrap();
+        assert_eq!(limiter.take(2, 10).err().unwrap().reason, Reason::Overloaded);
+        assert!(limiter.take(1, QUEUE_BYTES).is_err());
+        assert_eq!(limiter.waiting(), 2);
         drop(first);
-        assert!(load.take(9, 2 * QUEUE_BYTES).is_ok(), "alone, it is let in");
-        assert_eq!(load.waiting(), 0);
-        let _reads = load.take_reads(3, 10).unwrap();
-        let refused = load.take_reads(1, 10).err().unwrap();
+        assert!(limiter.take(9, 2 * QUEUE_BYTES).is_ok(), "alone, it is let in");
+        assert_eq!(limiter.waiting(), 0);
+        let _reads = limiter.take_reads(3, 10).unwrap();
+        let refused = limiter.take_reads(1, 10).err().unwrap();
         assert_eq!(refused.reason, Reason::Overloaded);
         assert_eq!(refused.outcome, None, "nothing was to be applied");
     }

@@ -13,13 +13,13 @@ const MAX_SAMPLES: usize = 128;
 pub(super) struct Commits {
     samples: VecDeque<(u64, Instant)>,
     /// The commit index when this replica became leader.
-    led_from: Option<u64>,
+    leader_since_index: Option<u64>,
 }
 
 impl Commits {
     /// Records that the log is committed up to `index` at `now`.
-    pub(super) fn note(&mut self, index: u64, leads: bool, now: Instant) {
-        self.led_from = leads.then(|| self.led_from.unwrap_or(index));
+    pub(super) fn record(&mut self, index: u64, is_leader: bool, now: Instant) {
+        self.leader_since_index = is_leader.then(|| self.leader_since_index.unwrap_or(index));
         if self.samples.back().is_some_and(|(last, _)| *last >= index) {
             return;
         }
@@ -31,13 +31,14 @@ impl Commits {
 
     /// Drops the sample whose removal leaves the smallest gap relative to its age.
     fn drop_one(&mut self, now: Instant) {
-        let part = |at: usize| {
+        let age_ratio = |at: usize| {
             let age = |at: usize| (now - self.samples[at].1).as_secs_f64();
             age(at + 1) / age(at - 1)
         };
-        let least = (1..self.samples.len() - 1).max_by(|a, b| part(*a).total_cmp(&part(*b)));
-        if let Some(least) = least {
-            self.samples.remove(least);
+        let least_useful =
+            (1..self.samples.len() - 1).max_by(|a, b| age_ratio(*a).total_cmp(&age_ratio(*b)));
+        if let Some(least_useful) = least_useful {
+            self.samples.remove(least_useful);
         }
     }
 
@@ -47,10 +48,10 @@ impl Commits {
         let Some((committed, _)) = self.samples.back() else {
             return (0, None);
         };
-        let holds = matching.or(self.led_from).unwrap_or(*committed);
-        let first = self.samples.partition_point(|(index, _)| *index <= holds);
+        let replicated = matching.or(self.leader_since_index).unwrap_or(*committed);
+        let first = self.samples.partition_point(|(index, _)| *index <= replicated);
         let since = self.samples.get(first).map(|(_, at)| *at);
-        (committed.saturating_sub(holds), since)
+        (committed.saturating_sub(replicated), since)
     }
 }
 
@@ -66,14 +67,14 @@ mod tests {
         let mut commits = Commits::default();
         assert_eq!(commits.missing(Some(0)), (0, None));
         for (second, index) in [(0, 10), (1, 10), (2, 14), (3, 20)] {
-            commits.note(index, second > 1, at(second));
+            commits.record(index, second > 1, at(second));
         }
         assert_eq!(commits.missing(Some(20)), (0, None));
         assert_eq!(commits.missing(Some(25)), (0, None), "more than is committed");
         assert_eq!(commits.missing(Some(14)), (6, Some(at(3))));
         assert_eq!(commits.missing(Some(12)), (8, Some(at(2))));
         assert_eq!(commits.missing(None), (6, Some(at(3))), "since it leads");
-        commits.note(20, false, at(4));
+        commits.record(20, false, at(4));
         assert_eq!(commits.missing(None), (0, None), "who does not lead knows nothing");
     }
 
@@ -82,7 +83,7 @@ mod tests {
         let began = Instant::now();
         let mut commits = Commits::default();
         for second in 1..=100_000 {
-            commits.note(second, true, began + Duration::from_secs(second));
+            commits.record(second, true, began + Duration::from_secs(second));
         }
         let (entries, since) = commits.missing(Some(50_000));
         assert_eq!(entries, 50_000);

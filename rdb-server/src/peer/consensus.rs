@@ -74,7 +74,7 @@ impl Consensus {
             {
                 let corruption = corruption.clone();
                 // Reports a failed read of data that was being sent to another store.
-                Arc::new(move |error| corruption.met(ReadKind::Sent, error))
+                Arc::new(move |error| corruption.record_error(ReadKind::Sent, error))
             },
         );
         let raft = Replica::start(

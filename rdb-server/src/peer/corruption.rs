@@ -33,7 +33,7 @@ pub enum ReadKind {
 pub struct Corruption {
     region: RegionId,
     first: OnceLock<String>,
-    said: Mutex<BTreeSet<ReadKind>>,
+    logged_kinds: Mutex<BTreeSet<ReadKind>>,
     found: AtomicU64,
 }
 
@@ -43,7 +43,7 @@ impl Corruption {
         Corruption {
             region,
             first: OnceLock::new(),
-            said: Mutex::default(),
+            logged_kinds: Mutex::default(),
             found: AtomicU64::new(0),
         }
     }
@@ -54,29 +54,29 @@ impl Corruption {
     /// The read's error, converted for the caller.
     pub fn check<T>(&self, read: ReadKind, result: Result<T, StorageError>) -> Result<T, Error> {
         result.map_err(|error| {
-            self.met(read, &error);
+            self.record_error(read, &error);
             Error::from(error).with("where", format!("region {}", self.region))
         })
     }
 
     /// Records the error of a background read, if it indicates corruption.
-    pub fn met(&self, read: ReadKind, error: &StorageError) {
+    pub fn record_error(&self, read: ReadKind, error: &StorageError) {
         // An unreadable disk counts the same as one that returns wrong data.
         if error.is_bad_read() {
-            self.note(read, error.to_string());
+            self.count_and_log(read, error.to_string());
         }
     }
 
     /// Records a record that was read intact but cannot be decoded, and returns the error.
     pub fn record(&self, read: ReadKind, error: &rdb_types::record::RecordError) -> Error {
         let text = format!("a record in region {} cannot be read: {error}", self.region);
-        self.note(read, text.clone());
+        self.count_and_log(read, text.clone());
         Error::new(Reason::Corruption, text).with("where", format!("region {}", self.region))
     }
 
-    fn note(&self, read: ReadKind, text: String) {
+    fn count_and_log(&self, read: ReadKind, text: String) {
         self.found.fetch_add(1, Ordering::Relaxed);
-        if self.said.lock().insert(read) {
+        if self.logged_kinds.lock().insert(read) {
             tracing::error!(
                 region = self.region.0,
                 ?read,

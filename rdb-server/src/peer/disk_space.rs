@@ -15,15 +15,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A store with no contact for this long counts as unreachable. Stores poll each other every second.
-const SILENCE: Duration = Duration::from_secs(3);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Entries retained by an early log purge, for followers that lag slightly.
-const KEPT_ENTRIES: u64 = 64;
+const RETAINED_ENTRIES: u64 = 64;
 /// The wait for a triggered snapshot to register. A snapshot is only a view, so it is ready at once.
 const SNAPSHOT_WAIT: Duration = Duration::from_millis(200);
 
 impl Peer {
     /// Handles strong writes, local or forwarded. The leader rejects those that add data if no quorum has disk space.
-    pub(super) async fn write_new(
+    pub(super) async fn write_strong(
         &self,
         ops: Vec<WriteOp>,
         forwarded: bool,
@@ -31,12 +31,12 @@ impl Peer {
     ) -> Result<Vec<WriteResult>, Error> {
         self.pass_fences(&ops, deadline).await;
         let Some(no_space) = self.no_space_in_region() else {
-            return self.write_unanswered(ops, forwarded, deadline).await;
+            return self.write_deduplicated(ops, forwarded, deadline).await;
         };
-        let (write_filter, taken) = WriteFilter::new(ops, no_space);
-        let written = match taken.is_empty() {
+        let (write_filter, admitted) = WriteFilter::new(ops, no_space);
+        let written = match admitted.is_empty() {
             true => Vec::new(),
-            false => self.write_unanswered(taken, forwarded, deadline).await?,
+            false => self.write_deduplicated(admitted, forwarded, deadline).await?,
         };
         Ok(write_filter.answers(written))
     }
@@ -53,10 +53,10 @@ impl Peer {
             Level::Normal => return self.eventual.write(ops, deadline).await,
             Level::AlmostFull | Level::Full => NoSpace::here(self.me, self.id()),
         };
-        let (write_filter, taken) = WriteFilter::new(ops, no_space.of_eventual());
-        let written = match taken.is_empty() {
+        let (write_filter, admitted) = WriteFilter::new(ops, no_space.of_eventual());
+        let written = match admitted.is_empty() {
             true => Vec::new(),
-            false => self.eventual.write(taken, deadline).await?,
+            false => self.eventual.write(admitted, deadline).await?,
         };
         Ok(write_filter.answers(written))
     }
@@ -84,7 +84,7 @@ impl Peer {
 
     /// Whether there has been no recent contact with another store.
     pub(super) fn is_silent(&self, store: StoreId) -> bool {
-        self.contacts.age(store).is_none_or(|age| age > SILENCE)
+        self.contacts.age(store).is_none_or(|age| age > SILENCE_TIMEOUT)
     }
 
     fn voter(&self, store: StoreId) -> Voter {
@@ -100,25 +100,25 @@ impl Peer {
     /// Updates whether a quorum has disk space. The result gates writes and is sent to followers.
     pub(super) fn check_disk_space(&self) {
         // The common case: no store is low on space.
-        let nobody =
+        let all_have_space =
             self.disk_levels.own() == Level::Normal && !self.disk_levels.any_low_on_space();
-        let takes = nobody || {
+        let accepts_data = all_have_space || {
             let voters = self.quorum.voters().into_iter();
             let voters: Vec<Voter> = voters.map(|store| self.voter(store)).collect();
             // A full leader that cannot transfer leadership must not use up its remaining space.
             region_has_space(&voters) && self.disk_levels.own() != Level::Full
         };
-        if self.view.accepting_data() != takes {
-            self.view.set_accepting_data(takes);
+        if self.view.accepting_data() != accepts_data {
+            self.view.set_accepting_data(accepts_data);
             if self.quorum.is_leader() {
-                self.log_change(takes);
+                self.log_change(accepts_data);
             }
         }
     }
 
-    fn log_change(&self, takes: bool) {
+    fn log_change(&self, accepts_data: bool) {
         let region = self.id().0;
-        if takes {
+        if accepts_data {
             tracing::info!(region, "a quorum has disk space again: accepting writes");
             return;
         }
@@ -152,12 +152,12 @@ impl Peer {
             .into_iter()
             .filter(|(store, _)| with_space.contains(store))
             .max_by_key(|(_, index)| *index);
-        let Some((best, _)) = furthest else { return };
+        let Some((target, _)) = furthest else { return };
         let region = self.id().0;
-        match self.transfer_leader(Some(best)).await {
+        match self.transfer_leader(Some(target)).await {
             Ok(true) if !std::mem::replace(was_logged, true) => tracing::warn!(
                 region,
-                to = best.get(),
+                to = target.get(),
                 "transferring leadership because the local disk is full"
             ),
             Ok(_) => {}
@@ -166,9 +166,9 @@ impl Peer {
     }
 
     /// Returns `NO_SPACE` for another store's request that does not fit on this disk. The sender retries it.
-    pub(super) fn held_back(&self, request: &peer_request::Body) -> Option<Error> {
+    pub(super) fn reject_if_no_space(&self, request: &peer_request::Body) -> Option<Error> {
         let level = self.disk_levels.own();
-        let held = match request {
+        let is_rejected = match request {
             // Heartbeats are always accepted.
             peer_request::Body::Append(append) => {
                 level == Level::Full && append.accepting_data && !append.entries.is_empty()
@@ -182,7 +182,7 @@ impl Peer {
             peer_request::Body::SnapshotChunk(_) => self.inbound.did_not_fit(),
             _ => false,
         };
-        held.then(|| {
+        is_rejected.then(|| {
             let why = match level {
                 Level::Normal => {
                     "a snapshot did not fit on it; the transfer is retried after a few minutes"
@@ -252,11 +252,11 @@ impl Peer {
         let last = self.position().last_index;
         // After a snapshot resync the log can end before the applied index.
         let applied = self.cell.applied_index().min(last);
-        let upto = slowest.unwrap_or(applied).min(applied);
+        let purge_through = slowest.unwrap_or(applied).min(applied);
         self.snapshots_in_flight.force();
         self.raft.trigger_snapshot().await;
         tokio::time::sleep(SNAPSHOT_WAIT).await;
-        let upto = upto.saturating_sub(KEPT_ENTRIES);
-        self.raft.purge_log(upto).await;
+        let purge_through = purge_through.saturating_sub(RETAINED_ENTRIES);
+        self.raft.purge_log(purge_through).await;
     }
 }

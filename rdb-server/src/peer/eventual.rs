@@ -56,7 +56,7 @@ use tokio_util::sync::CancellationToken;
 use writer::Job;
 
 /// The capacity of the writer's queue. Client writes are also limited by operations and bytes, and pushes by bytes.
-const INBOX: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 /// The size limit of a conflict log page. A page may exceed it by one row.
 const CONFLICT_PAGE_BYTES: usize = 256 << 10;
 /// The maximum number of rows scanned for one page.
@@ -69,15 +69,15 @@ pub struct PolicyTable(RwLock<BTreeMap<NamespaceId, (String, Policies)>>);
 impl PolicyTable {
     /// Returns a namespace's policies, or the defaults if it is unknown.
     pub fn of(&self, namespace: NamespaceId) -> Policies {
-        let known = self.0.read();
-        let policies = known.get(&namespace).map(|(_, policies)| policies.clone());
+        let table = self.0.read();
+        let policies = table.get(&namespace).map(|(_, policies)| policies.clone());
         policies.unwrap_or_default()
     }
 
     /// Returns a namespace's name, or its id if the name is unknown.
     pub fn name_of(&self, namespace: NamespaceId) -> String {
-        let known = self.0.read();
-        let name = known.get(&namespace).map(|(name, _)| name.clone());
+        let table = self.0.read();
+        let name = table.get(&namespace).map(|(name, _)| name.clone());
         name.unwrap_or_else(|| namespace.to_string())
     }
 
@@ -166,12 +166,12 @@ struct Shared {
     reports: Mutex<Reports>,
     held: Mutex<BTreeMap<(NamespaceId, StoreId), Hold>>,
     sender: mpsc::Sender<Job>,
-    load: AdmissionLimiter,
+    write_limiter: AdmissionLimiter,
     /// Limits pushes from other stores, separately from client writes. The sender's window is no bound: a push that
     /// times out and is resent is still queued here.
-    pushed: AdmissionLimiter,
+    push_limiter: AdmissionLimiter,
     /// Allows one range comparison at a time for each other replica.
-    comparing: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
+    compare_limiters: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
     /// The time of the last request from each replica that is syncing a namespace from here.
     syncing: Mutex<BTreeMap<(NamespaceId, StoreId), Instant>>,
     started: Instant,
@@ -184,7 +184,7 @@ pub struct Eventual(Arc<Shared>);
 
 /// The serving state of an eventual namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Served {
+pub(super) struct ServingState {
     epoch: Epoch,
     /// Whether writes from clients and other replicas are accepted. False while sealing.
     open: bool,
@@ -192,10 +192,10 @@ pub(super) struct Served {
     last_seal: Epoch,
 }
 
-impl Served {
+impl ServingState {
     /// Derives it from the replicated state. `None` if the namespace is not eventual.
-    fn of(state: &NamespaceState) -> Option<Served> {
-        (state.mode == Mode::Eventual).then_some(Served {
+    fn of(state: &NamespaceState) -> Option<ServingState> {
+        (state.mode == Mode::Eventual).then_some(ServingState {
             epoch: state.epoch,
             open: state.sealing.is_none(),
             last_seal: state.last_seal(),
@@ -225,8 +225,8 @@ impl Eventual {
         });
         let on_disk: BTreeMap<NamespaceId, Arc<EventualState>> =
             on_disk.into_iter().map(|(namespace, state)| (namespace, Arc::new(state))).collect();
-        let (sender, inbox) = mpsc::channel(INBOX);
-        let load = AdmissionLimiter::new(core.max_inflight);
+        let (sender, inbox) = mpsc::channel(QUEUE_CAPACITY);
+        let write_limiter = AdmissionLimiter::new(core.max_inflight);
         let shared = Arc::new(Shared {
             core,
             region,
@@ -237,9 +237,9 @@ impl Eventual {
             reports: Mutex::default(),
             held: Mutex::default(),
             sender,
-            load,
-            pushed: AdmissionLimiter::new(INBOX),
-            comparing: Mutex::default(),
+            write_limiter,
+            push_limiter: AdmissionLimiter::new(QUEUE_CAPACITY),
+            compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
             started: Instant::now(),
             stop,
@@ -257,15 +257,15 @@ impl Eventual {
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
         let bytes = ops.iter().map(|op| op.key.len() + op.value.len() + 64).sum();
-        let slots = self.0.load.take(ops.len(), bytes);
+        let permit = self.0.write_limiter.take(ops.len(), bytes);
         // The overload is local: each store has its own queue.
-        let slots = slots.map_err(Error::of_this_store)?;
+        let permit = permit.map_err(Error::of_this_store)?;
         let (reply, answer) = oneshot::channel();
-        let job = Job::Writes { ops, reply, _slots: slots };
+        let job = Job::Writes { ops, reply, _permit: permit };
         let sent = self.0.sender.try_send(job);
         sent.map_err(|_| overloaded().outcome(Outcome::NotApplied))?;
         match tokio::time::timeout_at(deadline, answer).await {
-            Ok(answered) => answered.unwrap_or_else(|_| {
+            Ok(result) => result.unwrap_or_else(|_| {
                 Err(Error::new(Reason::OutcomeUnknown, "this store is shutting down")
                     .with("region", self.0.region)
                     .outcome(Outcome::Unknown))
@@ -283,7 +283,7 @@ impl Eventual {
 
     /// The number of queued client operations.
     pub fn waiting(&self) -> usize {
-        self.0.load.waiting()
+        self.0.write_limiter.waiting()
     }
 
     /// The state of a namespace that readers see.
@@ -308,7 +308,7 @@ impl Eventual {
 
     /// An upper bound on the age of the local data. `None` if some replica has not reported.
     pub fn staleness(&self, namespace: NamespaceId) -> Option<Duration> {
-        let others = self.0.others();
+        let others = self.0.other_replicas();
         let reports = self.0.reports.lock();
         reports.staleness(namespace, &others, Instant::now())
     }
@@ -316,8 +316,8 @@ impl Eventual {
     /// Whether, in every namespace, this replica has caught up with the replicas that it can reach.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.0.served().into_keys().all(|namespace| {
-            let is_whole = self.0.state(namespace).partial.is_empty();
-            is_whole && self.0.reports.lock().has_caught_up(namespace, Instant::now())
+            let is_complete = self.0.state(namespace).partial.is_empty();
+            is_complete && self.0.reports.lock().has_caught_up(namespace, Instant::now())
         })
     }
 
@@ -378,9 +378,9 @@ impl Eventual {
         let mut page = raft::ReadConflictsReply::default();
         let mut bytes = 0;
         let found = listed(view.as_ref(), self.0.region, namespace, after);
-        for (looked_at, row) in found.enumerate() {
+        for (scanned, row) in found.enumerate() {
             let full = page.rows.len() >= read.limit as usize || bytes >= CONFLICT_PAGE_BYTES;
-            if (full || looked_at >= CONFLICT_PAGE_ROWS) && page.last.is_some() {
+            if (full || scanned >= CONFLICT_PAGE_ROWS) && page.last.is_some() {
                 page.more = true;
                 break;
             }
@@ -437,20 +437,24 @@ impl Eventual {
             }
             peer_request::Body::PushOrigins(push) => {
                 let (reply, answer) = oneshot::channel();
-                let slots = shared.pushed.take(1, push.encoded_len()).ok();
-                let job =
-                    slots.map(|slots| Job::Push { from, runs: push.runs, reply, _slots: slots });
+                let permit = shared.push_limiter.take(1, push.encoded_len()).ok();
+                let job = permit.map(|permit| Job::Push {
+                    from,
+                    runs: push.runs,
+                    reply,
+                    _permit: permit,
+                });
                 let sent = job.and_then(|job| shared.sender.try_send(job).ok());
                 Ok(Box::pin(async move {
                     sent.ok_or_else(overloaded)?;
                     answer
                         .await
-                        .unwrap_or_else(|_| Err(leaving()))
+                        .unwrap_or_else(|_| Err(shutting_down()))
                         .map(peer_response::Body::PushOrigins)
                 }))
             }
             peer_request::Body::AskSealing(ask) => Ok(Box::pin(async move {
-                let reply = sealing::answer(&shared, ask).await?;
+                let reply = sealing::handle(&shared, ask).await?;
                 Ok(peer_response::Body::Sealing(reply))
             })),
             peer_request::Body::FetchOrigins(fetch) => Ok(Box::pin(async move {
@@ -482,7 +486,7 @@ impl Eventual {
 
 impl Shared {
     /// The region's eventual namespaces, according to its replicated state.
-    fn served(&self) -> BTreeMap<NamespaceId, Served> {
+    fn served(&self) -> BTreeMap<NamespaceId, ServingState> {
         self.core.cell.with(|summary| {
             if summary.resync_reason.is_some() {
                 return BTreeMap::new();
@@ -491,18 +495,18 @@ impl Shared {
                 .namespaces
                 .iter()
                 .filter(|(namespace, _)| !summary.replacing.contains(namespace))
-                .filter_map(|(namespace, state)| Some((*namespace, Served::of(state)?)))
+                .filter_map(|(namespace, state)| Some((*namespace, ServingState::of(state)?)))
                 .collect()
         })
     }
 
     /// The serving state of a namespace. `None` if it is not eventual, or not known yet.
-    fn serves(&self, namespace: NamespaceId) -> Option<Served> {
+    fn serving_state(&self, namespace: NamespaceId) -> Option<ServingState> {
         self.core.cell.with(|summary| {
             if summary.resync_reason.is_some() || summary.replacing.contains(&namespace) {
                 return None;
             }
-            Served::of(summary.namespaces.get(&namespace)?)
+            ServingState::of(summary.namespaces.get(&namespace)?)
         })
     }
 
@@ -513,45 +517,49 @@ impl Shared {
 
     /// The state of a namespace that readers see.
     fn state(&self, namespace: NamespaceId) -> Arc<EventualState> {
-        self.known(&self.written, namespace)
+        self.load_state(&self.written, namespace)
     }
 
     /// The state of a namespace that is synced to disk.
     fn durable_state(&self, namespace: NamespaceId) -> Arc<EventualState> {
-        self.known(&self.durable, namespace)
+        self.load_state(&self.durable, namespace)
     }
 
     /// Like [`Shared::durable_state`], for the eventual period of `served`. Returns `None` if that period has been
     /// sealed: the remaining state row does not describe the data, and would look like corruption when compared with
     /// another replica's report.
-    fn durable_in(&self, served: Served, namespace: NamespaceId) -> Option<Arc<EventualState>> {
+    fn durable_in(
+        &self,
+        served: ServingState,
+        namespace: NamespaceId,
+    ) -> Option<Arc<EventualState>> {
         let state = self.durable_state(namespace);
         (state.last_seal == served.last_seal).then_some(state)
     }
 
     /// Returns the cached state if it belongs to the current eventual period. Otherwise reloads it: the Raft log has
     /// changed its row, which is as durable as the log.
-    fn known(&self, states: &States, namespace: NamespaceId) -> Arc<EventualState> {
+    fn load_state(&self, states: &States, namespace: NamespaceId) -> Arc<EventualState> {
         let last_seal = self.core.cell.with(|summary| {
             let state = summary.namespaces.get(&namespace)?;
             (state.mode == Mode::Eventual).then(|| state.last_seal())
         });
-        if let (Some(known), Some(last_seal)) = (states.read().get(&namespace), last_seal)
-            && known.last_seal == last_seal
+        if let (Some(cached), Some(last_seal)) = (states.read().get(&namespace), last_seal)
+            && cached.last_seal == last_seal
         {
-            return known.clone();
+            return cached.clone();
         }
         match EventualState::load(self.region, namespace, self.core.engine.as_ref()) {
             Ok(state) => {
                 let state = Arc::new(state);
                 if last_seal == Some(state.last_seal) {
                     let mut states = states.write();
-                    let known = states.entry(namespace).or_insert_with(|| state.clone());
+                    let cached = states.entry(namespace).or_insert_with(|| state.clone());
                     // Keeps the entry if another thread has already reloaded it, because it may have advanced since.
-                    if known.last_seal != state.last_seal {
-                        known.clone_from(&state);
+                    if cached.last_seal != state.last_seal {
+                        cached.clone_from(&state);
                     }
-                    return known.clone();
+                    return cached.clone();
                 }
                 state
             }
@@ -565,29 +573,29 @@ impl Shared {
 
     /// Frees the in-memory state of deleted namespaces. Applying the deletion removed their rows.
     fn evict_dropped(&self) {
-        let mut known: BTreeSet<NamespaceId> = self.written.read().keys().copied().collect();
-        known.extend(self.durable.read().keys());
+        let mut dropped_ids: BTreeSet<NamespaceId> = self.written.read().keys().copied().collect();
+        dropped_ids.extend(self.durable.read().keys());
         self.core.cell.with(|summary| {
-            known.retain(|namespace| summary.dropped.contains_key(namespace));
+            dropped_ids.retain(|namespace| summary.dropped.contains_key(namespace));
         });
-        for namespace in known {
+        for namespace in dropped_ids {
             self.written.write().remove(&namespace);
             self.durable.write().remove(&namespace);
             self.reports.lock().drop_namespace(namespace);
         }
-        self.held.lock().retain(|(of, _), hold| {
-            let served = self.serves(*of);
+        self.held.lock().retain(|(id, _), hold| {
+            let served = self.serving_state(*id);
             served.is_some_and(|served| served.last_seal == hold.last_seal)
         });
     }
 
     /// Notes that a replica is syncing a namespace from this one.
-    fn serves_sync(&self, namespace: NamespaceId, to: StoreId) {
+    fn record_sync_request(&self, namespace: NamespaceId, to: StoreId) {
         self.syncing.lock().insert((namespace, to), Instant::now());
     }
 
     /// The other replicas, including learners.
-    fn others(&self) -> BTreeSet<StoreId> {
+    fn other_replicas(&self) -> BTreeSet<StoreId> {
         let mut replicas = self.core.quorum.replicas();
         replicas.remove(&self.core.me);
         replicas
@@ -598,8 +606,8 @@ impl Shared {
     fn applied(&self) -> (u64, Option<BTreeSet<StoreId>>) {
         let (index, mut replicas) =
             self.core.cell.with(|summary| (summary.applied_index, summary.members().all));
-        let is_named = replicas.remove(&self.core.me);
-        (index, is_named.then_some(replicas))
+        let is_member = replicas.remove(&self.core.me);
+        (index, is_member.then_some(replicas))
     }
 
     /// Builds this replica's report of a namespace from its durable state.
@@ -647,8 +655,8 @@ impl Shared {
         job: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Job,
     ) -> Result<T, Error> {
         let (reply, answer) = oneshot::channel();
-        self.sender.send(job(reply)).await.map_err(|_| leaving())?;
-        answer.await.unwrap_or_else(|_| Err(leaving()))
+        self.sender.send(job(reply)).await.map_err(|_| shutting_down())?;
+        answer.await.unwrap_or_else(|_| Err(shutting_down()))
     }
 }
 
@@ -657,8 +665,8 @@ fn held_streams(
     namespace: NamespaceId,
     now: Instant,
 ) -> Vec<raft::HeldStream> {
-    let of_namespace = held.iter().filter(|((of, _), _)| *of == namespace);
-    of_namespace
+    let namespace_holds = held.iter().filter(|((id, _), _)| *id == namespace);
+    namespace_holds
         .map(|((_, origin), hold)| raft::HeldStream {
             origin: u32::from(origin.get()),
             held_ms: now.saturating_duration_since(hold.since).as_millis() as u64,
@@ -667,13 +675,13 @@ fn held_streams(
         .collect()
 }
 
-fn leaving() -> Error {
+fn shutting_down() -> Error {
     Error::new(Reason::NotReady, "this store is shutting down")
 }
 
 fn overloaded() -> Error {
     Error::new(Reason::Overloaded, "too many requests are queued in this region; slow down")
-        .with("limit", INBOX)
+        .with("limit", QUEUE_CAPACITY)
         .of_this_store()
 }
 

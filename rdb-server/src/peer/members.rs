@@ -48,7 +48,7 @@ impl Peer {
         };
         if self.raft.status().followers().iter().any(is_catching_up) {
             // Recording an instant snapshot transfer retains the log for a few more seconds.
-            self.snapshots_in_flight.begin().arrived();
+            self.snapshots_in_flight.begin().record_installed();
         }
     }
 }

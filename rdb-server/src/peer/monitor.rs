@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 impl Peer {
     fn expiry_due(&self, now_ms: u64) -> bool {
-        for first in expiring::firsts(self.engine.as_ref(), self.id()) {
+        for first in expiring::earliest_per_namespace(self.engine.as_ref(), self.id()) {
             match self.corruption.check(ReadKind::Expiry, first) {
                 Ok((namespace, at_ms)) if at_ms <= now_ms && self.is_strong(namespace) => {
                     return true;
@@ -34,44 +34,44 @@ impl Peer {
     /// A replica that waits for a snapshot resync neither stands for election nor leads, because a leader serves the
     /// whole region.
     async fn abstain_while_resyncing(&self, is_abstaining: &mut bool) {
-        let waits = self.is_resyncing();
-        if waits != *is_abstaining {
-            self.raft.allow_elections(!waits);
-            *is_abstaining = waits;
+        let is_resyncing = self.is_resyncing();
+        if is_resyncing != *is_abstaining {
+            self.raft.allow_elections(!is_resyncing);
+            *is_abstaining = is_resyncing;
         }
-        if waits {
+        if is_resyncing {
             // Retried on the next iteration.
             let _ = self.transfer_leader(None).await;
         }
     }
 
     /// Transfers leadership while the local clock cannot be used for timestamps, because the region's time would stand
-    /// still. It does not do so again if leadership returns: the other stores may be no better, or gone. `done` records
+    /// still. It does not do so again if leadership returns: the other stores may be no better, or gone. `has_stepped_down` records
     /// that it has lost leadership since the clock was found wrong.
     async fn step_down_if_clock_skewed(
         &self,
         skew_state: SkewState,
         was_logged: &mut bool,
-        done: &mut bool,
+        has_stepped_down: &mut bool,
     ) {
-        let wrong = match skew_state {
+        let clock_problem = match skew_state {
             SkewState::Fine => None,
             SkewState::Unconfirmed(until) if Instant::now() < until => None,
             SkewState::Unconfirmed(_) => Some("not confirmed by a majority".to_owned()),
             SkewState::Skewed(skew) => Some(skew.to_string()),
         };
-        let Some(wrong) = wrong else {
-            (*was_logged, *done) = (false, false);
+        let Some(clock_problem) = clock_problem else {
+            (*was_logged, *has_stepped_down) = (false, false);
             return;
         };
-        *done |= *was_logged && !self.quorum.is_leader();
-        if *done || self.quorum.voters().len() < 2 {
+        *has_stepped_down |= *was_logged && !self.quorum.is_leader();
+        if *has_stepped_down || self.quorum.voters().len() < 2 {
             return;
         }
         match self.transfer_leader(None).await {
             Ok(true) if !std::mem::replace(was_logged, true) => tracing::warn!(
                 region = self.id().0,
-                "transferring leadership because the local clock is {wrong}"
+                "transferring leadership because the local clock is {clock_problem}"
             ),
             Ok(_) => {}
             Err(error) => {
@@ -110,9 +110,9 @@ pub(super) async fn monitor_replica(
 ) {
     let (mut leader, mut available) = (None, true);
     // A leader remembered from before the start is not a new election, and may be long gone.
-    let before = peer.upgrade().map(|peer| (peer.quorum.leader(), peer.position().term));
-    let (mut was_logged, mut done, mut is_abstaining) = (false, false, false);
-    let (mut turn, mut warned_of_space) = (0u32, false);
+    let leader_at_start = peer.upgrade().map(|peer| (peer.quorum.leader(), peer.position().term));
+    let (mut was_logged, mut has_stepped_down, mut is_abstaining) = (false, false, false);
+    let (mut iteration, mut warned_of_space) = (0u32, false);
     let mut retention = LogRetention::default();
     let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
     loop {
@@ -124,15 +124,15 @@ pub(super) async fn monitor_replica(
         let Some(peer) = peer.upgrade() else { return };
         let region = peer.id().0;
         peer.quorum.refresh_view();
-        turn = turn.wrapping_add(1);
-        if turn.is_multiple_of(5) {
+        iteration = iteration.wrapping_add(1);
+        if iteration.is_multiple_of(5) {
             peer.check_disk_space();
-            peer.note_committed();
+            peer.sample_commit_index();
             peer.abstain_while_resyncing(&mut is_abstaining).await;
             // A store that has just started is not ready before it has caught up.
             peer.reads.catch_up();
         }
-        if turn.is_multiple_of(50) {
+        if iteration.is_multiple_of(50) {
             // Confirms freshness once a second, so that a stale read during a partition can report its bound.
             peer.reads.staleness();
             if peer.snapshots_in_flight.take_deferred_compaction() {
@@ -143,13 +143,21 @@ pub(super) async fn monitor_replica(
             peer.drop_abandoned_snapshots();
             peer.step_down_if_corrupt().await;
             peer.step_down_if_full(&mut warned_of_space).await;
-            peer.step_down_if_clock_skewed(clock.skew_state(), &mut was_logged, &mut done).await;
+            peer.step_down_if_clock_skewed(
+                clock.skew_state(),
+                &mut was_logged,
+                &mut has_stepped_down,
+            )
+            .await;
         }
-        let now = peer.quorum.leader();
+        let current_leader = peer.quorum.leader();
         let term = peer.position().term;
-        if now != leader {
-            match now {
-                Some(last) if before == Some((now, term)) && !peer.quorum.is_leader() => {
+        if current_leader != leader {
+            match current_leader {
+                Some(last)
+                    if leader_at_start == Some((current_leader, term))
+                        && !peer.quorum.is_leader() =>
+                {
                     tracing::info!(region, term, leader = last.get(), "last known leader");
                 }
                 Some(elected) => tracing::info!(
@@ -163,7 +171,7 @@ pub(super) async fn monitor_replica(
                     tracing::info!(region, term, lost = leader.map(StoreId::get), "leader lost")
                 }
             }
-            leader = now;
+            leader = current_leader;
         }
         let has_quorum = peer.quorum.available();
         if has_quorum != available {
@@ -210,19 +218,19 @@ pub(super) async fn propose_ticks(
     clock: Arc<StoreClock>,
     stop: CancellationToken,
 ) {
-    let mut more = false;
+    let mut has_overdue = false;
     loop {
-        let rest = match more {
+        let delay = match has_overdue {
             true => Duration::ZERO,
             false => Duration::from_millis(100),
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(rest) => {}
+            () = tokio::time::sleep(delay) => {}
         }
         let Some(peer) = peer.upgrade() else { return };
-        more = false;
+        has_overdue = false;
         // Compares with the time that the tick would carry, because an older tick would remove nothing.
         let due = || {
             // Ticks also sweep the leftovers of an eventual period.
@@ -241,7 +249,7 @@ pub(super) async fn propose_ticks(
             // ones remain.
             let applied = peer.command(tick, Instant::now() + TICK_TIMEOUT).await.is_ok();
             let long_due_ms = clock.next_timestamp_ms().saturating_sub(LONG_DUE_MS);
-            more = applied && peer.expiry_due(long_due_ms);
+            has_overdue = applied && peer.expiry_due(long_due_ms);
         }
     }
 }

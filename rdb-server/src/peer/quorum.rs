@@ -40,9 +40,9 @@ pub struct QuorumWatch {
     /// The region's initial voters.
     founders: Vec<StoreId>,
     /// The last time that a leader is known to have had a quorum. Initially the start time.
-    last_good: Mutex<Instant>,
+    last_quorum_at: Mutex<Instant>,
     /// Whether a leader with a quorum has been seen since the start.
-    seen: AtomicBool,
+    has_seen_quorum: AtomicBool,
 }
 
 impl QuorumWatch {
@@ -64,30 +64,30 @@ impl QuorumWatch {
             contacts,
             view,
             founders,
-            last_good: Mutex::new(Instant::now()),
-            seen: AtomicBool::new(false),
+            last_quorum_at: Mutex::new(Instant::now()),
+            has_seen_quorum: AtomicBool::new(false),
         }
     }
 
     /// Records a request from the leader. `quorum_age` is the age of its last quorum acknowledgement when it sent the
     /// request.
-    pub(crate) fn heard_leader(&self, quorum_age: Duration) {
+    pub(crate) fn record_leader_contact(&self, quorum_age: Duration) {
         if let Some(at) = Instant::now().checked_sub(quorum_age) {
-            let mut good = self.last_good.lock();
-            *good = good.max(at);
-            self.seen.store(true, Ordering::Relaxed);
+            let mut last_quorum = self.last_quorum_at.lock();
+            *last_quorum = last_quorum.max(at);
+            self.has_seen_quorum.store(true, Ordering::Relaxed);
         }
     }
 
     /// How long ago a leader is known to have had a quorum.
     pub fn age(&self) -> Duration {
         let acked = self.status.quorum_age();
-        let mut good = self.last_good.lock();
+        let mut last_quorum = self.last_quorum_at.lock();
         if let Some(at) = acked.and_then(|age| Instant::now().checked_sub(age)) {
-            *good = good.max(at);
-            self.seen.store(true, Ordering::Relaxed);
+            *last_quorum = last_quorum.max(at);
+            self.has_seen_quorum.store(true, Ordering::Relaxed);
         }
-        good.elapsed()
+        last_quorum.elapsed()
     }
 
     fn timeout(&self) -> Duration {
@@ -101,7 +101,7 @@ impl QuorumWatch {
 
     /// Whether a leader with a quorum is available and has actually been seen since the start.
     pub fn confirmed(&self) -> bool {
-        self.available() && self.seen.load(Ordering::Relaxed)
+        self.available() && self.has_seen_quorum.load(Ordering::Relaxed)
     }
 
     /// Returns where a request should go now.
@@ -181,9 +181,9 @@ impl QuorumWatch {
             None => "; stale reads of keys still work (consistency STALE, `flaredb get --stale`)"
                 .to_owned(),
         };
-        let but = if reached >= needed { ", but no leader" } else { "" };
+        let no_leader_clause = if reached >= needed { ", but no leader" } else { "" };
         let message = format!(
-            "region {region} has had no leader with a quorum for {seconds:.1} s: store {} reaches {reached} of {needed} needed replicas{but}{tail}. Check the stores and the network between them with `flaredb status`",
+            "region {region} has had no leader with a quorum for {seconds:.1} s: store {} reaches {reached} of {needed} needed replicas{no_leader_clause}{tail}. Check the stores and the network between them with `flaredb status`",
             self.me
         );
         let error = Error::new(Reason::NoQuorum, message)
@@ -234,8 +234,8 @@ mod tests {
         );
         let rejection = watch.lost(None);
         let counted = |error: &Error| {
-            let of = |key| error.metadata[key].clone();
-            (of("reached"), of("needed"))
+            let field = |key| error.metadata[key].clone();
+            (field("reached"), field("needed"))
         };
         assert_eq!(counted(&rejection), ("1".into(), "2".into()), "{rejection}");
         contacts.heard_from(store(3));

@@ -8,7 +8,7 @@
 //! response towards a later message that ends at the same entry, which lets a paused leader serve a stale read.
 //!
 //! A lagging replica fails fast. If it has not applied what was committed [`TIMEOUT`] ago, it rejects reads with
-//! `STALE_REPLICA` so that another store can serve them. After [`BEHIND`] the store reports itself not ready. Both
+//! `STALE_REPLICA` so that another store can serve them. After [`BEHIND_AFTER`] the store reports itself not ready. Both
 //! limits are durations, not entry counts, because readers wait for the time that catching up takes.
 //!
 //! Invariant: a read is answered only by a round that began after the read arrived.
@@ -39,7 +39,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a read waits for the replica to apply its read index. A near deadline shortens it.
 pub const TIMEOUT: Duration = Duration::from_secs(1);
 /// A replica counts as behind once a committed entry has been unapplied for this long.
-pub(crate) const BEHIND: Duration = Duration::from_secs(2);
+pub(crate) const BEHIND_AFTER: Duration = Duration::from_secs(2);
 /// How long a round waits for its read index to be applied before it starts over.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting read or round checks whether to give up.
@@ -56,13 +56,13 @@ pub struct Reads {
     region: RegionId,
     me: StoreId,
     sender: mpsc::Sender<Waiter>,
-    known: Arc<Mutex<Known>>,
+    round_state: Arc<Mutex<RoundState>>,
     cell: Arc<SummaryCell>,
 }
 
 /// State learned from the rounds.
 #[derive(Default)]
-struct Known {
+struct RoundState {
     /// The start of the last round that succeeded.
     fresh_as_of: Option<Instant>,
     /// The oldest read index that was still unapplied when last checked.
@@ -75,10 +75,10 @@ struct PendingIndex {
     since: Instant,
 }
 
-impl Known {
+impl RoundState {
     /// Records that a round needs `index`, while the replica has applied up to `applied`.
-    fn needs(&mut self, index: u64, applied: u64, now: Instant) {
-        self.look(applied);
+    fn record_read_index(&mut self, index: u64, applied: u64, now: Instant) {
+        self.clear_if_applied(applied);
         if index > applied {
             let pending = self.pending.get_or_insert(PendingIndex { index, since: now });
             pending.index = pending.index.min(index);
@@ -89,13 +89,18 @@ impl Known {
         }
     }
 
-    /// Returns the read index that has been unapplied for at least `least`, if any.
-    fn pending_for(&mut self, least: Duration, applied: u64, now: Instant) -> Option<PendingIndex> {
-        self.look(applied);
-        self.pending.filter(|pending| now.saturating_duration_since(pending.since) >= least)
+    /// Returns the read index that has been unapplied for at least `min_age`, if any.
+    fn pending_for(
+        &mut self,
+        min_age: Duration,
+        applied: u64,
+        now: Instant,
+    ) -> Option<PendingIndex> {
+        self.clear_if_applied(applied);
+        self.pending.filter(|pending| now.saturating_duration_since(pending.since) >= min_age)
     }
 
-    fn look(&mut self, applied: u64) {
+    fn clear_if_applied(&mut self, applied: u64) {
         self.pending = self.pending.filter(|pending| pending.index > applied);
     }
 }
@@ -122,22 +127,22 @@ impl Reads {
     /// Starts the region's loop. It ends when the last handle is dropped.
     pub fn start(core: ReadCore) -> Reads {
         let (sender, receiver) = mpsc::channel(READS_PER_ROUND);
-        let known = Arc::<Mutex<Known>>::default();
+        let round_state = Arc::<Mutex<RoundState>>::default();
         let reads = Reads {
             region: core.region,
             me: core.me,
             sender,
-            known: known.clone(),
+            round_state: round_state.clone(),
             cell: core.cell.clone(),
         };
-        rdb_runtime::tasks::spawn(core.run(receiver, known));
+        rdb_runtime::tasks::spawn(core.run(receiver, round_state));
         reads
     }
 
     /// Waits until this replica has applied everything committed at the time of the call. Returns that read index.
     pub async fn barrier(&self, forwarded: bool, deadline: Instant) -> Result<u64, Error> {
-        let leaving = || Error::new(Reason::NotReady, "this store is shutting down");
-        let too_late = || {
+        let shutting_down = || Error::new(Reason::NotReady, "this store is shutting down");
+        let deadline_error = || {
             Error::new(
                 Reason::DeadlineExceeded,
                 "the deadline passed before the read could be served",
@@ -147,36 +152,36 @@ impl Reads {
         if let Some(pending) = self.pending_for(TIMEOUT).filter(|_| !forwarded) {
             // Starts a round to check whether the replica still lags.
             self.staleness();
-            return Err(self.stale(pending));
+            return Err(self.stale_replica_error(pending));
         }
         let (reply, answer) = oneshot::channel();
         let wait = async {
-            self.sender.send(Waiter { forwarded, reply }).await.map_err(|_| leaving())?;
-            answer.await.unwrap_or_else(|_| Err(leaving()))
+            self.sender.send(Waiter { forwarded, reply }).await.map_err(|_| shutting_down())?;
+            answer.await.unwrap_or_else(|_| Err(shutting_down()))
         };
         tokio::pin!(wait);
-        let left = deadline.saturating_duration_since(Instant::now());
-        let wait_limit = TIMEOUT.min(left / 2);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let wait_limit = TIMEOUT.min(remaining / 2);
         loop {
-            let look = deadline.min(Instant::now() + POLL_INTERVAL);
-            match tokio::time::timeout_at(look, &mut wait).await {
+            let next_check = deadline.min(Instant::now() + POLL_INTERVAL);
+            match tokio::time::timeout_at(next_check, &mut wait).await {
                 Ok(done) => return done,
-                Err(_) if Instant::now() >= deadline => return Err(too_late()),
+                Err(_) if Instant::now() >= deadline => return Err(deadline_error()),
                 Err(_) => {
                     if let Some(pending) = self.pending_for(wait_limit) {
-                        return Err(self.stale(pending));
+                        return Err(self.stale_replica_error(pending));
                     }
                 }
             }
         }
     }
 
-    fn pending_for(&self, least: Duration) -> Option<PendingIndex> {
+    fn pending_for(&self, min_age: Duration) -> Option<PendingIndex> {
         let applied = self.cell.applied_index();
-        self.known.lock().pending_for(least, applied, Instant::now())
+        self.round_state.lock().pending_for(min_age, applied, Instant::now())
     }
 
-    fn stale(&self, pending: PendingIndex) -> Error {
+    fn stale_replica_error(&self, pending: PendingIndex) -> Error {
         let applied = self.cell.applied_index();
         Error::new(
             Reason::StaleReplica,
@@ -193,20 +198,20 @@ impl Reads {
 
     /// Starts a round while none has succeeded since the start.
     pub(crate) fn catch_up(&self) {
-        if self.known.lock().fresh_as_of.is_none() {
+        if self.round_state.lock().fresh_as_of.is_none() {
             self.staleness();
         }
     }
 
     /// Describes the lag if this replica is behind: it has not caught up since it started, or has not applied what was
-    /// committed [`BEHIND`] ago.
+    /// committed [`BEHIND_AFTER`] ago.
     pub fn behind(&self) -> Option<String> {
-        let pending = self.pending_for(BEHIND);
+        let pending = self.pending_for(BEHIND_AFTER);
         if pending.is_some() {
             // No reads may arrive while the store is not ready, so it starts its own round to detect recovery.
             self.staleness();
         }
-        let caught_up = self.known.lock().fresh_as_of.is_some();
+        let caught_up = self.round_state.lock().fresh_as_of.is_some();
         let applied = self.cell.applied_index();
         match pending {
             Some(pending) => Some(format!(
@@ -224,7 +229,7 @@ impl Reads {
     /// An upper bound on the age of the local data: it includes everything committed that long ago. `None` if unknown
     /// since the start. Starts a round to improve the next result.
     pub fn staleness(&self) -> Option<Duration> {
-        let fresh = self.known.lock().fresh_as_of;
+        let fresh = self.round_state.lock().fresh_as_of;
         if fresh.is_none_or(|at| at.elapsed() > Duration::from_millis(100)) {
             let (reply, _) = oneshot::channel();
             // If the queue is full, more rounds will run anyway.
@@ -235,7 +240,7 @@ impl Reads {
 }
 
 impl ReadCore {
-    async fn run(self, mut receiver: mpsc::Receiver<Waiter>, known: Arc<Mutex<Known>>) {
+    async fn run(self, mut receiver: mpsc::Receiver<Waiter>, round_state: Arc<Mutex<RoundState>>) {
         let mut waiters = Vec::new();
         let mut followers = Followers::new(self.network.clone());
         let mut wait_limit = MIN_ATTEMPT_TIMEOUT;
@@ -252,10 +257,10 @@ impl ReadCore {
                 }
             }
             let began = Instant::now();
-            let round = self.round(&mut waiters, &known, &mut followers, &mut wait_limit);
-            match self.until_lost(round).await {
+            let round = self.round(&mut waiters, &round_state, &mut followers, &mut wait_limit);
+            match self.until_quorum_lost(round).await {
                 Ok(index) => {
-                    known.lock().fresh_as_of = Some(began);
+                    round_state.lock().fresh_as_of = Some(began);
                     for waiter in waiters.drain(..) {
                         let _ = waiter.reply.send(Ok(index));
                     }
@@ -275,7 +280,7 @@ impl ReadCore {
     }
 
     /// Runs a round, and fails as soon as the quorum is lost.
-    async fn until_lost(
+    async fn until_quorum_lost(
         &self,
         round: impl Future<Output = Result<u64, Option<Error>>>,
     ) -> Result<u64, Option<Error>> {
@@ -297,20 +302,20 @@ impl ReadCore {
     async fn round(
         &self,
         waiters: &mut Vec<Waiter>,
-        known: &Mutex<Known>,
+        round_state: &Mutex<RoundState>,
         followers: &mut Followers,
         wait_limit: &mut Duration,
     ) -> Result<u64, Option<Error>> {
-        let (route, asked) = (self.quorum.route(), Instant::now());
-        let leads = matches!(route, Route::Lead);
-        let index = self.needed(route, waiters, followers, *wait_limit).await;
-        let took = asked.elapsed();
+        let (route, started) = (self.quorum.route(), Instant::now());
+        let is_leader = matches!(route, Route::Lead);
+        let index = self.fetch_read_index(route, waiters, followers, *wait_limit).await;
+        let took = started.elapsed();
         if index.is_ok() || took >= *wait_limit {
             *wait_limit = (took * 2).clamp(MIN_ATTEMPT_TIMEOUT, MAX_ATTEMPT_TIMEOUT);
         }
         let index = index?;
         let applied = self.cell.applied_index();
-        known.lock().needs(index, applied, Instant::now());
+        round_state.lock().record_read_index(index, applied, Instant::now());
         // Applying is local and needs no quorum, so a committed index will be applied. A leader's read index may be
         // uncommitted, and is lost with its leadership.
         let give_up = Instant::now() + APPLY_TIMEOUT;
@@ -319,14 +324,16 @@ impl ReadCore {
             match tokio::time::timeout(POLL_INTERVAL, &mut applied).await {
                 Ok(()) => return Ok(index),
                 Err(_) if Instant::now() >= give_up => return Err(None),
-                Err(_) if leads && !matches!(self.quorum.route(), Route::Lead) => return Err(None),
+                Err(_) if is_leader && !matches!(self.quorum.route(), Route::Lead) => {
+                    return Err(None);
+                }
                 Err(_) => {}
             }
         }
     }
 
     /// Obtains the read index within the given timeout. `Err(None)` means retry.
-    async fn needed(
+    async fn fetch_read_index(
         &self,
         route: Route,
         waiters: &mut Vec<Waiter>,
@@ -353,19 +360,19 @@ impl ReadCore {
         let call = self.transport.call(leader, Lane::Control, self.region, request, wait_limit);
         tokio::select! {
             biased;
-            answered = call => match answered {
+            result = call => match result {
                 Ok(peer_response::Body::ReadIndex(reply)) => Ok(reply.index),
                 Err(TransportError::Refused(error)) if error.reason == Reason::NoQuorum => {
                     Err(Some(error))
                 }
                 Ok(_) | Err(_) => Err(None),
             },
-            () = self.deposed(leader) => Err(None),
+            () = self.wait_until_deposed(leader) => Err(None),
         }
     }
 
     /// Resolves when this replica stops following `leader`, so that callers do not wait on a stalled or dead one.
-    async fn deposed(&self, leader: StoreId) {
+    async fn wait_until_deposed(&self, leader: StoreId) {
         while matches!(self.quorum.route(), Route::Follow(now) if now == leader) {
             tokio::time::sleep(RECHECK_INTERVAL).await;
         }
@@ -380,20 +387,20 @@ mod tests {
     fn oldest_read_index_stays_pending_until_applied() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut known = Known::default();
-        let pending = |known: &mut Known, applied, now| {
-            known.pending_for(TIMEOUT, applied, now).map(|pending| pending.index)
+        let mut round_state = RoundState::default();
+        let pending = |round_state: &mut RoundState, applied, now| {
+            round_state.pending_for(TIMEOUT, applied, now).map(|pending| pending.index)
         };
-        known.needs(10, 10, at(0));
-        assert_eq!(pending(&mut known, 10, at(5000)), None, "all is applied");
-        known.needs(20, 10, at(5000));
-        known.needs(90, 15, at(5900));
-        assert_eq!(pending(&mut known, 15, at(5999)), None, "not long enough");
-        assert_eq!(pending(&mut known, 15, at(6000)), Some(20));
+        round_state.record_read_index(10, 10, at(0));
+        assert_eq!(pending(&mut round_state, 10, at(5000)), None, "all is applied");
+        round_state.record_read_index(20, 10, at(5000));
+        round_state.record_read_index(90, 15, at(5900));
+        assert_eq!(pending(&mut round_state, 15, at(5999)), None, "not long enough");
+        assert_eq!(pending(&mut round_state, 15, at(6000)), Some(20));
         // A replica that lags slightly but keeps up has no index pending for long.
-        assert_eq!(pending(&mut known, 20, at(6500)), None);
-        known.needs(95, 21, at(6500));
-        assert_eq!(pending(&mut known, 94, at(7500)), Some(95));
+        assert_eq!(pending(&mut round_state, 20, at(6500)), None);
+        round_state.record_read_index(95, 21, at(6500));
+        assert_eq!(pending(&mut round_state, 94, at(7500)), Some(95));
     }
 
     /// Regression: a store was elected with a long unreplicated log tail, and a read needed its first entry as leader.
@@ -403,16 +410,16 @@ mod tests {
     fn index_lost_with_leadership_is_not_pending() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut known = Known::default();
-        known.needs(185, 178, at(0));
-        assert!(known.pending_for(TIMEOUT, 183, at(5000)).is_some());
+        let mut round_state = RoundState::default();
+        round_state.record_read_index(185, 178, at(0));
+        assert!(round_state.pending_for(TIMEOUT, 183, at(5000)).is_some());
         // The next leader needs a lower index. It is already applied, or keeps the start time of the earlier wait.
-        known.needs(183, 183, at(5000));
-        assert!(known.pending_for(TIMEOUT, 183, at(9000)).is_none());
-        known.needs(190, 183, at(9000));
-        known.needs(184, 183, at(9500));
-        let pending = known.pending_for(TIMEOUT, 183, at(10_000)).unwrap();
+        round_state.record_read_index(183, 183, at(5000));
+        assert!(round_state.pending_for(TIMEOUT, 183, at(9000)).is_none());
+        round_state.record_read_index(190, 183, at(9000));
+        round_state.record_read_index(184, 183, at(9500));
+        let pending = round_state.pending_for(TIMEOUT, 183, at(10_000)).unwrap();
         assert_eq!(pending.index, 184);
-        assert!(known.pending_for(TIMEOUT, 184, at(10_000)).is_none());
+        assert!(round_state.pending_for(TIMEOUT, 184, at(10_000)).is_none());
     }
 }

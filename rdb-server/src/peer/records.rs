@@ -20,10 +20,14 @@ impl Peer {
     ///
     /// # Errors
     /// A snapshot is replacing this namespace too, or the record is unreadable or corrupt.
-    pub fn own(&self, namespace: NamespaceId, global: &[u8]) -> Result<Option<Record>, Error> {
+    pub fn eventual_record(
+        &self,
+        namespace: NamespaceId,
+        global: &[u8],
+    ) -> Result<Option<Record>, Error> {
         let before = self.begin_eventual_read(namespace)?;
         let stored = self.read(global)?;
-        self.still(before)?;
+        self.end_read(before)?;
         Ok(stored)
     }
 
@@ -35,7 +39,7 @@ impl Peer {
         let (installs, replaced) =
             self.cell.with(|summary| (summary.installs, summary.replacing.contains(&namespace)));
         if replaced {
-            return Err(self.being_replaced());
+            return Err(self.being_replaced_error());
         }
         Ok(installs)
     }
@@ -43,7 +47,7 @@ impl Peer {
     /// Reads a key's current record in either mode, for comparison with the conflict log.
     ///
     /// # Errors
-    /// As [`Peer::own`].
+    /// As [`Peer::eventual_record`].
     pub fn current_record(
         &self,
         namespace: NamespaceId,
@@ -54,9 +58,9 @@ impl Peer {
             state.filter(|state| state.mode == Mode::Strong).cloned()
         });
         match strong {
-            None => self.own(namespace, global),
+            None => self.eventual_record(namespace, global),
             Some(state) => {
-                let stored = self.stored(global)?;
+                let stored = self.strong_record(global)?;
                 Ok(stored.filter(|record| state.counts(record)))
             }
         }
@@ -87,7 +91,7 @@ impl Peer {
         });
         let Some(state) = state else { return Ok(None) };
         let removed = removals::removed_in(self.engine.as_ref(), self.id(), &state, global)?;
-        self.still(installs)?;
+        self.end_read(installs)?;
         Ok(removed)
     }
 
@@ -102,12 +106,12 @@ impl Peer {
         id: &[u8],
     ) -> Result<Option<Timestamp>, Error> {
         let (view, region) = (self.engine.as_ref(), self.id());
-        let in_log = self.cell.with(|summary| summary.ids);
-        if let Some(timestamp) = in_log.applied_at(view, region, namespace, id)? {
+        let log_ids = self.cell.with(|summary| summary.ids);
+        if let Some(timestamp) = log_ids.applied_at(view, region, namespace, id)? {
             return Ok(Some(timestamp));
         }
-        let own = load_ids(region, view)?;
-        Ok(own.applied_at(view, eventual_layout::beside(region), namespace, id)?)
+        let eventual_ids = load_ids(region, view)?;
+        Ok(eventual_ids.applied_at(view, eventual_layout::with_top_bit(region), namespace, id)?)
     }
 
     /// The response that the log gave to an earlier attempt of this write.
@@ -115,7 +119,7 @@ impl Peer {
         let Some(id) = RequestId::new(op.request_id.clone()) else {
             return Ok(None);
         };
-        let asked = IdentifiedWrite {
+        let write = IdentifiedWrite {
             region: self.id(),
             namespace: NamespaceId(op.namespace_id),
             fingerprint: fingerprint(op),
@@ -124,10 +128,10 @@ impl Peer {
         };
         let installs = self.begin_read()?;
         let ids = self.cell.with(|summary| summary.ids);
-        let known = ids.look_up(self.engine.as_ref(), &FreshIds::default(), asked, u64::MAX)??;
-        self.still(installs)?;
+        let known = ids.look_up(self.engine.as_ref(), &FreshIds::default(), write, u64::MAX)??;
+        self.end_read(installs)?;
         Ok(match known {
-            Known::Answered(applied) => Some(applied),
+            Known::AlreadyApplied(applied) => Some(applied),
             Known::New => None,
         })
     }
@@ -145,35 +149,35 @@ impl Peer {
     ///
     /// # Errors
     /// A snapshot is replacing the region, or the record is unreadable or corrupt.
-    pub fn stored(&self, global: &[u8]) -> Result<Option<Record>, Error> {
+    pub fn strong_record(&self, global: &[u8]) -> Result<Option<Record>, Error> {
         let installs = self.begin_read()?;
         let stored = self.read(global)?;
-        self.still(installs)?;
+        self.end_read(installs)?;
         Ok(stored)
     }
 
-    /// Begins a read of the region's rows. Pass the returned install counter to [`Peer::still`] afterwards.
+    /// Begins a read of the region's rows. Pass the returned install counter to [`Peer::end_read`] afterwards.
     ///
     /// # Errors
     /// A snapshot is replacing the rows.
     pub fn begin_read(&self) -> Result<u64, Error> {
         let installs = self.cell.with(|summary| summary.installs);
-        if installs.is_multiple_of(2) { Ok(installs) } else { Err(self.being_replaced()) }
+        if installs.is_multiple_of(2) { Ok(installs) } else { Err(self.being_replaced_error()) }
     }
 
     /// Ends a read of the region's rows.
     ///
     /// # Errors
     /// A snapshot install overlapped the read, which may have seen a mix of old and new rows.
-    pub fn still(&self, installs: u64) -> Result<(), Error> {
+    pub fn end_read(&self, installs: u64) -> Result<(), Error> {
         if self.cell.with(|summary| summary.installs) == installs {
             Ok(())
         } else {
-            Err(self.being_replaced())
+            Err(self.being_replaced_error())
         }
     }
 
-    fn being_replaced(&self) -> Error {
+    fn being_replaced_error(&self) -> Error {
         Error::new(
             Reason::NotReady,
             format!(

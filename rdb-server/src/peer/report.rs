@@ -69,9 +69,9 @@ impl Peer {
             if self.cell.with(|summary| {
                 summary.namespaces.get(&id).is_some_and(|state| !state.fences.is_empty())
             }) {
-                let own = self.eventual.state(id);
-                report.conflicts += own.conflicts;
-                report.conflicts_dropped += own.conflicts_dropped;
+                let eventual_state = self.eventual.state(id);
+                report.conflicts += eventual_state.conflicts;
+                report.conflicts_dropped += eventual_state.conflicts_dropped;
             }
         }
         let members = self.cell.with(Summary::members);
@@ -109,10 +109,10 @@ impl Peer {
     }
 
     /// Samples the commit index.
-    pub(super) fn note_committed(&self) {
+    pub(super) fn sample_commit_index(&self) {
         let committed = self.position().commit_index;
-        let leads = self.quorum.is_leader();
-        self.commits.lock().note(committed, leads, Instant::now());
+        let is_leader = self.quorum.is_leader();
+        self.commits.lock().record(committed, is_leader, Instant::now());
     }
 
     /// On the leader, each follower's lag behind the commit index.
@@ -120,7 +120,7 @@ impl Peer {
         if !self.quorum.is_leader() {
             return Vec::new();
         }
-        self.note_committed();
+        self.sample_commit_index();
         let followers = self.raft.status().followers().into_iter();
         let commits = self.commits.lock();
         followers

@@ -65,7 +65,7 @@ impl Resync {
     async fn fetch_from_any(&self, wanted: Wanted, slot: RegionId) -> io::Result<SnapshotMeta> {
         let mut was_logged = false;
         loop {
-            let mut rest = BACKOFF;
+            let mut backoff = BACKOFF;
             for source_store in self.cluster.others() {
                 if self.disk_levels.own() != Level::Normal {
                     if !std::mem::replace(&mut was_logged, true) {
@@ -97,7 +97,7 @@ impl Resync {
                             again_s = NO_SPACE_BACKOFF.as_secs(),
                             "the resync snapshot does not fit on the disk; the region is not served here until space is freed"
                         );
-                        rest = NO_SPACE_BACKOFF;
+                        backoff = NO_SPACE_BACKOFF;
                         break;
                     }
                     Err(error) => return Err(error),
@@ -106,7 +106,7 @@ impl Resync {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return Err(io::Error::other("the store is stopped")),
-                () = tokio::time::sleep(rest) => {}
+                () = tokio::time::sleep(backoff) => {}
             }
         }
     }
@@ -127,7 +127,7 @@ impl Resync {
         let mut last_chunk_at = Instant::now();
         loop {
             let read = ReadRegion { min_index: index, snapshot_id: id.clone(), offset, first };
-            let piece = match self.ask(source_store, read).await {
+            let piece = match self.request_chunk(source_store, read).await {
                 Ok(piece) => piece,
                 // The source keeps the snapshot for a while, and can resend its last chunk.
                 Err(TransportError::Unreachable { .. } | TransportError::NoAnswer { .. })
@@ -147,7 +147,7 @@ impl Resync {
             }
             id.clone_from(&meta.snapshot_id);
             offset += piece.data.len() as u64;
-            let whole = match wire::snapshot_meta(meta) {
+            let final_meta = match wire::snapshot_meta(meta) {
                 _ if !piece.done => None,
                 Ok(meta) if meta.last_log_id.is_none_or(|last| last.index < index) => {
                     return Ok(Err("it ends too early".to_owned()));
@@ -159,20 +159,20 @@ impl Resync {
             // The final sync may flush gigabytes.
             let written = tasks::blocking(move || -> io::Result<_> {
                 spooled.append(&data)?;
-                let Some(meta) = whole else {
+                let Some(meta) = final_meta else {
                     return Ok(ControlFlow::Continue(spooled));
                 };
                 spooled.finish()?;
                 Ok(ControlFlow::Break(meta))
             });
             match written.await?? {
-                ControlFlow::Continue(more) => spooled = more,
+                ControlFlow::Continue(unfinished) => spooled = unfinished,
                 ControlFlow::Break(meta) => return Ok(Ok(meta)),
             }
         }
     }
 
-    async fn ask(
+    async fn request_chunk(
         &self,
         source_store: StoreId,
         read: ReadRegion,

@@ -26,7 +26,7 @@ pub(super) struct ServedSnapshot {
     meta: raft::SnapshotMeta,
     reader: Arc<Mutex<SnapshotReader>>,
     /// The time of the last chunk request.
-    asked: Instant,
+    last_request_at: Instant,
 }
 
 /// How long an unread snapshot is kept. While it exists, compaction cannot remove the data that it references.
@@ -36,12 +36,12 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 const CHUNK_BYTES: usize = 1 << 20;
 
 impl ServedSnapshot {
-    /// Prepares a snapshot for serving. `first_of` is the region, if this is a new replica's first snapshot.
-    fn of(snapshot: Snapshot, first_of: Option<RegionId>) -> Option<ServedSnapshot> {
+    /// Prepares a snapshot for serving. `new_replica_region` is the region, if this is a new replica's first snapshot.
+    fn of(snapshot: Snapshot, new_replica_region: Option<RegionId>) -> Option<ServedSnapshot> {
         let SnapshotData::Frozen(mut frozen) = snapshot.snapshot else {
             return None;
         };
-        if let Some(region) = first_of {
+        if let Some(region) = new_replica_region {
             frozen = frozen.with_ranges(layout::local_ranges(region), tasks::random().next_u64());
         }
         let id = frozen.id().to_owned();
@@ -49,7 +49,7 @@ impl ServedSnapshot {
             meta: wire::snapshot_meta_to_wire(&snapshot.meta, &id),
             reader: Arc::new(Mutex::new(frozen.reader())),
             id,
-            asked: Instant::now(),
+            last_request_at: Instant::now(),
         })
     }
 
@@ -72,7 +72,8 @@ impl Peer {
     pub(super) fn drop_abandoned_snapshots(&self) {
         // If the lock is held, a snapshot is being read.
         if let Ok(mut served_snapshots) = self.served_snapshots.try_lock() {
-            served_snapshots.retain(|_, given| given.asked.elapsed() <= ABANDON_TIMEOUT);
+            served_snapshots
+                .retain(|_, served| served.last_request_at.elapsed() <= ABANDON_TIMEOUT);
         }
     }
 
@@ -86,9 +87,9 @@ impl Peer {
             let text = format!("cannot serve a snapshot of region {}: {why}", self.id());
             Error::new(Reason::NotReady, text).with("region", self.id())
         };
-        let (applied, waits) =
+        let (applied, needs_resync) =
             self.cell.with(|summary| (summary.applied_index, summary.resync_reason.is_some()));
-        if waits || applied < read.min_index {
+        if needs_resync || applied < read.min_index {
             return Err(refuse("this replica has not caught up itself"));
         }
         if read.first && !self.cell.with(|summary| summary.members().all.contains(&to)) {
@@ -103,18 +104,18 @@ impl Peer {
                     .and_then(|snapshot| {
                         ServedSnapshot::of(snapshot, read.first.then(|| self.id()))
                     })
-                    .map(|given| (to, given)),
+                    .map(|served| (to, served)),
             );
         }
-        let Some(given) = served_snapshots
+        let Some(served) = served_snapshots
             .get_mut(&to)
-            .filter(|given| read.snapshot_id.is_empty() || given.id == read.snapshot_id)
+            .filter(|served| read.snapshot_id.is_empty() || served.id == read.snapshot_id)
         else {
             return Err(refuse("another snapshot transfer has started"));
         };
-        given.asked = Instant::now();
+        served.last_request_at = Instant::now();
         // The snapshot is kept after its last chunk, which may be lost and requested again.
-        let piece = given.read(read.offset).await?;
+        let piece = served.read(read.offset).await?;
         piece.ok_or_else(|| refuse("no chunk starts at that offset"))
     }
 }

@@ -35,10 +35,10 @@ use tokio::time::Instant;
 
 /// The number of proposals in flight when each completes quickly. While one is synced and acknowledged, the next is
 /// collected. More would only make the batches smaller.
-const IN_FLIGHT: usize = 2;
+const TARGET_IN_FLIGHT: usize = 2;
 /// Another proposal starts this long after the last one regardless, so that new writes do not wait for responses from
 /// distant stores.
-const SPACING: Duration = Duration::from_millis(5);
+const PROPOSAL_SPACING: Duration = Duration::from_millis(5);
 /// The hard limit on proposals in flight.
 const MAX_IN_FLIGHT: usize = 64;
 /// The size limit of the operations in one log entry. A single operation may be larger.
@@ -90,13 +90,13 @@ pub enum Proposer {
 }
 
 /// A queued work item.
-struct Waiting {
+struct QueuedWork {
     work: Work,
     deadline: Instant,
     proposer: Proposer,
     /// An earlier attempt may have put it into a log.
     maybe_applied: bool,
-    _slots: AdmissionPermit,
+    _permit: AdmissionPermit,
 }
 
 impl Work {
@@ -117,7 +117,7 @@ impl Work {
     }
 }
 
-impl Waiting {
+impl QueuedWork {
     fn abandoned(&self) -> bool {
         match &self.work {
             Work::Writes { reply, .. } => reply.is_closed(),
@@ -130,9 +130,9 @@ impl Waiting {
     }
 
     /// Fails the work because the region lost its quorum.
-    fn refuse_lost(self, quorum: &QuorumWatch, outcome: Outcome) {
+    fn reject_no_quorum(self, quorum: &QuorumWatch, outcome: Outcome) {
         let error = quorum.lost(Some((self.work.name(), outcome)));
-        self.refuse(error);
+        self.reject(error);
     }
 
     /// Whether a retry is safe from applying the work twice.
@@ -143,7 +143,7 @@ impl Waiting {
         }
     }
 
-    fn refuse(self, error: Error) {
+    fn reject(self, error: Error) {
         match self.work {
             Work::Writes { reply, .. } => drop(reply.send(Err(error))),
             Work::Command { reply, .. } => drop(reply.send(Err(error))),
@@ -153,7 +153,7 @@ impl Waiting {
 
 /// The work that an attempt left unanswered.
 struct Attempt {
-    again: Vec<Waiting>,
+    to_retry: Vec<QueuedWork>,
     /// Whether to pause before retrying.
     pause: bool,
 }
@@ -164,7 +164,7 @@ fn size_of(op: &WriteOp) -> usize {
 }
 
 /// The number of leading operations that fit in one work item: all, unless they are too large together.
-fn piece(ops: &[WriteOp]) -> usize {
+fn ops_that_fit(ops: &[WriteOp]) -> usize {
     let mut bytes = 0;
     let fits = |op: &&WriteOp| {
         bytes += size_of(op);
@@ -176,8 +176,8 @@ fn piece(ops: &[WriteOp]) -> usize {
 /// The handle to a region's queue.
 #[derive(Clone)]
 pub struct StrongQueue {
-    sender: mpsc::Sender<Waiting>,
-    load: AdmissionLimiter,
+    sender: mpsc::Sender<QueuedWork>,
+    limiter: AdmissionLimiter,
 }
 
 impl StrongQueue {
@@ -185,14 +185,15 @@ impl StrongQueue {
     pub fn start(core: StrongCore) -> StrongQueue {
         // Every item in the channel holds a permit, so the channel always has capacity for an admitted one.
         let (sender, receiver) = mpsc::channel(core.settings.max_inflight + 1);
-        let queue = StrongQueue { sender, load: AdmissionLimiter::new(core.settings.max_inflight) };
+        let queue =
+            StrongQueue { sender, limiter: AdmissionLimiter::new(core.settings.max_inflight) };
         tasks::spawn(Arc::new(core).run(receiver));
         queue
     }
 
     /// The number of queued operations.
     pub fn waiting(&self) -> usize {
-        self.load.waiting()
+        self.limiter.waiting()
     }
 
     /// Writes the operations and returns a result for each. An `Err` applies to all of them.
@@ -202,17 +203,17 @@ impl StrongQueue {
         proposer: Proposer,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
-        let first = piece(&ops);
+        let first = ops_that_fit(&ops);
         if first == ops.len() {
             return self.write_piece(ops, proposer, deadline).await;
         }
         // A request may be larger than an entry, because the operator configures `max_request`.
-        let (mut results, mut until) = (Vec::with_capacity(ops.len()), first);
+        let (mut results, mut count) = (Vec::with_capacity(ops.len()), first);
         while !ops.is_empty() {
-            let rest = ops.split_off(until);
+            let rest = ops.split_off(count);
             let written = self.write_piece(ops, proposer, deadline).await;
-            results.extend(written.unwrap_or_else(|error| vec![error.to_write_result(); until]));
-            (until, ops) = (piece(&rest), rest);
+            results.extend(written.unwrap_or_else(|error| vec![error.to_write_result(); count]));
+            (count, ops) = (ops_that_fit(&rest), rest);
         }
         Ok(results)
     }
@@ -253,13 +254,14 @@ impl StrongQueue {
             let error = Error::over_limit("request", MAX_WORK_BYTES as u64, bytes as u64);
             return Err(error.outcome(Outcome::NotApplied));
         }
-        let slots = self.load.take(ops, bytes)?;
-        let leaving = || Error::new(Reason::NotReady, "this store is shutting down");
+        let permit = self.limiter.take(ops, bytes)?;
+        let shutting_down = || Error::new(Reason::NotReady, "this store is shutting down");
         let name = work.name();
-        let waiting = Waiting { work, deadline, proposer, maybe_applied: false, _slots: slots };
-        self.sender.try_send(waiting).map_err(|_| leaving().outcome(Outcome::NotApplied))?;
+        let waiting =
+            QueuedWork { work, deadline, proposer, maybe_applied: false, _permit: permit };
+        self.sender.try_send(waiting).map_err(|_| shutting_down().outcome(Outcome::NotApplied))?;
         match tokio::time::timeout_at(deadline, answer).await {
-            Ok(answered) => answered.unwrap_or_else(|_| Err(leaving().outcome(Outcome::Unknown))),
+            Ok(result) => result.unwrap_or_else(|_| Err(shutting_down().outcome(Outcome::Unknown))),
             Err(_) => Err(Error::new(
                 Reason::DeadlineExceeded,
                 match name {
@@ -278,7 +280,7 @@ impl StrongQueue {
 
 /// Whether another proposal may start, given the number in flight and the time since the last one started.
 fn may_begin(in_flight: usize, since_last: Duration) -> bool {
-    in_flight < IN_FLIGHT || (in_flight < MAX_IN_FLIGHT && since_last >= SPACING)
+    in_flight < TARGET_IN_FLIGHT || (in_flight < MAX_IN_FLIGHT && since_last >= PROPOSAL_SPACING)
 }
 
 /// Dependencies of the write queue's task.
@@ -300,12 +302,12 @@ pub struct StrongCore {
 }
 
 impl StrongCore {
-    async fn run(self: Arc<Self>, mut receiver: mpsc::Receiver<Waiting>) {
-        let mut queue: VecDeque<Waiting> = VecDeque::new();
+    async fn run(self: Arc<Self>, mut receiver: mpsc::Receiver<QueuedWork>) {
+        let mut queue: VecDeque<QueuedWork> = VecDeque::new();
         let mut attempts: JoinSet<Attempt> = JoinSet::new();
         let mut pause_until: Option<Instant> = None;
         let mut last_begun = Instant::now();
-        let mut taken = Vec::new();
+        let mut received = Vec::new();
         loop {
             let idle = queue.is_empty();
             tokio::select! {
@@ -313,20 +315,20 @@ impl StrongCore {
                 Some(attempt) = attempts.join_next() => {
                     // A panic in an attempt drops its reply channels, so the callers get an unknown outcome.
                     if let Ok(attempt) = attempt {
-                        if attempt.pause && !attempt.again.is_empty() {
+                        if attempt.pause && !attempt.to_retry.is_empty() {
                             pause_until = Some(Instant::now() + RECHECK_INTERVAL);
                         }
-                        for waiting in attempt.again.into_iter().rev() {
+                        for waiting in attempt.to_retry.into_iter().rev() {
                             queue.push_front(waiting);
                         }
                     }
                 }
-                count = receiver.recv_many(&mut taken, self.settings.max_batch) => {
+                count = receiver.recv_many(&mut received, self.settings.max_batch) => {
                     if count == 0 {
                         return;
                     }
-                    queue.extend(taken.drain(..));
-                    if attempts.len() < IN_FLIGHT {
+                    queue.extend(received.drain(..));
+                    if attempts.len() < TARGET_IN_FLIGHT {
                         // An entry costs as much as many writes. Let the requests that have already arrived join this one.
                         tokio::task::yield_now().await;
                         queue.extend(std::iter::from_fn(|| receiver.try_recv().ok()));
@@ -345,11 +347,11 @@ impl StrongCore {
                     Route::Lost => {
                         for waiting in queue.drain(..) {
                             let outcome = waiting.outcome();
-                            waiting.refuse_lost(&self.quorum, outcome);
+                            waiting.reject_no_quorum(&self.quorum, outcome);
                         }
                     }
                     Route::Lead if may_begin => {
-                        self.refuse_misplaced(&mut queue, Proposer::Elsewhere);
+                        self.reject_misplaced(&mut queue, Proposer::Elsewhere);
                         let batch = self.take_batch(&mut queue);
                         if !batch.is_empty() {
                             last_begun = Instant::now();
@@ -357,7 +359,7 @@ impl StrongCore {
                         }
                     }
                     Route::Follow(leader) if may_begin => {
-                        self.refuse_misplaced(&mut queue, Proposer::Here);
+                        self.reject_misplaced(&mut queue, Proposer::Here);
                         let batch = self.take_batch(&mut queue);
                         if !batch.is_empty() {
                             last_begun = Instant::now();
@@ -366,7 +368,7 @@ impl StrongCore {
                         }
                     }
                     Route::Wait => {
-                        self.refuse_misplaced(&mut queue, Proposer::Here);
+                        self.reject_misplaced(&mut queue, Proposer::Here);
                         break;
                     }
                     Route::Lead | Route::Follow(_) => break,
@@ -376,20 +378,20 @@ impl StrongCore {
     }
 
     /// Takes the leading work items that fit in one log entry. A command is never batched.
-    fn take_batch(&self, queue: &mut VecDeque<Waiting>) -> Vec<Waiting> {
+    fn take_batch(&self, queue: &mut VecDeque<QueuedWork>) -> Vec<QueuedWork> {
         let mut batch = Vec::new();
         let (mut ops, mut bytes) = (0, 0);
         while let Some(next) = queue.front() {
             let (next_ops, next_bytes) = next.work.size();
-            let alone = matches!(next.work, Work::Command { .. });
+            let is_command = matches!(next.work, Work::Command { .. });
             let full = ops + next_ops > self.settings.max_batch || bytes + next_bytes > ENTRY_BYTES;
-            if !batch.is_empty() && (alone || full) {
+            if !batch.is_empty() && (is_command || full) {
                 break;
             }
             ops += next_ops;
             bytes += next_bytes;
             batch.extend(queue.pop_front());
-            if alone {
+            if is_command {
                 break;
             }
         }
@@ -397,14 +399,14 @@ impl StrongCore {
     }
 
     /// Rejects the work that is restricted to `proposer`, which does not lead. The caller decides how to retry.
-    fn refuse_misplaced(&self, queue: &mut VecDeque<Waiting>, proposer: Proposer) {
+    fn reject_misplaced(&self, queue: &mut VecDeque<QueuedWork>, proposer: Proposer) {
         let (misplaced, others): (VecDeque<_>, _) =
             queue.drain(..).partition(|waiting| waiting.proposer == proposer);
         *queue = others;
         for waiting in misplaced {
             let error = self.quorum.not_leader();
             let error = if waiting.maybe_applied { error.outcome(Outcome::Unknown) } else { error };
-            waiting.refuse(error);
+            waiting.reject(error);
         }
     }
 }
@@ -415,44 +417,44 @@ mod tests {
 
     /// Simulates one write per millisecond, with responses after `answer_ms`. Returns the longest wait for a proposal
     /// in milliseconds, and the peak number of proposals in flight.
-    fn waits(answer_ms: u64) -> (u64, usize) {
+    fn simulate_waits(answer_ms: u64) -> (u64, usize) {
         let (mut due, mut first, mut last): (VecDeque<u64>, Option<u64>, u64) = Default::default();
-        let (mut longest, mut most) = (0, 0);
+        let (mut longest, mut peak) = (0, 0);
         for now in 1..1_000 {
             while due.front().is_some_and(|due| *due <= now) {
                 due.pop_front();
             }
-            let came = *first.get_or_insert(now);
+            let arrived_at = *first.get_or_insert(now);
             if may_begin(due.len(), Duration::from_millis(now - last)) {
-                longest = longest.max(now - came);
+                longest = longest.max(now - arrived_at);
                 (first, last) = (None, now);
                 due.push_back(now + answer_ms);
-                most = most.max(due.len());
+                peak = peak.max(due.len());
             }
         }
-        (longest, most)
+        (longest, peak)
     }
 
     #[test]
     fn non_idempotent_command_is_not_proposed_again() {
-        let load = AdmissionLimiter::new(4);
-        let waiting = |once| Waiting {
+        let limiter = AdmissionLimiter::new(4);
+        let waiting = |once| QueuedWork {
             work: Work::Command { command: Bytes::new(), once, reply: oneshot::channel().0 },
             deadline: Instant::now(),
             proposer: Proposer::Any,
             maybe_applied: true,
-            _slots: load.take(1, 0).unwrap(),
+            _permit: limiter.take(1, 0).unwrap(),
         };
         assert!(waiting(false).repeatable() && !waiting(true).repeatable());
     }
 
     #[test]
     fn writes_do_not_wait_for_responses_from_distant_stores() {
-        assert_eq!(waits(4), (2, 2), "stores side by side: two, as full as can be");
+        assert_eq!(simulate_waits(4), (2, 2), "stores side by side: two, as full as can be");
         for far_ms in [20, 80, 300] {
-            let (longest, most) = waits(far_ms);
+            let (longest, peak) = simulate_waits(far_ms);
             assert!(longest <= 5, "{far_ms} ms apart, {longest} ms waited");
-            assert!(most <= MAX_IN_FLIGHT);
+            assert!(peak <= MAX_IN_FLIGHT);
         }
         assert!(!may_begin(MAX_IN_FLIGHT, Duration::from_secs(1)));
     }

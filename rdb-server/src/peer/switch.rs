@@ -46,7 +46,7 @@ pub(crate) const DRAINED_BYTES: u64 = 16 << 20;
 
 /// A replica's report of its synced state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Held {
+pub struct ReplicaReport {
     /// The epoch of the report.
     pub epoch: Epoch,
     /// The replica has each origin's writes up to these sequence numbers.
@@ -73,7 +73,7 @@ pub struct Facts<'f> {
     /// Its committed state.
     pub state: &'f NamespaceState,
     /// Its desired mode.
-    pub order: &'f DesiredMode,
+    pub desired: &'f DesiredMode,
     /// The region's replicas.
     pub members: &'f Members,
 }
@@ -81,11 +81,11 @@ pub struct Facts<'f> {
 impl Facts<'_> {
     /// Whether the switch is complete: the region has reached the desired mode of this attempt, or has seen a later
     /// attempt.
-    pub fn followed(&self) -> bool {
-        let Facts { state, order, .. } = self;
-        state.attempt > order.attempt
-            || (state.attempt == order.attempt
-                && state.mode == order.target
+    pub fn is_complete(&self) -> bool {
+        let Facts { state, desired, .. } = self;
+        state.attempt > desired.attempt
+            || (state.attempt == desired.attempt
+                && state.mode == desired.target
                 && state.sealing.is_none()
                 && state.fence_due.is_none())
     }
@@ -93,7 +93,7 @@ impl Facts<'_> {
     /// Whether the operator has accepted a seal without `store`.
     fn may_leave_out(&self, store: &StoreId) -> bool {
         let for_switch =
-            self.order.target == Mode::Strong && self.order.accept_missing.contains(store);
+            self.desired.target == Mode::Strong && self.desired.accept_missing.contains(store);
         for_switch || self.state.fence_due.iter().any(|missing| missing.contains(store))
     }
 }
@@ -101,7 +101,7 @@ impl Facts<'_> {
 /// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Poll a replica, and pass its response and the round to [`SwitchMachine::heard`].
+    /// Poll a replica, and pass its response and the round to [`SwitchMachine::on_response`].
     Ask {
         /// The replica to poll.
         to: StoreId,
@@ -118,11 +118,11 @@ pub enum Effect {
 enum Phase {
     /// The next action follows from the committed state.
     #[default]
-    Look,
+    Idle,
     /// A polling round is in flight.
-    Asking {
-        asked: BTreeSet<StoreId>,
-        answers: BTreeMap<StoreId, Result<Held, String>>,
+    Polling {
+        polled: BTreeSet<StoreId>,
+        answers: BTreeMap<StoreId, Result<ReplicaReport, String>>,
         /// The fence and expiry cutoff that the replicas must promise. `None` if they only report their state.
         fence: Option<(VersionVector, u64)>,
     },
@@ -134,35 +134,35 @@ enum Phase {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SwitchMachine {
     /// The epoch and attempt that the phase belongs to.
-    about: (u64, u64),
+    epoch_and_attempt: (u64, u64),
     phase: Phase,
     round: u64,
     /// The backlog seen in the last round, for progress reports.
     remaining_writes: u64,
     waiting_for: BTreeMap<StoreId, String>,
     /// Optional participants that responded but then failed a seal. The next seal excludes them.
-    unfit: BTreeSet<StoreId>,
+    excluded: BTreeSet<StoreId>,
 }
 
 impl SwitchMachine {
     /// Compares the committed state with the desired mode, and returns the next actions.
-    pub fn look(&mut self, facts: Facts<'_>) -> Vec<Effect> {
-        let about = (facts.state.epoch.0, facts.order.attempt);
-        if self.about != about {
-            if self.about.1 != about.1 {
-                self.unfit.clear();
+    pub fn advance(&mut self, facts: Facts<'_>) -> Vec<Effect> {
+        let epoch_and_attempt = (facts.state.epoch.0, facts.desired.attempt);
+        if self.epoch_and_attempt != epoch_and_attempt {
+            if self.epoch_and_attempt.1 != epoch_and_attempt.1 {
+                self.excluded.clear();
             }
-            self.about = about;
-            self.phase = Phase::Look;
+            self.epoch_and_attempt = epoch_and_attempt;
+            self.phase = Phase::Idle;
         }
-        if self.phase != Phase::Look || facts.followed() {
+        if self.phase != Phase::Idle || facts.is_complete() {
             return Vec::new();
         }
-        let Facts { state, order, members, .. } = facts;
-        let overtaken = order.attempt > state.attempt;
-        let wants_seal = order.target == Mode::Strong || state.fence_due.is_some();
-        match (&state.sealing, state.mode, order.target) {
-            (Some(_), _, _) if overtaken || !wants_seal => {
+        let Facts { state, desired, members, .. } = facts;
+        let is_superseded = desired.attempt > state.attempt;
+        let wants_seal = desired.target == Mode::Strong || state.fence_due.is_some();
+        match (&state.sealing, state.mode, desired.target) {
+            (Some(_), _, _) if is_superseded || !wants_seal => {
                 self.propose(facts, abort("the switch was cancelled or superseded"))
             }
             (Some(sealing), _, _) => self.ask(facts, sealing.participants.clone(), None),
@@ -170,7 +170,7 @@ impl SwitchMachine {
                 self.propose(facts, Step::SetEventual(SetEventual {}))
             }
             (None, Mode::Eventual, Mode::Strong) => self.ask(facts, members.all.clone(), None),
-            (None, Mode::Eventual, Mode::Eventual) if wants_seal && !overtaken => {
+            (None, Mode::Eventual, Mode::Eventual) if wants_seal && !is_superseded => {
                 self.ask(facts, members.all.clone(), None)
             }
             (None, _, _) => self.propose(facts, abort("")),
@@ -179,24 +179,26 @@ impl SwitchMachine {
 
     /// Whether responses to `round` are still awaited.
     pub(crate) fn awaits(&self, round: u64) -> bool {
-        matches!(self.phase, Phase::Asking { .. }) && self.round == round
+        matches!(self.phase, Phase::Polling { .. }) && self.round == round
     }
 
     /// Handles a replica's response, or its failure to respond.
-    pub fn heard(
+    pub fn on_response(
         &mut self,
         facts: Facts<'_>,
         from: StoreId,
         round: u64,
-        answer: Result<Held, String>,
+        answer: Result<ReplicaReport, String>,
     ) -> Vec<Effect> {
-        if self.about != (facts.state.epoch.0, facts.order.attempt) || round != self.round {
-            return self.look(facts);
+        if self.epoch_and_attempt != (facts.state.epoch.0, facts.desired.attempt)
+            || round != self.round
+        {
+            return self.advance(facts);
         }
-        let Phase::Asking { asked, answers, fence } = &mut self.phase else {
+        let Phase::Polling { polled, answers, fence } = &mut self.phase else {
             return Vec::new();
         };
-        if !asked.contains(&from) {
+        if !polled.contains(&from) {
             return Vec::new();
         }
         // Round numbers restart with each leadership, so an old response may carry this round's number. It describes
@@ -205,14 +207,14 @@ impl SwitchMachine {
             return Vec::new();
         }
         answers.insert(from, answer);
-        if answers.len() < asked.len() {
+        if answers.len() < polled.len() {
             return Vec::new();
         }
         let (answers, fence) = (std::mem::take(answers), fence.take());
-        self.phase = Phase::Look;
+        self.phase = Phase::Idle;
         match &facts.state.sealing {
-            None => self.drained(facts, answers),
-            Some(_) => self.reported(facts, answers, fence),
+            None => self.on_drain_round(facts, answers),
+            Some(_) => self.on_seal_round(facts, answers, fence),
         }
     }
 
@@ -220,7 +222,7 @@ impl SwitchMachine {
     /// follows.
     pub fn proposed(&mut self) {
         if self.phase == Phase::Proposed {
-            self.phase = Phase::Look;
+            self.phase = Phase::Idle;
         }
     }
 
@@ -229,14 +231,14 @@ impl SwitchMachine {
         if facts.state.sealing.is_none() || self.phase == Phase::Proposed {
             return Vec::new();
         }
-        if let Phase::Asking { asked, answers, .. } = &self.phase {
-            for store in asked.iter().filter(|store| !answers.contains_key(*store)) {
+        if let Phase::Polling { polled, answers, .. } = &self.phase {
+            for store in polled.iter().filter(|store| !answers.contains_key(*store)) {
                 self.waiting_for.entry(*store).or_insert_with(|| "it does not answer".to_owned());
             }
         }
-        let unfit = self.waiting_for.keys();
-        let unfit = unfit.filter(|store| facts.may_leave_out(store));
-        self.unfit.extend(unfit);
+        let excluded = self.waiting_for.keys();
+        let excluded = excluded.filter(|store| facts.may_leave_out(store));
+        self.excluded.extend(excluded);
         let why = match self.why().as_str() {
             "" => "it took too long".to_owned(),
             why => why.to_owned(),
@@ -246,7 +248,7 @@ impl SwitchMachine {
 
     /// The progress of the switch.
     pub fn progress(&self, facts: Facts<'_>) -> SwitchProgress {
-        let step = match (&facts.state.sealing, facts.state.mode, facts.order.target) {
+        let step = match (&facts.state.sealing, facts.state.mode, facts.desired.target) {
             (Some(_), _, _) => "sealing",
             (None, Mode::Eventual, Mode::Strong) => "draining",
             _ => "installing",
@@ -256,7 +258,7 @@ impl SwitchMachine {
             remaining_writes: self.remaining_writes,
             waiting_for: self.waiting_for.keys().map(|id| u32::from(id.get())).collect(),
             why: self.why(),
-            attempt: facts.order.attempt,
+            attempt: facts.desired.attempt,
             estimated_write_pause_us: 0,
         }
     }
@@ -271,7 +273,7 @@ impl SwitchMachine {
         self.phase = Phase::Proposed;
         vec![Effect::Propose(SwitchStep {
             namespace_id: facts.namespace.0,
-            attempt: facts.order.attempt,
+            attempt: facts.desired.attempt,
             expected_epoch: facts.state.epoch.0,
             step: Some(step),
         })]
@@ -280,7 +282,7 @@ impl SwitchMachine {
     fn ask(
         &mut self,
         facts: Facts<'_>,
-        asked: BTreeSet<StoreId>,
+        polled: BTreeSet<StoreId>,
         fence: Option<(VersionVector, u64, Vec<OriginHolder>)>,
     ) -> Vec<Effect> {
         self.round += 1;
@@ -299,12 +301,12 @@ impl SwitchMachine {
                 ..ask
             },
         };
-        let effects = asked
+        let effects = polled
             .iter()
             .map(|to| Effect::Ask { to: *to, ask: ask.clone(), round: self.round })
             .collect();
-        self.phase = Phase::Asking {
-            asked,
+        self.phase = Phase::Polling {
+            polled,
             answers: BTreeMap::new(),
             fence: fence.map(|(fence, cutoff_ms, _)| (fence, cutoff_ms)),
         };
@@ -312,10 +314,10 @@ impl SwitchMachine {
     }
 
     /// Handles a complete drain round, with writes still enabled. Begins the seal if the backlog is small enough.
-    fn drained(
+    fn on_drain_round(
         &mut self,
         facts: Facts<'_>,
-        answers: BTreeMap<StoreId, Result<Held, String>>,
+        answers: BTreeMap<StoreId, Result<ReplicaReport, String>>,
     ) -> Vec<Effect> {
         let logs = || {
             let held = answers.values().flatten();
@@ -323,8 +325,8 @@ impl SwitchMachine {
         };
         let sizes = answers.values().flatten().map(|held| held.entry_bytes);
         let entry_bytes = sizes.max().unwrap_or_default();
-        let mut known = VersionVector::new();
-        logs().for_each(|(holds, _)| known.join(holds));
+        let mut all_writes = VersionVector::new();
+        logs().for_each(|(vector, _)| all_writes.join(vector));
         let (mut missing, mut left_out) = (0, BTreeSet::new());
         self.waiting_for.clear();
         for (store, answer) in &answers {
@@ -332,17 +334,17 @@ impl SwitchMachine {
                 Err(why) => Some(why.clone()),
                 Ok(held) if held.partial => Some("it is running an anti-entropy sync".to_owned()),
                 Ok(held) if is_lost(&held.vector, logs()) => {
-                    missing += held.vector.missing(&known);
+                    missing += held.vector.missing(&all_writes);
                     Some(
                         "it lacks writes that are no longer in any log, and needs an anti-entropy sync first"
                             .to_owned(),
                     )
                 }
                 Ok(held) => {
-                    let writes = held.vector.missing(&known);
+                    let writes = held.vector.missing(&all_writes);
                     missing += writes;
-                    let few = DRAINED_WRITES.min(DRAINED_BYTES / entry_bytes.max(1));
-                    (writes > few).then(|| format!("{writes} writes are missing there"))
+                    let max_missing = DRAINED_WRITES.min(DRAINED_BYTES / entry_bytes.max(1));
+                    (writes > max_missing).then(|| format!("{writes} writes are missing there"))
                 }
             };
             match why {
@@ -352,7 +354,7 @@ impl SwitchMachine {
                 Some(why) => {
                     self.waiting_for.insert(*store, why);
                 }
-                None if self.unfit.contains(store) => {
+                None if self.excluded.contains(store) => {
                     left_out.insert(*store);
                 }
                 None => {}
@@ -363,8 +365,9 @@ impl SwitchMachine {
             return Vec::new();
         }
         // A store that failed in an earlier seal is tried again if there is no quorum without it.
-        if !self.unfit.is_empty() && !facts.members.is_quorum(&(&facts.members.all - &left_out)) {
-            self.unfit.clear();
+        if !self.excluded.is_empty() && !facts.members.is_quorum(&(&facts.members.all - &left_out))
+        {
+            self.excluded.clear();
             return Vec::new();
         }
         let begin = BeginSeal { accept_missing: stores_to_wire(&left_out) };
@@ -372,10 +375,10 @@ impl SwitchMachine {
     }
 
     /// Handles a complete round of a seal, in which no participant accepts writes.
-    fn reported(
+    fn on_seal_round(
         &mut self,
         facts: Facts<'_>,
-        answers: BTreeMap<StoreId, Result<Held, String>>,
+        answers: BTreeMap<StoreId, Result<ReplicaReport, String>>,
         fence: Option<(VersionVector, u64)>,
     ) -> Vec<Effect> {
         let mut held = BTreeMap::new();
@@ -417,19 +420,23 @@ impl SwitchMachine {
             expiry_cutoff_ms: cutoff_ms,
             last_timestamp: last_timestamp.unwrap_or_default().0,
             participants: stores_to_wire(&held.keys().copied().collect()),
-            reopen: facts.order.target == Mode::Eventual,
+            reopen: facts.desired.target == Mode::Eventual,
         };
         self.propose(facts, Step::Seal(seal))
     }
 
-    fn ask_promises(&mut self, facts: Facts<'_>, held: &BTreeMap<StoreId, Held>) -> Vec<Effect> {
+    fn ask_promises(
+        &mut self,
+        facts: Facts<'_>,
+        held: &BTreeMap<StoreId, ReplicaReport>,
+    ) -> Vec<Effect> {
         let (mut fence, mut cutoff_ms) = (VersionVector::new(), 0);
         for held in held.values() {
             fence.join(&held.vector);
             cutoff_ms = cutoff_ms.max(held.expired_through_ms);
         }
         // Among the replicas with all of an origin's writes, picks the one whose log goes back furthest.
-        let has = |origin, last| {
+        let holder_of = |origin, last| {
             let holders = held.iter().filter(|(_, held)| held.vector.get(origin) == last);
             let holder = holders.min_by_key(|(_, held)| held.truncated.get(origin));
             holder.map(|(store, _)| u32::from(store.get()))
@@ -437,11 +444,14 @@ impl SwitchMachine {
         let holders = fence
             .iter()
             .filter_map(|(origin, last)| {
-                Some(OriginHolder { origin: u32::from(origin.get()), store_id: has(origin, last)? })
+                Some(OriginHolder {
+                    origin: u32::from(origin.get()),
+                    store_id: holder_of(origin, last)?,
+                })
             })
             .collect();
-        let asked = held.keys().copied().collect();
-        self.ask(facts, asked, Some((fence, cutoff_ms, holders)))
+        let polled = held.keys().copied().collect();
+        self.ask(facts, polled, Some((fence, cutoff_ms, holders)))
     }
 }
 

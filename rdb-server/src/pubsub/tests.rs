@@ -27,13 +27,13 @@ struct Pair {
     fault: Mutex<Fault>,
 }
 
-struct End(Arc<Pair>, usize);
+struct Endpoint(Arc<Pair>, usize);
 
 fn store(at: usize) -> StoreId {
     StoreId::new(at as u64 + 1).unwrap()
 }
 
-impl Transport for End {
+impl Transport for Endpoint {
     fn call(
         &self,
         to: StoreId,
@@ -79,7 +79,7 @@ impl Pair {
     fn restart(self: &Arc<Self>, at: usize, incarnation: u64) {
         let (hub, tasks) = (Arc::new(Hub::new(Arc::default(), usize::MAX)), Tasks::system());
         self.hubs.lock()[at] = hub.clone();
-        let transport = Arc::new(End(self.clone(), at));
+        let transport = Arc::new(Endpoint(self.clone(), at));
         tasks.spawn(hub.run(move || vec![store(1 - at)], transport, incarnation));
         std::mem::replace(&mut self.tasks.lock()[at], tasks).abort_all();
     }
@@ -188,8 +188,8 @@ async fn a_failed_or_older_store_is_not_waited_for_or_counted() {
             assert!(hub.wait_for_capacity().now_or_never().is_some());
         }
         assert!(subscribe(&hub, 2).now_or_never().is_some());
-        let kept = link::MAX_QUEUED_BYTES as u64 >> 20;
-        assert!(fault == Fault::Older || hub.stats().dropped >= 40 - kept);
+        let queued_messages = link::MAX_QUEUED_BYTES as u64 >> 20;
+        assert!(fault == Fault::Older || hub.stats().dropped >= 40 - queued_messages);
     }
 }
 
@@ -211,7 +211,7 @@ async fn a_publisher_that_outruns_a_healthy_store_waits_and_loses_nothing() {
 async fn counts_recover_from_a_restart_of_either_store() {
     let pair = Pair::start().await;
     let mailbox = Mailbox::new(1, &account());
-    // More than one request holds.
+    // These topics do not fit in one request.
     (0..10_000).for_each(|at| pair.hub(1).subscribe(&topic(&at.to_string()), &mailbox));
     for (restarted, expected) in [(0, 10_000), (1, 0)] {
         settle().await;

@@ -2,7 +2,8 @@
 
 use super::Region;
 use super::route::{
-    EPOCH_WAIT, Route, await_route, look, not_strong, reach, resolve_route, time_of,
+    EPOCH_WAIT, Route, await_route, capture_visibility, expiry_time, not_strong, resolve_route,
+    wait_for_epoch,
 };
 use crate::peer::Peer;
 use bytes::Bytes;
@@ -55,32 +56,32 @@ impl Region {
         let (route, readable) = self.wait_until_readable(row, &read.options, waits).await?;
         let global = GlobalKey::new(namespace, &read.key);
         let peer = &route.peer;
-        let now = time_of(&route, namespace);
-        let seen = || look(&route, namespace, readable.token.as_ref());
-        let mut before = seen();
-        let mut again = MAX_REREADS;
-        let (stored, mut look) = loop {
+        let now = expiry_time(&route, namespace);
+        let current_visibility = || capture_visibility(&route, namespace, readable.token.as_ref());
+        let mut before = current_visibility();
+        let mut rereads_left = MAX_REREADS;
+        let (stored, mut visibility) = loop {
             let stored = match route.mode {
-                Mode::Strong => peer.stored(global.as_bytes())?,
-                Mode::Eventual => peer.own(namespace, global.as_bytes())?,
+                Mode::Strong => peer.strong_record(global.as_bytes())?,
+                Mode::Eventual => peer.eventual_record(namespace, global.as_bytes())?,
             };
             // The token and the record must be from the same moment. The token must cover a deletion that was observed,
             // but no later write, which a watch from this token has to deliver.
-            let after = seen();
-            if after.token == before.token || again == 0 {
+            let after = current_visibility();
+            if after.token == before.token || rereads_left == 0 {
                 break (stored, after);
             }
-            (before, again) = (after, again - 1);
+            (before, rereads_left) = (after, rereads_left - 1);
         };
         // The region's summary lags its data, so the record may be newer than the token.
         if let Some(record) = &stored {
-            look.token.saw(record, look.since);
+            visibility.token.saw(record, visibility.since);
         }
         let mut record = stored;
         let hidden = record.take_if(|record| record.tombstone || record.is_expired(now));
         let receipt = Receipt {
             hidden_version: hidden.map_or(0, |hidden| hidden.timestamp.0),
-            ..route.receipt(&look.token, readable.staleness_ms)
+            ..route.receipt(&visibility.token, readable.staleness_ms)
         };
         Ok(Found { record, receipt })
     }
@@ -92,12 +93,13 @@ impl Region {
         options: &kv::ReadOptions,
         waits: &mut Waits,
     ) -> Result<(Route, ReadBarrier), Error> {
-        reach(&self.peer, NamespaceId(row.id), options.seen_epoch, waits.reach).await;
+        wait_for_epoch(&self.peer, NamespaceId(row.id), options.seen_epoch, waits.epoch_deadline)
+            .await;
         let resolved =
             await_route(self.peer.clone(), row, options.seen_epoch, waits.deadline).await;
         let mut route = resolved.map_err(Error::without_outcome)?;
         for _ in 0..MAX_SWITCHES_PER_READ {
-            let readable = self.settle(&route, row, options, waits).await;
+            let readable = self.wait_in_mode(&route, row, options, waits).await;
             let now = resolve_route(route.peer.clone(), row, options.seen_epoch)
                 .map_err(Error::without_outcome)?;
             if (now.mode, now.epoch) == (route.mode, route.epoch) {
@@ -118,7 +120,7 @@ impl Region {
     }
 
     /// Waits until the region can serve the read locally in its current mode.
-    async fn settle(
+    async fn wait_in_mode(
         &self,
         route: &Route,
         row: &NamespaceRow,
@@ -149,7 +151,7 @@ impl Region {
         if let Some(token) = &token {
             let until = waits.deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
             let until = *waits.catch_up.get_or_insert(until);
-            self.caught_up(row, token, until).await?;
+            self.wait_for_session(row, token, until).await?;
         }
         // Computed before the data is read: the bound may be too large, but never too small.
         let staleness_ms = match route.mode {
@@ -173,7 +175,7 @@ impl Region {
             return Ok(());
         };
         let until = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
-        match self.caught_up(row, &token, until).await {
+        match self.wait_for_session(row, &token, until).await {
             Err(error) if error.reason != Reason::SessionLost => {
                 Err(error.outcome(Outcome::NotApplied))
             }
@@ -182,7 +184,7 @@ impl Region {
     }
 
     /// Waits until this replica has caught up with a session.
-    pub(super) async fn caught_up(
+    pub(super) async fn wait_for_session(
         &self,
         row: &NamespaceRow,
         token: &SessionToken,
@@ -202,13 +204,13 @@ impl Region {
             };
             let rejection = |missing| {
                 peer.cell().with(|summary| {
-                    let here = here(peer, summary, namespace, &vector);
-                    session::not_seen(peer.store_id(), here, missing)
+                    let local = local_state(peer, summary, namespace, &vector);
+                    session::not_seen(peer.store_id(), local, missing)
                 })
             };
-            let verdict = peer
-                .cell()
-                .with(|summary| session::evaluate(token, here(peer, summary, namespace, &vector)));
+            let verdict = peer.cell().with(|summary| {
+                session::evaluate(token, local_state(peer, summary, namespace, &vector))
+            });
             let missing = match verdict {
                 Verdict::Ready => return Ok(()),
                 Verdict::Lost { fresh, writes } => {
@@ -236,7 +238,7 @@ pub(crate) struct Waits {
     /// The barrier result of each region, filled on first use.
     barriers: BTreeMap<u64, Result<u64, Error>>,
     /// The deadline for this replica to learn of a mode change.
-    reach: Instant,
+    epoch_deadline: Instant,
     /// The deadline for catching up with sessions, set on first use.
     catch_up: Option<Instant>,
     deadline: Instant,
@@ -246,7 +248,7 @@ impl Waits {
     pub(crate) fn until(deadline: Instant) -> Waits {
         Waits {
             barriers: BTreeMap::new(),
-            reach: deadline.min(Instant::now() + EPOCH_WAIT),
+            epoch_deadline: deadline.min(Instant::now() + EPOCH_WAIT),
             catch_up: None,
             deadline,
         }
@@ -264,7 +266,7 @@ fn bound_ms(age: Option<Duration>) -> u64 {
     age.map_or(STALENESS_UNKNOWN_MS, |age| age.as_millis() as u64 + 1)
 }
 
-fn here<'h>(
+fn local_state<'h>(
     peer: &Peer,
     summary: &'h Summary,
     namespace: NamespaceId,

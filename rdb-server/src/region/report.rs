@@ -135,15 +135,20 @@ impl Region {
         row: &ConflictRow,
         existing: Option<&Record>,
     ) -> Result<bool, Error> {
-        let own = self.peer.eventual().state(namespace);
+        let eventual_state = self.peer.eventual().state(namespace);
         let removed = match existing {
             Some(_) => None,
             None => self.peer.removed_in(&GlobalKey::new(namespace, &row.key))?,
         };
         Ok(self.peer.cell().with(|summary| {
             summary.namespaces.get(&namespace).is_none_or(|state| {
-                let left_out = (Epoch(row.epoch), Timestamp(row.timestamp));
-                state.is_touched_since(left_out, existing, removed, &own.gc_watermark)
+                let quarantined_at = (Epoch(row.epoch), Timestamp(row.timestamp));
+                state.is_touched_since(
+                    quarantined_at,
+                    existing,
+                    removed,
+                    &eventual_state.gc_watermark,
+                )
             })
         }))
     }

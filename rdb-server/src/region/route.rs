@@ -69,7 +69,7 @@ pub(super) fn resolve_route(
     seen_epoch: u64,
 ) -> Result<Route, Error> {
     let namespace = NamespaceId(row.id);
-    let said = peer.cell().with(|summary| match &summary.resync_reason {
+    let region_state = peer.cell().with(|summary| match &summary.resync_reason {
         Some(why) => Err(resync_pending_error(&peer, why)),
         None if summary.dropped.contains_key(&namespace) => Err(deleted(&row.name)),
         None if summary.replacing.contains(&namespace) => {
@@ -83,7 +83,7 @@ pub(super) fn resolve_route(
             },
         },
     });
-    let (mode, epoch, sealing) = said?.unwrap_or((
+    let (mode, epoch, sealing) = region_state?.unwrap_or((
         convert::mode(row.mode).unwrap_or_default(),
         // The first write installs the namespace in a region that does not know it yet.
         Epoch(row.first_epoch).max(Epoch::FIRST),
@@ -157,7 +157,11 @@ pub(super) fn not_installed(peer: &Peer, row: &NamespaceRow) -> Error {
 }
 
 /// Checks that an operation is allowed in the namespace's mode and epoch.
-pub(super) fn fits(route: &Route, row: &NamespaceRow, op: &WriteOp) -> Result<(), Error> {
+pub(super) fn check_mode_and_epoch(
+    route: &Route,
+    row: &NamespaceRow,
+    op: &WriteOp,
+) -> Result<(), Error> {
     if op.epoch != 0 && op.epoch != route.epoch {
         return Err(Error::new(
             Reason::ModeChanged,
@@ -214,7 +218,12 @@ pub(crate) fn needs_strong_text(error: &Error, what: &str, hint: &str) -> String
 }
 
 /// Waits briefly for a region to reach an epoch of a namespace.
-pub(super) async fn reach(peer: &Peer, namespace: NamespaceId, epoch: u64, deadline: Instant) {
+pub(super) async fn wait_for_epoch(
+    peer: &Peer,
+    namespace: NamespaceId,
+    epoch: u64,
+    deadline: Instant,
+) {
     let reached = || {
         peer.cell().with(|summary| {
             let state = summary.namespaces.get(&namespace);
@@ -232,7 +241,7 @@ pub(super) async fn reach(peer: &Peer, namespace: NamespaceId, epoch: u64, deadl
 
 /// The time against which expiry is checked. Take it before reading the data, so that a record renewed meanwhile is
 /// visible in its old or its new form.
-pub(super) fn time_of(route: &Route, namespace: NamespaceId) -> Timestamp {
+pub(super) fn expiry_time(route: &Route, namespace: NamespaceId) -> Timestamp {
     match route.mode {
         Mode::Strong => route.peer.cell().with(|summary| summary.last_timestamp),
         Mode::Eventual => {
@@ -255,40 +264,46 @@ pub(super) struct Visibility {
     pub(super) since: Option<Epoch>,
     /// During an anti-entropy sync, the vector up to which this replica is complete. Newer records arrived out of
     /// order.
-    pub(super) whole: Option<VersionVector>,
+    pub(super) complete_through: Option<VersionVector>,
 }
 
 /// Captures visibility before or after a read or write, merged with the session's earlier token. If the namespace has
 /// switched since `route` was resolved, the token reflects the current state, which covers at least as much.
-pub(super) fn look(
+pub(super) fn capture_visibility(
     route: &Route,
     namespace: NamespaceId,
-    asked: Option<&SessionToken>,
+    session_token: Option<&SessionToken>,
 ) -> Visibility {
     let peer = &route.peer;
-    let (revision, said) = peer.cell().with(|summary| {
+    let (revision, region_state) = peer.cell().with(|summary| {
         let state = summary.namespaces.get(&namespace);
-        let said = state.map(|state| (state.mode, state.epoch));
-        (summary.revision, said)
+        let region_state = state.map(|state| (state.mode, state.epoch));
+        (summary.revision, region_state)
     });
-    let (mode, epoch) = said.unwrap_or((route.mode, Epoch::FIRST));
+    let (mode, epoch) = region_state.unwrap_or((route.mode, Epoch::FIRST));
     let epoch = epoch.max(Epoch(route.epoch));
     let token = |epoch| SessionToken::new(peer.id(), namespace, epoch).issued_by(peer.cluster());
     if mode == Mode::Strong {
-        return Visibility { token: token(epoch).at_revision(revision), since: None, whole: None };
+        return Visibility {
+            token: token(epoch).at_revision(revision),
+            since: None,
+            complete_through: None,
+        };
     }
     let state = peer.eventual().state(namespace);
     let since = state.last_seal;
     // Sequence numbers skipped by a restart hold no writes to miss.
     let seen = state.skipped.trimmed(&state.vector);
     let mut token = token(epoch.max(since)).with_writes(since, &seen);
-    let asked = asked.filter(|asked| (asked.region(), asked.namespace()) == (peer.id(), namespace));
-    if let Some(seen) = asked.and_then(|asked| asked.writes(since)) {
+    let session_token = session_token.filter(|session_token| {
+        (session_token.region(), session_token.namespace()) == (peer.id(), namespace)
+    });
+    if let Some(seen) = session_token.and_then(|session_token| session_token.writes(since)) {
         token = token.with_writes(since, seen);
     }
     Visibility {
         token,
         since: Some(since),
-        whole: (!state.partial.is_empty()).then(|| state.vector.clone()),
+        complete_through: (!state.partial.is_empty()).then(|| state.vector.clone()),
     }
 }

@@ -5,7 +5,7 @@
 //! - A page holds at most [`PAGE_BYTES`], or a single entry.
 //! - A cursor yields at least one page, so an empty result also has a receipt.
 
-use super::route::{look, time_of};
+use super::route::{capture_visibility, expiry_time};
 use super::{Region, Waits};
 use crate::peer::Peer;
 use crate::peer::corruption::ReadKind;
@@ -58,32 +58,32 @@ impl Region {
             Mode::Strong => route.peer.begin_read()?,
             Mode::Eventual => route.peer.begin_eventual_read(namespace)?,
         };
-        let look = look(&route, namespace, readable.token.as_ref());
+        let visibility = capture_visibility(&route, namespace, readable.token.as_ref());
         Ok(Part {
             namespace,
             has_rows: route.peer.has_rows(namespace),
             range,
             installs,
             revision: 0,
-            now: time_of(&route, namespace),
-            receipt: route.receipt(&look.token, readable.staleness_ms),
-            token: look.token,
-            since: look.since,
-            whole: look.whole,
-            taken: Instant::now(),
+            now: expiry_time(&route, namespace),
+            receipt: route.receipt(&visibility.token, readable.staleness_ms),
+            token: visibility.token,
+            since: visibility.since,
+            complete_through: visibility.complete_through,
+            bound_computed_at: Instant::now(),
             peer: route.peer,
         })
     }
 }
 
 /// Takes the snapshot that all of `parts` are read from.
-pub(super) fn freeze<'p>(
+pub(super) fn take_view<'p>(
     parts: impl Iterator<Item = &'p mut Part>,
 ) -> Result<Arc<dyn View>, Error> {
     let mut parts = parts.peekable();
     let view = parts.peek().ok_or_else(Error::joining)?.peer.snapshot();
     for part in parts {
-        part.peer.still(part.installs)?;
+        part.peer.end_read(part.installs)?;
         // Check expiry against the snapshot's own time.
         if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
             (part.now, part.revision) = time_and_revision(part.peer.id(), view.as_ref())?;
@@ -113,10 +113,10 @@ pub(crate) struct Part {
     pub(super) token: SessionToken,
     /// See [`super::route::Visibility`].
     since: Option<Epoch>,
-    /// See `Visibility::whole`.
-    whole: Option<VersionVector>,
+    /// See `Visibility::complete_through`.
+    complete_through: Option<VersionVector>,
     /// The time at which the receipt's staleness bound was computed.
-    taken: Instant,
+    bound_computed_at: Instant,
 }
 
 impl Part {
@@ -124,11 +124,11 @@ impl Part {
     /// sync. The token would then cover all earlier writes of that origin, and a watch from it would miss those that
     /// the sync delivers later.
     fn may_advance_token(&self, record: &Record) -> bool {
-        let Some(whole) = &self.whole else {
+        let Some(complete_through) = &self.complete_through else {
             return true;
         };
         let origin = record.timestamp.store();
-        origin.is_none_or(|origin| record.origin_sequence <= whole.get(origin))
+        origin.is_none_or(|origin| record.origin_sequence <= complete_through.get(origin))
     }
 }
 
@@ -137,7 +137,7 @@ pub(crate) struct ScanCursor {
     view: Arc<dyn View>,
     parts: VecDeque<Part>,
     /// Entries that may still be sent.
-    left: usize,
+    entries_left: usize,
     reverse: bool,
     keys_only: bool,
     knows_types: bool,
@@ -147,16 +147,16 @@ struct Page {
     entries: Vec<KeyValue>,
     receipt: Receipt,
     /// The remaining range of the part, or `None` if it is exhausted.
-    rest: Option<KeyRange>,
+    remaining: Option<KeyRange>,
 }
 
 impl ScanCursor {
     /// Opens a cursor that reads `parts` in order, from one storage snapshot.
     pub(crate) fn open(mut parts: Vec<Part>, shape: ScanShape) -> Result<ScanCursor, Error> {
         Ok(ScanCursor {
-            view: freeze(parts.iter_mut())?,
+            view: take_view(parts.iter_mut())?,
             parts: parts.into(),
-            left: if shape.limit == 0 { usize::MAX } else { shape.limit },
+            entries_left: if shape.limit == 0 { usize::MAX } else { shape.limit },
             reverse: shape.reverse,
             keys_only: shape.keys_only,
             knows_types: shape.knows_types,
@@ -166,18 +166,18 @@ impl ScanCursor {
     /// The next page; `None` after the last. Blocks on disk I/O.
     pub(crate) fn next(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
         while let Some(part) = self.parts.pop_front() {
-            let Page { entries, receipt, rest } = self.read(&part)?;
-            self.left -= entries.len();
-            let has_rest = rest.is_some();
-            if self.left == 0 {
+            let Page { entries, receipt, remaining } = self.read(&part)?;
+            self.entries_left -= entries.len();
+            let has_remaining = remaining.is_some();
+            if self.entries_left == 0 {
                 self.parts.clear();
-            } else if let Some(range) = rest {
+            } else if let Some(range) = remaining {
                 self.parts.push_front(Part { range, ..part });
             }
             // Send an empty page too: the reader learns that the scan is alive, and the sender learns whether the
             // reader is.
-            let has_seen = !entries.is_empty() || receipt.hidden_version > 0;
-            if has_seen || self.parts.is_empty() || has_rest {
+            let has_results = !entries.is_empty() || receipt.hidden_version > 0;
+            if has_results || self.parts.is_empty() || has_remaining {
                 return Ok(Some(kv::ScanResponse { entries, receipt: Some(receipt) }));
             }
         }
@@ -195,11 +195,12 @@ impl ScanCursor {
     }
 
     fn read_entries(&self, part: &Part, token: &mut SessionToken) -> Result<Page, Error> {
-        let mut page = Page { entries: Vec::new(), receipt: part.receipt.clone(), rest: None };
+        let mut page = Page { entries: Vec::new(), receipt: part.receipt.clone(), remaining: None };
         // A linearizable scan keeps a bound of 0: it is defined as of its start.
         let bound_ms = &mut page.receipt.staleness_bound_ms;
         if *bound_ms > 0 {
-            *bound_ms = bound_ms.saturating_add(part.taken.elapsed().as_millis() as u64);
+            *bound_ms =
+                bound_ms.saturating_add(part.bound_computed_at.elapsed().as_millis() as u64);
         }
         let (mut bytes, mut read) = (0, 0);
         let corruption = part.peer.corruption();
@@ -212,7 +213,7 @@ impl ScanCursor {
         {
             let (key, value) = corruption.check(ReadKind::Scan, item)?;
             if read >= READ_BYTES {
-                page.rest = Some(from(&part.range, key, self.reverse));
+                page.remaining = Some(remaining_range(&part.range, key, self.reverse));
                 return Ok(page);
             }
             read += key.len() + value.len();
@@ -221,17 +222,17 @@ impl ScanCursor {
             if record.kind == Kind::Row {
                 continue;
             }
-            let is_there = !record.tombstone && !record.is_expired(part.now);
+            let is_live = !record.tombstone && !record.is_expired(part.now);
             let value_bytes = if self.keys_only { 0 } else { record.value.len() };
             let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
-            if is_there && !page.entries.is_empty() && bytes + entry_bytes > PAGE_BYTES {
-                page.rest = Some(from(&part.range, key, self.reverse));
+            if is_live && !page.entries.is_empty() && bytes + entry_bytes > PAGE_BYTES {
+                page.remaining = Some(remaining_range(&part.range, key, self.reverse));
                 return Ok(page);
             }
             // The region's summary lags its data, so the record may be newer than the token. Observing a deletion also
             // counts as a read.
             token.saw(&record, part.since.filter(|_| part.may_advance_token(&record)));
-            if !is_there {
+            if !is_live {
                 page.receipt.hidden_version = page.receipt.hidden_version.max(record.timestamp.0);
                 continue;
             }
@@ -247,7 +248,7 @@ impl ScanCursor {
             }
             bytes += entry_bytes;
             page.entries.push(entry);
-            if page.entries.len() == self.left {
+            if page.entries.len() == self.entries_left {
                 return Ok(page);
             }
         }
@@ -256,7 +257,7 @@ impl ScanCursor {
 }
 
 /// The remainder of `range` when `key` is the next key to read.
-fn from(range: &KeyRange, key: Bytes, reverse: bool) -> KeyRange {
+fn remaining_range(range: &KeyRange, key: Bytes, reverse: bool) -> KeyRange {
     if !reverse {
         return KeyRange { start: key, end: range.end.clone() };
     }
@@ -273,9 +274,13 @@ mod tests {
     #[test]
     fn scan_resumes_at_first_key_that_did_not_fit() {
         let range = KeyRange::new("a", "d");
-        let rest = from(&range, Bytes::from_static(b"b"), false);
-        assert!(!rest.contains(b"a\xff") && rest.contains(b"b") && rest.contains(b"c"));
-        let rest = from(&range, Bytes::from_static(b"b"), true);
-        assert!(rest.contains(b"a") && rest.contains(b"b") && !rest.contains(b"b\0"));
+        let remaining = remaining_range(&range, Bytes::from_static(b"b"), false);
+        assert!(
+            !remaining.contains(b"a\xff") && remaining.contains(b"b") && remaining.contains(b"c")
+        );
+        let remaining = remaining_range(&range, Bytes::from_static(b"b"), true);
+        assert!(
+            remaining.contains(b"a") && remaining.contains(b"b") && !remaining.contains(b"b\0")
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! A range of a namespace at one moment, for reading several keys and evaluating read-only transactions.
 
-use super::scan::{Part, freeze};
+use super::scan::{Part, take_view};
 use super::write::check_reserved;
 use crate::peer::corruption::ReadKind;
 use bytes::Bytes;
@@ -35,7 +35,7 @@ pub(crate) type KeyMark = rdb_proto::raft::job::Mark;
 impl Snapshot {
     /// Takes a snapshot of `parts`, which are in key order.
     pub(crate) fn take(namespace: NamespaceId, mut parts: Vec<Part>) -> Result<Snapshot, Error> {
-        let view = freeze(parts.iter_mut())?;
+        let view = take_view(parts.iter_mut())?;
         Ok(Snapshot { namespace, view, parts })
     }
 
@@ -126,7 +126,7 @@ impl Snapshot {
         let (global, part) = self.part(key);
         let stored = self.view.get(Family::Data, global.as_bytes());
         match part.peer.corruption().check(ReadKind::Record, stored)? {
-            Some(stored) => part.live(ReadKind::Record, stored),
+            Some(stored) => part.decode_live(ReadKind::Record, stored),
             None => Ok(None),
         }
     }
@@ -143,7 +143,11 @@ impl Snapshot {
                 |(key, value)| {
                     let key =
                         GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
-                    Ok(self.part(&key).1.live(ReadKind::Scan, value)?.map(|record| (key, record)))
+                    Ok(self
+                        .part(&key)
+                        .1
+                        .decode_live(ReadKind::Scan, value)?
+                        .map(|record| (key, record)))
                 },
             );
             entry.transpose()
@@ -176,12 +180,12 @@ impl Snapshot {
         // Only the history shows that a missing key was created and deleted again.
         let history = self.part(key).1.peer.cell().history();
         let Ok(mut cursor) =
-            history.watch(self.namespace, Mode::Strong, Begin::BehindRevision(before.revision))
+            history.watch(self.namespace, Mode::Strong, Begin::AfterRevision(before.revision))
         else {
             return Ok(true);
         };
         loop {
-            match history.look(self.namespace, &mut cursor, &Keys::One(key.clone())) {
+            match history.read_changes(self.namespace, &mut cursor, &Keys::One(key.clone())) {
                 Ok(batch)
                     if batch.changes.iter().any(|it| it.kind == rdb_region::change::Kind::Put) =>
                 {
@@ -196,7 +200,7 @@ impl Snapshot {
 }
 
 impl Part {
-    fn live(&self, kind: ReadKind, stored: Bytes) -> Result<Option<Record>, Error> {
+    fn decode_live(&self, kind: ReadKind, stored: Bytes) -> Result<Option<Record>, Error> {
         let record =
             Record::decode(stored).map_err(|error| self.peer.corruption().record(kind, &error))?;
         Ok(Some(record).filter(|record| !record.tombstone && !record.is_expired(self.now)))

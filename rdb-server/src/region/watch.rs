@@ -3,7 +3,7 @@
 
 use super::Region;
 use super::read::CATCH_UP_TIMEOUT;
-use super::route::{Route as Served, deleted, reach, resolve_route};
+use super::route::{Route as Served, deleted, resolve_route, wait_for_epoch};
 use crate::peer::Peer;
 use crate::peer_manager::watches::leaving;
 use base64::Engine;
@@ -41,7 +41,7 @@ pub(crate) struct RegionWatch {
     namespace: NamespaceId,
     name: String,
     cursor: Cursor,
-    grown: watch::Receiver<u64>,
+    history_changes: watch::Receiver<u64>,
 }
 
 impl RegionWatch {
@@ -53,15 +53,15 @@ impl RegionWatch {
         &mut self,
         keys: &Keys,
     ) -> Result<(Vec<watch_response::Event>, bool), Error> {
-        match self.peer.cell().history().look(self.namespace, &mut self.cursor, keys) {
+        match self.peer.cell().history().read_changes(self.namespace, &mut self.cursor, keys) {
             Ok(batch) => Ok((batch.changes.into_iter().map(event).collect(), batch.more)),
-            Err(ended) => Err(self.ended_by(&ended)),
+            Err(ended) => Err(self.end_error(&ended)),
         }
     }
 
     /// Resolves when the history has grown.
     pub(crate) async fn changed(&mut self) -> Result<(), Error> {
-        self.grown.changed().await.map_err(|_| leaving())
+        self.history_changes.changed().await.map_err(|_| leaving())
     }
 
     /// Fails if the watch is strong and the replica may be missing writes.
@@ -85,10 +85,10 @@ impl RegionWatch {
         }
     }
 
-    fn ended_by(&self, ended: &Ended) -> Error {
+    fn end_error(&self, ended: &Ended) -> Error {
         let peer = &self.peer;
         match ended {
-            Ended::Turned { time, epoch } => {
+            Ended::ModeSwitched { time, epoch } => {
                 let mode = if time.eventual { Mode::Eventual } else { Mode::Strong };
                 Error::new(
                     Reason::ModeChanged,
@@ -103,7 +103,7 @@ impl RegionWatch {
                 .with("state", mode)
             }
             Ended::Replaced => {
-                gone(peer, self.namespace, &self.name, peer.cell().history().oldest(self.namespace))
+                compacted_error(peer, self.namespace, &self.name, peer.cell().history().oldest(self.namespace))
             }
             Ended::Deleted => deleted(&self.name).without_outcome(),
             Ended::Overrun => {
@@ -133,9 +133,9 @@ impl Region {
         let token = session::decode_in(peer.cluster(), &spec.session)?;
         let from = begin(&token, spec.from_revision, peer.id(), namespace)?;
         // Subscribe before reading the history, so that no change is missed.
-        let grown = peer.cell().history().subscribe();
+        let history_changes = peer.cell().history().subscribe();
         let cursor = self.cursor(row, from, deadline).await?;
-        Ok(RegionWatch { peer, namespace, name: row.name.clone(), cursor, grown })
+        Ok(RegionWatch { peer, namespace, name: row.name.clone(), cursor, history_changes })
     }
 
     async fn cursor(
@@ -146,7 +146,7 @@ impl Region {
     ) -> Result<Cursor, Error> {
         let (peer, namespace) = (&self.peer, NamespaceId(row.id));
         let epoch = from.session().map_or(0, |token| token.epoch().0);
-        reach(peer, namespace, epoch, deadline).await;
+        wait_for_epoch(peer, namespace, epoch, deadline).await;
         let served = resolve_route(peer.clone(), row, epoch).map_err(Error::without_outcome)?;
         if let From::Revision(..) = from
             && served.mode == Mode::Eventual
@@ -161,7 +161,7 @@ impl Region {
         }
         if let Some(token) = from.session() {
             let until = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
-            match self.caught_up(row, &token, until).await {
+            match self.wait_for_session(row, &token, until).await {
                 Ok(()) => {}
                 Err(error) if error.reason == Reason::SessionLost => {
                     return Err(compacted(peer, row, None));
@@ -179,9 +179,9 @@ impl Region {
         let first = Epoch(row.first_epoch).max(Epoch::FIRST);
         let begin = match &from {
             From::Now => Some(Begin::Now),
-            From::Session(token) => Position::of_session(token, &state, first).map(Begin::Behind),
-            From::Watch(token) => Position::of_watch(token, &state, first).map(Begin::Behind),
-            From::Revision(first, _) => Some(Begin::BehindRevision(first - 1)),
+            From::Session(token) => Position::of_session(token, &state, first).map(Begin::After),
+            From::Watch(token) => Position::of_watch(token, &state, first).map(Begin::After),
+            From::Revision(first, _) => Some(Begin::AfterRevision(first - 1)),
         };
         let Some(begin) = begin else {
             return Err(compacted(peer, row, history.oldest(namespace)));
@@ -193,7 +193,7 @@ impl Region {
             history.drop_namespaces(std::iter::once(&namespace));
             return Err(deleted(&row.name).without_outcome());
         }
-        begun.map_err(|gone| compacted(peer, row, Some(gone.oldest)))
+        begun.map_err(|evicted| compacted(peer, row, Some(evicted.oldest)))
     }
 }
 
@@ -349,12 +349,17 @@ fn no_revisions(served: &Served, row: &NamespaceRow) -> Error {
 }
 
 fn compacted(peer: &Peer, row: &NamespaceRow, oldest: Option<Position>) -> Error {
-    gone(peer, NamespaceId(row.id), &row.name, oldest)
+    compacted_error(peer, NamespaceId(row.id), &row.name, oldest)
 }
 
 /// The `COMPACTED` error for a position whose later changes are not all retained. `oldest` is the earliest position to
 /// resume from.
-fn gone(peer: &Peer, namespace: NamespaceId, name: &str, oldest: Option<Position>) -> Error {
+fn compacted_error(
+    peer: &Peer,
+    namespace: NamespaceId,
+    name: &str,
+    oldest: Option<Position>,
+) -> Error {
     let error = Error::new(
         Reason::Compacted,
         format!(

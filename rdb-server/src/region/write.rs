@@ -3,7 +3,9 @@
 //! Invariant: the operations of one call are written under one mode and epoch, and applied in order.
 
 use super::Region;
-use super::route::{Route, await_route, fits, look, not_installed, reach};
+use super::route::{
+    Route, await_route, capture_visibility, check_mode_and_epoch, not_installed, wait_for_epoch,
+};
 use crate::peer::strong::result_of;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
@@ -44,10 +46,11 @@ impl Region {
     ) -> Vec<Result<Written, Error>> {
         let id = NamespaceId(row.id);
         let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
-        let mut answers: Vec<Option<Result<Written, Error>>> = ops.iter().map(|_| None).collect();
+        let mut results_by_position: Vec<Option<Result<Written, Error>>> =
+            ops.iter().map(|_| None).collect();
         let mut accepted = None;
         let mut routes = BTreeMap::new();
-        for (at, (mut op, seen_epoch)) in ops.into_iter().enumerate() {
+        for (position, (mut op, seen_epoch)) in ops.into_iter().enumerate() {
             op.namespace_id = id.0;
             if op.ttl_ms == 0 {
                 op.ttl_ms = default_ttl_ms;
@@ -55,7 +58,7 @@ impl Region {
             let resolved = match routes.entry(seen_epoch) {
                 Entry::Occupied(route) => Result::clone(route.get()),
                 Entry::Vacant(route) => {
-                    reach(&self.peer, id, seen_epoch, deadline).await;
+                    wait_for_epoch(&self.peer, id, seen_epoch, deadline).await;
                     route
                         .insert(await_route(self.peer.clone(), row, seen_epoch, deadline).await)
                         .clone()
@@ -64,12 +67,13 @@ impl Region {
             let route = match resolved {
                 Ok(route) => route,
                 Err(error) => {
-                    answers[at] = Some(Err(error));
+                    results_by_position[position] = Some(Err(error));
                     continue;
                 }
             };
-            match fits(&route, row, &op).and_then(|()| check_keys(&route, id, &op)) {
-                Err(error) => answers[at] = Some(replay(&route, &op, error)),
+            match check_mode_and_epoch(&route, row, &op).and_then(|()| check_keys(&route, id, &op))
+            {
+                Err(error) => results_by_position[position] = Some(replay(&route, &op, error)),
                 Ok(()) => {
                     op.epoch = route.epoch;
                     let batch = accepted.get_or_insert_with(|| Accepted {
@@ -77,7 +81,7 @@ impl Region {
                         positions: Vec::new(),
                         ops: Vec::new(),
                     });
-                    batch.positions.push(at);
+                    batch.positions.push(position);
                     batch.ops.push(op);
                 }
             }
@@ -86,11 +90,12 @@ impl Region {
             let results = self.submit(&route, row, ops, deadline).await;
             let written_in = SessionToken::new(route.peer.id(), id, Epoch(route.epoch));
             let written_in = written_in.issued_by(route.peer.cluster());
-            let seen = (route.mode == Mode::Eventual).then(|| look(&route, id, None).token);
+            let seen =
+                (route.mode == Mode::Eventual).then(|| capture_visibility(&route, id, None).token);
             // Writes of one eventual batch share a receipt.
             let mut last: Option<(u64, Receipt)> = None;
             let mut receipt_of = |revision| match &last {
-                Some((of, receipt)) if *of == revision => receipt.clone(),
+                Some((cached_revision, receipt)) if *cached_revision == revision => receipt.clone(),
                 _ => {
                     let mut token = written_in.clone().at_revision(revision);
                     if let Some(seen) = &seen {
@@ -101,8 +106,8 @@ impl Region {
                     receipt
                 }
             };
-            for (at, result) in positions.into_iter().zip(results) {
-                answers[at] = Some(
+            for (position, result) in positions.into_iter().zip(results) {
+                results_by_position[position] = Some(
                     result
                         .map(|applied| Written { receipt: receipt_of(applied.revision), applied }),
                 );
@@ -112,7 +117,10 @@ impl Region {
             Error::new(Reason::OutcomeUnknown, "the region did not answer this write")
                 .outcome(Outcome::Unknown)
         };
-        answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(no_result()))).collect()
+        results_by_position
+            .into_iter()
+            .map(|answer| answer.unwrap_or_else(|| Err(no_result())))
+            .collect()
     }
 
     /// Writes records of a restore through Raft. They already carry their namespace, epoch and expiry.
@@ -136,7 +144,7 @@ impl Region {
         deadline: Instant,
     ) -> Vec<Result<Applied, Error>> {
         let (count, peer) = (ops.len(), &route.peer);
-        if let Err(error) = self.installed(row, deadline).await {
+        if let Err(error) = self.ensure_installed(row, deadline).await {
             let error = error.outcome(Outcome::NotApplied);
             return (0..count).map(|_| Err(error.clone())).collect();
         }
@@ -152,7 +160,7 @@ impl Region {
                 // Wait for the new epoch, so that a client's retry finds the mode change applied here.
                 let changed_to = results.iter().filter_map(|result| changed_to(result.as_ref()));
                 if let Some(epoch) = changed_to.max() {
-                    reach(peer, NamespaceId(row.id), epoch, deadline).await;
+                    wait_for_epoch(peer, NamespaceId(row.id), epoch, deadline).await;
                 }
                 results
             }
@@ -165,7 +173,7 @@ impl Region {
 
     /// Ensures that the region knows a namespace. For a strong one, the install entry only has to be in the log, because
     /// the writes follow it. An eventual one is written by this replica, which must have applied the entry.
-    async fn installed(&self, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
+    async fn ensure_installed(&self, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
         let (peer, namespace) = (&self.peer, NamespaceId(row.id));
         if peer.namespace(namespace).is_some() {
             return Ok(());
@@ -175,8 +183,9 @@ impl Region {
             return Ok(());
         }
         let applied = async {
-            let is_gone = || peer.cell().with(|summary| summary.dropped.contains_key(&namespace));
-            while peer.namespace(namespace).is_none() && !is_gone() {
+            let is_dropped =
+                || peer.cell().with(|summary| summary.dropped.contains_key(&namespace));
+            while peer.namespace(namespace).is_none() && !is_dropped() {
                 let index = peer.cell().applied_index();
                 if peer.namespace(namespace).is_none() {
                     peer.cell().wait_applied(index + 1).await;

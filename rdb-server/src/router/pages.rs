@@ -76,8 +76,8 @@ async fn send_all<Page: Send + 'static>(
             (read, page)
         });
         let page = match reading.await {
-            Ok((again, page)) => {
-                read = again;
+            Ok((returned_read, page)) => {
+                read = returned_read;
                 page?
             }
             Err(error) => return Err(interrupted_error(error)),
@@ -116,13 +116,13 @@ mod tests {
     use std::sync::Arc;
     use tokio::sync::Semaphore;
 
-    fn pages(count: usize, then: Result<(), Error>) -> (Pages, Arc<Semaphore>) {
+    fn pages(count: usize, final_result: Result<(), Error>) -> (Pages, Arc<Semaphore>) {
         let permits = Arc::new(Semaphore::new(1));
         let permit = permits.clone().try_acquire_owned().unwrap();
         let mut left = count;
         let read = move || {
             if left == 0 {
-                return then.clone().map(|()| None);
+                return final_result.clone().map(|()| None);
             }
             left -= 1;
             Ok(Some(ScanResponse::default()))

@@ -29,8 +29,8 @@ impl Router {
         let row = self.namespace_to_read(namespace, &spec.options, deadline).await?;
         let parts = self.parts(&row, &spec, &mut Waits::until(deadline), deadline).await?;
         let permit = self.scan_permit()?;
-        let mut reading = ScanCursor::open(parts, spec.shape())?;
-        Ok(Pages::send(move || reading.next(), permit, spec.reader_timeout))
+        let mut cursor = ScanCursor::open(parts, spec.shape())?;
+        Ok(Pages::send(move || cursor.next(), permit, spec.reader_timeout))
     }
 
     /// Streams the pages that `read` takes from a snapshot. It counts as a scan.
@@ -72,12 +72,12 @@ impl Router {
             range.end = Some(range.start.clone());
         }
         // An empty range has no entries, but the response still needs a receipt.
-        let held = match empty {
+        let region_ranges = match empty {
             true => self.regions.of_key(&range.start).map(|region| vec![(region, range)]),
             false => self.regions.of_range(&range),
         };
         let mut parts = Vec::new();
-        for (region, range) in held.ok_or_else(Error::joining)? {
+        for (region, range) in region_ranges.ok_or_else(Error::joining)? {
             match region.scan(row, range, &spec.options, waits).await {
                 Ok(part) => parts.push(part),
                 Err(error) => return Err(self.map_recreated_error(row, error, deadline).await),

@@ -36,7 +36,7 @@ pub struct ActiveWatch {
     keys: Keys,
     regions: Vec<RegionWatch>,
     /// The region to poll first. It rotates, so that a busy region does not starve the others.
-    turn: usize,
+    first_region: usize,
     /// The time at which the next message is due.
     due: Instant,
     /// The caller's deadline for the whole watch.
@@ -62,18 +62,18 @@ impl Router {
         let namespace = NamespaceId(row.id);
         let watches = self.regions.watches().clone();
         let permit = watches.enter()?;
-        let held = self.regions_of(namespace, &spec.keys).ok_or_else(Error::joining)?;
-        if spec.from_revision > 0 && held.len() > 1 {
+        let covering = self.regions_of(namespace, &spec.keys).ok_or_else(Error::joining)?;
+        if spec.from_revision > 0 && covering.len() > 1 {
             return Err(Error::invalid(
                 "from_revision",
                 format!(
                     "these keys span {} regions with independent revisions: resume from the session token of a watch message",
-                    held.len()
+                    covering.len()
                 ),
             ));
         }
-        let mut regions = Vec::with_capacity(held.len());
-        for region in held {
+        let mut regions = Vec::with_capacity(covering.len());
+        for region in covering {
             match region.watch(&row, &spec, deadline).await {
                 Ok(watch) => regions.push(watch),
                 Err(error) => return Err(self.map_recreated_error(&row, error, deadline).await),
@@ -83,7 +83,7 @@ impl Router {
             watches,
             keys: spec.keys,
             regions,
-            turn: 0,
+            first_region: 0,
             due: Instant::now(),
             until,
             ended: false,
@@ -107,8 +107,8 @@ impl Router {
                 },
             },
         };
-        let held = self.regions.of_range(&range)?;
-        Some(held.into_iter().map(|(region, _)| region).collect())
+        let covering = self.regions.of_range(&range)?;
+        Some(covering.into_iter().map(|(region, _)| region).collect())
     }
 }
 
@@ -130,7 +130,7 @@ impl ActiveWatch {
 
     async fn wait(&mut self) -> Result<WatchResponse, Error> {
         loop {
-            let (events, more) = self.look()?;
+            let (events, any_has_more) = self.poll_regions()?;
             if !events.is_empty() {
                 return Ok(self.message(events));
             }
@@ -138,36 +138,37 @@ impl ActiveWatch {
                 self.regions.iter().try_for_each(RegionWatch::check_current)?;
                 return Ok(self.message(events));
             }
-            if more {
+            if any_has_more {
                 // No change in this batch matched. Let other tasks run.
                 tokio::task::yield_now().await;
                 continue;
             }
             let until = self.until;
-            let late = async move {
+            let deadline_passed = async move {
                 match until {
                     Some(until) => tokio::time::sleep_until(until).await,
                     None => future::pending().await,
                 }
             };
-            let grown = self.regions.iter_mut();
-            let grown = select_all(grown.map(|region| region.changed().boxed()));
+            let history_changes = self.regions.iter_mut();
+            let history_changes =
+                select_all(history_changes.map(|region| region.changed().boxed()));
             tokio::select! {
                 biased;
                 error = self.watches.closed() => return Err(error),
-                () = late => return Err(over()),
-                (changed, _, _) = grown => changed?,
+                () = deadline_passed => return Err(deadline_error()),
+                (changed, _, _) = history_changes => changed?,
                 () = tokio::time::sleep_until(self.due) => {}
             }
         }
     }
 
-    fn look(&mut self) -> Result<(Vec<watch_response::Event>, bool), Error> {
+    fn poll_regions(&mut self) -> Result<(Vec<watch_response::Event>, bool), Error> {
         let count = self.regions.len();
-        self.turn = (self.turn + 1) % count;
-        let mut more = false;
+        self.first_region = (self.first_region + 1) % count;
+        let mut any_has_more = false;
         for at in 0..count {
-            let at = (self.turn + at) % count;
+            let at = (self.first_region + at) % count;
             let (events, has_more) = self.regions[at].poll(&self.keys).inspect_err(|error| {
                 if error.reason == Reason::Overloaded {
                     self.watches.count_overrun();
@@ -176,9 +177,9 @@ impl ActiveWatch {
             if !events.is_empty() {
                 return Ok((events, true));
             }
-            more |= has_more;
+            any_has_more |= has_more;
         }
-        Ok((Vec::new(), more))
+        Ok((Vec::new(), any_has_more))
     }
 
     fn message(&self, events: Vec<watch_response::Event>) -> WatchResponse {
@@ -191,6 +192,6 @@ impl ActiveWatch {
     }
 }
 
-fn over() -> Error {
+fn deadline_error() -> Error {
     Error::new(Reason::DeadlineExceeded, "the watch's deadline passed")
 }

@@ -34,10 +34,10 @@ impl Router {
         let until = deadline.min(Instant::now() + FENCE_TIMEOUT);
         let mut answers = self.write_once(namespace, ops.clone(), deadline).await;
         loop {
-            let is_paused = |at: &usize| {
-                let reason = answers[*at].as_ref().err().filter(|error| !error.is_unknown());
+            let is_paused = |position: &usize| {
+                let reason = answers[*position].as_ref().err().filter(|error| !error.is_unknown());
                 let reason = reason.map(|error| error.reason);
-                ops[*at].0.epoch == 0
+                ops[*position].0.epoch == 0
                     && matches!(reason, Some(Reason::ModeSwitching | Reason::ModeChanged))
             };
             let paused: Vec<usize> = (0..ops.len()).filter(is_paused).collect();
@@ -45,10 +45,10 @@ impl Router {
                 return answers;
             }
             tokio::time::sleep(FENCE_RETRY).await;
-            let again = paused.iter().map(|at| ops[*at].clone()).collect();
-            let again = self.write_once(namespace, again, deadline).await;
-            for (at, answer) in paused.into_iter().zip(again) {
-                answers[at] = answer;
+            let retried = paused.iter().map(|position| ops[*position].clone()).collect();
+            let retried = self.write_once(namespace, retried, deadline).await;
+            for (position, answer) in paused.into_iter().zip(retried) {
+                answers[position] = answer;
             }
         }
     }
@@ -60,7 +60,7 @@ impl Router {
         deadline: Instant,
     ) -> Vec<Result<Written, Error>> {
         let count = ops.len();
-        let all = |error: Error| (0..count).map(|_| Err(error.clone())).collect();
+        let fail_all = |error: Error| (0..count).map(|_| Err(error.clone())).collect();
         let stores = |mode| ops.iter().any(|(op, _)| absent::stores(op, mode));
         let row = match self.namespaces.find_or_create(namespace, stores, deadline).await {
             Ok(Lookup::Found(row)) => row,
@@ -70,7 +70,7 @@ impl Router {
                 return ops.iter().map(answer).collect();
             }
             // The namespace lookup failed, so nothing was written.
-            Err(error) => return all(error.outcome(Outcome::NotApplied)),
+            Err(error) => return fail_all(error.outcome(Outcome::NotApplied)),
         };
         let answers = match self.sole_region(&row, &ops) {
             Some(region) => region.write(&row, ops, deadline).await,
@@ -95,15 +95,15 @@ impl Router {
     ) -> Vec<Result<Written, Error>> {
         let mut answers = Vec::with_capacity(ops.len());
         let mut groups = BTreeMap::new();
-        for (at, op) in ops.into_iter().enumerate() {
+        for (position, op) in ops.into_iter().enumerate() {
             match self.region_of(row, &op.0.key) {
                 Ok(region) => {
                     let (_, positions, ops) =
                         groups.entry(region.id()).or_insert((region, Vec::new(), Vec::new()));
-                    positions.push(at);
+                    positions.push(position);
                     ops.push(op);
                 }
-                Err(error) => answers.push((at, Err(error))),
+                Err(error) => answers.push((position, Err(error))),
             }
         }
         let writes = groups.into_values().map(|(region, positions, ops)| async move {
@@ -112,7 +112,7 @@ impl Router {
         for (positions, results) in futures::future::join_all(writes).await {
             answers.extend(positions.into_iter().zip(results));
         }
-        answers.sort_unstable_by_key(|(at, _)| *at);
+        answers.sort_unstable_by_key(|(position, _)| *position);
         answers.into_iter().map(|(_, answer)| answer).collect()
     }
 }

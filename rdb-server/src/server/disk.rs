@@ -73,10 +73,10 @@ const MEMORY_DIVISOR: u64 = 4;
 const FALLBACK_MEMORY_BYTES: u64 = 256 << 20;
 
 fn memory_bytes(config: &Config) -> usize {
-    let of_host =
+    let host_default =
         || host::memory_limit_bytes().map_or(FALLBACK_MEMORY_BYTES, |limit| limit / MEMORY_DIVISOR);
     let bytes = match config.storage.memory.as_bytes() {
-        0 => of_host().max(MIN_MEMORY.as_bytes()),
+        0 => host_default().max(MIN_MEMORY.as_bytes()),
         bytes => bytes,
     };
     tracing::info!(bytes, "memory budget for caches and write buffers");
@@ -86,7 +86,12 @@ fn memory_bytes(config: &Config) -> usize {
 /// The largest write buffers that can be flushed within the reserve while a compaction runs. A file is half the size of
 /// the buffers, and is compacted with ten files of the next level.
 fn max_buffer_bytes(reserve: &dyn Reserve, reserve_bytes: u64) -> usize {
-    let kept = reserve.space().map(|space| kept_bytes(reserve_bytes, space.total_bytes));
-    kept.filter(|kept| *kept > 0)
-        .map_or(usize::MAX, |kept| (kept / RESERVE_DIVISOR).max(MIN_WRITE_BUFFER_BYTES) as usize)
+    let effective_reserve =
+        reserve.space().map(|space| kept_bytes(reserve_bytes, space.total_bytes));
+    effective_reserve.filter(|effective_reserve| *effective_reserve > 0).map_or(
+        usize::MAX,
+        |effective_reserve| {
+            (effective_reserve / RESERVE_DIVISOR).max(MIN_WRITE_BUFFER_BYTES) as usize
+        },
+    )
 }

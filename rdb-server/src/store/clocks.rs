@@ -65,11 +65,11 @@ pub(crate) async fn advance(
 
 impl StoreCore {
     /// Spawns a task that keeps this store's clock ahead of the meta region's time.
-    pub(super) fn follow_meta(&self) {
+    pub(super) fn follow_meta_clock(&self) {
         let (manager, namespaces) = (self.manager.clone(), self.namespaces.clone());
         self.tasks.spawn(async move {
             loop {
-                let seen = namespaces.applied_index();
+                let applied_index = namespaces.applied_index();
                 if let Some(meta) = manager.peer(RegionId::META) {
                     let timestamp = meta.cell().with(|summary| summary.last_timestamp);
                     let clock = &manager.context().clock;
@@ -81,7 +81,7 @@ impl StoreCore {
                     }
                     clock.observe(timestamp);
                 }
-                namespaces.changed(seen, META_POLL_INTERVAL).await;
+                namespaces.changed(applied_index, META_POLL_INTERVAL).await;
             }
         });
     }
@@ -107,9 +107,9 @@ async fn compare(
     loop {
         let others = cluster.others();
         clock.set_others(&others);
-        let ask =
-            |store: &StoreId| ask(&clock, &disk_levels, &contacts, &cluster, &transport, *store);
-        futures::future::join_all(others.iter().map(ask)).await;
+        let probe =
+            |store: &StoreId| probe(&clock, &disk_levels, &contacts, &cluster, &transport, *store);
+        futures::future::join_all(others.iter().map(probe)).await;
         // Compare even if no store responded: the wall clock may have been stepped.
         clock.compare();
         let pause = match clock.skew_state() {
@@ -121,7 +121,7 @@ async fn compare(
 }
 
 /// Probes one store and records its response at once, so that an unreachable store delays no other's.
-async fn ask(
+async fn probe(
     clock: &StoreClock,
     disk_levels: &DiskLevels,
     contacts: &Contacts,
@@ -131,19 +131,19 @@ async fn ask(
 ) {
     let roster_revision = cluster.roster_revision();
     let request = peer_request::Body::ClockReading(ClockReadingRequest { roster_revision });
-    let asked_ms = clock.monotonic_ms();
+    let sent_ms = clock.monotonic_ms();
     let sent = Instant::now();
     let answer = transport.call(store, Lane::Control, RegionId(0), request, TIMEOUT).await;
     contacts.probed(store, answer.is_ok().then(|| sent.elapsed()));
     match answer {
         Ok(peer_response::Body::ClockReading(reading)) => {
             disk_levels.heard(store, Level::from_wire(reading.disk_level));
-            clock.heard(store, asked_ms, reading.unix_ms);
+            clock.heard(store, sent_ms, reading.unix_ms);
             clock.compare();
             if let Some(roster) = reading.roster {
-                cluster.learn(roster);
+                cluster.adopt_roster(roster);
             }
-            cluster.learn_moved(reading.moved);
+            cluster.record_moved(reading.moved);
         }
         Ok(_) => tracing::debug!(store = store.get(), "unexpected response to a clock probe"),
         Err(error) => tracing::debug!(store = store.get(), %error, "clock probe failed"),

@@ -61,7 +61,7 @@ impl StoreCore {
 
     /// Spawns the disk monitoring tasks.
     pub(super) fn monitor_disk(&self) {
-        let mut watch = Watch {
+        let mut disk_monitor = DiskMonitor {
             manager: self.manager.clone(),
             committer: self.committer.clone(),
             reserve: self.manager.context().reserve.clone(),
@@ -73,7 +73,7 @@ impl StoreCore {
         };
         self.tasks.spawn(async move {
             loop {
-                watch.look().await;
+                disk_monitor.check().await;
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
@@ -104,7 +104,7 @@ pub(crate) fn free_space_to_start(reserve: &dyn Reserve, reserve_bytes: u64) -> 
     }
 }
 
-struct Watch {
+struct DiskMonitor {
     manager: Arc<PeerManager>,
     committer: Committer,
     reserve: Arc<dyn Reserve>,
@@ -117,13 +117,13 @@ struct Watch {
     reclaim: Reclaim,
 }
 
-impl Watch {
-    async fn look(&mut self) {
+impl DiskMonitor {
+    async fn check(&mut self) {
         let reserve = self.reserve.clone();
-        let looked =
+        let sampled =
             blocking(move || (reserve.is_removed(), reserve.space(), reserve.held_bytes()));
         // The runtime is shutting down.
-        let Ok((removed, space, held)) = looked.await else {
+        let Ok((removed, space, held)) = sampled.await else {
             return;
         };
         let context = self.manager.context();
@@ -134,11 +134,11 @@ impl Watch {
             return;
         }
         let stalled = self.committer.is_stalled();
-        let (level, act) = self.monitor.look(space, held, stalled, context.reserve_bytes);
+        let (level, action) = self.monitor.look(space, held, stalled, context.reserve_bytes);
         context.disk_levels.set_own(level, stalled);
         self.log_change(level, stalled, space, held);
         self.check_stuck_writes(stalled, space);
-        match act {
+        match action {
             Action::Keep => {}
             Action::GiveUp => {
                 let reserve = self.reserve.clone();
@@ -258,11 +258,11 @@ impl Reclaim {
             };
             // It may have ended long ago: the task is not polled while the disk has space.
             let ended = ended.unwrap_or_else(|_| Instant::now());
-            let rest = ((ended - began) * BACKOFF_FACTOR).max(BACKOFF);
-            self.backoff_until = Some(ended + rest);
+            let backoff = ((ended - began) * BACKOFF_FACTOR).max(BACKOFF);
+            self.backoff_until = Some(ended + backoff);
         }
-        let rests = self.backoff_until.is_some_and(|until| Instant::now() < until);
-        if rests || self.submitted == Some(submitted) {
+        let is_backing_off = self.backoff_until.is_some_and(|until| Instant::now() < until);
+        if is_backing_off || self.submitted == Some(submitted) {
             return;
         }
         self.submitted = Some(submitted);

@@ -1,11 +1,11 @@
 //! Persists this data directory's incarnations and those seen of other stores. See
 //! [`crate::cluster::incarnations`].
 //!
-//! Invariant: an incarnation is synced before the store serves or dials. [`count_start`] runs during construction
+//! Invariant: an incarnation is synced before the store serves or dials. [`record_incarnation`] runs during construction
 //! and waits for the sync.
 
 use super::StartError;
-use crate::cluster::{Learned, Persist, incarnations};
+use crate::cluster::{MembershipUpdate, Persist, incarnations};
 use prost::Message;
 use rdb_proto::raft::{IncarnationHistory, Start};
 use rdb_runtime::store_keys as layout;
@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 /// committer, which a simulation would have to wait for.
 ///
 /// # Errors
-/// The directory was marked by [`refuse`] and `separate_from` does not lift that, or the disk cannot be read or
+/// The directory was marked by [`mark_unusable`] and `separate_from` does not lift that, or the disk cannot be read or
 /// written.
-pub(super) fn count_start(
+pub(super) fn record_incarnation(
     engine: &dyn Engine,
     incarnation: u64,
     separate_from: &[String],
@@ -29,14 +29,14 @@ pub(super) fn count_start(
         return Err(StartError::Disk(before.refused));
     }
     let now = incarnations::started(before, incarnation);
-    engine.write(&row_of(&now))?;
+    engine.write(&history_batch(&now))?;
     engine.sync()?;
     Ok(now)
 }
 
 /// The last seen incarnation of each other store.
-pub(super) fn seen(engine: &dyn Engine) -> Result<BTreeMap<u32, Start>, StorageError> {
-    let prefix = layout::row(SEEN);
+pub(super) fn last_seen(engine: &dyn Engine) -> Result<BTreeMap<u32, Start>, StorageError> {
+    let prefix = layout::row(LAST_SEEN_PREFIX);
     let mut seen = BTreeMap::new();
     for row in engine.scan(Family::Region, &KeyRange::prefix(&prefix), false) {
         let (key, value) = row?;
@@ -55,10 +55,12 @@ pub(super) fn seen(engine: &dyn Engine) -> Result<BTreeMap<u32, Start>, StorageE
 /// Persists what is learned from other stores. All batches share one write-ahead log, so no later write of this store
 /// becomes durable without it.
 pub(super) fn persist(committer: Committer) -> Persist {
-    Box::new(move |learned| {
-        let (key, value) = match learned {
-            Learned::Start(store, start) => (format!("{SEEN}{store}"), start.encode_to_vec()),
-            Learned::Roster(roster) => ("roster".to_owned(), roster.encode_to_vec()),
+    Box::new(move |update| {
+        let (key, value) = match update {
+            MembershipUpdate::Start(store, start) => {
+                (format!("{LAST_SEEN_PREFIX}{store}"), start.encode_to_vec())
+            }
+            MembershipUpdate::Roster(roster) => ("roster".to_owned(), roster.encode_to_vec()),
         };
         let mut batch = WriteBatch::new();
         batch.put(Family::Region, layout::row(&key), value);
@@ -72,18 +74,18 @@ pub(super) fn persist(committer: Committer) -> Persist {
 }
 
 /// Marks this directory so that it does not start again, except with `--separate-from` and the cluster `claimed_by`.
-pub(super) async fn refuse(
+pub(super) async fn mark_unusable(
     engine: &dyn Engine,
     committer: &Committer,
     why: &str,
     claimed_by: Option<String>,
 ) -> Result<(), StorageError> {
     let refused = IncarnationHistory { refused: why.to_owned(), claimed_by, ..stored(engine)? };
-    committer.commit(row_of(&refused), Durability::Synced).await
+    committer.commit(history_batch(&refused), Durability::Synced).await
 }
 
 /// The key prefix of rows about other stores. The store id follows it.
-const SEEN: &str = "seen/";
+const LAST_SEEN_PREFIX: &str = "seen/";
 
 pub(super) fn stored(engine: &dyn Engine) -> Result<IncarnationHistory, StorageError> {
     match engine.get(Family::Region, &layout::row("starts"))? {
@@ -94,7 +96,7 @@ pub(super) fn stored(engine: &dyn Engine) -> Result<IncarnationHistory, StorageE
     }
 }
 
-fn row_of(history: &IncarnationHistory) -> WriteBatch {
+fn history_batch(history: &IncarnationHistory) -> WriteBatch {
     let mut batch = WriteBatch::new();
     batch.put(Family::Region, layout::row("starts"), history.encode_to_vec());
     batch
@@ -109,7 +111,7 @@ mod tests {
     fn incarnation_survives_power_loss() {
         let engine = MemoryEngine::new();
         for count in 1..=3 {
-            let now = count_start(&engine, 100 + count, &[]).unwrap();
+            let now = record_incarnation(&engine, 100 + count, &[]).unwrap();
             assert_eq!((now.count, now.incarnations[0]), (count, 100 + count));
             assert_eq!(engine.unsynced_batches(), 0);
             engine.crash(0);
@@ -120,15 +122,15 @@ mod tests {
     async fn rejected_directory_does_not_start_again() {
         let engine = std::sync::Arc::new(MemoryEngine::new());
         let (committer, mut driver) = Committer::manual(engine.clone(), Box::new(|_| ()));
-        count_start(&*engine, 1, &[]).unwrap();
-        let kept = refuse(&*engine, &committer, "an older copy", None);
+        record_incarnation(&*engine, 1, &[]).unwrap();
+        let marked = mark_unusable(&*engine, &committer, "an older copy", None);
         let written = async {
             let group = driver.next_group().await.unwrap();
             driver.run(group);
         };
-        futures::join!(async { kept.await.unwrap() }, written);
+        futures::join!(async { marked.await.unwrap() }, written);
         engine.crash(0);
-        let error = count_start(&*engine, 2, &["a".into()]).unwrap_err();
+        let error = record_incarnation(&*engine, 2, &["a".into()]).unwrap_err();
         assert_eq!(error.to_string(), "an older copy");
     }
 
@@ -136,15 +138,15 @@ mod tests {
     async fn incarnations_of_other_stores_are_persisted() {
         let engine = std::sync::Arc::new(MemoryEngine::new());
         let (committer, mut driver) = Committer::manual(engine.clone(), Box::new(|_| ()));
-        let note = persist(committer);
+        let record_update = persist(committer);
         let start = |count| Start { count, incarnation: u64::MAX - count };
         for (store, count) in [(2, 1), (3, 1), (2, 4), (1023, 2)] {
-            note(Learned::Start(store, start(count)));
+            record_update(MembershipUpdate::Start(store, start(count)));
         }
         let group = driver.next_group().await.unwrap();
         driver.run(group);
         engine.crash(0);
         let expected = BTreeMap::from([(2, start(4)), (3, start(1)), (1023, start(2))]);
-        assert_eq!(seen(&*engine).unwrap(), expected);
+        assert_eq!(last_seen(&*engine).unwrap(), expected);
     }
 }

@@ -166,8 +166,8 @@ impl StoreCore {
     pub(super) async fn join(&self) -> Result<BootstrapConfig, Error> {
         let mut last_logged_at = None;
         // The errors of the last round of contact attempts.
-        let mut heard = Vec::new();
-        let listens_until = Instant::now() + SOLO_BOOTSTRAP_DELAY;
+        let mut contact_errors = Vec::new();
+        let solo_bootstrap_at = Instant::now() + SOLO_BOOTSTRAP_DELAY;
         loop {
             match self.cluster.next_step()? {
                 Step::Run(bootstrap) => {
@@ -183,10 +183,10 @@ impl StoreCore {
                     self.cluster.promised(coordinator);
                 }
                 Step::Bootstrap(members)
-                    if members.len() == 1 && Instant::now() < listens_until =>
+                    if members.len() == 1 && Instant::now() < solo_bootstrap_at =>
                 {
                     // The next iteration sees either a new contact or the timeout.
-                    let _ = timeout_at(listens_until, self.cluster.changed()).await;
+                    let _ = timeout_at(solo_bootstrap_at, self.cluster.changed()).await;
                 }
                 Step::Bootstrap(members) => {
                     let bootstrap = BootstrapConfig {
@@ -227,21 +227,22 @@ impl StoreCore {
                         tracing::info!(
                             ?missing,
                             planner = coordinator,
-                            ?heard,
+                            heard = ?contact_errors,
                             "waiting for the other initial members: the cluster bootstraps once all of them respond"
                         );
                     }
                     let others = self.cluster.others();
-                    let asked = async {
-                        let asked = others.into_iter().map(|store| self.ask(store));
-                        let answers = futures::future::join_all(asked).await;
+                    let contact_round = async {
+                        let contact_round =
+                            others.into_iter().map(|store| self.trigger_handshake(store));
+                        let answers = futures::future::join_all(contact_round).await;
                         tokio::time::sleep(Duration::from_millis(100)).await;
                         answers
                     };
                     tokio::select! {
                         biased;
                         () = self.cluster.changed() => {}
-                        answers = asked => heard = answers.into_iter().flatten().collect(),
+                        answers = contact_round => contact_errors = answers.into_iter().flatten().collect(),
                     }
                 }
             }
@@ -250,7 +251,7 @@ impl StoreCore {
 
     /// Contacts a store to trigger the handshake, which precedes any request. The call itself fails until there is a
     /// cluster. Returns the error text.
-    async fn ask(&self, store: StoreId) -> Option<String> {
+    async fn trigger_handshake(&self, store: StoreId) -> Option<String> {
         let request = peer_request::Body::Status(raft::StoreStatusRequest {});
         let limit = Duration::from_secs(1);
         self.transport

@@ -20,9 +20,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The pause between rounds while a change is in progress.
-const BUSY: Duration = Duration::from_millis(50);
+const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause otherwise. A change of the tables ends it.
-const IDLE: Duration = Duration::from_millis(500);
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long one step may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -36,7 +36,7 @@ impl StoreCore {
         let Some(tables) = tables.filter(|tables| tables.cluster.is_some()) else {
             return;
         };
-        self.cluster.learn_if_changed(tables.roster(revision));
+        self.cluster.adopt_roster_if_changed(tables.roster(revision));
         if tables.stores.get(&self.me).is_some_and(|row| row.state() == MemberState::Leaving) {
             self.manager.watches().close();
         }
@@ -74,7 +74,7 @@ impl StoreCore {
             if is_done && self.change_member(self.me, Change::Activate(Activate {})).await.is_ok() {
                 return tracing::info!(non_voting = row.non_voting, "joined the cluster");
             }
-            sleep(BUSY).await;
+            sleep(BUSY_INTERVAL).await;
         }
     }
 
@@ -89,8 +89,8 @@ impl StoreCore {
                 tracing::debug!(%error, "could not record a removal yet");
             }
             match is_busy {
-                true => sleep(BUSY).await,
-                false => self.namespaces.changed(index, IDLE).await,
+                true => sleep(BUSY_INTERVAL).await,
+                false => self.namespaces.changed(index, IDLE_INTERVAL).await,
             }
         }
     }

@@ -7,7 +7,7 @@ use super::StoreCore;
 use rdb_proto::raft::{DeclaredNamespace, StoreStatus};
 use rdb_region::meta::MetaState;
 use rdb_region::modes::mismatch::{Change, ObservedMode};
-use rdb_region::modes::{data_regions, regions, text_of};
+use rdb_region::modes::{data_regions, mode_name, regions};
 use rdb_types::{NamespaceId, StoreId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(crate) fn declared_mode(declared: &[DeclaredNamespace], name: &str) -> i32 {
 
 impl StoreCore {
     /// Republishes this store's declared modes whenever they differ from the cluster metadata.
-    pub(super) async fn declare_changes(&self) {
+    pub(super) async fn publish_declared_modes(&self) {
         let mut warned = false;
         loop {
             let tables = self.namespaces.tables();
@@ -54,7 +54,7 @@ impl StoreCore {
     }
 
     /// Finds stores that declare or apply a mode other than the cluster's, and logs each mismatch once.
-    pub(super) async fn look_for_mismatches(&self) {
+    pub(super) async fn monitor_mismatches(&self) {
         let stores = self.stores();
         // An unreachable store keeps its last known status.
         let mut statuses: BTreeMap<StoreId, StoreStatus> = BTreeMap::new();
@@ -62,9 +62,9 @@ impl StoreCore {
             let tables = self.namespaces.tables();
             let leads = self.leads_meta();
             if leads {
-                let asked = stores.statuses(&tables).await;
-                statuses.retain(|store, _| asked.contains_key(store));
-                let answered = asked.into_iter();
+                let fetched = stores.statuses(&tables).await;
+                statuses.retain(|store, _| fetched.contains_key(store));
+                let answered = fetched.into_iter();
                 statuses.extend(answered.filter_map(|(store, status)| Some((store, status.ok()?))));
             } else {
                 statuses = [(self.me, self.manager.status())].into();
@@ -85,20 +85,20 @@ impl StoreCore {
         let now = (Instant::now(), self.manager.context().clock.unix_ms());
         let after = self.config.load().consistency.mismatch_after;
         let expected = data_regions(tables.cluster.as_ref());
-        let mut kept = self.manager.mismatches();
+        let mut tracker = self.manager.mismatches();
         let mut changes = Vec::new();
         let exists = |id| {
             let row = tables.namespaces.get(&id);
             row.is_some_and(|row| !row.deleted)
         };
-        kept.retain(|namespace, store| exists(namespace) && (leads || store == self.me));
+        tracker.retain(|namespace, store| exists(namespace) && (leads || store == self.me));
         for row in tables.namespaces.values().filter(|row| !row.deleted) {
             let reports = statuses.values().flat_map(|status| &status.regions);
             let newest = regions(NamespaceId(row.id), &expected, reports);
             for (store, status) in statuses {
                 let declared = declared_mode(&status.declared, &row.name);
-                let has = ObservedMode::of(row, declared, &status.regions, &newest);
-                let change = kept.observe(row, *store, has, now, after);
+                let observed = ObservedMode::of(row, declared, &status.regions, &newest);
+                let change = tracker.observe(row, *store, observed, now, after);
                 changes.extend(change.map(|change| (row.name.clone(), change)));
             }
         }
@@ -108,7 +108,7 @@ impl StoreCore {
 
 fn log_change(namespace: &str, change: &Change) {
     let (store, has) = (change.store.get(), &change.has);
-    let (declared, applied) = (text_of(has.declared), text_of(has.applied));
+    let (declared, applied) = (mode_name(has.declared), mode_name(has.applied));
     if change.began {
         tracing::warn!(
             namespace,

@@ -11,17 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Silence for this long counts as an outage. Stores probe each other's clocks every second, even when idle.
-pub(super) const SILENCE: Duration = Duration::from_secs(3);
+pub(super) const OUTAGE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// A change in another store's state.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Change {
     /// The store has registered in the cluster metadata.
-    Member,
+    Registered,
     /// The store has been silent for this long.
     Silent(Duration),
     /// The store is reachable again.
-    Back,
+    Reachable,
 }
 
 /// The last logged state of the other stores.
@@ -34,7 +34,7 @@ pub(super) struct Neighbours {
 impl Neighbours {
     /// Returns the changes of all stores except `me`. `age` gives the time since the last contact, or since contact
     /// became possible if there was none.
-    pub(super) fn look(
+    pub(super) fn detect_changes(
         &mut self,
         me: StoreId,
         stores: &BTreeMap<StoreId, StoreRow>,
@@ -43,16 +43,16 @@ impl Neighbours {
         let mut changes = Vec::new();
         for (store, row) in stores.iter().filter(|(store, _)| **store != me) {
             if row.registered && self.members.insert(*store) {
-                changes.push((*store, Change::Member));
+                changes.push((*store, Change::Registered));
             }
             let age = age(*store);
             // A joining store may not have been contacted yet.
-            if age > SILENCE && row.state() != MemberState::Joining {
+            if age > OUTAGE_THRESHOLD && row.state() != MemberState::Joining {
                 if self.silent.insert(*store) {
                     changes.push((*store, Change::Silent(age)));
                 }
             } else if self.silent.remove(store) {
-                changes.push((*store, Change::Back));
+                changes.push((*store, Change::Reachable));
             }
         }
         changes
@@ -67,12 +67,14 @@ pub(super) fn log_changes(stores: &BTreeMap<StoreId, StoreRow>, changes: Vec<(St
         let version = row.map_or("", |row| &*row.version);
         let store = store.get();
         match change {
-            Change::Member => tracing::info!(store, address, version, "discovered a member store"),
+            Change::Registered => {
+                tracing::info!(store, address, version, "discovered a member store")
+            }
             Change::Silent(age) => {
                 let silent_ms = age.as_millis() as u64;
                 tracing::warn!(store, address, silent_ms, "a store is unreachable");
             }
-            Change::Back => tracing::info!(store, address, "the store is reachable again"),
+            Change::Reachable => tracing::info!(store, address, "the store is reachable again"),
         }
     }
 }
@@ -87,18 +89,18 @@ mod tests {
         let row = StoreRow { registered: true, ..Default::default() };
         let stores: BTreeMap<StoreId, StoreRow> = [(one, row.clone()), (two, row)].into();
         let mut neighbours = Neighbours::default();
-        let mut look = |age_ms| {
-            neighbours.look(one, &stores, |store| {
+        let mut detect_changes = |age_ms| {
+            neighbours.detect_changes(one, &stores, |store| {
                 assert_eq!(store, two, "nobody asks after itself");
                 Duration::from_millis(age_ms)
             })
         };
-        assert_eq!(look(10), [(two, Change::Member)]);
-        assert_eq!(look(2_000), []);
+        assert_eq!(detect_changes(10), [(two, Change::Registered)]);
+        assert_eq!(detect_changes(2_000), []);
         let silent = Duration::from_millis(4_000);
-        assert_eq!(look(4_000), [(two, Change::Silent(silent))]);
-        assert_eq!(look(9_000), []);
-        assert_eq!(look(20), [(two, Change::Back)]);
-        assert_eq!(look(20), []);
+        assert_eq!(detect_changes(4_000), [(two, Change::Silent(silent))]);
+        assert_eq!(detect_changes(9_000), []);
+        assert_eq!(detect_changes(20), [(two, Change::Reachable)]);
+        assert_eq!(detect_changes(20), []);
     }
 }

@@ -118,12 +118,12 @@ impl Survivor {
                 .log_ends
                 .extend(applied.max(Some((end.last_term, end.next_index.saturating_sub(1)))));
             for (id, state) in &summary.namespaces {
-                let own = EventualState::load(region, *id, self.engine.as_ref())?;
-                holdings.last_write = holdings.last_write.max(own.last_timestamp);
+                let eventual_state = EventualState::load(region, *id, self.engine.as_ref())?;
+                holdings.last_write = holdings.last_write.max(eventual_state.last_timestamp);
                 let name = tables.namespaces.get(id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| format!("recovered-{id}"));
                 let (_, keys) = holdings.namespaces.entry(name).or_insert((state.mode, 0));
-                *keys += if state.mode == Mode::Strong { state.keys } else { own.keys };
+                *keys += if state.mode == Mode::Strong { state.keys } else { eventual_state.keys };
             }
         }
         Ok(holdings)
@@ -139,7 +139,7 @@ impl Survivor {
         let (engine, survivor) = (self.engine.as_ref(), u32::from(self.me.get()));
         let interrupted =
             "a recovery of this data directory was interrupted: run `rdb-server --recover` again";
-        incarnations::refuse(engine, &self.committer, interrupted, None).await?;
+        incarnations::mark_unusable(engine, &self.committer, interrupted, None).await?;
 
         let mut namespaces: BTreeMap<NamespaceId, recover_cluster::Held> = BTreeMap::new();
         for descriptor in &bootstrap.regions {

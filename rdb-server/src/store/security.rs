@@ -53,14 +53,14 @@ impl StoreCore {
     pub(super) async fn sync_auth(&self) {
         let synced = &self.manager.security().synced_revision;
         loop {
-            let seen = self.namespaces.applied_index();
+            let applied_index = self.namespaces.applied_index();
             let revision = self.namespaces.tables().auth.row.revision;
             if revision > synced.load(Ordering::Acquire)
                 && self.committer.commit(WriteBatch::new(), Durability::Synced).await.is_ok()
             {
                 synced.store(revision, Ordering::Release);
             }
-            self.namespaces.changed(seen, INTERVAL).await;
+            self.namespaces.changed(applied_index, INTERVAL).await;
         }
     }
 }

@@ -12,9 +12,9 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use rdb_proto::raft::{NamespaceRow, RegionReport, SettleTarget};
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::{being_undone, is_switching};
+use rdb_region::meta::modes::{is_rolling_back, is_switching};
 use rdb_region::modes::reconciler::{Next, next};
-use rdb_region::modes::{RegionView, data_regions, regions, text_of, write_pause_us};
+use rdb_region::modes::{RegionView, data_regions, mode_name, regions, write_pause_us};
 use rdb_types::{NamespaceId, RegionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,44 +51,44 @@ impl StoreCore {
     pub(super) async fn follow_metadata(&self) {
         let mut neighbours = Neighbours::default();
         loop {
-            let seen = self.namespaces.applied_index();
+            let index = self.namespaces.applied_index();
             let tables = self.namespaces.tables();
             self.manager.switches().look(tables.namespaces.values(), Instant::now());
-            let changes =
-                neighbours.look(self.me, &tables.stores, |store| self.manager.contact_age(store));
+            let changes = neighbours
+                .detect_changes(self.me, &tables.stores, |store| self.manager.contact_age(store));
             neighbours::log_changes(&tables.stores, changes);
             self.update_roster();
             self.policies.set(self.namespaces.policies());
             self.desired_state.set(self.namespaces.desired_state());
-            self.namespaces.changed(seen, IDLE_POLL_INTERVAL).await;
+            self.namespaces.changed(index, IDLE_POLL_INTERVAL).await;
         }
     }
 
     /// Completes or aborts running switches while this store leads the meta region.
     pub(super) async fn drive_switches(&self) {
-        let mut others = RemoteReports {
+        let mut remote = RemoteReports {
             stores: self.stores(),
             query: None,
             answered_at: None,
             reports: Vec::new(),
         };
-        let mut seen: BTreeMap<NamespaceId, ObservedAttempt> = BTreeMap::new();
+        let mut observed: BTreeMap<NamespaceId, ObservedAttempt> = BTreeMap::new();
         loop {
             let index = self.namespaces.applied_index();
             let tables = self.namespaces.tables();
             let switching = self.switching(&tables);
-            seen.retain(|id, _| switching.iter().any(|row| row.id == id.0));
+            observed.retain(|id, _| switching.iter().any(|row| row.id == id.0));
             for row in &switching {
-                self.drive(row, &tables, &mut seen, &others.reports).await;
+                self.drive(row, &tables, &mut observed, &remote.reports).await;
             }
             if switching.is_empty() {
-                others.reset();
+                remote.reset();
                 self.namespaces.changed(index, IDLE_POLL_INTERVAL).await;
             } else {
-                others.query_if_due(&tables);
+                remote.query_if_due(&tables);
                 tokio::select! {
                     biased;
-                    () = others.wait_for_reports() => {}
+                    () = remote.wait_for_reports() => {}
                     () = self.namespaces.changed(index, SWITCH_POLL_INTERVAL) => {}
                 }
             }
@@ -113,21 +113,21 @@ impl StoreCore {
         &self,
         row: &NamespaceRow,
         tables: &MetaState,
-        seen: &mut BTreeMap<NamespaceId, ObservedAttempt>,
-        others: &[RegionReport],
+        observed: &mut BTreeMap<NamespaceId, ObservedAttempt>,
+        remote: &[RegionReport],
     ) {
         let id = NamespaceId(row.id);
         let now = Instant::now();
-        let known = seen.get(&id).filter(|seen| seen.attempt == row.attempt);
-        let since = known.map_or(now, |seen| seen.since);
+        let known = observed.get(&id).filter(|observed| observed.attempt == row.attempt);
+        let since = known.map_or(now, |observed| observed.since);
         if known.is_none() {
             let attempt = row.attempt;
-            seen.insert(id, ObservedAttempt { attempt, since });
+            observed.insert(id, ObservedAttempt { attempt, since });
             log_start(row);
         }
-        let own = self.manager.data_reports();
+        let local_reports = self.manager.data_reports();
         let expected = data_regions(tables.cluster.as_ref());
-        let views = regions(id, &expected, own.iter().chain(others));
+        let views = regions(id, &expected, local_reports.iter().chain(remote));
         let limit = self.config.load().consistency.switch_timeout;
         let (why, waiting_for) = match next(row, &views, now - since, limit) {
             Next::Wait => return,
@@ -144,7 +144,7 @@ impl StoreCore {
             // Another leader acted first, or the local metadata was stale.
             Ok(after) if !is_end_of(row, &after, !why.is_empty()) => {}
             Ok(_) if !why.is_empty() => {
-                tracing::warn!(namespace = %row.name, to = text_of(row.target), attempt = row.attempt, %why, "mode switch aborted; rolling back");
+                tracing::warn!(namespace = %row.name, to = mode_name(row.target), attempt = row.attempt, %why, "mode switch aborted; rolling back");
             }
             Ok(after) => self.report_end(row, &after, &views, since.elapsed()),
             Err(error) => {
@@ -162,7 +162,7 @@ impl StoreCore {
         took: Duration,
     ) {
         let end = after.last_switch.clone().unwrap_or_default();
-        let (from, to) = (text_of(end.from), text_of(end.to));
+        let (from, to) = (mode_name(end.from), mode_name(end.to));
         let name = &after.name;
         if before.mode == after.mode {
             tracing::info!(namespace = %name, from, to, attempt = before.attempt, why = %end.why, "mode switch rolled back");
@@ -208,15 +208,15 @@ impl RemoteReports<'_> {
 /// Whether the row's new state resulted from this store's command.
 fn is_end_of(before: &NamespaceRow, after: &NamespaceRow, aborted: bool) -> bool {
     if aborted {
-        after.attempt == before.attempt + 1 && being_undone(after)
+        after.attempt == before.attempt + 1 && is_rolling_back(after)
     } else {
         after.settled_attempt == before.attempt
     }
 }
 
 fn log_start(row: &NamespaceRow) {
-    let (mode, target) = (text_of(row.mode), text_of(row.target));
-    if being_undone(row) {
+    let (mode, target) = (mode_name(row.mode), mode_name(row.target));
+    if is_rolling_back(row) {
         let end = row.last_switch.clone().unwrap_or_default();
         tracing::info!(namespace = %row.name, mode, attempt = row.attempt, why = %end.why, "mode switch rollback started");
     } else {

@@ -41,7 +41,7 @@ impl Survivor {
                 tables = meta;
                 continue;
             }
-            for (id, of) in &state.namespaces {
+            for (id, namespace_state) in &state.namespaces {
                 let name = tables.namespaces.get(id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| id.to_string());
                 let quarantined = eventual::all_unreported(RegionId(descriptor.id), *id);
@@ -51,7 +51,7 @@ impl Survivor {
                         visit(&name, row);
                     }
                 }
-                if of.mode == Mode::Eventual {
+                if namespace_state.mode == Mode::Eventual {
                     self.own_records(descriptor, *id, kept, |row| visit(&name, row))?;
                 }
             }
@@ -67,12 +67,14 @@ impl Survivor {
         kept: Option<&KeptWrites>,
         mut visit: impl FnMut(ConflictRow),
     ) -> Result<(), StorageError> {
-        let own = EventualState::load(RegionId(descriptor.id), namespace, self.engine.as_ref())?;
+        let eventual_state =
+            EventualState::load(RegionId(descriptor.id), namespace, self.engine.as_ref())?;
         let mut logs = kept.iter().flat_map(|kept| &kept.logs);
         let log =
             logs.find(|log| (log.region_id, log.namespace_id) == (descriptor.id, namespace.0));
-        let replicated = own.causally_stable.get(self.me).max(log.map_or(0, |log| log.sequence));
-        if own.vector.get(self.me) <= replicated {
+        let replicated =
+            eventual_state.causally_stable.get(self.me).max(log.map_or(0, |log| log.sequence));
+        if eventual_state.vector.get(self.me) <= replicated {
             return Ok(());
         }
         let all = KeyRange {

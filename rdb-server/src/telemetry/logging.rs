@@ -21,19 +21,19 @@ use writer::LogWriter;
 /// Process-wide, like the subscriber. Unset until [`start`].
 static WRITER: OnceLock<LogWriter> = OnceLock::new();
 
-type Put = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
+type InstallFilter = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
 
 /// The log level of a running process.
 pub struct LogLevel {
-    put: Put,
+    install_filter: InstallFilter,
     /// Locked during a change, so the later of two concurrent changes wins.
-    now: Mutex<String>,
+    current: Mutex<String>,
 }
 
 impl LogLevel {
     /// The current level.
     pub fn get(&self) -> String {
-        self.now.lock().clone()
+        self.current.lock().clone()
     }
 
     /// Sets the level and logs the change. Returns the previous level.
@@ -43,8 +43,8 @@ impl LogLevel {
     pub fn set(&self, level: &str) -> Result<String, String> {
         let level = &canonical(level)?;
         let filter = filter(level)?;
-        let mut now = self.now.lock();
-        let before = now.clone();
+        let mut current = self.current.lock();
+        let before = current.clone();
         if before == *level {
             return Ok(before);
         }
@@ -54,11 +54,11 @@ impl LogLevel {
         if logged_before {
             log_change();
         }
-        (self.put)(filter)?;
+        (self.install_filter)(filter)?;
         if !logged_before {
             log_change();
         }
-        level.clone_into(&mut now);
+        level.clone_into(&mut current);
         Ok(before)
     }
 }
@@ -99,30 +99,31 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
     // Fails if logging was already initialized, for example by a test.
     let _ = tracing_subscriber::registry().with(level).with(lines).try_init();
     // The default hook would block the panicking thread on the reader of standard error.
-    std::panic::set_hook(Box::new(|panic| writer.at_once(&panic_message(panic))));
-    let put: Put = Box::new(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
-    Ok(LogLevel { put, now: Mutex::new(config.level.clone()) })
+    std::panic::set_hook(Box::new(|panic| writer.write_unqueued(&panic_message(panic))));
+    let install_filter: InstallFilter =
+        Box::new(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
+    Ok(LogLevel { install_filter, current: Mutex::new(config.level.clone()) })
 }
 
 /// The message that the default hook would print.
 fn panic_message(panic: &std::panic::PanicHookInfo<'_>) -> String {
     let thread = thread::current();
     let name = thread.name().unwrap_or("<unnamed>");
-    let words = format!("thread '{name}' {panic}");
+    let message = format!("thread '{name}' {panic}");
     // Controlled by `RUST_BACKTRACE`.
     let trace = Backtrace::capture();
     if trace.status() == BacktraceStatus::Captured {
-        format!("{words}\nstack backtrace:\n{trace}")
+        format!("{message}\nstack backtrace:\n{trace}")
     } else {
-        words
+        message
     }
 }
 
-/// Ends logging. Flushes the queue and then writes `word` regardless of the level, as a plain line or as JSON according
+/// Ends logging. Flushes the queue and then writes `final_message` regardless of the level, as a plain line or as JSON according
 /// to the format. Takes at most two seconds, even if nobody reads. Later lines are lost.
-pub fn end(word: Option<&str>) {
+pub fn end(final_message: Option<&str>) {
     if let Some(writer) = WRITER.get() {
-        writer.end(word);
+        writer.end(final_message);
     }
 }
 
@@ -138,25 +139,25 @@ mod tests {
 
     #[test]
     fn invalid_level_changes_nothing() {
-        let puts = Arc::<Mutex<Vec<String>>>::default();
-        let seen = puts.clone();
+        let installed = Arc::<Mutex<Vec<String>>>::default();
+        let recorded = installed.clone();
         let level = LogLevel {
-            put: Box::new(move |filter| {
-                seen.lock().push(filter.to_string());
+            install_filter: Box::new(move |filter| {
+                recorded.lock().push(filter.to_string());
                 Ok(())
             }),
-            now: Mutex::new("info".to_owned()),
+            current: Mutex::new("info".to_owned()),
         };
         // `EnvFilter` would take an unknown word for a target, and silence everything else.
         for wrong in ["", "verbose", "INF0", "info,", "a b=info"] {
             assert!(level.set(wrong).is_err(), "{wrong:?}");
         }
-        assert_eq!((level.get().as_str(), puts.lock().len()), ("info", 0));
+        assert_eq!((level.get().as_str(), installed.lock().len()), ("info", 0));
         assert_eq!(level.set("debug").as_deref(), Ok("info"));
         assert_eq!(level.set("debug").as_deref(), Ok("debug"));
         assert_eq!(level.set("info,rdb_server::raft=trace").as_deref(), Ok("debug"));
         assert_eq!(level.get(), "info,rdb_server::raft=trace");
-        assert_eq!(puts.lock().len(), 2);
-        assert!(puts.lock()[0].contains("openraft=error"), "{:?}", puts.lock());
+        assert_eq!(installed.lock().len(), 2);
+        assert!(installed.lock()[0].contains("openraft=error"), "{:?}", installed.lock());
     }
 }

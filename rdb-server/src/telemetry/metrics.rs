@@ -106,29 +106,29 @@ impl Counters for Metrics {
     }
 
     fn converged(&self, namespace: NamespaceId, after: &[Duration]) {
-        let histogram = self.convergence.of(self.label_of_id(namespace));
+        let histogram = self.convergence.get_or_create(self.label_of_id(namespace));
         after.iter().for_each(|after| histogram.observe(after.as_secs_f64()));
     }
 
     fn conflicts(&self, namespace: NamespaceId, found: u64) {
-        let counter = self.conflicts.of(self.label_of_id(namespace));
+        let counter = self.conflicts.get_or_create(self.label_of_id(namespace));
         counter.inc_by(found);
     }
 
     fn record_skewed_timestamp(&self, namespace: NamespaceId) {
-        let counter = self.clock_skew_errors.of(self.label_of_id(namespace));
+        let counter = self.clock_skew_errors.get_or_create(self.label_of_id(namespace));
         counter.inc();
     }
 
     fn repaired(&self, namespace: NamespaceId) {
-        let counter = self.repairs.of(self.label_of_id(namespace));
+        let counter = self.repairs.get_or_create(self.label_of_id(namespace));
         counter.inc();
     }
 
     fn lag_breached(&self, namespace: NamespaceId, store: StoreId) {
         let NamespaceLabel { namespace } = self.label_of_id(namespace);
         let labels = StoreLabels { namespace, store: u32::from(store.get()) };
-        self.lag_breaches.of(labels).inc();
+        self.lag_breaches.get_or_create(labels).inc();
     }
 }
 
@@ -247,9 +247,9 @@ impl Metrics {
         write_pause: Option<Duration>,
     ) {
         let labels = SwitchLabels { namespace: self.label(namespace), from, to, outcome };
-        self.switches.of(labels.clone()).inc();
+        self.switches.get_or_create(labels.clone()).inc();
         if let Some(pause) = write_pause {
-            let histogram = self.write_pauses.of(labels);
+            let histogram = self.write_pauses.get_or_create(labels);
             histogram.observe(pause.as_secs_f64());
         }
     }
@@ -269,10 +269,10 @@ impl Metrics {
         let rows = rows.filter(|row| !row.deleted);
         for row in rows.clone() {
             for (quota, _) in limits::quotas_of(row) {
-                drop(
-                    self.quota_rejections
-                        .of(QuotaLabels { namespace: row.name.clone(), quota: quota.to_owned() }),
-                );
+                drop(self.quota_rejections.get_or_create(QuotaLabels {
+                    namespace: row.name.clone(),
+                    quota: quota.to_owned(),
+                }));
             }
         }
         let known = rows.map(|row| row.name.as_str());
@@ -285,7 +285,7 @@ impl Metrics {
                 &self.clock_skew_errors,
                 &self.repairs,
             ] {
-                drop(counter.of(label.clone()));
+                drop(counter.get_or_create(label.clone()));
             }
         }
         if let Some(registry) = self.registry.get() {
@@ -297,7 +297,7 @@ impl Metrics {
     /// Drops the series of deleted namespaces, so a recreated name starts from zero.
     fn prune_deleted_namespaces(&self) {
         let Some(tables) = self.tables() else { return };
-        let stays = |name: &str| {
+        let should_keep = |name: &str| {
             [NamespaceName::DEFAULT, UNKNOWN].contains(&name) || tables.namespace(name).is_some()
         };
         for counter in [
@@ -307,15 +307,15 @@ impl Metrics {
             &self.clock_skew_errors,
             &self.repairs,
         ] {
-            counter.keep(|labels| stays(&labels.namespace));
+            counter.retain(|labels| should_keep(&labels.namespace));
         }
-        self.requests.keep(|labels| stays(&labels.namespace));
-        self.quota_rejections.keep(|labels| stays(&labels.namespace));
-        self.convergence.keep(|labels| stays(&labels.namespace));
-        self.lag_breaches.keep(|labels| stays(&labels.namespace));
-        self.switches.keep(|labels| stays(&labels.namespace));
-        self.write_pauses.keep(|labels| stays(&labels.namespace));
-        self.served.keep(stays);
+        self.requests.retain(|labels| should_keep(&labels.namespace));
+        self.quota_rejections.retain(|labels| should_keep(&labels.namespace));
+        self.convergence.retain(|labels| should_keep(&labels.namespace));
+        self.lag_breaches.retain(|labels| should_keep(&labels.namespace));
+        self.switches.retain(|labels| should_keep(&labels.namespace));
+        self.write_pauses.retain(|labels| should_keep(&labels.namespace));
+        self.served.retain(should_keep);
     }
 
     fn tables(&self) -> Option<Arc<MetaState>> {
@@ -348,7 +348,7 @@ impl Metrics {
     }
 
     /// Records the results and the latency of one request's operations.
-    fn answered<'e>(
+    fn record_request<'e>(
         &self,
         method: &'static str,
         namespace: &str,
@@ -371,29 +371,29 @@ impl Metrics {
                     };
                     if let Some(counter) = counter {
                         let label = NamespaceLabel { namespace: namespace.clone() };
-                        counter.of(label).inc();
+                        counter.get_or_create(label).inc();
                     }
                     if let Some(quota) = error.metadata.get("quota") {
                         self.rejected_by_quota(&namespace, quota);
                     }
-                    self.count(method, &namespace, label_of(error.code()), 1);
+                    self.count(method, &namespace, code_label(error.code()), 1);
                 }
             }
         }
         if ok > 0 {
-            self.count(method, &namespace, label_of(Code::Ok), ok);
+            self.count(method, &namespace, code_label(Code::Ok), ok);
         }
         if ok + refused > 0 {
             self.served.count(&namespace, method, ok + refused, refused);
             self.latency.observe(took);
             let labels = LatencyLabels { method, mode: self.mode_of(&namespace) };
-            self.seconds.of(labels).observe(took.as_secs_f64());
+            self.seconds.get_or_create(labels).observe(took.as_secs_f64());
         }
     }
 
     fn rejected_by_quota(&self, namespace: &str, quota: &str) {
         let labels = QuotaLabels { namespace: namespace.to_owned(), quota: quota.to_owned() };
-        self.quota_rejections.of(labels).inc();
+        self.quota_rejections.get_or_create(labels).inc();
         if quota == "max_rate" {
             self.served.throttled(namespace);
         }
@@ -401,7 +401,7 @@ impl Metrics {
 
     fn count(&self, method: &'static str, namespace: &str, code: String, by: u64) {
         let labels = RequestLabels { method, namespace: namespace.to_owned(), code };
-        self.requests.of(labels).inc_by(by);
+        self.requests.get_or_create(labels).inc_by(by);
     }
 }
 
@@ -441,7 +441,7 @@ impl<'a> Timed<'a> {
     /// Records the results of all of the request's operations.
     pub(crate) fn done_all<'e>(self, errors: impl Iterator<Item = Option<&'e Error>>) {
         let took = self.started.elapsed();
-        self.metrics.answered(self.method, &self.namespace, took, errors);
+        self.metrics.record_request(self.method, &self.namespace, took, errors);
     }
 }
 
@@ -455,21 +455,21 @@ pub struct Streamed {
 }
 
 impl Streamed {
-    /// Starts the stream of a request that arrived at `came`.
+    /// Starts the stream of a request that arrived at `arrived`.
     pub fn begin(
         metrics: Arc<Metrics>,
         method: &'static str,
         namespace: String,
-        came: Instant,
+        arrived: Instant,
     ) -> Streamed {
-        Streamed { metrics, method, namespace, took: came.elapsed(), counted: false }
+        Streamed { metrics, method, namespace, took: arrived.elapsed(), counted: false }
     }
 
     /// Records the stream's result. Only the first call counts.
     pub fn done(&mut self, error: Option<&Error>) {
         if !std::mem::replace(&mut self.counted, true) {
             let errors = std::iter::once(error);
-            self.metrics.answered(self.method, &self.namespace, self.took, errors);
+            self.metrics.record_request(self.method, &self.namespace, self.took, errors);
         }
     }
 }
@@ -482,7 +482,7 @@ impl Drop for Streamed {
 }
 
 /// The gRPC name of a status code, such as `OK` or `RESOURCE_EXHAUSTED`.
-fn label_of(code: Code) -> String {
+fn code_label(code: Code) -> String {
     let mut label = String::new();
     for (at, letter) in format!("{code:?}").char_indices() {
         if at > 0 && letter.is_ascii_uppercase() {

@@ -14,7 +14,7 @@ use super::world::{
 use rdb_proto::convert::vector;
 use rdb_proto::raft::AskSealing;
 use rdb_server::peer::desired_state::DesiredMode;
-use rdb_server::peer::switch::{Effect, Facts, Held, SwitchMachine};
+use rdb_server::peer::switch::{Effect, Facts, ReplicaReport, SwitchMachine};
 use rdb_types::{Epoch, StoreId, Timestamp};
 
 impl World {
@@ -30,15 +30,16 @@ impl World {
         };
         let initial =
             DesiredMode { target: model.mode, attempt: 0, accept_missing: Default::default() };
-        let order = self.ordered.map_or(&initial, |order| &model.desired_modes[usize::from(order)]);
+        let desired =
+            self.ordered.map_or(&initial, |desired| &model.desired_modes[usize::from(desired)]);
         let mut drive = self.driving.take();
         let log = self.log.clone();
         let members = taking_part(&log.last().members, model.rules);
         let facts =
-            Facts { namespace: NAMESPACE, state: &log.last().state, order, members: &members };
+            Facts { namespace: NAMESPACE, state: &log.last().state, desired, members: &members };
         let mut effects = what(&mut drive, facts);
         loop {
-            effects.extend(drive.look(facts));
+            effects.extend(drive.advance(facts));
             if effects.is_empty() {
                 break;
             }
@@ -68,13 +69,13 @@ impl World {
             for (round, question) in own {
                 let said = self.answer(model.rules, leader, question);
                 let held = self.held(model, said);
-                effects.extend(drive.heard(facts, store(leader), round, held));
+                effects.extend(drive.on_response(facts, store(leader), round, held));
             }
         }
         self.driving = SwitchDriving::of(drive);
     }
 
-    pub fn look(&mut self, model: &SwitchModel) {
+    pub fn advance(&mut self, model: &SwitchModel) {
         self.drive(model, |_, _| Vec::new());
     }
 
@@ -85,11 +86,11 @@ impl World {
         }
         let held = self.held(model, said);
         self.drive(model, |drive, facts| {
-            drive.heard(facts, store(call.to), u64::from(call.round), held)
+            drive.on_response(facts, store(call.to), u64::from(call.round), held)
         });
     }
 
-    fn held(&self, model: &SwitchModel, said: Option<Reply>) -> Result<Held, String> {
+    fn held(&self, model: &SwitchModel, said: Option<Reply>) -> Result<ReplicaReport, String> {
         let said = said.ok_or("no answer")?;
         if said.refuses {
             return Err("it holds something else".to_owned());
@@ -98,12 +99,12 @@ impl World {
             Some(leader) if !model.rules.keep(Rule::DigestsCompared) => self.written(leader).data,
             _ => said.data,
         };
-        Ok(Held {
+        Ok(ReplicaReport {
             epoch: Epoch(u64::from(said.epoch)),
             vector: said.vector.to_real(),
             digest: self.digest(compared),
             last_timestamp: Timestamp(u64::from(said.last_timestamp)),
-            ..Held::default()
+            ..ReplicaReport::default()
         })
     }
 
@@ -138,7 +139,7 @@ impl World {
                 Vec::new()
             });
         } else {
-            self.look(model);
+            self.advance(model);
         }
     }
 
@@ -159,7 +160,7 @@ impl World {
         let waits = self.written(me).waits();
         if !waits || !model.rules.keep(Rule::StuckReplicaCannotLead) {
             self.leader = Some(me);
-            self.look(model);
+            self.advance(model);
         }
     }
 

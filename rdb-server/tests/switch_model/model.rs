@@ -314,7 +314,7 @@ impl SwitchModel {
         match action {
             Action::DesiredMode => {
                 world.ordered = Some(world.ordered.map_or(0, |order| order + 1));
-                world.look(self);
+                world.advance(self);
             }
             Action::Elect(me) => {
                 if world.leader.is_some() {

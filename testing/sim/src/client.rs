@@ -166,7 +166,7 @@ impl<Net> Client<Net> {
     /// Adds a call to the trace, with the reason if it failed.
     pub(crate) fn trace_call(&self, what: impl std::fmt::Display, error: Option<&str>) {
         let (name, number, result) = (self.profile.name, self.number, error.unwrap_or("done"));
-        self.env.trace.note(format_args!("{name} {number}: {what}: {result}"));
+        self.env.trace.record(format_args!("{name} {number}: {what}: {result}"));
     }
 }
 

@@ -29,7 +29,7 @@ struct State {
     /// The sum of all clock steps, in milliseconds.
     offset_ms: i64,
     /// The number of boots, and the monotonic count at the last one.
-    starts: u128,
+    boots: u128,
     started_ms: u64,
 }
 
@@ -42,7 +42,7 @@ impl MachineClock {
                 since: began,
                 drift_ppm: 0,
                 offset_ms: 0,
-                starts: 1,
+                boots: 1,
                 started_ms: 0,
             }),
         })
@@ -65,7 +65,7 @@ impl MachineClock {
     /// Reboots the machine after a power loss, which resets its uptime.
     pub fn restart(&self) {
         let mut state = self.state.lock();
-        state.starts += 1;
+        state.boots += 1;
         state.started_ms = state.count_ms();
     }
 
@@ -103,7 +103,7 @@ pub struct ProcessClock {
 impl PhysicalClock for ProcessClock {
     fn uptime(&self) -> Option<Uptime> {
         let state = self.machine.state.lock();
-        Some(Uptime { run: state.starts, ms: state.count_ms() - state.started_ms })
+        Some(Uptime { run: state.boots, ms: state.count_ms() - state.started_ms })
     }
 
     fn unix_ms(&self) -> u64 {
@@ -137,9 +137,9 @@ mod tests {
         assert_eq!(first.unix_ms(), EPOCH_MS + 10_000 + 105_000);
         let up = second.uptime();
         machine.restart();
-        let anew = machine.of_process().uptime();
-        assert!(anew.map(|up| up.run) > up.map(|up| up.run));
-        assert_eq!(anew.map(|up| up.ms), Some(0));
+        let after_reboot = machine.of_process().uptime();
+        assert!(after_reboot.map(|up| up.run) > up.map(|up| up.run));
+        assert_eq!(after_reboot.map(|up| up.ms), Some(0));
         machine.drift(-50_000);
         advance(Duration::from_secs(100)).await;
         assert_eq!(first.unix_ms(), EPOCH_MS + 10_000 + 105_000 + 95_000);

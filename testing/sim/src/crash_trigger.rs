@@ -5,7 +5,7 @@
 
 use crate::client_network::ClientNetwork;
 use crate::network::{Answer, Envelope, Tap};
-use crate::plan::{Driving, Step};
+use crate::plan::{Step, SwitchDriver};
 use crate::process::Ended;
 use parking_lot::Mutex;
 use rdb_proto::raft::peer_response;
@@ -15,41 +15,41 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Pending crashes, each triggered by a vote count or a switch step.
 pub struct CrashTrigger {
     client_net: ClientNetwork,
-    at: Mutex<BTreeMap<StoreId, u32>>,
-    steps: Mutex<BTreeSet<(Step, Driving)>>,
+    votes_before_crash: Mutex<BTreeMap<StoreId, u32>>,
+    steps: Mutex<BTreeSet<(Step, SwitchDriver)>>,
 }
 
 impl CrashTrigger {
     /// Creates a trigger with no pending crashes.
     pub fn new(client_net: ClientNetwork) -> CrashTrigger {
-        CrashTrigger { client_net, at: Mutex::default(), steps: Mutex::default() }
+        CrashTrigger { client_net, votes_before_crash: Mutex::default(), steps: Mutex::default() }
     }
 
     /// Lets the store grant `after` more votes, and crashes it right after the next one.
-    pub fn at(&self, store: StoreId, after: u32) {
-        self.at.lock().insert(store, after);
+    pub fn after_votes(&self, store: StoreId, after: u32) {
+        self.votes_before_crash.lock().insert(store, after);
     }
 
     /// Crashes the driver of a switch the next time that `step` takes effect.
-    pub fn at_step(&self, step: Step, driver: Driving) {
+    pub fn at_step(&self, step: Step, driver: SwitchDriver) {
         self.steps.lock().insert((step, driver));
     }
 
     /// Cancels all pending crashes.
     pub fn cancel_all(&self) {
-        self.at.lock().clear();
+        self.votes_before_crash.lock().clear();
         self.steps.lock().clear();
     }
 
     /// Called when the first replica of `region` applies a step.
     pub fn stepped(&self, step: Step, region: RegionId) {
-        for driver in Driving::ALL {
+        for driver in SwitchDriver::ALL {
             if !self.steps.lock().remove(&(step, driver)) {
                 continue;
             }
             let led = match driver {
-                Driving::Namespace => RegionId::META,
-                Driving::Region => region,
+                SwitchDriver::Namespace => RegionId::META,
+                SwitchDriver::Region => region,
             };
             let running = self.client_net.running();
             let leader = running.iter().find(|(_, process)| {
@@ -77,18 +77,18 @@ impl Tap for CrashTrigger {
             return;
         }
         let voter = envelope.to;
-        let mut at = self.at.lock();
-        match at.get_mut(&voter) {
+        let mut votes_before_crash = self.votes_before_crash.lock();
+        match votes_before_crash.get_mut(&voter) {
             None => return,
             Some(0) => {
-                at.remove(&voter);
+                votes_before_crash.remove(&voter);
             }
             Some(after) => {
                 *after -= 1;
                 return;
             }
         }
-        drop(at);
+        drop(votes_before_crash);
         let running = self.client_net.running();
         if let Some((_, process)) = running.into_iter().find(|(id, _)| *id == voter) {
             process.stop(Ended::AfterVote);

@@ -110,14 +110,14 @@ impl Disk {
         self.rng.lock().random_range(0..=unsynced)
     }
 
-    async fn take(&self, max_us: fn(&DiskSettings) -> u64) {
+    async fn delay(&self, max_us: fn(&DiskSettings) -> u64) {
         let max_us = max_us(&self.disk_settings.lock());
         let us = self.rng.lock().random_range(0..=max_us);
         sleep(Duration::from_micros(us)).await;
     }
 
     /// Whether the store must crash at this point.
-    fn stops(&self, here: Point) -> bool {
+    fn must_crash(&self, here: Point) -> bool {
         let mut disk_settings = self.disk_settings.lock();
         match &mut disk_settings.stop_at {
             Some((point, 0)) if *point == here => {
@@ -143,9 +143,9 @@ impl Disk {
         loop {
             match driver.try_write(group) {
                 Ok(written) => return written,
-                Err(back) => group = back,
+                Err(rejected) => group = rejected,
             }
-            trace.note(format_args!("store {store}: there is no room"));
+            trace.record(format_args!("store {store}: there is no room"));
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -157,23 +157,23 @@ impl Disk {
     async fn write_meanwhile(
         &self,
         driver: &mut CommitDriver,
-        behind: &mut Option<WrittenGroup>,
-        held: &mut Option<Group>,
+        written_during_sync: &mut Option<WrittenGroup>,
+        unwritten: &mut Option<Group>,
     ) {
         let gets_turn = self.rng.lock().random_bool(0.5);
         while gets_turn
-            && held.is_none()
+            && unwritten.is_none()
             && let Some(group) = driver.next_group().await
         {
-            match (driver.try_write(group), behind.as_mut()) {
+            match (driver.try_write(group), written_during_sync.as_mut()) {
                 (Ok(Some(written)), Some(earlier)) => earlier.join(written),
-                (Ok(written), None) => *behind = written,
+                (Ok(written), None) => *written_during_sync = written,
                 (Ok(None), Some(_)) => {}
-                (Err(group), _) => *held = Some(group),
+                (Err(group), _) => *unwritten = Some(group),
             }
             // Callers that wait only for the write are answered first.
-            self.take(|disk_settings| disk_settings.write_us).await;
-            if self.stops(Point::BeforeSync) {
+            self.delay(|disk_settings| disk_settings.write_us).await;
+            if self.must_crash(Point::BeforeSync) {
                 return;
             }
         }
@@ -192,50 +192,50 @@ impl Disk {
             stop(point);
             pending::<()>().await;
         };
-        let meet = async |point| {
-            if self.stops(point) {
+        let crash_if_due = async |point| {
+            if self.must_crash(point) {
                 halt(point).await;
             }
         };
         // Written during the last sync, which did not cover it.
-        let mut behind: Option<WrittenGroup> = None;
+        let mut written_during_sync: Option<WrittenGroup> = None;
         // Received during the last sync, but not written because the disk was full.
-        let mut held: Option<Group> = None;
+        let mut unwritten: Option<Group> = None;
         loop {
-            let written = match behind.take() {
+            let written = match written_during_sync.take() {
                 Some(written) => written,
                 None => {
-                    if held.is_none() {
-                        held = driver.next_group().await;
+                    if unwritten.is_none() {
+                        unwritten = driver.next_group().await;
                     }
-                    let Some(group) = held.take() else { return };
-                    meet(Point::BeforeWrite).await;
-                    self.take(|disk_settings| disk_settings.write_us).await;
+                    let Some(group) = unwritten.take() else { return };
+                    crash_if_due(Point::BeforeWrite).await;
+                    self.delay(|disk_settings| disk_settings.write_us).await;
                     let Some(written) = self.write(store, &mut driver, group, &trace).await else {
-                        trace.note(format_args!("store {store}: a write was refused"));
+                        trace.record(format_args!("store {store}: a write was refused"));
                         continue;
                     };
                     written
                 }
             };
-            meet(Point::BeforeSync).await;
+            crash_if_due(Point::BeforeSync).await;
             if written.needs_sync() {
                 self.engine.begin_sync();
                 tokio::select! {
                     biased;
-                    () = self.take(|disk_settings| disk_settings.sync_us) => {}
-                    () = self.write_meanwhile(&mut driver, &mut behind, &mut held) => halt(Point::BeforeSync).await,
+                    () = self.delay(|disk_settings| disk_settings.sync_us) => {}
+                    () = self.write_meanwhile(&mut driver, &mut written_during_sync, &mut unwritten) => halt(Point::BeforeSync).await,
                 }
-                trace.note(format_args!("store {store}: sync"));
+                trace.record(format_args!("store {store}: sync"));
             }
             // The driver has no await between a sync and its callbacks. To crash between them, sync the engine directly
             // and halt before the driver runs.
-            if self.stops(Point::BeforeAnswer) {
+            if self.must_crash(Point::BeforeAnswer) {
                 let _ = rdb_storage::Engine::sync(self.engine.as_ref());
                 halt(Point::BeforeAnswer).await;
             }
             driver.sync(written);
-            meet(Point::AfterAnswer).await;
+            crash_if_due(Point::AfterAnswer).await;
         }
     }
 }

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 #[derive(Default)]
-struct Seen {
+struct Observations {
     entries: entries_fixed::Entries,
     reported: convergence::Reported,
     /// The last sequence number checked in each log on each disk.
@@ -55,11 +55,11 @@ pub struct EventualObserver {
     findings: Findings,
     trace: Trace,
     disks: Arc<BTreeMap<StoreId, Arc<Disk>>>,
-    seen: Arc<Mutex<Seen>>,
+    observations: Arc<Mutex<Observations>>,
 }
 
 /// The eventual namespaces of a region.
-fn eventual_of(peer: &Peer) -> Vec<NamespaceId> {
+fn eventual_namespaces(peer: &Peer) -> Vec<NamespaceId> {
     peer.cell().with(|summary| {
         let all = summary.namespaces.iter();
         let eventual = all.filter(|(_, state)| state.mode == Mode::Eventual);
@@ -74,15 +74,15 @@ impl EventualObserver {
         trace: Trace,
         disks: BTreeMap<StoreId, Arc<Disk>>,
     ) -> EventualObserver {
-        EventualObserver { findings, trace, disks: Arc::new(disks), seen: Arc::default() }
+        EventualObserver { findings, trace, disks: Arc::new(disks), observations: Arc::default() }
     }
 
     /// Returns counts of what has been checked.
     pub fn coverage(&self) -> EventualCoverage {
-        let seen = self.seen.lock();
+        let observations = self.observations.lock();
         EventualCoverage {
-            entries: seen.entries.count(),
-            digests: seen.reported.count(),
+            entries: observations.entries.count(),
+            digests: observations.reported.count(),
             ..EventualCoverage::default()
         }
     }
@@ -95,8 +95,8 @@ impl EventualObserver {
         EPOCH_MS + self.trace.now_ms()
     }
 
-    /// Checks a store's durable state. `sane` means that a majority of the clocks was never wrong.
-    pub fn observe(&self, store: StoreId, process: &Process, sane: bool) {
+    /// Checks a store's durable state. `most_clocks_correct` means that a majority of the clocks was never wrong.
+    pub fn observe(&self, store: StoreId, process: &Process, most_clocks_correct: bool) {
         let Some(disk) = self.durable(store) else {
             return;
         };
@@ -107,9 +107,11 @@ impl EventualObserver {
             if matches!(resyncing, Ok(Some(_))) {
                 continue;
             }
-            for namespace in eventual_of(&peer) {
+            for namespace in eventual_namespaces(&peer) {
                 let scope = (peer.id(), namespace);
-                if let Err(error) = self.look_at(store, scope, disk.as_ref(), sane) {
+                if let Err(error) =
+                    self.check_replica(store, scope, disk.as_ref(), most_clocks_correct)
+                {
                     let why = format!("store {store}: {error}");
                     self.findings.report(entries_fixed::NAME, why);
                 }
@@ -117,22 +119,22 @@ impl EventualObserver {
         }
     }
 
-    fn look_at(
+    fn check_replica(
         &self,
         store: StoreId,
         (region, namespace): (RegionId, NamespaceId),
         disk: &dyn View,
-        sane: bool,
+        most_clocks_correct: bool,
     ) -> Result<(), StorageError> {
         let state = EventualState::load(region, namespace, disk)?;
-        let mut seen = self.seen.lock();
-        let seen = &mut *seen;
+        let mut observations = self.observations.lock();
+        let observations = &mut *observations;
         for (origin, last) in state.vector.iter() {
             let log = (region, namespace, origin, state.last_seal.0);
-            let have = seen.checked_through.entry((store, log)).or_default();
+            let checked_through = observations.checked_through.entry((store, log)).or_default();
             // Writes that arrived by sync or snapshot have no local log entries.
-            *have = (*have).max(state.truncated.get(origin));
-            let range = layout::entries(region, namespace, origin, *have + 1, last);
+            *checked_through = (*checked_through).max(state.truncated.get(origin));
+            let range = layout::entries(region, namespace, origin, *checked_through + 1, last);
             for item in disk.scan(Family::OriginLog, &range, false) {
                 let (_, value) = item?;
                 let entry = decode(&value)?;
@@ -140,22 +142,23 @@ impl EventualObserver {
                     0 => entry.sequence,
                     from => from,
                 };
-                let verdict = entries_fixed::follows(store, log, *have, first);
+                let verdict = entries_fixed::follows(store, log, *checked_through, first);
                 self.findings.check(entries_fixed::GAPS, verdict);
-                *have = entry.sequence;
+                *checked_through = entry.sequence;
                 let scope = format!("on the disk of store {store}");
-                let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(&value), &scope);
+                let verdict =
+                    observations.entries.record(log, entry.sequence, xxh3_64(&value), &scope);
                 self.findings.check(entries_fixed::NAME, verdict);
-                if sane {
+                if most_clocks_correct {
                     let timestamp = Timestamp(entry.timestamp);
                     let verdict = clocks_bounded::check(store, origin, timestamp, self.now_ms());
                     self.findings.check(clocks_bounded::NAME, verdict);
                 }
             }
-            if *have < last {
-                let verdict = entries_fixed::follows(store, log, *have, last + 1);
+            if *checked_through < last {
+                let verdict = entries_fixed::follows(store, log, *checked_through, last + 1);
                 self.findings.check(entries_fixed::GAPS, verdict);
-                *have = last;
+                *checked_through = last;
             }
         }
         Ok(())
@@ -179,8 +182,9 @@ impl EventualObserver {
         for (store, process) in running {
             for peer in process.core.manager().data_peers() {
                 let held = peer.eventual().held();
-                for namespace in eventual_of(&peer) {
-                    if skewed && held.keys().any(|(of, _)| *of == namespace) {
+                for namespace in eventual_namespaces(&peer) {
+                    if skewed && held.keys().any(|(held_namespace, _)| *held_namespace == namespace)
+                    {
                         held_count += 1;
                     }
                     let state = peer.eventual().state(namespace);
@@ -215,22 +219,27 @@ impl EventualObserver {
 
     /// Compares the contents of all replicas. The cluster must be idle, and all vectors equal.
     ///
-    /// `sane` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
-    pub fn compare(&self, running: &[(StoreId, Process)], ledger: &EventualLedger, sane: bool) {
+    /// `most_clocks_correct` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
+    pub fn compare(
+        &self,
+        running: &[(StoreId, Process)],
+        ledger: &EventualLedger,
+        most_clocks_correct: bool,
+    ) {
         let mut all: BTreeMap<(RegionId, NamespaceId), (StoreId, BTreeMap<Bytes, Record>)> =
             BTreeMap::new();
         // A record counts as expired if any replica has expired it.
         let mut expired_through: BTreeMap<(RegionId, NamespaceId), u64> = BTreeMap::new();
         for (_, process) in running {
             for peer in process.core.manager().data_peers() {
-                for namespace in eventual_of(&peer) {
+                for namespace in eventual_namespaces(&peer) {
                     let through = peer.eventual().state(namespace).expired_through_ms;
-                    let most = expired_through.entry((peer.id(), namespace)).or_default();
-                    *most = (*most).max(through);
+                    let latest = expired_through.entry((peer.id(), namespace)).or_default();
+                    *latest = (*latest).max(through);
                 }
             }
         }
-        let mut found: BTreeMap<(StoreId, kept::At), Record> = BTreeMap::new();
+        let mut found: BTreeMap<(StoreId, kept::NamespacedKey), Record> = BTreeMap::new();
         for (store, process) in running {
             let Some(disk) = self.disks.get(store) else {
                 continue;
@@ -243,7 +252,7 @@ impl EventualObserver {
                 })
                 .collect();
             for peer in process.core.manager().data_peers() {
-                for namespace in eventual_of(&peer) {
+                for namespace in eventual_namespaces(&peer) {
                     let scope = (peer.id(), namespace);
                     let through_ms = expired_through.get(&scope).copied().unwrap_or(0);
                     let rows = match self.count(*store, &peer, namespace, disk.engine.as_ref()) {
@@ -273,7 +282,7 @@ impl EventualObserver {
                         Some((other, known)) if *known != live => {
                             self.findings.report(
                                 convergence::NAME,
-                                different(scope, *other, known, *store, &live),
+                                describe_difference(scope, *other, known, *store, &live),
                             );
                         }
                         Some(_) => {}
@@ -281,11 +290,11 @@ impl EventualObserver {
                 }
             }
         }
-        let now_ms = if sane { self.now_ms() } else { ANY_TIME_MS };
+        let now_ms = if most_clocks_correct { self.now_ms() } else { ANY_TIME_MS };
         ledger.with_writes(|writes| {
             for (store, _) in running {
-                let here = found.keys().filter(|(of, _)| of == store);
-                let keys: BTreeSet<kept::At> =
+                let here = found.keys().filter(|(holder, _)| holder == store);
+                let keys: BTreeSet<kept::NamespacedKey> =
                     here.map(|(_, at)| at.clone()).chain(writes.keys()).collect();
                 for at in keys {
                     let record = found.get(&(*store, at.clone()));
@@ -296,7 +305,7 @@ impl EventualObserver {
                 }
             }
         });
-        ledger.check_absences(sane);
+        ledger.check_absences(most_clocks_correct);
     }
 
     /// Reads a namespace's records from a disk, and checks them against the replica's digest and key count.
@@ -340,11 +349,11 @@ impl EventualObserver {
         Ok(rows)
     }
 
-    fn sent(&self, envelope: &Envelope, push: &raft::PushOrigins) {
+    fn check_push(&self, envelope: &Envelope, push: &raft::PushOrigins) {
         let Some(disk) = self.durable(envelope.from) else {
             return;
         };
-        let mut seen = self.seen.lock();
+        let mut observations = self.observations.lock();
         for run in &push.runs {
             let Some(origin) = StoreId::new(u64::from(run.origin)) else {
                 continue;
@@ -363,7 +372,8 @@ impl EventualObserver {
             for bytes in &run.entries {
                 let Ok(entry) = decode(bytes) else { continue };
                 let scope = format!("as store {} sends it", envelope.from);
-                let verdict = seen.entries.seen(log, entry.sequence, xxh3_64(bytes), &scope);
+                let verdict =
+                    observations.entries.record(log, entry.sequence, xxh3_64(bytes), &scope);
                 self.findings.check(entries_fixed::NAME, verdict);
                 let is_truncated = entry.sequence <= state.truncated.get(origin);
                 let on_disk = is_truncated || state.vector.get(origin) >= entry.sequence;
@@ -393,7 +403,12 @@ impl EventualObserver {
         (state.last_seal == written.last_seal).then_some(state)
     }
 
-    fn reported(&self, envelope: &Envelope, namespace: u32, reported: &[raft::VectorPart]) {
+    fn check_reported_vector(
+        &self,
+        envelope: &Envelope,
+        namespace: u32,
+        reported: &[raft::VectorPart],
+    ) {
         let (store, namespace) = (envelope.to, NamespaceId(namespace));
         let (Some(disk), Some(reported)) = (self.durable(store), vector(reported)) else {
             return;
@@ -426,8 +441,13 @@ impl EventualObserver {
         self.findings.check(synced_first::NAME, verdict);
     }
 
-    fn copied(&self, envelope: &Envelope, namespace: u32, reply: &raft::CompareRangeReply) {
-        self.reported(envelope, namespace, &reply.vector);
+    fn check_sync_reply(
+        &self,
+        envelope: &Envelope,
+        namespace: u32,
+        reply: &raft::CompareRangeReply,
+    ) {
+        self.check_reported_vector(envelope, namespace, &reply.vector);
         let Some(disk) = self.durable(envelope.to) else {
             return;
         };
@@ -460,15 +480,15 @@ fn decode(bytes: &Bytes) -> Result<OriginEntry, StorageError> {
         .map_err(|error| StorageError::corruption("an origin log entry", error.to_string()))
 }
 
-fn different(
+fn describe_difference(
     (region, namespace): (RegionId, NamespaceId),
     one: StoreId,
-    of_one: &BTreeMap<Bytes, Record>,
+    first_records: &BTreeMap<Bytes, Record>,
     two: StoreId,
-    of_two: &BTreeMap<Bytes, Record>,
+    second_records: &BTreeMap<Bytes, Record>,
 ) -> String {
-    let keys = of_one.keys().chain(of_two.keys());
-    let first = keys.filter(|key| of_one.get(*key) != of_two.get(*key)).min();
+    let keys = first_records.keys().chain(second_records.keys());
+    let first = keys.filter(|key| first_records.get(*key) != second_records.get(*key)).min();
     let shown = |records: &BTreeMap<Bytes, Record>| {
         let record = first.and_then(|key| records.get(key));
         record.map_or_else(|| "nothing".to_owned(), |record| format!("{record:?}"))
@@ -476,8 +496,8 @@ fn different(
     format!(
         "stores {one} and {two} have equal vectors in namespace {namespace} of region {region}, but differ at key {}: {} and {}",
         first.map_or_else(String::new, |key| key.escape_ascii().to_string()),
-        shown(of_one),
-        shown(of_two)
+        shown(first_records),
+        shown(second_records)
     )
 }
 
@@ -485,7 +505,7 @@ impl Tap for EventualObserver {
     // Check on send, not on arrival: a sync is faster than the network.
     fn leaves(&self, envelope: &Envelope) {
         if let peer_request::Body::PushOrigins(push) = &envelope.body {
-            self.sent(envelope, push);
+            self.check_push(envelope, push);
         }
     }
 
@@ -497,12 +517,12 @@ impl Tap for EventualObserver {
         match answer {
             Ok(peer_response::Body::PushOrigins(reply)) => {
                 for part in &reply.vectors {
-                    self.reported(envelope, part.namespace_id, &part.vector);
+                    self.check_reported_vector(envelope, part.namespace_id, &part.vector);
                 }
             }
             Ok(peer_response::Body::Reports(reply)) => {
                 for report in &reply.reports {
-                    self.reported(envelope, report.namespace_id, &report.vector);
+                    self.check_reported_vector(envelope, report.namespace_id, &report.vector);
                     let (Some(vector), Some(digest)) =
                         (vector(&report.vector), Digest::from_bytes(&report.digest))
                     else {
@@ -513,7 +533,7 @@ impl Tap for EventualObserver {
                     }
                     let namespace = NamespaceId(report.namespace_id);
                     let scope = (envelope.region, namespace, report.epoch);
-                    let verdict = self.seen.lock().reported.seen(
+                    let verdict = self.observations.lock().reported.record(
                         scope,
                         &vector,
                         report.expired_through_ms,
@@ -525,13 +545,13 @@ impl Tap for EventualObserver {
             }
             Ok(peer_response::Body::Sealing(reply)) => {
                 if let peer_request::Body::AskSealing(request) = &envelope.body {
-                    self.reported(envelope, request.namespace_id, &reply.vector);
+                    self.check_reported_vector(envelope, request.namespace_id, &reply.vector);
                     self.check_seal_synced(envelope, request.namespace_id, reply.epoch);
                 }
             }
             Ok(peer_response::Body::CompareRange(reply)) => {
                 if let peer_request::Body::CompareRange(request) = &envelope.body {
-                    self.copied(envelope, request.namespace_id, reply);
+                    self.check_sync_reply(envelope, request.namespace_id, reply);
                 }
             }
             _ => {}

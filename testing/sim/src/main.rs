@@ -45,7 +45,7 @@ enum Command {
         #[arg(long)]
         logs: bool,
         #[command(flatten)]
-        size: Size,
+        size: RunArgs,
     },
     /// Run consecutive seeds. Prints a replay command for each failure, then shrinks the first few. Exits with 1 if
     /// any seed fails.
@@ -72,7 +72,7 @@ enum Command {
         #[arg(long, default_value_t = 0)]
         at_least_switches: u64,
         #[command(flatten)]
-        size: Size,
+        size: RunArgs,
     },
     /// Measure simulation speed relative to real time, with three stores, 200 strong writes per second and no
     /// faults.
@@ -86,7 +86,7 @@ enum Command {
         #[arg(long, default_value_t = 100)]
         runs: usize,
         #[command(flatten)]
-        size: Size,
+        size: RunArgs,
     },
     /// Run seeds with real gRPC and the real client over simulated TCP. Exits with 1 if any seed fails.
     Tonic {
@@ -133,12 +133,12 @@ enum Command {
         #[arg(long, requires = "only")]
         first: Option<u64>,
         #[command(flatten)]
-        size: Size,
+        size: RunArgs,
     },
 }
 
 #[derive(Args)]
-struct Size {
+struct RunArgs {
     /// Plant this bug.
     #[arg(long)]
     bug: Option<Bug>,
@@ -162,20 +162,20 @@ struct Size {
     bank: bool,
 }
 
-impl Size {
+impl RunArgs {
     fn options(&self, seed: u64) -> RunOptions {
-        let usual = RunOptions::new(seed);
-        let nobody = (0, 1);
+        let defaults = RunOptions::new(seed);
+        let no_clients = (0, 1);
         RunOptions {
-            eventual: if self.strong { nobody } else { usual.eventual },
-            switched: if self.strong { nobody } else { usual.switched },
+            eventual: if self.strong { no_clients } else { defaults.eventual },
+            switched: if self.strong { no_clients } else { defaults.switched },
             bug: self.bug,
             stores: self.stores,
             members: self.members || self.bug.is_some_and(Bug::is_about_members),
             bank: self.bank || self.bug.is_some_and(Bug::is_about_transactions),
             fault_s: self.seconds,
             rate: self.rate,
-            ..usual
+            ..defaults
         }
     }
 }
@@ -227,17 +227,17 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             };
             let limits = Limits { seeds, time: Duration::from_secs(minutes * 60) };
             let began = Instant::now();
-            let mut noted = Ok(());
+            let mut recorded = Ok(());
             let found = search(&size.options(first), first, &limits, |report| {
                 if let Some(file) = &state {
-                    noted = record_next(file, report.seed + 1);
+                    recorded = record_next(file, report.seed + 1);
                 }
                 if !report.violations.is_empty() {
                     print_failure(report, &size);
                 }
-                noted.is_ok() && (!stop || report.violations.is_empty())
+                recorded.is_ok() && (!stop || report.violations.is_empty())
             })?;
-            noted?;
+            recorded?;
             let (real, simulated) = (began.elapsed(), found.simulated);
             println!(
                 "{} seeds from {first}, {} failed; {} switches done, {} seals aborted, {} snapshots; {:.0} s simulated in {:.1} s, {:.0} times real time",
@@ -259,13 +259,14 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             for failed in found.failed.iter().take(SEEDS_TO_SHRINK) {
                 print_minimized(&size.options(failed.seed), RUNS_TO_SHRINK, &size)?;
             }
-            let enough = found.seeds >= at_least_seeds && found.switches >= at_least_switches;
-            if !enough {
+            let covered_enough =
+                found.seeds >= at_least_seeds && found.switches >= at_least_switches;
+            if !covered_enough {
                 eprintln!(
                     "rdb-sim: the search must cover at least {at_least_seeds} seeds and {at_least_switches} switches; increase --seeds and --minutes"
                 );
             }
-            Ok(code(found.failed.is_empty() && enough))
+            Ok(code(found.failed.is_empty() && covered_enough))
         }
         Command::Speed => {
             let began = Instant::now();
@@ -301,7 +302,7 @@ const SEEDS_TO_SHRINK: usize = 3;
 const RUNS_TO_SHRINK: usize = 50;
 
 /// Minimizes the faults of a failing run and prints those that remain. Returns whether all invariants held.
-fn print_minimized(failing: &RunOptions, runs: usize, size: &Size) -> std::io::Result<bool> {
+fn print_minimized(failing: &RunOptions, runs: usize, size: &RunArgs) -> std::io::Result<bool> {
     let smallest = shrink(failing, runs)?;
     let report = run(&smallest)?;
     println!("seed {}: these faults reproduce the failure", failing.seed);
@@ -313,7 +314,7 @@ fn print_minimized(failing: &RunOptions, runs: usize, size: &Size) -> std::io::R
     for violation in &report.violations {
         println!("{violation}");
     }
-    println!("replay: {}", again(failing.seed, &smallest.without, size));
+    println!("replay: {}", replay_command(failing.seed, &smallest.without, size));
     Ok(report.violations.is_empty())
 }
 
@@ -395,17 +396,17 @@ fn tonic_controls(seeds: u64, base: &tcp::Options) -> bool {
 
 /// Plants each bug in its own process, one per core, because a run installs a process-wide panic hook. Prints the
 /// results in list order.
-fn bugs(seeds: u64, known: Option<&Path>, size: &Size) -> std::io::Result<ExitCode> {
+fn bugs(seeds: u64, known: Option<&Path>, size: &RunArgs) -> std::io::Result<ExitCode> {
     println!("{BUGS_HEADING}");
     let me = std::env::current_exe()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let noted = match known.map(std::fs::read_to_string) {
+    let recorded = match known.map(std::fs::read_to_string) {
         None => String::new(),
         Some(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        Some(noted) => noted?,
+        Some(recorded) => recorded?,
     };
     let mut waiting = <Bug as clap::ValueEnum>::value_variants().iter();
-    let (mut running, mut all_caught, mut now) = (VecDeque::new(), true, String::new());
+    let (mut running, mut all_caught, mut updated) = (VecDeque::new(), true, String::new());
     loop {
         while running.len() < cores
             && let Some(bug) = waiting.next()
@@ -415,7 +416,7 @@ fn bugs(seeds: u64, known: Option<&Path>, size: &Size) -> std::io::Result<ExitCo
             child.args(["--stores", &size.stores.to_string()]);
             child.args(["--seconds", &size.seconds.to_string()]);
             child.args(["--rate", &size.rate.to_string()]);
-            if let Some(seed) = caught_by(&noted, &name(*bug)) {
+            if let Some(seed) = caught_by(&recorded, &name(*bug)) {
                 child.args(["--first", seed]);
             }
             running.push_back(child.stdout(std::process::Stdio::piped()).spawn()?);
@@ -430,23 +431,23 @@ fn bugs(seeds: u64, known: Option<&Path>, size: &Size) -> std::io::Result<ExitCo
             println!("{line}");
             let mut words = line.split_whitespace();
             if let (Some(bug), Some(seed)) = (words.next(), words.next()) {
-                now.push_str(&format!("{bug} {seed}\n"));
+                updated.push_str(&format!("{bug} {seed}\n"));
             }
         }
     }
     if let Some(file) = known
         && all_caught
-        && now != noted
+        && updated != recorded
     {
-        std::fs::write(file, now)?;
+        std::fs::write(file, updated)?;
         println!("recorded in {}", file.display());
     }
     Ok(code(all_caught))
 }
 
 /// Looks up the seed for `bug` in a file of `bug seed` lines.
-fn caught_by<'a>(noted: &'a str, bug: &str) -> Option<&'a str> {
-    let mut lines = noted.lines().filter_map(|line| line.split_once(' '));
+fn caught_by<'a>(recorded: &'a str, bug: &str) -> Option<&'a str> {
+    let mut lines = recorded.lines().filter_map(|line| line.split_once(' '));
     let seed = lines.find(|(name, _)| *name == bug)?.1;
     seed.parse::<u64>().is_ok().then_some(seed)
 }
@@ -461,33 +462,33 @@ fn name(bug: Bug) -> String {
 
 /// Plants one bug, and tries seed `first` and then seeds from 1 until it is caught. That seed must pass without the
 /// bug.
-fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Result<ExitCode> {
+fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &RunArgs) -> std::io::Result<ExitCode> {
     let size =
-        &Size { members: bug.is_about_members(), bank: bug.is_about_transactions(), ..*size };
+        &RunArgs { members: bug.is_about_members(), bank: bug.is_about_transactions(), ..*size };
     let base = RunOptions { bug: Some(bug), ..size.options(1) };
-    let look = |from, seeds| {
+    let first_failure = |from, seeds| {
         let limits = Limits { seeds, time: Duration::from_secs(3600) };
         let found = search::search(&base, from, &limits, |report| report.violations.is_empty());
         found.map(|found| found.failed.into_iter().next())
     };
     let known = match first {
-        Some(seed) => look(seed, 1)?,
+        Some(seed) => first_failure(seed, 1)?,
         None => None,
     };
     let caught = match known {
         Some(report) => Some(report),
-        None => look(1, seeds)?,
+        None => first_failure(1, seeds)?,
     };
     println!("{BUGS_HEADING}");
     // A seed that also fails without the bug has not caught it. It has found a real failure.
-    let sound = match &caught {
+    let passes_without_bug = match &caught {
         Some(report) => {
             run(&RunOptions { bug: None, ..size.options(report.seed) })?.violations.is_empty()
         }
         None => false,
     };
     match &caught {
-        Some(report) if !sound => {
+        Some(report) if !passes_without_bug => {
             println!(
                 "{:<28} {:>6}  BROKEN without the bug, too: rdb-sim run --seed {} --seconds {}{}",
                 name(bug),
@@ -510,14 +511,14 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &Size) -> std::io::Re
         }
         None => println!("{:<28} {:>6}  not caught in {seeds} seeds", name(bug), "none"),
     }
-    Ok(code(sound))
+    Ok(code(passes_without_bug))
 }
 
 fn code(good: bool) -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn again(seed: u64, without: &BTreeSet<usize>, size: &Size) -> String {
+fn replay_command(seed: u64, without: &BTreeSet<usize>, size: &RunArgs) -> String {
     let mut command = format!("rdb-sim run --seed {seed}");
     if !without.is_empty() {
         let numbers: Vec<_> = without.iter().map(usize::to_string).collect();
@@ -547,12 +548,12 @@ fn again(seed: u64, without: &BTreeSet<usize>, size: &Size) -> String {
     command
 }
 
-fn print_failure(report: &Report, size: &Size) {
+fn print_failure(report: &Report, size: &RunArgs) {
     println!("seed {} failed", report.seed);
     for violation in &report.violations {
         println!("  {violation}");
     }
-    println!("  replay: {}", again(report.seed, &BTreeSet::new(), size));
+    println!("  replay: {}", replay_command(report.seed, &BTreeSet::new(), size));
 }
 
 fn print(report: &Report, took: Duration) {

@@ -89,7 +89,7 @@ pub struct Network(Arc<Shared>);
 struct Shared {
     trace: Trace,
     taps: Vec<Arc<dyn Tap>>,
-    woken: Notify,
+    wakeup: Notify,
     state: Mutex<State>,
 }
 
@@ -103,7 +103,7 @@ struct State {
     clogged: BTreeMap<(StoreId, Lane), Duration>,
     stores: BTreeMap<StoreId, Endpoint>,
     /// The incarnations of each pair (caller, callee) at its last handshake.
-    met: BTreeMap<(StoreId, StoreId), (u64, u64)>,
+    handshakes: BTreeMap<(StoreId, StoreId), (u64, u64)>,
     /// Arrival time of the last message on each lane. The next must not arrive earlier.
     last: BTreeMap<(StoreId, StoreId, Lane, bool), Instant>,
     in_flight: BTreeMap<(Instant, u64), Event>,
@@ -144,7 +144,7 @@ impl Network {
         Network(Arc::new(Shared {
             trace,
             taps,
-            woken: Notify::new(),
+            wakeup: Notify::new(),
             state: Mutex::new(State {
                 rng: Xoshiro256PlusPlus::seed_from_u64(seed),
                 weather: Weather::HEALTHY,
@@ -152,7 +152,7 @@ impl Network {
                 isolated: BTreeSet::new(),
                 clogged: BTreeMap::new(),
                 stores: BTreeMap::new(),
-                met: BTreeMap::new(),
+                handshakes: BTreeMap::new(),
                 last: BTreeMap::new(),
                 in_flight: BTreeMap::new(),
                 next_sequence: 0,
@@ -209,18 +209,18 @@ impl Network {
             let network = network.clone();
             Box::pin(async move {
                 let to = to.ok_or("no such address")?;
-                let endpoint = network.cross(me, to).await?;
+                let endpoint = network.transit(me, to).await?;
                 let (api, context) = (endpoint.api, RequestContext::new(Caller::Local, None));
                 let reply = endpoint.tasks.spawn(async move { api.join(&context, request).await });
                 let reply = reply.await.map_err(|_| "the connection broke")?;
-                network.cross(to, me).await?;
+                network.transit(to, me).await?;
                 Ok(reply)
             })
         })
     }
 
     /// Waits for the latency of one message, and returns the endpoint that it reaches.
-    async fn cross(&self, from: StoreId, to: StoreId) -> Result<Endpoint, &'static str> {
+    async fn transit(&self, from: StoreId, to: StoreId) -> Result<Endpoint, &'static str> {
         let delay = Duration::from_micros(self.0.state.lock().weather.slowest_us);
         sleep_until(Instant::now() + delay).await;
         let state = &mut *self.0.state.lock();
@@ -239,11 +239,11 @@ impl Network {
                 state.in_flight.keys().next().copied()
             };
             match next {
-                None => self.0.woken.notified().await,
+                None => self.0.wakeup.notified().await,
                 Some((at, _)) if at > Instant::now() => {
                     tokio::select! {
                         biased;
-                        () = self.0.woken.notified() => {}
+                        () = self.0.wakeup.notified() => {}
                         () = sleep_until(at) => {}
                     }
                 }
@@ -302,7 +302,7 @@ impl Network {
         if let Some(event) = repeated {
             put(arrives + Duration::from_micros(second_delay), event);
         }
-        self.0.woken.notify_one();
+        self.0.wakeup.notify_one();
     }
 
     fn arrive(&self, event: Event) {
@@ -314,7 +314,7 @@ impl Network {
                 if self.0.state.lock().is_cut(envelope.to, envelope.from) {
                     return;
                 }
-                self.note("answer", &envelope, answer_size(&answer));
+                self.trace_message("answer", &envelope, answer_size(&answer));
                 if let Some(reply) = reply {
                     // The caller may have timed out.
                     let _ = reply.send(*answer);
@@ -336,7 +336,7 @@ impl Network {
             }
             state.stores.get(&envelope.to).cloned()
         };
-        self.note("request", &envelope, request_size(&envelope.body));
+        self.trace_message("request", &envelope, request_size(&envelope.body));
         let Some(endpoint) = endpoint else {
             let why = "nobody listens there".to_owned();
             let to = envelope.to;
@@ -350,9 +350,13 @@ impl Network {
                 return self.send_answer(envelope, answer, reply);
             }
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let handled =
-            endpoint.handler.handle(envelope.from, envelope.region, envelope.body.clone(), left);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let handled = endpoint.handler.handle(
+            envelope.from,
+            envelope.region,
+            envelope.body.clone(),
+            remaining,
+        );
         let network = self.clone();
         endpoint.tasks.spawn(async move {
             // Drop the handler's future at the deadline, as the real transport does.
@@ -386,13 +390,13 @@ impl Network {
             let Some(caller) = state.stores.get(&from).cloned() else {
                 // The caller has stopped. Its earlier messages are delivered if a handshake had taken place.
                 return state
-                    .met
+                    .handshakes
                     .contains_key(&(from, to))
                     .then_some(())
                     .ok_or_else(|| unreachable_store(to, "the caller is gone"));
             };
             let now = (caller.incarnation, called.incarnation);
-            if state.met.get(&(from, to)) == Some(&now) {
+            if state.handshakes.get(&(from, to)) == Some(&now) {
                 return Ok(());
             }
             caller
@@ -403,14 +407,14 @@ impl Network {
         if !greeting.served {
             return Err(unreachable_store(to, "it closed the stream"));
         }
-        self.0.state.lock().met.insert((from, to), (caller.incarnation, called.incarnation));
+        self.0.state.lock().handshakes.insert((from, to), (caller.incarnation, called.incarnation));
         Ok(())
     }
 
-    fn note(&self, what: &str, envelope: &Envelope, bytes: usize) {
+    fn trace_message(&self, what: &str, envelope: &Envelope, bytes: usize) {
         let Envelope { from, to, region, .. } = envelope;
         let kind = kind(&envelope.body);
-        self.0.trace.note(format_args!("{what} {from}>{to} region {region} {kind} {bytes} B"));
+        self.0.trace.record(format_args!("{what} {from}>{to} region {region} {kind} {bytes} B"));
     }
 }
 

@@ -24,12 +24,12 @@ use xxhash_rust::xxh3::xxh3_64;
 const PURGED_WITHIN_MS: u64 = 3_000;
 
 #[derive(Default)]
-struct Seen {
+struct Observations {
     leaders: one_leader::Leaders,
     committed: committed::Committed,
     applied: applied::Applied,
     digests: digests::Digests,
-    present: sane_time::ClockReadings,
+    clocks: sane_time::ClockReadings,
     snapshots: usize,
     /// The highest commit index of each region on any store.
     known_committed: BTreeMap<RegionId, u64>,
@@ -45,7 +45,7 @@ struct Seen {
 pub struct Observer {
     findings: Findings,
     trace: Trace,
-    seen: Arc<Mutex<Seen>>,
+    observations: Arc<Mutex<Observations>>,
 }
 
 /// Counts of what the observer checked. A run with no activity proves nothing.
@@ -64,40 +64,40 @@ pub struct Coverage {
 impl Observer {
     /// Creates an observer that reports to `findings` and reads the time from `trace`.
     pub fn new(findings: Findings, trace: Trace) -> Observer {
-        Observer { findings, trace, seen: Arc::default() }
+        Observer { findings, trace, observations: Arc::default() }
     }
 
     /// Returns counts of what has been checked.
     pub fn coverage(&self) -> Coverage {
-        let seen = self.seen.lock();
+        let observations = self.observations.lock();
         Coverage {
-            leaders: seen.leaders.count(),
-            entries: seen.committed.count(),
-            digests: seen.digests.count(),
-            snapshots: seen.snapshots,
+            leaders: observations.leaders.count(),
+            entries: observations.committed.count(),
+            digests: observations.digests.count(),
+            snapshots: observations.snapshots,
         }
     }
 
     /// Records that a store restarted from its disk.
     pub fn restarted(&self, store: StoreId) {
-        let mut seen = self.seen.lock();
-        seen.applied.restarted(store);
-        seen.compared.retain(|(of, _), _| *of != store);
-        seen.installs.retain(|(of, _), _| *of != store);
+        let mut observations = self.observations.lock();
+        observations.applied.restarted(store);
+        observations.compared.retain(|(owner, _), _| *owner != store);
+        observations.installs.retain(|(owner, _), _| *owner != store);
     }
 
     /// Records a store's clock at simulated time `now_ms`. Call it for all stores before checking any.
     pub fn clock(&self, store: StoreId, core: &StoreCore, now_ms: u64) {
         let clock = &core.manager().context().clock;
-        let mut seen = self.seen.lock();
-        seen.present.shows(store, clock.unix_ms(), now_ms);
+        let mut observations = self.observations.lock();
+        observations.clocks.record(store, clock.unix_ms(), now_ms);
     }
 
     /// Records a store's commit indexes. Call it for all stores before checking any.
     pub fn commits(&self, core: &StoreCore) {
-        let mut seen = self.seen.lock();
+        let mut observations = self.observations.lock();
         for peer in core.manager().peers() {
-            let known = seen.known_committed.entry(peer.id()).or_default();
+            let known = observations.known_committed.entry(peer.id()).or_default();
             *known = peer.position().commit_index.max(*known);
         }
     }
@@ -107,30 +107,30 @@ impl Observer {
         let verdict = nothing_to_repair::check(store, core.metrics().repairs());
         self.findings.check(nothing_to_repair::NAME, verdict);
         for peer in core.manager().peers() {
-            self.look_at(store, &peer, disk);
+            self.check_replica(store, &peer, disk);
         }
     }
 
-    fn look_at(&self, store: StoreId, peer: &Peer, disk: &dyn View) {
+    fn check_replica(&self, store: StoreId, peer: &Peer, disk: &dyn View) {
         let (region, position) = (peer.id(), peer.position());
         let applied_index = peer.cell().applied_index();
-        let mut seen = self.seen.lock();
-        let seen = &mut *seen;
+        let mut observations = self.observations.lock();
+        let observations = &mut *observations;
         if position.leader == Some(store) {
-            let verdict = seen.leaders.seen(region, position.term, store);
+            let verdict = observations.leaders.record(region, position.term, store);
             self.findings.check(one_leader::NAME, verdict);
         }
         // Use the highest commit index of any store. This store's own may lag its applied index, because it is
         // published only after a log sync, and a snapshot resync comes from another store's log.
-        let known = seen.known_committed.get(&region).copied();
+        let known = observations.known_committed.get(&region).copied();
         let committed = known.unwrap_or(0).max(position.commit_index);
         // A replica that has just opened has not published a commit index yet.
         if position.term > 0 {
-            let verdict = seen.applied.seen(store, region, applied_index, committed);
+            let verdict = observations.applied.record(store, region, applied_index, committed);
             self.findings.check(applied::NAME, verdict);
         }
         let last_timestamp = peer.cell().with(|summary| summary.last_timestamp);
-        let verdict = seen.present.applied(store, region, last_timestamp);
+        let verdict = observations.clocks.applied(store, region, last_timestamp);
         self.findings.check(sane_time::NAME, verdict);
         let (index, namespaces) = peer.cell().with(|summary| {
             let digests = summary.namespaces.iter();
@@ -138,37 +138,37 @@ impl Observer {
             (summary.applied_index, digests)
         });
         for (namespace, digest) in namespaces {
-            let verdict = seen.digests.seen(region, index, namespace, digest, store);
+            let verdict = observations.digests.record(region, index, namespace, digest, store);
             self.findings.check(digests::NAME, verdict);
         }
         let checkpoints = peer.cell().with(|summary| summary.checkpoints.clone());
         for ((namespace, _), taken) in checkpoints.iter() {
             let (index, digest) = (taken.applied_index, taken.digest);
-            let verdict = seen.digests.seen(region, index, *namespace, digest, store);
+            let verdict = observations.digests.record(region, index, *namespace, digest, store);
             self.findings.check(digests::NAME, verdict);
         }
         // Entries that a snapshot replaced stay in the log until they are purged, shortly after. Compare the remaining
         // log again after that.
         let now_ms = self.trace.now_ms();
         let installs = peer.cell().with(|summary| summary.installs);
-        let known = seen.installs.entry((store, region)).or_insert((installs, now_ms));
+        let known = observations.installs.entry((store, region)).or_insert((installs, now_ms));
         if known.0 != installs {
             *known = (installs, now_ms);
-            seen.compared.remove(&(store, region));
+            observations.compared.remove(&(store, region));
         }
         if installs > 0 && now_ms - known.1 < PURGED_WITHIN_MS {
             return;
         }
-        let from = seen.compared.get(&(store, region)).copied().unwrap_or(0);
+        let from = observations.compared.get(&(store, region)).copied().unwrap_or(0);
         // An apply is written after its entries, so the disk matches the log up to the applied index. Beyond it, the
         // disk may still hold an entry whose replacement is in flight.
-        let upto = applied_index;
-        if let Err(error) = compare(&mut seen.committed, disk, store, region, from, upto)
+        let through = applied_index;
+        if let Err(error) = compare(&mut observations.committed, disk, store, region, from, through)
             .map(|verdict| self.findings.check(committed::NAME, verdict))
         {
             self.findings.report(committed::NAME, format!("store {store}: {error}"));
         }
-        seen.compared.insert((store, region), upto);
+        observations.compared.insert((store, region), through);
     }
 
     /// Checks a store's digests against its records. The cluster must be idle.
@@ -178,9 +178,10 @@ impl Observer {
             let range = rdb_region::layout::data_range(peer.descriptor());
             match count(disk, &range, &states) {
                 Ok(mut counted) => {
-                    for (namespace, kept) in strong(states.iter()) {
+                    for (namespace, maintained) in strong(states.iter()) {
                         let computed = counted.remove(&namespace).unwrap_or_default();
-                        let verdict = digests::agree(store, peer.id(), namespace, kept, computed);
+                        let verdict =
+                            digests::agree(store, peer.id(), namespace, maintained, computed);
                         self.findings.check(digests::NAME, verdict);
                     }
                 }
@@ -199,7 +200,7 @@ fn strong<'a>(
         .map(|(namespace, state)| (*namespace, state.digest))
 }
 
-/// Compares a store's entries after `from` and through `upto` with the known committed ones. The outer error is a
+/// Compares a store's entries after `from` and through `through` with the known committed ones. The outer error is a
 /// failed read.
 fn compare(
     committed: &mut committed::Committed,
@@ -207,21 +208,21 @@ fn compare(
     store: StoreId,
     region: RegionId,
     from: u64,
-    upto: u64,
+    through: u64,
 ) -> Result<Result<(), String>, StorageError> {
     let key =
         |index: u64| -> Bytes { [region.0.to_be_bytes(), index.to_be_bytes()].concat().into() };
-    if upto <= from {
+    if through <= from {
         return Ok(Ok(()));
     }
-    let range = KeyRange::new(key(from + 1), key(upto + 1));
+    let range = KeyRange::new(key(from + 1), key(through + 1));
     for item in disk.scan(Family::RaftLog, &range, false) {
         let (_, value) = item?;
         let entry = raft::Entry::decode(value.clone())
             .map_err(|error| StorageError::corruption("the log", error.to_string()))?;
         let id = entry.log_id.unwrap_or_default();
         let content = xxh3_64(&value);
-        if let Err(why) = committed.seen(region, id.index, id.term, content, store) {
+        if let Err(why) = committed.record(region, id.index, id.term, content, store) {
             return Ok(Err(why));
         }
     }
@@ -255,7 +256,8 @@ impl Tap for Observer {
         if let peer_request::Body::Append(append) = &envelope.body
             && let Some(vote) = &append.vote
         {
-            let verdict = self.seen.lock().leaders.seen(envelope.region, vote.term, envelope.from);
+            let verdict =
+                self.observations.lock().leaders.record(envelope.region, vote.term, envelope.from);
             self.findings.check(one_leader::NAME, verdict);
         }
         None
@@ -263,7 +265,7 @@ impl Tap for Observer {
 
     fn answer(&self, _: &Envelope, answer: &mut Answer) {
         if let Ok(peer_response::Body::SnapshotChunk(reply)) = answer {
-            self.seen.lock().snapshots += usize::from(reply.installed);
+            self.observations.lock().snapshots += usize::from(reply.installed);
         }
     }
 }

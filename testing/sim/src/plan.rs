@@ -66,7 +66,7 @@ pub enum Fault {
         /// The step that triggers the crash.
         step: Step,
         /// The role to crash.
-        whom: Driving,
+        whom: SwitchDriver,
         /// Time until the restart, in milliseconds.
         down_ms: u64,
     },
@@ -95,7 +95,7 @@ pub enum Fault {
     /// Delays the store's replication of eventual writes by this many milliseconds. Other messages are unaffected.
     Clog(StoreId, u64),
     /// Not a fault: a client asks this store to switch a namespace.
-    Switch(StoreId, Ask),
+    Switch(StoreId, SwitchRequest),
     /// Not a fault: the store's config file declares this mode for the switched namespace, and the store reloads it.
     Declare(StoreId, Mode),
     /// Not a fault: an operator asks this store for a membership change.
@@ -114,7 +114,7 @@ impl Fault {
 
 /// A mode switch request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum SwitchRequest {
     /// Switch to the opposite of the current mode.
     Other,
     /// Switch to strong.
@@ -152,16 +152,16 @@ impl Step {
 
 /// The role that drives a switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Driving {
+pub enum SwitchDriver {
     /// The leader of the meta region, which coordinates the whole namespace.
     Namespace,
     /// The leader of the region in which the step takes effect.
     Region,
 }
 
-impl Driving {
+impl SwitchDriver {
     /// Both roles.
-    pub const ALL: [Driving; 2] = [Driving::Namespace, Driving::Region];
+    pub const ALL: [SwitchDriver; 2] = [SwitchDriver::Namespace, SwitchDriver::Region];
 }
 
 /// Where a bit flips.
@@ -290,14 +290,14 @@ fn switches(
         };
         let store = one(&mut rng);
         let ask = match rng.random_range(0..100) {
-            0..60 => Ask::Other,
-            60..70 => Ask::Strong,
-            70..80 => Ask::Eventual,
-            80..86 => Ask::Cancel,
-            _ if leaves_out => Ask::StrongWithout(one(&mut rng)),
-            _ => Ask::Strong,
+            0..60 => SwitchRequest::Other,
+            60..70 => SwitchRequest::Strong,
+            70..80 => SwitchRequest::Eventual,
+            80..86 => SwitchRequest::Cancel,
+            _ if leaves_out => SwitchRequest::StrongWithout(one(&mut rng)),
+            _ => SwitchRequest::Strong,
         };
-        if let Ask::StrongWithout(missing) = ask
+        if let SwitchRequest::StrongWithout(missing) = ask
             && missing != store
             && rng.random_bool(0.6)
         {
@@ -324,7 +324,7 @@ fn switches(
 fn crash_at_step(rng: &mut Xoshiro256PlusPlus) -> Fault {
     Fault::CrashAtStep {
         step: *Step::ALL.choose(rng).unwrap_or(&Step::Begun),
-        whom: *Driving::ALL.choose(rng).unwrap_or(&Driving::Region),
+        whom: *SwitchDriver::ALL.choose(rng).unwrap_or(&SwitchDriver::Region),
         down_ms: *[50, 300, 1_500].choose(rng).unwrap_or(&300),
     }
 }
@@ -394,7 +394,7 @@ fn leave_out(
     let mut heal_ms = at_ms + rng.random_range(500..=4_000);
     planned.push(Planned {
         at_ms: at_ms.saturating_sub(1_500).max(from_ms),
-        fault: Fault::Switch(store, Ask::Eventual),
+        fault: Fault::Switch(store, SwitchRequest::Eventual),
     });
     planned.push(Planned {
         at_ms: at_ms.saturating_sub(500).max(from_ms),
@@ -405,7 +405,7 @@ fn leave_out(
         heal_ms = heal_ms.max(open_ms + 1_500);
         planned.push(Planned {
             at_ms: open_ms.min(until_ms),
-            fault: Fault::Switch(store, Ask::Eventual),
+            fault: Fault::Switch(store, SwitchRequest::Eventual),
         });
     }
     planned.push(Planned {
@@ -533,9 +533,9 @@ mod tests {
 
     #[test]
     fn a_seed_has_one_plan() {
-        let of = |seed| plan(seed, &stores(3), 1_000, 60_000);
-        assert_eq!(of(4), of(4));
-        assert_ne!(of(4), of(5));
+        let plan_for = |seed| plan(seed, &stores(3), 1_000, 60_000);
+        assert_eq!(plan_for(4), plan_for(4));
+        assert_ne!(plan_for(4), plan_for(5));
     }
 
     #[test]

@@ -79,23 +79,24 @@ pub fn shrink(failing: &RunOptions, runs: usize) -> io::Result<RunOptions> {
     let Some(broken) = first.violations.first().map(|found| found.invariant) else {
         return Ok(failing.clone());
     };
-    let mut left: Vec<usize> =
+    let mut remaining: Vec<usize> =
         (0..first.plan.len()).filter(|number| !failing.without.contains(number)).collect();
     let mut smallest = failing.clone();
-    let mut spent = 0;
+    let mut runs_used = 0;
     // Halves first, then smaller pieces (delta debugging, Zeller and Hildebrandt).
-    let mut piece = left.len().div_ceil(2);
-    while piece > 0 && spent < runs {
+    let mut piece = remaining.len().div_ceil(2);
+    while piece > 0 && runs_used < runs {
         let mut at = 0;
-        while at < left.len() && spent < runs {
+        while at < remaining.len() && runs_used < runs {
             let removed: BTreeSet<usize> =
-                left[at..(at + piece).min(left.len())].iter().copied().collect();
+                remaining[at..(at + piece).min(remaining.len())].iter().copied().collect();
             let mut candidate = smallest.clone();
             candidate.without.extend(&removed);
-            spent += 1;
-            let still = run(&candidate)?.violations.iter().any(|found| found.invariant == broken);
-            if still {
-                left.retain(|number| !removed.contains(number));
+            runs_used += 1;
+            let still_fails =
+                run(&candidate)?.violations.iter().any(|found| found.invariant == broken);
+            if still_fails {
+                remaining.retain(|number| !removed.contains(number));
                 smallest = candidate;
             } else {
                 at += piece;

@@ -148,11 +148,11 @@ impl SimStore {
                 let _ = ended.try_send((id, how));
             }
         };
-        let (fatal, at) = (stop.clone(), stop.clone());
+        let (fatal, stop_at_point) = (stop.clone(), stop.clone());
         let (committer, driver) =
             Committer::manual(engine.clone(), Box::new(move |_| fatal(Ended::Disk)));
         tasks.spawn(self.disk.clone().drive(id, driver, trace.clone(), move |point| {
-            at(Ended::At(point));
+            stop_at_point(Ended::At(point));
         }));
         let setup = StoreSetup {
             config: self.config.lock().clone(),
@@ -205,7 +205,7 @@ impl SimStore {
                 failed(Ended::Failed);
             }
         });
-        trace.note(format_args!("store {id}: start"));
+        trace.record(format_args!("store {id}: start"));
         self.process = Some(Process { core, api, tasks, is_stopped, stop: Arc::new(stop) });
         Ok(())
     }
@@ -228,7 +228,7 @@ impl SimStore {
         }
         let unsynced = self.disk.engine.unsynced_batches();
         let keep = keep.unwrap_or_else(|| self.disk.some_unsynced()).min(unsynced);
-        trace.note(format_args!(
+        trace.record(format_args!(
             "store {}: crash, {} of {unsynced} unsynced batches survive",
             self.id, keep
         ));

@@ -54,7 +54,7 @@ pub struct Switches {
 }
 
 #[derive(Default)]
-struct Seen {
+struct Observations {
     /// The key range of each region.
     regions: BTreeMap<RegionId, RegionDescriptor>,
     modes: one_mode::Modes,
@@ -71,52 +71,54 @@ pub struct SwitchObserver {
     findings: Findings,
     trace: Trace,
     trigger: Arc<CrashTrigger>,
-    seen: Arc<Mutex<Seen>>,
+    observations: Arc<Mutex<Observations>>,
 }
 
 impl SwitchObserver {
     /// Creates an observer that reports violations to `findings` and switch steps to `trigger`.
     pub fn new(findings: Findings, trace: Trace, trigger: Arc<CrashTrigger>) -> SwitchObserver {
-        SwitchObserver { findings, trace, trigger, seen: Arc::default() }
+        SwitchObserver { findings, trace, trigger, observations: Arc::default() }
     }
 
     /// Wraps the engine of `store`, so that its writes are observed.
     pub fn engine(&self, store: StoreId, inner: Arc<dyn Engine>) -> Arc<dyn Engine> {
-        Arc::new(ObservedEngine { store, inner, watch: self.clone() })
+        Arc::new(ObservedEngine { store, inner, observer: self.clone() })
     }
 
     /// Records the descriptors of a store's regions.
     pub fn observe(&self, process: &Process) {
-        let mut seen = self.seen.lock();
+        let mut observations = self.observations.lock();
         for peer in process.core.manager().data_peers() {
-            let regions = &mut seen.regions;
+            let regions = &mut observations.regions;
             regions.entry(peer.id()).or_insert_with(|| peer.descriptor().clone());
         }
     }
 
     /// Records that a store's disk is corrupted, so it may be unable to keep its promises.
     pub fn corrupted(&self, store: StoreId) {
-        self.seen.lock().corrupted.insert(store);
+        self.observations.lock().corrupted.insert(store);
     }
 
     /// Records that the corrupted disk was replaced.
     pub fn repaired(&self, store: StoreId) {
-        self.seen.lock().corrupted.remove(&store);
+        self.observations.lock().corrupted.remove(&store);
     }
 
     /// Checks a replica that is about to install a snapshot. `before` is its current state.
     fn replaced(&self, store: StoreId, region: RegionId, before: &dyn View) -> Option<()> {
-        let seen = self.seen.lock();
-        if seen.corrupted.contains(&store) {
+        let observations = self.observations.lock();
+        if observations.corrupted.contains(&store) {
             return None;
         }
         let rows = KeyRange::prefix(&layout::region(region));
         for (key, row) in before.scan(Family::Region, &rows, false).flatten() {
-            let (Some(namespace), Some(state)) = (layout::namespace_of(&key), read(row)) else {
+            let (Some(namespace), Some(state)) = (layout::namespace_of(&key), decode_state(row))
+            else {
                 continue;
             };
             let scope = (region, namespace, state.epoch.0 + 1);
-            let (Some(sealing), Some(sealed)) = (&state.sealing, seen.sealed.get(&scope)) else {
+            let (Some(sealing), Some(sealed)) = (&state.sealing, observations.sealed.get(&scope))
+            else {
                 continue;
             };
             if sealing.participants.contains(&store) {
@@ -137,7 +139,7 @@ impl SwitchObserver {
             return Some(());
         }
         let row = layout::region_namespace(region, namespace);
-        let state = read(before.get(Family::Region, &row).ok()??)?;
+        let state = decode_state(before.get(Family::Region, &row).ok()??)?;
         let (epoch, sealed) = (Epoch(entry.epoch), state.last_seal());
         let verdict = old_times::check(store, (region, namespace), dot, epoch, sealed);
         self.findings.check(old_times::NAME, verdict);
@@ -148,8 +150,8 @@ impl SwitchObserver {
     fn members(&self, region: RegionId, row: &[u8]) -> Option<()> {
         let row = RegionRow::decode(row).ok()?;
         let now = (row.membership?.log_id?.index, row.retired.len());
-        let mut seen = self.seen.lock();
-        let known = seen.members.entry(region).or_insert(now);
+        let mut observations = self.observations.lock();
+        let known = observations.members.entry(region).or_insert(now);
         if now > *known {
             *known = now;
             self.trigger.stepped(Step::MembersChanged, region);
@@ -159,7 +161,7 @@ impl SwitchObserver {
 
     /// Returns counts of what has been checked.
     pub fn switches(&self) -> Switches {
-        self.seen.lock().count
+        self.observations.lock().count
     }
 
     /// Checks a namespace row that is about to be written. `before` is the replica's current state, including the old
@@ -171,18 +173,18 @@ impl SwitchObserver {
         before: &dyn View,
         row: &[u8],
     ) -> Result<(), StorageError> {
-        let Some(new) = read(row) else {
+        let Some(new) = decode_state(row) else {
             return Ok(());
         };
         let key = layout::region_namespace(region, namespace);
-        let old = before.get(Family::Region, &key)?.and_then(read);
+        let old = before.get(Family::Region, &key)?.and_then(decode_state);
         if old.as_ref().is_some_and(|old| old.epoch == new.epoch) {
             return Ok(());
         }
         let scope = (region, namespace, new.epoch.0);
         let epoch_mode = one_mode::EpochMode { mode: new.mode, sealing: new.sealing.is_some() };
-        let mut seen = self.seen.lock();
-        let first = match seen.modes.seen(scope, epoch_mode, store) {
+        let mut observations = self.observations.lock();
+        let first = match observations.modes.record(scope, epoch_mode, store) {
             Ok(first) => first,
             Err(why) => {
                 self.findings.report(one_mode::NAME, why);
@@ -197,7 +199,7 @@ impl SwitchObserver {
             return Ok(());
         }
         if first {
-            let count = &mut seen.count;
+            let count = &mut observations.count;
             let step = match (old.mode, new.mode, &old.sealing) {
                 _ if is_reopened => {
                     count.fenced += 1;
@@ -218,7 +220,7 @@ impl SwitchObserver {
                 (_, _, None) => Step::Begun,
             };
             self.trigger.stepped(step, region);
-            self.trace.note(format_args!(
+            self.trace.record(format_args!(
                 "store {store}: region {region}, namespace {namespace}: epoch {}, {}{}",
                 new.epoch,
                 new.mode,
@@ -227,14 +229,14 @@ impl SwitchObserver {
         }
         if is_seal && let Some(sealing) = &old.sealing {
             let held = EventualState::load(region, namespace, before)?;
-            let Some(descriptor) = seen.regions.get(&region) else {
+            let Some(descriptor) = observations.regions.get(&region) else {
                 return Ok(());
             };
             let records =
                 in_range(before, &held_range(descriptor, namespace), |record| new.counts(record))?;
             let fence = new.fences.last().map(|fence| fence.vector.clone());
             let scope = (region, namespace, new.last_seal().0);
-            let sealed = seen.sealed.entry(scope).or_insert_with(|| Sealed {
+            let sealed = observations.sealed.entry(scope).or_insert_with(|| Sealed {
                 by: store,
                 fence: fence.unwrap_or_default(),
                 participants: sealing.participants.clone(),
@@ -287,11 +289,11 @@ impl SwitchObserver {
             for peer in process.core.manager().data_peers() {
                 let followed = peer.cell().with(|summary| {
                     let state = summary.namespaces.get(&namespace)?;
-                    let there = summary.resync_reason.is_none()
+                    let is_at_target = summary.resync_reason.is_none()
                         && state.sealing.is_none()
                         && convert::mode_to_wire(state.mode) == row.target
                         && state.attempt >= row.attempt;
-                    (!there).then(|| {
+                    (!is_at_target).then(|| {
                         format!(
                             "store {store} has region {} as {}{} by attempt {} of {}{}",
                             peer.id(),
@@ -313,20 +315,20 @@ impl SwitchObserver {
 
     /// Records the time from healing to the end of the last switch, or why it did not end.
     pub fn settled(&self, after_ms: u64, why: Option<&str>) {
-        self.seen.lock().count.settled_ms = after_ms;
+        self.observations.lock().count.settled_ms = after_ms;
         self.findings.check(done_or_undone::NAME, done_or_undone::check(why));
     }
 
     /// Runs the final checks. The cluster must be idle, and all switches must have ended.
     ///
-    /// `sane` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
+    /// `most_clocks_correct` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
     /// `converged` means that no stream is held because of a skewed clock.
     pub fn check_history(
         &self,
         running: &[(StoreId, Process)],
         disks: &BTreeMap<StoreId, Arc<Disk>>,
         ledger: &SwitchedLedger,
-        (sane, converged): (bool, bool),
+        (most_clocks_correct, converged): (bool, bool),
     ) {
         let Some(namespace) = running.iter().find_map(|(_, process)| {
             let tables = process.core.namespaces().tables();
@@ -334,8 +336,8 @@ impl SwitchObserver {
         }) else {
             return;
         };
-        let now_ms = if sane { EPOCH_MS + self.trace.now_ms() } else { ANY_TIME_MS };
-        let mut seen = self.seen.lock();
+        let now_ms = if most_clocks_correct { EPOCH_MS + self.trace.now_ms() } else { ANY_TIME_MS };
+        let mut observations = self.observations.lock();
         let mut lists = BTreeMap::new();
         for store in running.iter().map(|(store, _)| store) {
             if let Some(disk) = disks.get(store) {
@@ -343,7 +345,7 @@ impl SwitchObserver {
                     Ok(rows) => {
                         let list = rows.iter().map(|(key, timestamp, _)| (key.clone(), *timestamp));
                         lists.insert(*store, list.collect());
-                        seen.count.quarantined += ledger.quarantine(rows);
+                        observations.count.quarantined += ledger.quarantine(rows);
                     }
                     Err(error) => {
                         let why = format!("store {store}: {error}");
@@ -355,12 +357,12 @@ impl SwitchObserver {
         self.findings.check(listed_by_all::NAME, listed_by_all::check(&lists));
         for (scope, mode, wrote, store) in ledger.receipts() {
             let scope = (scope.0, namespace, scope.1);
-            let verdict = seen.modes.served(scope, mode, wrote, store);
+            let verdict = observations.modes.served(scope, mode, wrote, store);
             self.findings.check(one_mode::NAME, verdict);
         }
         let mut before: BTreeMap<RegionId, u64> = BTreeMap::new();
-        for ((region, of, epoch), sealed) in &seen.sealed {
-            if *of != namespace {
+        for ((region, sealed_namespace, epoch), sealed) in &observations.sealed {
+            if *sealed_namespace != namespace {
                 continue;
             }
             let last = before.insert(*region, *epoch).unwrap_or(0);
@@ -372,7 +374,7 @@ impl SwitchObserver {
         }
         let mut checked_calls = 0;
         for (region, epoch) in ledger.strong_periods() {
-            let sealed = seen.sealed.get(&(region, namespace, epoch));
+            let sealed = observations.sealed.get(&(region, namespace, epoch));
             // A new namespace starts empty. Every other strong period starts with a seal.
             if sealed.is_none() && epoch > 1 {
                 continue;
@@ -388,8 +390,8 @@ impl SwitchObserver {
                 }
             });
         }
-        seen.count.checked_calls = checked_calls;
-        drop(seen);
+        observations.count.checked_calls = checked_calls;
+        drop(observations);
         // Replicas are expected to differ while a stream is held.
         if converged {
             self.compare(running, disks, namespace, ledger, now_ms);
@@ -419,7 +421,7 @@ impl SwitchObserver {
                 else {
                     continue;
                 };
-                let rows = match of_peer(&peer, namespace, &state, disk.engine.as_ref()) {
+                let rows = match live_records(&peer, namespace, &state, disk.engine.as_ref()) {
                     Ok(rows) => rows,
                     Err(error) => {
                         let why = format!("store {store}: {error}");
@@ -449,7 +451,7 @@ impl SwitchObserver {
             }
             ledger.with(|_, writes, _| {
                 let here = held.keys().map(|key| (SWITCHED, key.clone()));
-                let keys: BTreeSet<kept::At> = here.chain(writes.keys()).collect();
+                let keys: BTreeSet<kept::NamespacedKey> = here.chain(writes.keys()).collect();
                 for at in keys {
                     let found = held.get(&at.1);
                     let found = found.map(|record| (record, number_of(&record.value)));
@@ -462,7 +464,7 @@ impl SwitchObserver {
     }
 }
 
-fn read(row: impl Buf) -> Option<NamespaceState> {
+fn decode_state(row: impl Buf) -> Option<NamespaceState> {
     NamespaceState::from_row(&RegionNamespaceRow::decode(row).ok()?)
 }
 
@@ -478,23 +480,27 @@ fn progress(
         .flat_map(|(_, process)| process.core.manager().data_peers())
         .map(|peer| peer.report())
         .collect();
-    let mut left: Vec<String> = Vec::new();
+    let mut pending: Vec<String> = Vec::new();
     for report in &reports {
-        for of in report.namespaces.iter().filter(|of| of.namespace_id == namespace.0) {
+        for namespace_report in report
+            .namespaces
+            .iter()
+            .filter(|namespace_report| namespace_report.namespace_id == namespace.0)
+        {
             let view = RegionView {
-                mode: of.mode,
-                attempt: of.attempt,
-                sealing: of.sealing,
+                mode: namespace_report.mode,
+                attempt: namespace_report.attempt,
+                sealing: namespace_report.sealing,
                 ..RegionView::default()
             };
             if !view.followed(target, attempt)
-                && let Some(progress) = &of.progress
+                && let Some(progress) = &namespace_report.progress
             {
-                left.push(format!("region {}: {progress:?}", report.region_id));
+                pending.push(format!("region {}: {progress:?}", report.region_id));
             }
         }
     }
-    left.join("; ")
+    pending.join("; ")
 }
 
 /// The part of a namespace that lies in a region.
@@ -524,7 +530,7 @@ fn in_range(
     Ok(records)
 }
 
-fn of_peer(
+fn live_records(
     peer: &Peer,
     namespace: NamespaceId,
     state: &NamespaceState,
@@ -559,7 +565,7 @@ pub(crate) fn listed(
 struct ObservedEngine {
     store: StoreId,
     inner: Arc<dyn Engine>,
-    watch: SwitchObserver,
+    observer: SwitchObserver,
 }
 
 impl View for ObservedEngine {
@@ -576,26 +582,26 @@ impl Engine for ObservedEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         for op in batch.ops() {
             if let Op::Put { family: Family::OriginLog, key, value } = op {
-                self.watch.entry(self.store, self, key, value);
+                self.observer.entry(self.store, self, key, value);
             }
             if let Op::Put { family: Family::Region, key, value } = op
                 && key.get(..8) == Some(&[0; 8])
                 && let Ok(mark) = InstallMark::decode(value)
                 && let Some(region) = installed(key, &mark)
             {
-                self.watch.replaced(self.store, region, self);
+                self.observer.replaced(self.store, region, self);
             }
             if let Op::Put { family: Family::Region, key, value } = op
                 && key.len() == 12
                 && let (Some(region), Some(namespace)) = (region_of(key), layout::namespace_of(key))
             {
                 // Ignore read errors, which come from injected corruption.
-                let _ = self.watch.step(self.store, (region, namespace), self, value);
+                let _ = self.observer.step(self.store, (region, namespace), self, value);
             }
             if let Op::Put { family: Family::Region, key, value } = op
                 && let Some(region) = region_of(key).filter(|_| key.len() == 8)
             {
-                self.watch.members(region, value);
+                self.observer.members(region, value);
             }
         }
         self.inner.write(batch)

@@ -109,7 +109,9 @@ pub fn run(options: &Options) -> Report {
     findings.check(linearizable::NAME, verdict);
     let mut violations = findings.all();
     violations.extend(
-        no_panic::heard().into_iter().map(|what| Violation { invariant: no_panic::NAME, what }),
+        no_panic::take_panics()
+            .into_iter()
+            .map(|what| Violation { invariant: no_panic::NAME, what }),
     );
     Report {
         seed: options.seed,
@@ -189,12 +191,12 @@ impl World {
                 faults.next_if(|(_, planned)| planned.at_ms <= now_ms && !healed)
             {
                 let fault = &planned.fault;
-                self.common.trace.note(format_args!("fault {number}: {fault:?}"));
+                self.common.trace.record(format_args!("fault {number}: {fault:?}"));
                 self.inject(&mut sim, fault, now_ms);
             }
             if now_ms >= until_ms && !healed {
                 healed = true;
-                self.common.trace.note(format_args!("healing"));
+                self.common.trace.record(format_args!("healing"));
                 self.repair(&sim);
                 sim.set_max_message_latency(Duration::from_millis(HEALTHY_LATENCY_MS));
                 self.due_ms.values_mut().for_each(|at| *at = now_ms);
@@ -360,7 +362,7 @@ impl World {
         sim.crash(name_of(host.id));
         let unsynced = host.disk.engine.unsynced_batches();
         let keep = if everything { unsynced } else { host.disk.some_unsynced() };
-        self.common.trace.note(format_args!(
+        self.common.trace.record(format_args!(
             "store {}: crash, {keep} of {unsynced} unsynced batches survive",
             host.id
         ));

@@ -54,7 +54,7 @@ impl Trace {
 
     /// Records an event at the current time.
     #[allow(clippy::print_stderr, reason = "printing the events is what was asked for")]
-    pub fn note(&self, what: fmt::Arguments<'_>) {
+    pub fn record(&self, what: fmt::Arguments<'_>) {
         let now_ms = self.now_ms();
         let mut state = self.0.state.lock();
         let State { hash, line, events } = &mut *state;

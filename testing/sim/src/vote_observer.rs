@@ -20,7 +20,7 @@ use std::sync::Arc;
 const REPORTED_WITHIN_MS: u64 = 10_000;
 
 #[derive(Default)]
-struct Seen {
+struct Observations {
     /// The modes that each file declared, with their start times, oldest first.
     files: BTreeMap<StoreId, Vec<(u64, Mode)>>,
     /// The target mode of each in-flight request. `None` is a cancellation.
@@ -29,7 +29,7 @@ struct Seen {
     lost: Vec<Option<Mode>>,
     last_number: u64,
     /// Attempts that were started by a request.
-    asked: BTreeSet<u64>,
+    requested: BTreeSet<u64>,
     attempt: u64,
     /// The time at which `attempt` was first seen.
     since_ms: u64,
@@ -43,7 +43,7 @@ struct Seen {
 pub struct VoteObserver {
     findings: Findings,
     trace: Trace,
-    seen: Arc<Mutex<Seen>>,
+    observations: Arc<Mutex<Observations>>,
 }
 
 /// An in-flight switch request.
@@ -55,22 +55,22 @@ pub struct PendingSwitch {
 impl PendingSwitch {
     /// Records that the request started `attempt`.
     pub fn answered(self, attempt: u64) {
-        let mut seen = self.votes.seen.lock();
-        seen.open.remove(&self.number);
-        seen.asked.insert(attempt);
+        let mut observations = self.votes.observations.lock();
+        observations.open.remove(&self.number);
+        observations.requested.insert(attempt);
     }
 
     /// Records that the request was rejected as not applied.
     pub fn refused(self) {
-        self.votes.seen.lock().open.remove(&self.number);
+        self.votes.observations.lock().open.remove(&self.number);
     }
 }
 
 impl Drop for PendingSwitch {
     fn drop(&mut self) {
-        let mut seen = self.votes.seen.lock();
-        if let Some(mode) = seen.open.remove(&self.number) {
-            seen.lost.push(mode);
+        let mut observations = self.votes.observations.lock();
+        if let Some(mode) = observations.open.remove(&self.number) {
+            observations.lost.push(mode);
         }
     }
 }
@@ -79,29 +79,30 @@ impl VoteObserver {
     /// Creates an observer. Initially all files declare the namespace strong.
     pub fn new(findings: Findings, trace: Trace, stores: &[StoreId]) -> VoteObserver {
         let files = stores.iter().map(|store| (*store, vec![(0, Mode::Strong)]));
-        let seen = Seen { files: files.collect(), mode: Mode::Strong, ..Seen::default() };
-        VoteObserver { findings, trace, seen: Arc::new(Mutex::new(seen)) }
+        let observations =
+            Observations { files: files.collect(), mode: Mode::Strong, ..Observations::default() };
+        VoteObserver { findings, trace, observations: Arc::new(Mutex::new(observations)) }
     }
 
     /// Records that a store's file now declares `mode`.
-    pub fn declares(&self, store: StoreId, mode: Mode) {
+    pub fn record_declaration(&self, store: StoreId, mode: Mode) {
         let now_ms = self.trace.now_ms();
-        let mut seen = self.seen.lock();
-        seen.files.entry(store).or_default().push((now_ms, mode));
+        let mut observations = self.observations.lock();
+        observations.files.entry(store).or_default().push((now_ms, mode));
     }
 
     /// Records a request for a mode, or with `None` a cancellation.
-    pub fn asks(&self, mode: Option<Mode>) -> PendingSwitch {
-        let mut seen = self.seen.lock();
-        seen.last_number += 1;
-        let number = seen.last_number;
-        seen.open.insert(number, mode);
+    pub fn record_request(&self, mode: Option<Mode>) -> PendingSwitch {
+        let mut observations = self.observations.lock();
+        observations.last_number += 1;
+        let number = observations.last_number;
+        observations.open.insert(number, mode);
         PendingSwitch { votes: self.clone(), number }
     }
 
     /// The number of switches that config votes alone started.
     pub fn voted(&self) -> u64 {
-        self.seen.lock().voted
+        self.observations.lock().voted
     }
 
     /// Checks a store's cluster tables for a new switch attempt.
@@ -110,34 +111,37 @@ impl VoteObserver {
         let Some(row) = tables.namespace(SWITCHED) else {
             return;
         };
-        let mut seen = self.seen.lock();
-        let seen = &mut *seen;
-        if row.attempt <= seen.attempt {
+        let mut observations = self.observations.lock();
+        let observations = &mut *observations;
+        if row.attempt <= observations.attempt {
             return;
         }
-        let (known, now_ms) = (seen.attempt, self.trace.now_ms());
-        let (before, since_ms) = (seen.mode, seen.since_ms);
-        (seen.attempt, seen.since_ms) = (row.attempt, now_ms);
-        seen.mode = convert::mode(row.mode).unwrap_or_default();
+        let (known, now_ms) = (observations.attempt, self.trace.now_ms());
+        let (before, since_ms) = (observations.mode, observations.since_ms);
+        (observations.attempt, observations.since_ms) = (row.attempt, now_ms);
+        observations.mode = convert::mode(row.mode).unwrap_or_default();
         let Some(target) = convert::mode(row.target) else {
             return;
         };
         // An attempt back to the previous mode is an abort or a cancellation. Nothing can be concluded if several
         // attempts began since the last check.
-        if row.attempt > known + 1 || target == before || seen.asked.contains(&row.attempt) {
+        if row.attempt > known + 1
+            || target == before
+            || observations.requested.contains(&row.attempt)
+        {
             return;
         }
-        let may_be = |mode: &Option<Mode>| mode.is_none_or(|mode| mode == target);
-        if seen.open.values().any(may_be) {
+        let may_match = |mode: &Option<Mode>| mode.is_none_or(|mode| mode == target);
+        if observations.open.values().any(may_match) {
             return;
         }
-        if let Some(at) = seen.lost.iter().position(may_be) {
-            seen.lost.remove(at);
+        if let Some(at) = observations.lost.iter().position(may_match) {
+            observations.lost.remove(at);
             return;
         }
-        seen.voted += 1;
+        observations.voted += 1;
         let from_ms = since_ms.saturating_sub(REPORTED_WITHIN_MS);
-        let verdict = voted_by_all::check(row.attempt, target, &seen.files, from_ms);
+        let verdict = voted_by_all::check(row.attempt, target, &observations.files, from_ms);
         self.findings.check(voted_by_all::NAME, verdict);
     }
 }

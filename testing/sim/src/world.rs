@@ -165,14 +165,15 @@ pub fn run(options: &RunOptions) -> std::io::Result<Report> {
     no_panic::listen();
     let simulation = AssertUnwindSafe(async { World::new(options).run().await }).catch_unwind();
     let Ok(mut report) = runtime.block_on(simulation) else {
-        let (seed, panics) = (options.seed, no_panic::heard().join("; "));
+        let (seed, panics) = (options.seed, no_panic::take_panics().join("; "));
         return Err(std::io::Error::other(format!(
             "seed {seed}: the simulator panicked: {panics}"
         )));
     };
     drop(runtime);
-    let panics =
-        no_panic::heard().into_iter().map(|what| Violation { invariant: no_panic::NAME, what });
+    let panics = no_panic::take_panics()
+        .into_iter()
+        .map(|what| Violation { invariant: no_panic::NAME, what });
     report.violations.extend(panics);
     Ok(report)
 }
@@ -304,7 +305,7 @@ impl World {
                     self.ids[usize::from(position.get()).min(self.ids.len()) - 1]
                 };
                 let fault = planned.fault.for_stores(store_at);
-                self.trace.note(format_args!("fault {number}: {fault:?}"));
+                self.trace.record(format_args!("fault {number}: {fault:?}"));
                 self.inject(&fault).await;
             }
         }
@@ -412,7 +413,7 @@ impl World {
             tokio::select! {
                 biased;
                 Some((id, how)) = self.ended_rx.recv() => {
-                    self.trace.note(format_args!("store {id}: ended: {how:?}"));
+                    self.trace.record(format_args!("store {id}: ended: {how:?}"));
                     if how == Ended::Failed && self.handle_fatal_error(id).await {
                         continue;
                     }
@@ -477,7 +478,7 @@ impl World {
             }
             Err(error) => {
                 let what = format!("store {id} does not start: {error}");
-                self.trace.note(format_args!("{what}"));
+                self.trace.record(format_args!("{what}"));
                 if self.departs(id, &what).await {
                     return;
                 }

@@ -1,7 +1,7 @@
 //! Regression tests for defects found by seed searches, each reduced to a minimal fault plan.
 #![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
-use rdb_sim::plan::{Ask, Driving, Fault, Keep, Planned, Shape, Step};
+use rdb_sim::plan::{Fault, Keep, Planned, Shape, Step, SwitchDriver, SwitchRequest};
 use rdb_sim::world::{Layout, Report, RunOptions, run};
 use rdb_types::StoreId;
 use std::collections::BTreeSet;
@@ -38,7 +38,7 @@ fn run_plan_with_options(
 fn the_switched_namespace_lies_in_as_many_regions_as_the_layout_says() {
     for (seed, with_keys) in [(3, 1), (4, 2), (5, 2)] {
         let layout = Layout::of(seed);
-        let switch = (3_000, Fault::Switch(store(1), Ask::Eventual));
+        let switch = (3_000, Fault::Switch(store(1), SwitchRequest::Eventual));
         let report = run_plan_with_seed(seed, "one switch", 3, vec![switch]);
         assert_eq!(report.switched_regions, with_keys, "{layout:?}");
         assert_eq!(report.switches.opened, layout.regions(), "{layout:?}");
@@ -178,12 +178,12 @@ fn a_store_that_starts_alone_takes_eventual_writes_within_their_deadlines() {
 /// Its successor completes or rolls back the switch without data loss.
 #[test]
 fn a_coordinator_that_dies_at_each_step_of_a_switch_is_replaced() {
-    for whom in Driving::ALL {
+    for whom in SwitchDriver::ALL {
         for step in Step::ALL {
             let die = Fault::CrashAtStep { step, whom, down_ms: 1_500 };
             let (first, second) = match step {
-                Step::Opened => (Ask::Strong, Ask::Eventual),
-                _ => (Ask::Eventual, Ask::Strong),
+                Step::Opened => (SwitchRequest::Strong, SwitchRequest::Eventual),
+                _ => (SwitchRequest::Eventual, SwitchRequest::Strong),
             };
             let mut faults = vec![
                 (6_000, Fault::Switch(store(1), first)),
@@ -219,8 +219,8 @@ fn eventual_writes_after_a_switch_are_newer_than_all_strong_writes() {
     let mut faults = vec![(1_900, Fault::ClockJump(store(2), -400)), (2_000, down)];
     let ask = |at_ms, ask| (at_ms, Fault::Switch(store(1), ask));
     for turn in 0..12 {
-        faults.push(ask(4_000 + turn * 1_200, Ask::Eventual));
-        faults.push(ask(4_600 + turn * 1_200, Ask::Other));
+        faults.push(ask(4_000 + turn * 1_200, SwitchRequest::Eventual));
+        faults.push(ask(4_600 + turn * 1_200, SwitchRequest::Other));
     }
     // No other eventual writes, which would synchronize the clocks.
     let alone = RunOptions { eventual: (0, 1), switched: (6, 300), ..RunOptions::new(1391) };

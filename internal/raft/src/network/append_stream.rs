@@ -19,29 +19,29 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
-type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type Response = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
 /// The timeout of the oldest request in flight.
 pub(crate) struct Timeouts {
     to: StoreId,
-    each: Duration,
+    per_request: Duration,
     timer: Pin<Box<Sleep>>,
 }
 
 impl Timeouts {
     /// Starts the timer for requests to store `to`.
-    pub(crate) fn new(to: StoreId, each: Duration) -> Timeouts {
-        let timer = Box::pin(sleep(each));
-        Timeouts { to, each, timer }
+    pub(crate) fn new(to: StoreId, per_request: Duration) -> Timeouts {
+        let timer = Box::pin(sleep(per_request));
+        Timeouts { to, per_request, timer }
     }
 
     fn restart(&mut self) {
-        self.timer.as_mut().reset(Instant::now() + self.each);
+        self.timer.as_mut().reset(Instant::now() + self.per_request);
     }
 
     fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<RpcError> {
         ready!(self.timer.as_mut().poll(context));
-        let (to, ms) = (self.to, self.each.as_millis());
+        let (to, ms) = (self.to, self.per_request.as_millis());
         let why = format!("timed out after {ms} ms");
         Poll::Ready(rpc_error(TransportError::NoAnswer { to, why }))
     }
@@ -55,14 +55,14 @@ pub(crate) struct AppendStream<S, F> {
     window: usize,
     /// `None` if each request has its own deadline.
     timeouts: Option<Timeouts>,
-    in_flight: FuturesOrdered<BoxFuture<'static, Answer>>,
+    in_flight: FuturesOrdered<BoxFuture<'static, Response>>,
     failed: bool,
 }
 
 impl<S, F> AppendStream<S, F>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
-    F: Fn(AppendEntriesRequest<TypeConfig>) -> BoxFuture<'static, Answer>,
+    F: Fn(AppendEntriesRequest<TypeConfig>) -> BoxFuture<'static, Response>,
 {
     /// `send` must queue the request before it returns.
     pub(crate) fn new(
@@ -106,11 +106,11 @@ where
 impl<S, F> Stream for AppendStream<S, F>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
-    F: Fn(AppendEntriesRequest<TypeConfig>) -> BoxFuture<'static, Answer> + Unpin,
+    F: Fn(AppendEntriesRequest<TypeConfig>) -> BoxFuture<'static, Response> + Unpin,
 {
-    type Item = Answer;
+    type Item = Response;
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Answer>> {
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Response>> {
         let this = &mut *self;
         if this.failed {
             return Poll::Ready(None);
@@ -121,8 +121,8 @@ where
             match &next {
                 Poll::Ready(_) => timeouts.restart(),
                 Poll::Pending => {
-                    let over = timeouts.poll_expired(context);
-                    next = over.map(|error| Some(Err(error)));
+                    let expired = timeouts.poll_expired(context);
+                    next = expired.map(|error| Some(Err(error)));
                 }
             }
         }
@@ -164,11 +164,11 @@ mod tests {
     }
 
     /// The requests that were sent, each with the channel for its response.
-    type Sent = Arc<Mutex<Vec<(u64, Option<oneshot::Sender<Answer>>)>>>;
+    type Sent = Arc<Mutex<Vec<(u64, Option<oneshot::Sender<Response>>)>>>;
 
     fn sender(
         sent: &Sent,
-    ) -> impl Fn(AppendEntriesRequest<TypeConfig>) -> BoxFuture<'static, Answer> + Unpin + use<>
+    ) -> impl Fn(AppendEntriesRequest<TypeConfig>) -> BoxFuture<'static, Response> + Unpin + use<>
     {
         let sent = sent.clone();
         move |request| {

@@ -29,7 +29,7 @@ type Response = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
 /// The heartbeats in flight to one follower. openraft creates one for each term of leadership.
 pub(super) struct Heartbeats {
-    elected: Instant,
+    elected_at: Instant,
     /// The number of the latest heartbeat.
     latest: u64,
     /// Each yields its number, when it was sent and its response.
@@ -38,7 +38,7 @@ pub(super) struct Heartbeats {
 
 impl Heartbeats {
     pub(super) fn new() -> Heartbeats {
-        Heartbeats { elected: Instant::now(), latest: 0, in_flight: FuturesUnordered::new() }
+        Heartbeats { elected_at: Instant::now(), latest: 0, in_flight: FuturesUnordered::new() }
     }
 
     /// Sends a heartbeat and returns its response. After `prefer_own`, the response to an earlier
@@ -53,11 +53,11 @@ impl Heartbeats {
         let (timers, now) = (outbound.settings.election, Instant::now());
         let timeout = timers.response_timeout();
         self.latest += 1;
-        let own = self.latest;
+        let own_number = self.latest;
         let quorum_age = Duration::from_millis(outbound.quorum.quorum_age_ms());
-        if !is_silent(timers, quorum_age.min(now - self.elected)) {
+        if !is_silent(timers, quorum_age.min(now - self.elected_at)) {
             let response = outbound.append(to, Lane::Control, heartbeat, timeout);
-            let response = response.map(move |response| (own, now, response));
+            let response = response.map(move |response| (own_number, now, response));
             self.in_flight.push(response.boxed());
         }
         let mut late = None;
@@ -68,7 +68,7 @@ impl Heartbeats {
                 Some(_) => timeout_at(now + prefer_own, next).await.unwrap_or(None),
             };
             match next {
-                Some((number, _, response)) if number == own => {
+                Some((number, _, response)) if number == own_number => {
                     self.in_flight.clear();
                     return response;
                 }

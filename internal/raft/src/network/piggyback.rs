@@ -17,13 +17,15 @@ use tokio::time::{Instant, Sleep, sleep};
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
+/// The longest time for which a commit notification is held.
 const HOLD: Duration = Duration::from_millis(2);
+/// Notifications are held only after this many in a row were closely followed by entries.
 const STREAK: u32 = 16;
 
 /// See the [module](self).
 pub(super) struct Piggyback<S> {
     requests: futures::stream::Fuse<S>,
-    held: Option<Request>,
+    held_notification: Option<Request>,
     timer: Pin<Box<Sleep>>,
     /// The arrival time of the first notification since the last entries.
     notified_at: Option<Instant>,
@@ -34,7 +36,7 @@ impl<S: Stream> Piggyback<S> {
     pub(super) fn new(requests: S) -> Piggyback<S> {
         Piggyback {
             requests: requests.fuse(),
-            held: None,
+            held_notification: None,
             timer: Box::pin(sleep(HOLD)),
             notified_at: None,
             streak: 0,
@@ -48,12 +50,12 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Piggyback<S> {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Request>> {
         while let Poll::Ready(request) = self.requests.poll_next_unpin(context) {
             let Some(request) = request else {
-                return Poll::Ready(self.held.take());
+                return Poll::Ready(self.held_notification.take());
             };
             let now = Instant::now();
             if !request.entries.is_empty() {
                 if let Some(at) = self.notified_at.take() {
-                    let is_close = self.held.take().is_some() || now - at <= HOLD;
+                    let is_close = self.held_notification.take().is_some() || now - at <= HOLD;
                     self.streak = if is_close { STREAK.min(self.streak + 1) } else { 0 };
                 }
                 return Poll::Ready(Some(request));
@@ -63,14 +65,14 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Piggyback<S> {
                 return Poll::Ready(Some(request));
             }
             self.timer.as_mut().reset(due);
-            self.held = Some(request);
+            self.held_notification = Some(request);
         }
-        if self.held.is_none() {
+        if self.held_notification.is_none() {
             return Poll::Pending;
         }
         ready!(self.timer.as_mut().poll(context));
         self.streak = 0;
-        Poll::Ready(self.held.take())
+        Poll::Ready(self.held_notification.take())
     }
 }
 

@@ -82,9 +82,10 @@ impl Transfer<'_> {
         let (region, term) = (self.outbound.region.0, self.meta_term());
         let mut announced = false;
         loop {
-            let (back, piece) = reader.read_async(offset, settings.snapshot_chunk_bytes).await;
-            let piece = match piece {
-                Ok(piece) => piece,
+            let (returned_reader, chunk) =
+                reader.read_async(offset, settings.snapshot_chunk_bytes).await;
+            let chunk = match chunk {
+                Ok(chunk) => chunk,
                 // This replica gives up leadership, and the next leader sends its own data.
                 Err(error) if error.is_bad_read() => {
                     (self.outbound.on_corruption)(&error);
@@ -92,16 +93,16 @@ impl Transfer<'_> {
                 }
                 Err(error) => return Err(unreadable(error)),
             };
-            reader = back.unwrap_or_else(|| frozen.reader());
-            let Some(piece) = piece else {
+            reader = returned_reader.unwrap_or_else(|| frozen.reader());
+            let Some(chunk) = chunk else {
                 // The receiver's offset is not valid for this snapshot. Restart from the beginning under a new id.
                 restarts += 1;
                 id = format!("{}+{restarts}", frozen.id());
                 offset = 0;
                 continue;
             };
-            let end = piece.offset + piece.data.len() as u64;
-            let is_done = piece.done;
+            let end = chunk.offset + chunk.data.len() as u64;
+            let is_done = chunk.done;
             let stall_timeout = if is_done {
                 settings.snapshot_stall.max(self.install_timeout)
             } else {
@@ -110,7 +111,7 @@ impl Transfer<'_> {
             if offset > 0 && !receiver_restarted {
                 in_flight.hold_log_for(stall_timeout.saturating_sub(now() - last_progress));
             }
-            let sent = match self.send_chunk(&id, piece).await {
+            let sent = match self.send_chunk(&id, chunk).await {
                 Err(error @ TransportError::Unreachable { .. }) if offset == 0 => {
                     return Err(streaming_error(rpc_error(error)));
                 }
@@ -128,7 +129,7 @@ impl Transfer<'_> {
                     }
                     if reply.installed {
                         tracing::info!(region, term, to = %self.to, snapshot = %id, bytes = end, "snapshot sent and installed");
-                        in_flight.arrived();
+                        in_flight.record_installed();
                         return Ok(SnapshotResponse::new(self.vote));
                     }
                     offset = reply.received;
@@ -172,19 +173,19 @@ impl Transfer<'_> {
     async fn send_chunk(
         &self,
         id: &str,
-        piece: Chunk,
+        chunk: Chunk,
     ) -> Result<raft::SnapshotChunkReply, TransportError> {
         let timeout = self.outbound.settings.snapshot_chunk_timeout;
-        let chunk = raft::SnapshotChunk {
+        let message = raft::SnapshotChunk {
             vote: Some(wire::vote_to_wire(&self.vote)),
             meta: Some(wire::snapshot_meta_to_wire(&self.meta, id)),
-            offset: piece.offset,
-            data: piece.data,
-            done: piece.done,
+            offset: chunk.offset,
+            data: chunk.data,
+            done: chunk.done,
         };
         match self
             .outbound
-            .call(self.to, Lane::Bulk, peer_request::Body::SnapshotChunk(chunk), timeout)
+            .call(self.to, Lane::Bulk, peer_request::Body::SnapshotChunk(message), timeout)
             .await?
         {
             peer_response::Body::SnapshotChunk(reply) => Ok(reply),

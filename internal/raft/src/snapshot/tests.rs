@@ -50,22 +50,23 @@ fn received(stream: Vec<u8>) -> Vec<Result<SnapshotItem, StorageError>> {
 
 #[test]
 fn chunks_reassemble_to_the_frozen_records() {
-    let own: Vec<_> = SnapshotData::Frozen(frozen()).into_records().map(Result::unwrap).collect();
-    assert_eq!(own.len(), 110);
+    let frozen_records: Vec<_> =
+        SnapshotData::Frozen(frozen()).into_records().map(Result::unwrap).collect();
+    assert_eq!(frozen_records.len(), 110);
     assert_eq!(
-        own.first().map(|item| (item.family, item.key.to_vec())),
+        frozen_records.first().map(|item| (item.family, item.key.to_vec())),
         Some((Family::Data, vec![5, 0]))
     );
     assert_eq!(
-        own.last().map(|item| (item.family, item.key.to_vec())),
+        frozen_records.last().map(|item| (item.family, item.key.to_vec())),
         Some((Family::Region, vec![9]))
     );
     for max_bytes in [1, 100, 1000, 1 << 20] {
         let sent = chunks(&mut frozen().reader(), 0, max_bytes);
         assert!(sent.iter().all(|chunk| chunk.data.len() < max_bytes + 120));
         let stream = sent.iter().flat_map(|chunk| chunk.data.to_vec()).collect();
-        let back: Vec<_> = received(stream).into_iter().map(Result::unwrap).collect();
-        assert_eq!(back, own, "pieces of {max_bytes}");
+        let reassembled: Vec<_> = received(stream).into_iter().map(Result::unwrap).collect();
+        assert_eq!(reassembled, frozen_records, "pieces of {max_bytes}");
     }
 }
 

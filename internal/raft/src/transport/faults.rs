@@ -232,9 +232,10 @@ impl Delayed {
     }
 
     fn send_now(self, inner: &SharedTransport) {
-        let left = self.deadline.saturating_duration_since(Instant::now());
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
         // The request is sent even if the caller has stopped waiting.
-        let _ = self.sent.send(inner.call(self.to, self.lane, self.region, self.request, left));
+        let _ =
+            self.sent.send(inner.call(self.to, self.lane, self.region, self.request, remaining));
     }
 }
 
@@ -249,10 +250,10 @@ impl Transport for FaultyTransport {
     ) -> BoxFuture<'static, Answer> {
         let now = Instant::now();
         let deadline = now + timeout.min(MAX_WAIT);
-        let draw_faults = self.faults.draw_faults(self.me, to, lane);
+        let call_faults = self.faults.draw_faults(self.me, to, lane);
         let (sent, answer) = oneshot::channel();
-        if !draw_faults.request.lost && !self.faults.is_cut(self.me, to) {
-            let arrives = now + draw_faults.request.delay;
+        if !call_faults.request.lost && !self.faults.is_cut(self.me, to) {
+            let arrives = now + call_faults.request.delay;
             self.send(Delayed { arrives, to, lane, region, request, deadline, sent });
         }
         let (me, faults) = (self.me, Arc::clone(&self.faults));
@@ -260,11 +261,11 @@ impl Transport for FaultyTransport {
             let arrival = async {
                 let answer = answer.await.ok()?.await;
                 // A partition also hides errors of the inner transport.
-                if draw_faults.answer.lost || faults.is_cut(to, me) {
+                if call_faults.answer.lost || faults.is_cut(to, me) {
                     return None;
                 }
-                if draw_faults.answer.delay > Duration::ZERO {
-                    sleep(draw_faults.answer.delay).await;
+                if call_faults.answer.delay > Duration::ZERO {
+                    sleep(call_faults.answer.delay).await;
                 }
                 (!faults.is_cut(to, me)).then_some(answer)
             };

@@ -120,9 +120,9 @@ pub struct GrpcTransport {
 
 #[derive(Default)]
 struct Routes {
-    shut: bool,
+    is_shut_down: bool,
     links: BTreeMap<StoreId, Arc<Link>>,
-    lines: BTreeMap<(StoreId, Lane), Arc<LaneClient>>,
+    lane_clients: BTreeMap<(StoreId, Lane), Arc<LaneClient>>,
 }
 
 impl GrpcTransport {
@@ -147,40 +147,41 @@ impl GrpcTransport {
 
     /// Ends every stream and its task. Outstanding calls fail, and so does every later one.
     pub fn shutdown(&self) {
-        let lines = {
+        let lane_clients = {
             let mut routes = self.routes.write();
-            routes.shut = true;
+            routes.is_shut_down = true;
             routes.links.clear();
-            std::mem::take(&mut routes.lines)
+            std::mem::take(&mut routes.lane_clients)
         };
-        for line in lines.into_values() {
-            line.shut();
+        for lane_client in lane_clients.into_values() {
+            lane_client.shut_down();
         }
     }
 
     /// Returns a lane's client, creating it on first use. `None` after shutdown.
-    fn line(&self, to: StoreId, lane: Lane) -> Option<Arc<LaneClient>> {
+    fn lane_client(&self, to: StoreId, lane: Lane) -> Option<Arc<LaneClient>> {
         {
             let routes = self.routes.read();
-            if routes.shut {
+            if routes.is_shut_down {
                 return None;
             }
-            if let Some(line) = routes.lines.get(&(to, lane)) {
-                return Some(Arc::clone(line));
+            if let Some(lane_client) = routes.lane_clients.get(&(to, lane)) {
+                return Some(Arc::clone(lane_client));
             }
         }
         let mut routes = self.routes.write();
-        if routes.shut {
+        if routes.is_shut_down {
             return None;
         }
-        let Routes { links, lines, .. } = &mut *routes;
+        let Routes { links, lane_clients, .. } = &mut *routes;
         let link = links.entry(to).or_insert_with(|| {
             let (handshake, dial) = (Arc::clone(&self.handshake), Arc::clone(&self.dial));
             Link::new(to, handshake, self.options.clone(), dial)
         });
-        let line =
-            lines.entry((to, lane)).or_insert_with(|| LaneClient::new(lane, Arc::clone(link)));
-        Some(Arc::clone(line))
+        let lane_client = lane_clients
+            .entry((to, lane))
+            .or_insert_with(|| LaneClient::new(lane, Arc::clone(link)));
+        Some(Arc::clone(lane_client))
     }
 }
 
@@ -204,8 +205,8 @@ impl Transport for GrpcTransport {
             );
             return Box::pin(std::future::ready(Err(TransportError::Refused(error))));
         }
-        match self.line(to, lane) {
-            Some(line) => line.call(region, request, timeout),
+        match self.lane_client(to, lane) {
+            Some(lane_client) => lane_client.call(region, request, timeout),
             None => Box::pin(std::future::ready(Err(TransportError::Unreachable {
                 to,
                 why: "this store is shutting down".to_owned(),

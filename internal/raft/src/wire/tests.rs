@@ -64,12 +64,12 @@ fn requests_round_trip() {
         view.set(17);
         let wire = round_trip(append_to_wire(&request, &view));
         assert_eq!((wire.quorum_age_ms, wire.accepting_data), (17, true));
-        let back = append(wire).unwrap();
+        let decoded = append(wire).unwrap();
         assert_eq!(
-            (back.vote, back.prev_log_id, back.leader_commit, &back.entries),
+            (decoded.vote, decoded.prev_log_id, decoded.leader_commit, &decoded.entries),
             (request.vote, request.prev_log_id, request.leader_commit, &request.entries)
         );
-        assert_eq!(last_of(&back), request.entries.last().map(|entry| entry.log_id));
+        assert_eq!(last_of(&decoded), request.entries.last().map(|entry| entry.log_id));
     }
     for leadership_transfer in [false, true] {
         let (vote, last_log_id) = (Vote::new(9, 3), Some(id(8, 80)));
@@ -143,11 +143,11 @@ fn invalid_messages_are_rejected_without_a_panic() {
     assert!(append(wire).is_err());
 
     assert!(entry(raft::Entry::default()).unwrap_err().to_string().contains("log_id"));
-    let stranger =
+    let voter_not_member =
         raft::Membership { configs: vec![raft::Voters { store_ids: vec![1] }], members: vec![] };
-    assert!(membership(&stranger).is_err());
-    let nobody = raft::Membership { configs: vec![raft::Voters::default()], members: vec![] };
-    assert!(membership(&nobody).is_err());
+    assert!(membership(&voter_not_member).is_err());
+    let no_voters = raft::Membership { configs: vec![raft::Voters::default()], members: vec![] };
+    assert!(membership(&no_voters).is_err());
     assert!(vote_request(&raft::VoteRequest::default()).is_err());
     assert!(vote_reply(&raft::VoteReply::default()).is_err());
     assert!(transfer(&raft::TransferLeaderRequest::default()).is_err());

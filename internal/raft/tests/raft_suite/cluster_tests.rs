@@ -118,7 +118,7 @@ async fn a_deposed_leader_cannot_confirm_leadership() {
     let is_followed = async |id: u64, vote: Vote| {
         let mut followers = Followers::new(cluster.stores[&id].network.clone());
         let timeout = Duration::from_millis(500);
-        followers.follow(id, vote, &voters, timeout).await
+        followers.confirm_leadership(id, vote, &voters, timeout).await
     };
     let vote = cluster.metrics(old).vote;
     assert!(is_followed(old, vote).await);

@@ -188,7 +188,7 @@ impl Applier<'_> {
                 for (key, row) in slice.rows {
                     self.replace(&key, Some(row), None);
                 }
-                slice.rest
+                slice.remaining
             }
         };
         if let Some(rest) = rest {

@@ -7,7 +7,7 @@
 
 use super::{Applier, done, refuse};
 use crate::eventual::conflicts;
-use crate::layout::eventual as own;
+use crate::layout::eventual as eventual_layout;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
@@ -28,7 +28,8 @@ impl Applier<'_> {
         };
         let (list, mut new) = (&mut state.quarantined, BTreeMap::new());
         for row in &report.rows {
-            let at = own::quarantined(region, namespace, Timestamp(row.timestamp), &row.key);
+            let at =
+                eventual_layout::quarantined(region, namespace, Timestamp(row.timestamp), &row.key);
             if new.contains_key(&at) || self.view.get(Family::Conflicts, &at)?.is_some() {
                 continue;
             }
@@ -40,14 +41,14 @@ impl Applier<'_> {
             new.insert(at, row);
         }
         let bound_bytes = conflicts::bound_bytes(report.bound_bytes);
-        let whole = own::all_quarantined(region, namespace);
+        let whole = eventual_layout::all_quarantined(region, namespace);
         let mut stored = self.view.scan(Family::Conflicts, &whole, false).peekable();
-        let mut gone = None;
+        let mut last_evicted = None;
         // Evict the oldest rows, whether stored or new.
         while list.bytes > bound_bytes {
             let is_new = match (stored.peek(), new.first_key_value()) {
-                (Some(Ok((there, _))), Some((comes, _))) => comes < there,
-                (there, _) => there.is_none(),
+                (Some(Ok((stored_key, _))), Some((new_key, _))) => new_key < stored_key,
+                (stored_key, _) => stored_key.is_none(),
             };
             let oldest = match is_new {
                 true => new.pop_first(),
@@ -57,10 +58,10 @@ impl Applier<'_> {
             list.rows = list.rows.saturating_sub(1);
             list.bytes = list.bytes.saturating_sub(row.len() as u64);
             list.dropped += 1;
-            gone = Some(at);
+            last_evicted = Some(at);
         }
-        if let Some(last) = gone {
-            let end = own::behind(&last);
+        if let Some(last) = last_evicted {
+            let end = eventual_layout::key_after(&last);
             self.batch.delete_range(Family::Conflicts, whole.start, end);
         }
         for (at, row) in new {
@@ -83,7 +84,7 @@ impl Applier<'_> {
         let positions = remove.rows.iter().map(|position| (position.timestamp, &position.key));
         let positions: BTreeSet<_> = positions.collect();
         for (timestamp, key) in &positions {
-            let at = own::quarantined(region, namespace, Timestamp(*timestamp), key);
+            let at = eventual_layout::quarantined(region, namespace, Timestamp(*timestamp), key);
             if let Some(row) = self.view.get(Family::Conflicts, &at)? {
                 let list = &mut state.quarantined;
                 list.rows = list.rows.saturating_sub(1);
@@ -91,7 +92,8 @@ impl Applier<'_> {
                 self.batch.delete(Family::Conflicts, at);
             }
             // The store that holds the write may not have reported it yet.
-            let unreported = own::unreported(region, namespace, Timestamp(*timestamp), key);
+            let unreported =
+                eventual_layout::unreported(region, namespace, Timestamp(*timestamp), key);
             self.batch.delete(Family::Conflicts, unreported);
         }
         self.touched.insert(namespace);
@@ -111,11 +113,11 @@ impl Applier<'_> {
         timestamp: u64,
     ) -> Result<(), StorageError> {
         let region = self.state.id();
-        self.own_of(namespace)?;
+        self.local_state_of(namespace)?;
         let rows = self.conflicts.of_key(self.view, region, namespace, key)?;
         for row in rows.iter().filter(|row| row.timestamp == timestamp) {
-            if let Some(own) = self.own.get_mut(&namespace) {
-                self.conflicts.remove(region, namespace, row, own, &mut self.batch);
+            if let Some(local_state) = self.local_states.get_mut(&namespace) {
+                self.conflicts.remove(region, namespace, row, local_state, &mut self.batch);
             }
         }
         Ok(())

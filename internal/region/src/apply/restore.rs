@@ -80,7 +80,7 @@ impl Applier<'_> {
         }
         let namespace = NamespaceId(first.namespace_id);
         let start = GlobalKey::new(namespace, &first.key).into_bytes();
-        let end = layout::eventual::behind(GlobalKey::new(namespace, &last.key).as_bytes());
+        let end = layout::eventual::key_after(GlobalKey::new(namespace, &last.key).as_bytes());
         let range = KeyRange::new(start, end);
         let is_vacant =
             !range.is_empty() && self.view.scan(Family::Data, &range, false).next().is_none();
@@ -137,10 +137,10 @@ impl Applier<'_> {
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(refuse(self.missing_namespace_error(namespace)));
         };
-        let same = state.restore.as_ref().filter(|restore| restore.id == begin.restore_id);
-        let cleared_through = match same {
+        let same_restore = state.restore.as_ref().filter(|restore| restore.id == begin.restore_id);
+        let cleared_through = match same_restore {
             Some(restore) if restore.phase() != Phase::Clearing => return Ok(done()),
-            same => same.map(|restore| restore.cleared_through.clone()),
+            same_restore => same_restore.map(|restore| restore.cleared_through.clone()),
         };
         if state.mode != Mode::Strong {
             let text = "a namespace must be strong while it is restored, and this one is eventual";

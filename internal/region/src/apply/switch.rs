@@ -9,9 +9,9 @@
 //! - A replica applies a seal only if it passes [`switching::check_can_seal`]. Otherwise it first resyncs from a
 //!   snapshot.
 
-use super::{Applier, done, newer, not_installed, refuse};
+use super::{Applier, done, not_installed, refuse, unknown_to_this_build};
 use crate::eventual::EventualState;
-use crate::layout::eventual as own;
+use crate::layout::eventual as eventual_layout;
 use crate::members::stores_from_wire;
 use crate::switching::{self, Change};
 use crate::{layout, removals};
@@ -48,7 +48,7 @@ impl Applier<'_> {
             Change::Opened => self.open(namespace)?,
             Change::Sealed => {
                 let Some(Step::Seal(seal)) = &step.step else {
-                    return Err(newer("step of a switch"));
+                    return Err(unknown_to_this_build("step of a switch"));
                 };
                 self.seal(namespace, seal)?;
                 if seal.reopen {
@@ -80,7 +80,7 @@ impl Applier<'_> {
     /// Transfers a namespace's records to the local eventual writer. All replicas start from the same state.
     fn open(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
         let last_timestamp = self.state.last_timestamp;
-        let own = self.own_of(namespace)?.clone();
+        let local_state = self.local_state_of(namespace)?.clone();
         let Some(state) = self.state.namespaces.get(&namespace) else {
             return Ok(());
         };
@@ -100,30 +100,31 @@ impl Applier<'_> {
             expired_through_ms: state.expired_through_ms,
             partial: VersionVector::new(),
             log_bytes: 0,
-            last_timestamp: own.last_timestamp.max(last_timestamp),
-            ..own
+            last_timestamp: local_state.last_timestamp.max(last_timestamp),
+            ..local_state
         };
-        self.own.insert(namespace, opened);
+        self.local_states.insert(namespace, opened);
         Ok(())
     }
 
     /// Takes a namespace's records over from the local eventual writer, which holds exactly the sealed writes.
     fn seal(&mut self, namespace: NamespaceId, seal: &raft::Seal) -> Result<(), StorageError> {
         let (region, me, members) = (self.state.id(), self.me, self.state.members());
-        let own = self.own_of(namespace)?.clone();
+        let local_state = self.local_state_of(namespace)?.clone();
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(());
         };
-        (state.keys, state.bytes) = (own.keys, own.bytes);
-        state.collections = state.collections.map(|_| own.collections);
+        (state.keys, state.bytes) = (local_state.keys, local_state.bytes);
+        state.collections = state.collections.map(|_| local_state.collections);
         // A store left out of the seal may return with writes to quarantine, so removals must be recorded.
         let needs_removal_notes =
             seal.participants.len() < members.all.len() || state.quarantined.rows > 0;
         // Remaining tombstones are recorded when swept. Any already garbage-collected have raised the GC watermark.
-        let before = state.fences.iter().rev().nth(1);
-        let is_known =
-            before.map_or(&VersionVector::new(), |fence| &fence.vector) == &own.gc_watermark;
-        if !(needs_removal_notes && is_known) {
+        let previous_fence = state.fences.iter().rev().nth(1);
+        let knows_all_removals = previous_fence
+            .map_or(&VersionVector::new(), |fence| &fence.vector)
+            == &local_state.gc_watermark;
+        if !(needs_removal_notes && knows_all_removals) {
             state.removed_in = state.before_last_seal();
             state.removals_noted = None;
             let notes = layout::all_removed(region, namespace);
@@ -137,42 +138,42 @@ impl Applier<'_> {
         let sealed = EventualState {
             epoch: state.epoch,
             last_seal: state.last_seal(),
-            truncated: own.vector.clone(),
-            gc_watermark: own.vector.clone(),
+            truncated: local_state.vector.clone(),
+            gc_watermark: local_state.vector.clone(),
             digest: Digest::default(),
             keys: 0,
             bytes: 0,
             collections: 0,
             partial: VersionVector::new(),
             // Sequence numbers are never reused.
-            sequence_bound: own.sequence_bound.max(own.vector.get(me)),
+            sequence_bound: local_state.sequence_bound.max(local_state.vector.get(me)),
             log_bytes: 0,
             skipped: Skipped::default(),
-            ..own
+            ..local_state
         };
         // Advance the region's time past every timestamp in the namespace and past the expiry cutoff.
         let last = self.state.last_timestamp.max(Timestamp(seal.last_timestamp));
         self.state.last_timestamp = last.at_unix_ms_or_later(seal.expiry_cutoff_ms);
-        let logs = own::all_entries(region, namespace);
+        let logs = eventual_layout::all_entries(region, namespace);
         if let Some(end) = logs.end {
             self.batch.delete_range(Family::OriginLog, logs.start, end);
         }
-        self.own.insert(namespace, sealed);
+        self.local_states.insert(namespace, sealed);
         self.state.unswept.insert(namespace);
         Ok(())
     }
 
     /// This replica's local state of a namespace that the log owns.
-    pub(super) fn own_of(
+    pub(super) fn local_state_of(
         &mut self,
         namespace: NamespaceId,
     ) -> Result<&mut EventualState, StorageError> {
         use std::collections::btree_map::Entry;
-        match self.own.entry(namespace) {
+        match self.local_states.entry(namespace) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
-                let own = EventualState::load(self.state.id(), namespace, self.view)?;
-                Ok(entry.insert(own))
+                let local_state = EventualState::load(self.state.id(), namespace, self.view)?;
+                Ok(entry.insert(local_state))
             }
         }
     }
@@ -186,7 +187,7 @@ impl Applier<'_> {
         match &mut state.removals_noted {
             Some(noted) if *noted < MAX_REMOVAL_NOTES => {
                 *noted += 1;
-                let (row, note) = (layout::removed(region, global), removals::note(at));
+                let (row, note) = (layout::removed(region, global), removals::encode_marker(at));
                 self.batch.put(Family::Expiry, row, note);
             }
             _ => state.removed_in = state.removed_in.max(at.0),

@@ -159,11 +159,11 @@ fn compare_and_swap_checks_and_returns_the_current_version() {
     let lost = region.write(1, swap(0, b"b")).unwrap();
     assert_eq!((lost.swapped, lost.version), (false, created.version));
     assert!(region.write(2, swap(created.version, b"c")).unwrap().swapped);
-    let gone = WriteOp {
+    let delete = WriteOp {
         expected_version: region.get(b"k").unwrap().timestamp.0,
         ..op(Kind::CasDelete, b"k", b"")
     };
-    assert!(region.write(3, gone).unwrap().swapped);
+    assert!(region.write(3, delete).unwrap().swapped);
     assert_eq!(region.get(b"k"), None);
 }
 
@@ -340,35 +340,35 @@ proptest! {
             };
             raft::Command { kind: Some(kind) }
         }).collect();
-        let (mut one, mut many) = (Region::new(), Region::new());
+        let (mut unbatched, mut grouped) = (Region::new(), Region::new());
         let mut answers = Vec::new();
         for command in &commands {
-            let mut applier = Applier::new(StoreId::new(1).unwrap(), &mut one.state, &one.engine);
+            let mut applier = Applier::new(StoreId::new(1).unwrap(), &mut unbatched.state, &unbatched.engine);
             answers.push(entry(&mut applier, command));
             let (batch, _) = applier.finish().unwrap();
-            one.engine.write(&batch).unwrap();
-            let counted = &one.state.namespaces[&NamespaceId(1)];
-            prop_assert_eq!((counted.keys, counted.bytes, counted.digest), one.recount());
+            unbatched.engine.write(&batch).unwrap();
+            let counted = &unbatched.state.namespaces[&NamespaceId(1)];
+            prop_assert_eq!((counted.keys, counted.bytes, counted.digest), unbatched.recount());
         }
-        let mut rest = &commands[..];
+        let mut remaining = &commands[..];
         let mut batched = Vec::new();
         for batch_size in batch_sizes.iter().cycle() {
-            if rest.is_empty() { break }
-            let upto = (*batch_size).min(rest.len());
+            if remaining.is_empty() { break }
+            let upto = (*batch_size).min(remaining.len());
             // As the state machine does: a command that starts a batch ends the one before it.
-            let end = (1..upto).find(|at| Applier::starts_batch(&rest[*at])).unwrap_or(upto);
-            let (now, later) = rest.split_at(end);
-            rest = later;
-            let mut applier = Applier::new(StoreId::new(1).unwrap(), &mut many.state, &many.engine);
-            for command in now { batched.push(entry(&mut applier, command)); }
+            let end = (1..upto).find(|at| Applier::starts_batch(&remaining[*at])).unwrap_or(upto);
+            let (in_batch, later) = remaining.split_at(end);
+            remaining = later;
+            let mut applier = Applier::new(StoreId::new(1).unwrap(), &mut grouped.state, &grouped.engine);
+            for command in in_batch { batched.push(entry(&mut applier, command)); }
             let (batch, _) = applier.finish().unwrap();
-            many.engine.write(&batch).unwrap();
+            grouped.engine.write(&batch).unwrap();
         }
         prop_assert_eq!(answers, batched);
-        prop_assert_eq!(&one.state.namespaces, &many.state.namespaces);
-        prop_assert_eq!(&one.state.checkpoints, &many.state.checkpoints);
-        prop_assert_eq!(one.recount(), many.recount());
-        prop_assert_eq!(one.expiry_rows(), many.expiry_rows());
+        prop_assert_eq!(&unbatched.state.namespaces, &grouped.state.namespaces);
+        prop_assert_eq!(&unbatched.state.checkpoints, &grouped.state.checkpoints);
+        prop_assert_eq!(unbatched.recount(), grouped.recount());
+        prop_assert_eq!(unbatched.expiry_rows(), grouped.expiry_rows());
     }
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: its changes are adjacent in the history and share one revision and one version.
 
 use super::collections::{self, Collections};
-use super::{Applier, ChangeKind, newer};
+use super::{Applier, ChangeKind, unknown_to_this_build};
 use crate::layout;
 use crate::txn::{self, Commit, Entries, Records, Writes};
 use prost::Message;
@@ -18,14 +18,14 @@ use rdb_types::{Epoch, GlobalKey, NamespaceId, Reason, Record, Timestamp};
 const ENTRY_RESULT_BYTES: usize = 8 << 20;
 const SMALL_RESULT_BYTES: usize = 64;
 
-enum Stop {
+enum TxnFailure {
     Storage(StorageError),
     Rejected(Error),
 }
 
-impl From<Error> for Stop {
-    fn from(error: Error) -> Stop {
-        Stop::Rejected(error)
+impl From<Error> for TxnFailure {
+    fn from(error: Error) -> TxnFailure {
+        TxnFailure::Rejected(error)
     }
 }
 
@@ -42,7 +42,7 @@ impl Current<'_> {
         request: &TxnRequest,
         collections: &Collections,
         commit: Commit,
-    ) -> Result<(TxnResponse, Writes), Stop> {
+    ) -> Result<(TxnResponse, Writes), TxnFailure> {
         let (response, mut writes) = txn::evaluate(self, request, commit)?;
         let had_rows = self.applier.has_rows(self.namespace);
         if !had_rows && (collections.is_empty() || writes.is_empty()) {
@@ -67,19 +67,19 @@ impl Current<'_> {
 }
 
 impl Records for Current<'_> {
-    type Error = Stop;
+    type Error = TxnFailure;
 
-    fn get(&self, key: &[u8]) -> Result<Option<Record>, Stop> {
+    fn get(&self, key: &[u8]) -> Result<Option<Record>, TxnFailure> {
         let stored = self.applier.current_record(&GlobalKey::new(self.namespace, key));
-        Ok(stored.map_err(Stop::Storage)?.filter(|record| self.is_live(record)))
+        Ok(stored.map_err(TxnFailure::Storage)?.filter(|record| self.is_live(record)))
     }
 
-    fn scan(&self, range: &KeyRange) -> Entries<'_, Stop> {
+    fn scan(&self, range: &KeyRange) -> Entries<'_, TxnFailure> {
         let range = layout::global_range(self.namespace, range);
         let ranges =
             layout::user_ranges(self.namespace, range, self.applier.has_rows(self.namespace));
         let all = ranges.into_iter().flat_map(|range| self.applier.scan(&range));
-        let all = all.map(|row| row.map_err(Stop::Storage));
+        let all = all.map(|row| row.map_err(TxnFailure::Storage));
         Box::new(all.filter(|row| row.as_ref().map_or(true, |(_, record)| self.is_live(record))))
     }
 }
@@ -90,8 +90,9 @@ impl Applier<'_> {
         op: &WriteOp,
         (timestamp, time): (Timestamp, Timestamp),
     ) -> Result<Result<Applied, Error>, StorageError> {
-        let request = op.txn().ok_or_else(|| newer("transaction"))?;
-        let collections = op.collections().ok_or_else(|| newer("write of collections"))?;
+        let request = op.txn().ok_or_else(|| unknown_to_this_build("transaction"))?;
+        let collections =
+            op.collections().ok_or_else(|| unknown_to_this_build("write of collections"))?;
         let mut collections: Collections =
             collections.into_iter().map(|it| (it.key.clone(), it)).collect();
         let namespace = NamespaceId(op.namespace_id);
@@ -113,8 +114,8 @@ impl Applier<'_> {
         let current = Current { applier: self, namespace, time };
         let (mut response, writes) = match current.evaluate(&request, &collections, commit) {
             Ok(evaluated) => evaluated,
-            Err(Stop::Rejected(error)) => return Ok(Err(error)),
-            Err(Stop::Storage(error)) => return Err(error),
+            Err(TxnFailure::Rejected(error)) => return Ok(Err(error)),
+            Err(TxnFailure::Storage(error)) => return Err(error),
         };
         if let Err(error) = self.reserve_result(response.encoded_len()) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));

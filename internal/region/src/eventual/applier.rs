@@ -69,7 +69,7 @@ enum Source<'a> {
     /// An origin log entry, which carries its writer's vector.
     Entry { seen: &'a VersionVector },
     /// An anti-entropy sync from a replica with this vector.
-    Sync { of: &'a VersionVector },
+    Sync { source_vector: &'a VersionVector },
 }
 
 /// Builds one batch of changes to eventual namespaces.
@@ -91,7 +91,7 @@ pub struct EventualApplier<'a> {
     touched: BTreeSet<NamespaceId>,
     ids_changed: bool,
     largest: Timestamp,
-    found: u64,
+    conflicts_found: u64,
     /// Reader-visible changes, in order.
     changes: Vec<(NamespaceId, Change)>,
 }
@@ -142,13 +142,13 @@ impl<'a> EventualApplier<'a> {
             touched: BTreeSet::new(),
             ids_changed: false,
             largest: Timestamp::ZERO,
-            found: 0,
+            conflicts_found: 0,
             changes: Vec::new(),
         }
     }
 
     /// Also looks up request ids in the Raft log's table, for namespaces that have switched modes.
-    pub fn knowing(&mut self, log_ids: IdTable) {
+    pub fn use_log_ids(&mut self, log_ids: IdTable) {
         self.log_ids = Some(log_ids);
     }
 
@@ -216,28 +216,29 @@ impl<'a> EventualApplier<'a> {
     ) -> Result<Result<Applied, Error>, StorageError> {
         let namespace = NamespaceId(op.namespace_id);
         let id = RequestId::new(op.request_id.clone());
-        let print = if id.is_some() { fingerprint(op) } else { 0 };
-        let asked = id.as_ref().map(|id| IdentifiedWrite {
-            region: layout::beside(self.region),
+        let request_fingerprint = if id.is_some() { fingerprint(op) } else { 0 };
+        let identified = id.as_ref().map(|id| IdentifiedWrite {
+            region: layout::with_top_bit(self.region),
             namespace,
-            fingerprint: print,
+            fingerprint: request_fingerprint,
             id,
             now: timestamp,
         });
-        if let Some(asked) = asked {
+        if let Some(identified) = identified {
             self.rotate_ids(timestamp, retention_ms);
-            match self.ids.look_up(self.view, &self.fresh_ids, asked, retention_ms)? {
+            match self.ids.look_up(self.view, &self.fresh_ids, identified, retention_ms)? {
                 Ok(Known::New) => {}
-                Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
+                Ok(Known::AlreadyApplied(applied)) => return Ok(Ok(applied)),
                 Err(error) => return Ok(Err(error)),
             }
             // The request may first have been applied while the namespace was strong.
             if let Some(log_ids) = self.log_ids.filter(|_| epoch > Epoch::FIRST) {
-                let of_log = IdentifiedWrite { region: self.region, ..asked };
-                let found = log_ids.look_up(self.view, &FreshIds::default(), of_log, u64::MAX)?;
+                let in_raft_log = IdentifiedWrite { region: self.region, ..identified };
+                let found =
+                    log_ids.look_up(self.view, &FreshIds::default(), in_raft_log, u64::MAX)?;
                 match found {
                     Ok(Known::New) => {}
-                    Ok(Known::Answered(applied)) => return Ok(Ok(applied)),
+                    Ok(Known::AlreadyApplied(applied)) => return Ok(Ok(applied)),
                     Err(error) => return Ok(Err(error)),
                 }
             }
@@ -256,7 +257,7 @@ impl<'a> EventualApplier<'a> {
         let global = GlobalKey::new(namespace, &op.key);
         let current = self.record(&global)?;
         let me = self.me;
-        let before = match current.as_ref().and_then(conflicts::dot) {
+        let seen_by_current = match current.as_ref().and_then(conflicts::dot) {
             Some(dot) if dot.origin != me && !self.is_truncated(namespace, dot) => {
                 self.seen_by(namespace, dot)?
             }
@@ -284,8 +285,8 @@ impl<'a> EventualApplier<'a> {
         if let Some(dot) = current.as_ref().and_then(conflicts::dot) {
             seen.raise(dot.origin, dot.sequence);
             // It also overwrites everything that record had seen, which may still be in flight.
-            if let Some(before) = before {
-                seen.join(&before);
+            if let Some(seen_by_current) = seen_by_current {
+                seen.join(&seen_by_current);
             }
         }
         let entry = OriginEntry {
@@ -299,7 +300,7 @@ impl<'a> EventualApplier<'a> {
             expires_at_ms,
             seen: vector_to_wire(&seen),
             request_id: op.request_id.clone(),
-            fingerprint: print,
+            fingerprint: request_fingerprint,
             existed,
         };
         let dot = Dot { origin: self.me, sequence };
@@ -317,9 +318,14 @@ impl<'a> EventualApplier<'a> {
             self.replace(global, current, Some(record));
         }
         self.reserve(namespace, 0);
-        let applied = answer(&entry);
-        if let Some(asked) = asked {
-            self.ids.remember(&mut self.batch, &mut self.fresh_ids, asked, applied.clone());
+        let applied = response_to(&entry);
+        if let Some(identified) = identified {
+            self.ids.record_result(
+                &mut self.batch,
+                &mut self.fresh_ids,
+                identified,
+                applied.clone(),
+            );
         }
         Ok(Ok(applied))
     }
@@ -340,15 +346,15 @@ impl<'a> EventualApplier<'a> {
         let Some(state) = self.states.get(&namespace) else {
             return Ok(Merged::Gap);
         };
-        let have = state.vector.get(origin);
-        if entry.sequence <= have {
+        let last_applied = state.vector.get(origin);
+        if entry.sequence <= last_applied {
             return Ok(Merged::Known);
         }
         let first = match entry.filler_from {
             0 => entry.sequence,
             from => from,
         };
-        if first > have + 1 {
+        if first > last_applied + 1 {
             return Ok(Merged::Gap);
         }
         let dot = Dot { origin, sequence: entry.sequence };
@@ -371,14 +377,19 @@ impl<'a> EventualApplier<'a> {
         if let Some(id) = RequestId::new(entry.request_id.clone()) {
             // Use the latest time, not that of a late write, which could drop responses given since.
             self.rotate_ids(now, retention_ms);
-            let asked = IdentifiedWrite {
-                region: layout::beside(self.region),
+            let identified = IdentifiedWrite {
+                region: layout::with_top_bit(self.region),
                 namespace,
                 fingerprint: entry.fingerprint,
                 id: &id,
                 now: record.timestamp,
             };
-            self.ids.remember(&mut self.batch, &mut self.fresh_ids, asked, answer(entry));
+            self.ids.record_result(
+                &mut self.batch,
+                &mut self.fresh_ids,
+                identified,
+                response_to(entry),
+            );
         }
         // This write restores a conflict. The request to remove that conflict may have arrived before it was listed
         // here.
@@ -398,14 +409,15 @@ impl<'a> EventualApplier<'a> {
             return;
         };
         state.accounted_for = true;
-        let have = state.vector.get(me);
-        if last <= have {
+        let last_applied = state.vector.get(me);
+        if last <= last_applied {
             return;
         }
-        let entry = OriginEntry { sequence: last, filler_from: have + 1, ..OriginEntry::default() };
+        let entry =
+            OriginEntry { sequence: last, filler_from: last_applied + 1, ..OriginEntry::default() };
         let dot = Dot { origin: me, sequence: last };
         self.log(namespace, dot, entry.encode_to_vec().into());
-        self.skip(namespace, me, (have + 1, last));
+        self.skip(namespace, me, (last_applied + 1, last));
     }
 
     /// Reserves local sequence numbers. A restart continues after the reservation. A number may be used only once a
@@ -448,7 +460,7 @@ impl<'a> EventualApplier<'a> {
         // Set this even without a rotation. A retry's batch is then not empty, so its response waits for a sync like
         // the original's.
         self.ids_changed = true;
-        let region = layout::beside(self.region);
+        let region = layout::with_top_bit(self.region);
         self.ids.rotate_generation(&mut self.batch, region, now, retention_ms);
     }
 
@@ -461,14 +473,14 @@ impl<'a> EventualApplier<'a> {
     ) -> Result<(), StorageError> {
         let namespace = global.namespace();
         // The record has expired and been removed here, as it will be on the sender.
-        let is_over = conflicts::dot(&incoming).is_none()
+        let is_expired = conflicts::dot(&incoming).is_none()
             && self.states.get(&namespace).is_some_and(|state| !state.is_live(&incoming));
         // Every replica began the period with the same collections. One that is missing here was removed by expiry.
-        if is_over || incoming.kind != RecordKind::String {
+        if is_expired || incoming.kind != RecordKind::String {
             return Ok(());
         }
         let unseen =
-            current.as_ref().filter(|current| !self.incoming_saw(current, &incoming, &source));
+            current.as_ref().filter(|current| !self.incoming_had_seen(current, &incoming, &source));
         let won = winner(current.as_ref(), &incoming);
         if unseen.is_some() || (current.is_some() && won != Winner::Incoming) {
             self.supersede(namespace, key, &incoming, &source)?;
@@ -478,8 +490,8 @@ impl<'a> EventualApplier<'a> {
             Winner::Incoming => {
                 if let Some(current) = unseen {
                     let reason = match source {
-                        Source::Entry { .. } => OVERTAKEN,
-                        Source::Sync { .. } => SYNCED,
+                        Source::Entry { .. } => REASON_OVERWRITTEN,
+                        Source::Sync { .. } => REASON_LOST_IN_SYNC,
                     };
                     self.conflict(namespace, key, current, &incoming, reason)?;
                 }
@@ -490,12 +502,18 @@ impl<'a> EventualApplier<'a> {
             Winner::Current if self.was_applied(namespace, &incoming, &source) => {}
             Winner::Current => {
                 if let Some(current) = &current {
-                    match self.stored_saw(namespace, current, &incoming)? {
+                    match self.stored_had_seen(namespace, current, &incoming)? {
                         Some(true) => {}
                         Some(false) => {
-                            self.conflict(namespace, key, &incoming, current, LATE)?;
+                            self.conflict(namespace, key, &incoming, current, REASON_ARRIVED_LATE)?;
                         }
-                        None => self.conflict(namespace, key, &incoming, current, UNKNOWN)?,
+                        None => self.conflict(
+                            namespace,
+                            key,
+                            &incoming,
+                            current,
+                            REASON_ENTRY_TRUNCATED,
+                        )?,
                     }
                 }
             }
@@ -520,14 +538,14 @@ impl<'a> EventualApplier<'a> {
             _ => None,
         };
         if let Some((kind, record)) = kind.filter(|(_, record)| record.kind != RecordKind::Row) {
-            let at = At::Own { dot: conflicts::dot(record), expired_ms: 0 };
+            let at = At::Eventual { dot: conflicts::dot(record), expired_ms: 0 };
             let change = Change::new(kind, key, record, state.last_seal, at);
             self.changes.push((namespace, change));
         }
-        for (record, counts) in [(&old, false), (&new, true)] {
+        for (record, is_new) in [(&old, false), (&new, true)] {
             let Some(record) = record else { continue };
             let live = state.is_live(record);
-            if live && counts {
+            if live && is_new {
                 state.count(key, record);
             } else if live {
                 state.uncount(key, record);
@@ -543,7 +561,7 @@ impl<'a> EventualApplier<'a> {
                 })
             };
             match index {
-                Some((row, value)) if counts => self.batch.put(Family::Expiry, row, value),
+                Some((row, value)) if is_new => self.batch.put(Family::Expiry, row, value),
                 Some((row, _)) => self.batch.delete(Family::Expiry, row),
                 None => {}
             }
@@ -577,7 +595,7 @@ impl<'a> EventualApplier<'a> {
             ids: self.ids,
             checkpoints: self.checkpoints,
             largest: self.largest,
-            conflicts: self.found,
+            conflicts: self.conflicts_found,
             changes: self.changes,
         }
     }
@@ -602,8 +620,8 @@ impl EventualState {
 
     /// Scales `log_bytes` after a truncation from `entries` entries, assuming that the rest are of average size.
     fn estimate_log(&mut self, entries: u64) {
-        let left = self.log_entries() as f64 / entries.max(1) as f64;
-        self.log_bytes = (self.log_bytes as f64 * left.min(1.0)) as u64;
+        let remaining_share = self.log_entries() as f64 / entries.max(1) as f64;
+        self.log_bytes = (self.log_bytes as f64 * remaining_share.min(1.0)) as u64;
     }
 
     /// Clears `partial` once the vector covers all synced records.
@@ -614,10 +632,10 @@ impl EventualState {
     }
 }
 
-const OVERTAKEN: &str = "a newer write that had not seen it won";
-const LATE: &str = "it arrived after a newer write that had not seen it";
-const SYNCED: &str = "a newer write won, in a copy of a replica that lacked this one: whether its writer had seen it is not known";
-const UNKNOWN: &str =
+const REASON_OVERWRITTEN: &str = "a newer write that had not seen it won";
+const REASON_ARRIVED_LATE: &str = "it arrived after a newer write that had not seen it";
+const REASON_LOST_IN_SYNC: &str = "a newer write won, in a copy of a replica that lacked this one: whether its writer had seen it is not known";
+const REASON_ENTRY_TRUNCATED: &str =
     "it arrived after a newer write whose log entry is gone: whether that had seen it is not known";
 
 fn missing_namespace_error(region: RegionId, namespace: NamespaceId) -> Error {
@@ -643,7 +661,7 @@ fn record_of(entry: &OriginEntry) -> Record {
 }
 
 /// The client's response to the write in `entry`.
-fn answer(entry: &OriginEntry) -> Applied {
+fn response_to(entry: &OriginEntry) -> Applied {
     Applied {
         version: entry.timestamp,
         revision: 0,

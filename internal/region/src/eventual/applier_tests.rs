@@ -78,8 +78,8 @@ fn put(key: &'static str, ttl_ms: i64) -> WriteOp {
     }
 }
 
-fn timestamp(ms: u64, of: u64) -> Timestamp {
-    Timestamp::pack(NOW_MS + ms, 0, store(of))
+fn timestamp(ms: u64, origin: u64) -> Timestamp {
+    Timestamp::pack(NOW_MS + ms, 0, store(origin))
 }
 
 fn accept(applier: &mut EventualApplier<'_>, op: &WriteOp, timestamp: Timestamp) {
@@ -87,42 +87,49 @@ fn accept(applier: &mut EventualApplier<'_>, op: &WriteOp, timestamp: Timestamp)
     accepted.unwrap().unwrap();
 }
 
-fn merge(applier: &mut EventualApplier<'_>, of: u64, sequence: u64, key: &'static str, ms: u64) {
+fn merge(
+    applier: &mut EventualApplier<'_>,
+    origin: u64,
+    sequence: u64,
+    key: &'static str,
+    ms: u64,
+) {
     let entry = OriginEntry {
         sequence,
-        timestamp: timestamp(ms, of).0,
+        timestamp: timestamp(ms, origin).0,
         epoch: 1,
         key: Bytes::from_static(key.as_bytes()),
         ..OriginEntry::default()
     };
     let encoded = entry.encode_to_vec().into();
-    let merged = applier.merge(NAMESPACE, store(of), &entry, encoded, RETENTION_MS);
+    let merged = applier.merge(NAMESPACE, store(origin), &entry, encoded, RETENTION_MS);
     merged.unwrap();
 }
 
 /// Regression: a replica read and overwrote a record during a sync, and the others listed the two writes as concurrent.
 #[test]
 fn overwriting_a_synced_record_is_not_a_conflict() {
-    let (taking, other) = (Replica::new(1), Replica::new(3));
-    let copied = Record {
+    let (syncing, other) = (Replica::new(1), Replica::new(3));
+    let synced = Record {
         timestamp: timestamp(0, 2),
         origin_sequence: 1,
         epoch: Epoch(1),
         ..Record::default()
     };
-    let of = VersionVector::from_iter([(store(2), 1)]);
-    taking.batch(|applier| {
-        let records = [(Bytes::from_static(b"k"), copied)];
-        let merged = applier.merge_synced(NAMESPACE, records, &of, &VersionVector::new());
+    let source_vector = VersionVector::from_iter([(store(2), 1)]);
+    syncing.batch(|applier| {
+        let records = [(Bytes::from_static(b"k"), synced)];
+        let merged =
+            applier.merge_synced(NAMESPACE, records, &source_vector, &VersionVector::new());
         assert!(merged.unwrap());
     });
-    assert_eq!(taking.state().vector.get(store(2)), 0, "it is not complete");
-    taking.batch(|applier| accept(applier, &put("k", 0), timestamp(10, 1)));
+    assert_eq!(syncing.state().vector.get(store(2)), 0, "it is not complete");
+    syncing.batch(|applier| accept(applier, &put("k", 0), timestamp(10, 1)));
 
     other.batch(|applier| merge(applier, 2, 1, "k", 0));
     let dot = Dot { origin: store(1), sequence: 1 };
     let key = layout::entry(REGION, NAMESPACE, dot);
-    let encoded = taking.engine.get(Family::OriginLog, &key).unwrap().unwrap();
+    let encoded = syncing.engine.get(Family::OriginLog, &key).unwrap().unwrap();
     let entry = OriginEntry::decode(encoded.clone()).unwrap();
     other.batch(|applier| {
         let merged = applier.merge(NAMESPACE, store(1), &entry, encoded, RETENTION_MS);
@@ -137,18 +144,18 @@ fn overwriting_a_synced_record_is_not_a_conflict() {
 #[test]
 fn causal_overwrites_are_transitive() {
     let replica = Replica::new(3);
-    let entry = |of: u64, ms, seen: &[(u64, u64)]| OriginEntry {
+    let entry = |origin: u64, ms, seen: &[(u64, u64)]| OriginEntry {
         sequence: 1,
-        timestamp: timestamp(ms, of).0,
+        timestamp: timestamp(ms, origin).0,
         epoch: 1,
         key: Bytes::from_static(b"k"),
-        seen: vector_to_wire(&seen.iter().map(|(of, last)| (store(*of), *last)).collect()),
+        seen: vector_to_wire(&seen.iter().map(|(origin, last)| (store(*origin), *last)).collect()),
         ..OriginEntry::default()
     };
-    let merge = |of, entry: OriginEntry| {
+    let merge = |origin, entry: OriginEntry| {
         replica.batch(|applier| {
             let encoded = entry.encode_to_vec().into();
-            let merged = applier.merge(NAMESPACE, store(of), &entry, encoded, RETENTION_MS);
+            let merged = applier.merge(NAMESPACE, store(origin), &entry, encoded, RETENTION_MS);
             merged.unwrap();
         })
     };
@@ -165,13 +172,13 @@ fn causal_overwrites_are_transitive() {
 fn late_writes_do_not_expire_recent_request_ids() {
     let mut ids =
         IdTable { started_ms: NOW_MS, count: MAX_IDS_PER_GENERATION, ..IdTable::default() };
-    let mut turn = |ms_ago| {
+    let mut rotate = |ms_ago| {
         let now = Timestamp::pack(NOW_MS - ms_ago, 0, store(1));
         ids.rotate_generation(&mut WriteBatch::new(), REGION, now, RETENTION_MS);
         ids.generation
     };
-    assert_eq!(turn(10 * RETENTION_MS), 1);
-    assert_eq!(turn(0), 1);
+    assert_eq!(rotate(10 * RETENTION_MS), 1);
+    assert_eq!(rotate(0), 1);
 }
 
 /// Regression: a record that was written and expired in one batch stayed in the digest forever.
@@ -263,9 +270,9 @@ fn a_log_keeps_its_bound_when_writes_grow() {
             WriteOp { value: vec![7; if at < 300 { 10 } else { 10_000 }].into(), ..put("k", 0) };
         replica.batch(|applier| accept(applier, &large, timestamp(at, 1)));
         replica.batch(|applier| assert!(applier.shorten(NAMESPACE, bound).unwrap()));
-        let (state, held) = (replica.state(), bytes_of_log());
-        assert_eq!(state.log_bytes, held, "after write {at}");
-        assert!(held <= bound, "{held} after write {at}");
+        let (state, stored_bytes) = (replica.state(), bytes_of_log());
+        assert_eq!(state.log_bytes, stored_bytes, "after write {at}");
+        assert!(stored_bytes <= bound, "{stored_bytes} after write {at}");
     }
 }
 
@@ -307,7 +314,7 @@ fn a_ttl_write_is_live_after_the_clock_was_ahead() {
 #[test]
 fn a_conflict_log_overflow_keeps_the_newest_rows() {
     let replica = Replica::new(1);
-    let bring = |from: u64| {
+    let add_conflicts = |from: u64| {
         replica.batch(|applier| {
             for at in from..from + 400 {
                 let key: &'static str = Box::leak(format!("{at:04}").into_boxed_str());
@@ -318,10 +325,10 @@ fn a_conflict_log_overflow_keeps_the_newest_rows() {
         });
     };
     const BOUND_BYTES: u64 = 24_000;
-    bring(0);
+    add_conflicts(0);
     let first = replica.state();
     assert!(first.conflicts > 256, "{}", first.conflicts);
-    bring(400);
+    add_conflicts(400);
     let state = replica.state();
     assert!(state.conflict_bytes <= BOUND_BYTES);
     let rows = replica.engine.scan(Family::Conflicts, &layout::conflicts(REGION, NAMESPACE), false);
@@ -365,12 +372,16 @@ fn truncation_reports_removed_bytes_to_the_engine() {
 fn an_overwritten_write_resent_by_a_sync_is_not_a_conflict() {
     let replica = Replica::new(3);
     replica.batch(|applier| merge(applier, 1, 1, "k", 0));
-    let (old, of) = (replica.record("k").unwrap(), replica.state().vector);
+    let (old, source_vector) = (replica.record("k").unwrap(), replica.state().vector);
     replica.batch(|applier| accept(applier, &put("k", 0), timestamp(10, 3)));
     replica.batch(|applier| applier.truncate(NAMESPACE, &replica.state().vector));
     replica.batch(|applier| {
-        let merged =
-            applier.merge_synced(NAMESPACE, [("k".into(), old)], &of, &VersionVector::new());
+        let merged = applier.merge_synced(
+            NAMESPACE,
+            [("k".into(), old)],
+            &source_vector,
+            &VersionVector::new(),
+        );
         assert!(merged.unwrap());
     });
     assert_eq!(replica.state().conflicts, 0);
@@ -380,7 +391,7 @@ fn an_overwritten_write_resent_by_a_sync_is_not_a_conflict() {
 fn a_sources_conflict_is_adopted_unless_resolved_locally() {
     let vector =
         |source_sequence| VersionVector::from_iter([(store(3), 1), (store(1), source_sequence)]);
-    for (story, had, brought, own_writes, listed) in [
+    for (case, sequence_before, synced_sequence, own_writes, listed) in [
         ("it is news", 0, 1, 1, 1),
         ("both writes were here", 1, 1, 1, 0),
         ("the winner is still to come", 0, 0, 1, 0),
@@ -397,8 +408,15 @@ fn a_sources_conflict_is_adopted_unless_resolved_locally() {
         });
         let rows = [conflicts::row(&"k".into(), &loser, &winner, "")];
         replica.batch(|applier| {
-            applier.adopt_conflicts(NAMESPACE, &rows, &vector(had), &vector(brought)).unwrap()
+            applier
+                .adopt_conflicts(
+                    NAMESPACE,
+                    &rows,
+                    &vector(sequence_before),
+                    &vector(synced_sequence),
+                )
+                .unwrap()
         });
-        assert_eq!(replica.state().conflicts, listed, "{story}");
+        assert_eq!(replica.state().conflicts, listed, "{case}");
     }
 }

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// The most keys tracked per region, which fit a 3 MiB table. Beyond that, checkpoints stop accepting late writes.
-const KEYS: usize = 57_000;
+const MAX_TRACKED_KEYS: usize = 57_000;
 
 /// A key's version in a checkpoint.
 #[derive(Clone, Copy, Default)]
@@ -40,7 +40,7 @@ impl KeyVersion {
 }
 
 /// A checkpoint that still accepts late writes.
-struct Open {
+struct OpenCheckpoint {
     checkpoint: Checkpoint,
     /// Identifies the eventual period.
     last_seal: Epoch,
@@ -48,7 +48,7 @@ struct Open {
     is_expiry_done: bool,
 }
 
-impl Open {
+impl OpenCheckpoint {
     fn is_live(&self, record: &Record) -> bool {
         !record.tombstone
             && (record.expires_at_ms == 0 || record.expires_at_ms >= self.checkpoint.at_ms)
@@ -68,7 +68,7 @@ impl Open {
 pub struct Checkpoints {
     /// Their Unix time.
     at_ms: u64,
-    open: BTreeMap<NamespaceId, Open>,
+    open: BTreeMap<NamespaceId, OpenCheckpoint>,
     /// Keyed by a hash of the global key, so that memory use is independent of key length.
     touched: HashMap<u128, KeyVersion>,
 }
@@ -97,7 +97,7 @@ impl Checkpoints {
         }
         let reached_ms = state.last_timestamp.unix_ms().max(state.expired_through_ms);
         if at_ms == self.at_ms && reached_ms < at_ms && state.partial.is_empty() {
-            self.open.entry(namespace).or_insert_with(|| Open {
+            self.open.entry(namespace).or_insert_with(|| OpenCheckpoint {
                 checkpoint: Checkpoint {
                     at_ms,
                     vector: state.vector.clone(),
@@ -135,7 +135,7 @@ impl Checkpoints {
 
     /// Tracks that an origin skipped the sequence numbers from `first` to `last`.
     pub fn skip(&mut self, namespace: NamespaceId, first: Dot, last: u64) {
-        if let Some(Open { checkpoint, .. }) = self.open.get_mut(&namespace)
+        if let Some(OpenCheckpoint { checkpoint, .. }) = self.open.get_mut(&namespace)
             && checkpoint.vector.get(first.origin) + 1 >= first.sequence
         {
             checkpoint.vector.raise(first.origin, last);
@@ -170,8 +170,8 @@ impl Checkpoints {
         global: &GlobalKey,
         state: &EventualState,
         current: Option<&Record>,
-    ) -> Option<(&mut Open, &mut KeyVersion)> {
-        if self.touched.len() >= KEYS {
+    ) -> Option<(&mut OpenCheckpoint, &mut KeyVersion)> {
+        if self.touched.len() >= MAX_TRACKED_KEYS {
             self.close();
         }
         let open = self.open.get_mut(&global.namespace())?;

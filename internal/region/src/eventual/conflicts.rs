@@ -16,8 +16,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};
 
 /// The size limit of a namespace's conflict log in one region. A policy value of 0 selects the default.
-pub fn bound_bytes(of_policies: u64) -> u64 {
-    match of_policies {
+pub fn bound_bytes(policy_bytes: u64) -> u64 {
+    match policy_bytes {
         0 => 64 << 20,
         bytes => bytes,
     }
@@ -79,13 +79,13 @@ pub fn loser(row: &ConflictRow) -> Option<Dot> {
 }
 
 /// The row's winning write.
-pub(crate) fn victor(row: &ConflictRow) -> Option<Dot> {
+pub(crate) fn winning_dot(row: &ConflictRow) -> Option<Dot> {
     Some(Dot { origin: StoreId::new(u64::from(row.winner_origin))?, sequence: row.winner_sequence })
 }
 
 /// Whether `vector` covers both the losing and the winning write of a row.
 pub fn is_within(row: &ConflictRow, vector: &VersionVector) -> bool {
-    [loser(row), victor(row)].iter().all(|write| write.is_some_and(|dot| vector.has(dot)))
+    [loser(row), winning_dot(row)].iter().all(|write| write.is_some_and(|dot| vector.has(dot)))
 }
 
 /// A batch's pending changes to the conflict logs, overlaid on the stored rows.
@@ -138,12 +138,12 @@ impl ConflictChanges {
     ) -> Result<(), StorageError> {
         let (timestamp, key) = (Timestamp(row.timestamp), row.key.clone());
         let at = (namespace, key.clone(), timestamp);
-        let there = match self.rows.get(&at) {
+        let exists = match self.rows.get(&at) {
             Some(row) => row.is_some(),
             None if self.read.contains(&(namespace, key.clone())) => false,
             None => read(view, region, namespace, timestamp, &key)?.is_some(),
         };
-        if there {
+        if exists {
             return Ok(());
         }
         let encoded = row.encode_to_vec();
@@ -192,8 +192,8 @@ impl ConflictChanges {
         }
         // This batch's rows may be older than stored ones, and no further batch may follow for a long time.
         let mut oldest = BTreeMap::new();
-        for ((of, key, timestamp), row) in &self.rows {
-            if let (true, Some(row)) = (*of == namespace, row) {
+        for ((row_namespace, key, timestamp), row) in &self.rows {
+            if let (true, Some(row)) = (*row_namespace == namespace, row) {
                 oldest.insert((*timestamp, key.clone()), row.clone());
             }
         }

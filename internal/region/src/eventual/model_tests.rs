@@ -80,14 +80,14 @@ impl Replica {
         let state = self.state.clone();
         applier.resume(std::mem::take(&mut self.checkpoints));
         applier.with(NAMESPACE, || state);
-        let came = run(&mut applier);
+        let result = run(&mut applier);
         let applied = applier.finish();
         self.engine.write(&applied.batch).unwrap();
         if let Some(state) = applied.states.get(&NAMESPACE) {
             self.state = state.clone();
         }
         (self.ids, self.checkpoints) = (applied.ids, applied.checkpoints);
-        came
+        result
     }
 
     fn report(&self) -> Report {
@@ -114,7 +114,7 @@ impl Replica {
             .collect()
     }
 
-    fn live(&self) -> BTreeMap<bytes::Bytes, Record> {
+    fn live_records(&self) -> BTreeMap<bytes::Bytes, Record> {
         let mut records = self.records();
         records.retain(|_, record| self.state.is_live(record));
         records
@@ -226,24 +226,26 @@ impl World {
         });
     }
 
-    /// Runs a sync. If `broken` is set, only that many records arrive.
-    fn sync(&mut self, from: usize, to: usize, broken: Option<usize>) {
+    /// Runs a sync. If `interrupt_after` is set, only that many records arrive.
+    fn sync(&mut self, from: usize, to: usize, interrupt_after: Option<usize>) {
         let source_state = &self.replicas[from].state;
-        let (of, beyond) = (source_state.vector.clone(), source_state.partial.clone());
+        let (source_vector, source_partial) =
+            (source_state.vector.clone(), source_state.partial.clone());
         if from == to {
             return;
         }
         // Local writes that the source lacks must survive, and garbage-collected ones must not return.
         let records = self.replicas[from].records().into_iter();
-        let records = records.take(broken.unwrap_or(usize::MAX));
-        let (rows, had) = (self.replicas[from].conflicts(), self.replicas[to].state.vector.clone());
-        let mut brought = of.clone();
-        brought.join(&beyond);
+        let records = records.take(interrupt_after.unwrap_or(usize::MAX));
+        let (rows, vector_before) =
+            (self.replicas[from].conflicts(), self.replicas[to].state.vector.clone());
+        let mut synced_vector = source_vector.clone();
+        synced_vector.join(&source_partial);
         self.replicas[to].with_applier(|applier| {
-            let merged = applier.merge_synced(NAMESPACE, records, &of, &beyond);
-            if merged.unwrap() && broken.is_none() {
-                applier.adopt_conflicts(NAMESPACE, &rows, &had, &brought).unwrap();
-                applier.finish_sync(NAMESPACE, &of);
+            let merged = applier.merge_synced(NAMESPACE, records, &source_vector, &source_partial);
+            if merged.unwrap() && interrupt_after.is_none() {
+                applier.adopt_conflicts(NAMESPACE, &rows, &vector_before, &synced_vector).unwrap();
+                applier.finish_sync(NAMESPACE, &source_vector);
             }
         });
     }
@@ -253,7 +255,7 @@ impl World {
             return;
         }
         let (report, at) = (self.replicas[from].report(), self.instant());
-        self.replicas[to].reports.heard(NAMESPACE, store(from), report, 0, at);
+        self.replicas[to].reports.record_report(NAMESPACE, store(from), report, 0, at);
     }
 
     fn collect_garbage(&mut self, at: usize) {
@@ -297,7 +299,7 @@ impl World {
     fn concurrent_losers(&self) -> impl Iterator<Item = &OriginEntry> {
         self.accepted.values().flat_map(|writes| {
             let lost = writes.values().rev().skip(1);
-            lost.filter(|lost| !writes.values().any(|later| saw(later, lost)))
+            lost.filter(|lost| !writes.values().any(|later| had_seen(later, lost)))
         })
     }
 
@@ -327,7 +329,7 @@ impl World {
     }
 }
 
-fn saw(later: &OriginEntry, earlier: &OriginEntry) -> bool {
+fn had_seen(later: &OriginEntry, earlier: &OriginEntry) -> bool {
     let seen = rdb_proto::convert::vector(&later.seen).unwrap();
     seen.get(Timestamp(earlier.timestamp).store().unwrap()) >= earlier.sequence
 }
@@ -346,11 +348,11 @@ proptest! {
         for replica in &world.replicas {
             prop_assert_eq!(&replica.state.vector, &first.state.vector);
             prop_assert_eq!(replica.state.digest, first.state.digest);
-            prop_assert_eq!(replica.live(), first.live());
+            prop_assert_eq!(replica.live_records(), first.live_records());
             prop_assert!(replica.state.partial.is_empty());
             // The counts match the data.
             let mut digest = rdb_types::Digest::default();
-            let live = replica.live();
+            let live = replica.live_records();
             for (key, record) in &live {
                 digest.add(key, record);
             }
@@ -359,10 +361,10 @@ proptest! {
         }
         for (key, writes) in &world.accepted {
             let (timestamp, newest) = writes.last_key_value().unwrap();
-            let here = first.live();
-            let here = here.get(&[*key][..]).map(|record| record.timestamp);
+            let found = first.live_records();
+            let found = found.get(&[*key][..]).map(|record| record.timestamp);
             let dead = newest.deletion || newest.expires_at_ms > 0;
-            prop_assert_eq!(here, (!dead).then_some(*timestamp));
+            prop_assert_eq!(found, (!dead).then_some(*timestamp));
         }
     }
 
@@ -423,7 +425,7 @@ proptest! {
         // A row that claims certain concurrency is right.
         for row in rows.iter().filter(|row| !row.reason.ends_with("is not known")) {
             let writes = &world.accepted[&row.key[0]];
-            prop_assert!(!saw(&writes[&Timestamp(row.winner_timestamp)], &writes[&Timestamp(row.timestamp)]), "{row:?}");
+            prop_assert!(!had_seen(&writes[&Timestamp(row.winner_timestamp)], &writes[&Timestamp(row.timestamp)]), "{row:?}");
         }
     }
 

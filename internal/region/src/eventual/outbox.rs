@@ -53,7 +53,7 @@ pub struct Outbox {
     in_flight: usize,
     /// A push failed, even if later ones succeeded. Sending pauses until all pushes are answered, and then resends the
     /// lost entries.
-    stuck: bool,
+    has_failed_push: bool,
 }
 
 impl Outbox {
@@ -76,7 +76,7 @@ impl Outbox {
 
     /// Whether another push may be sent.
     pub fn is_open(&self) -> bool {
-        self.in_flight < WINDOW && !self.stuck
+        self.in_flight < WINDOW && !self.has_failed_push
     }
 
     /// Records a push of these runs.
@@ -92,18 +92,18 @@ impl Outbox {
     /// Completes a push that was answered or has failed. The response's vectors must already be recorded. Returns
     /// whether the remote replica has the whole push.
     pub fn answered(&mut self, runs: &[Run]) -> bool {
-        let taken = runs.iter().all(|run| {
+        let is_acknowledged = runs.iter().all(|run| {
             let progress = self.progress.get(&run.namespace);
             progress.is_some_and(|progress| progress.acknowledged.get(run.origin) >= run.last)
         });
-        self.stuck |= !taken;
+        self.has_failed_push |= !is_acknowledged;
         self.in_flight = self.in_flight.saturating_sub(1);
-        if self.in_flight == 0 && std::mem::take(&mut self.stuck) {
+        if self.in_flight == 0 && std::mem::take(&mut self.has_failed_push) {
             for progress in self.progress.values_mut() {
                 progress.sent = progress.acknowledged.clone();
             }
         }
-        taken
+        is_acknowledged
     }
 
     /// Drops a namespace's progress until the remote replica reports it again.
@@ -149,7 +149,7 @@ mod tests {
     }
 
     impl Held {
-        fn look(&self) -> super::Held<'_> {
+        fn borrowed(&self) -> super::Held<'_> {
             super::Held { vector: &self.vector, truncated: &self.truncated }
         }
     }
@@ -164,7 +164,7 @@ mod tests {
 
     fn runs(outbox: &Outbox, held: &Held, relay: bool) -> Vec<(u64, u64, u64)> {
         outbox
-            .runs(NAMESPACE, store(1), held.look(), |_| relay)
+            .runs(NAMESPACE, store(1), held.borrowed(), |_| relay)
             .into_iter()
             .map(|run| (u64::from(run.origin.get()), run.first, run.last))
             .collect()
@@ -183,7 +183,7 @@ mod tests {
     /// Pushes everything that is unsent.
     fn push(outbox: &mut Outbox, held: &Held, namespace: NamespaceId) -> Vec<Run> {
         assert!(outbox.is_open());
-        let runs = outbox.runs(namespace, store(1), held.look(), |_| false);
+        let runs = outbox.runs(namespace, store(1), held.borrowed(), |_| false);
         assert!(!runs.is_empty(), "nothing to push");
         outbox.sent(&runs);
         runs
@@ -214,21 +214,21 @@ mod tests {
             outbox.acknowledged(NAMESPACE, &VersionVector::new());
             outbox.acknowledged(other, &VersionVector::new());
             let lost = push(&mut outbox, &held, NAMESPACE);
-            let taken = push(&mut outbox, &held, other);
+            let delivered = push(&mut outbox, &held, other);
             if first_answer == "of the lost one" {
                 assert!(!outbox.answered(&lost));
                 assert!(!outbox.is_open(), "the order would be lost");
                 outbox.acknowledged(other, &vector(&[(1, 5)]));
-                assert!(outbox.answered(&taken));
+                assert!(outbox.answered(&delivered));
             } else {
                 outbox.acknowledged(other, &vector(&[(1, 5)]));
-                assert!(outbox.answered(&taken));
+                assert!(outbox.answered(&delivered));
                 assert!(outbox.is_open(), "nothing is known to be lost");
                 assert!(!outbox.answered(&lost));
             }
             assert!(outbox.is_open());
             assert_eq!(runs(&outbox, &held, false), [(1, 1, 5)], "{first_answer}");
-            assert!(outbox.runs(other, store(1), held.look(), |_| false).is_empty());
+            assert!(outbox.runs(other, store(1), held.borrowed(), |_| false).is_empty());
         }
     }
 

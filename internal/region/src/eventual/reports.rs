@@ -18,10 +18,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A replica is stalled if two reports this far apart show no progress.
-const STALLED: Duration = Duration::from_millis(400);
+const STALLED_AFTER: Duration = Duration::from_millis(400);
 
 /// An origin counts as silent if its last report is this much older than another replica's.
-const SILENT: Duration = Duration::from_secs(2);
+const SILENT_AFTER: Duration = Duration::from_secs(2);
 
 /// A replica counts as responsive for this long after its last report.
 pub const RECENT: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ struct ReceivedReport {
     applied_index: u64,
     at: Instant,
     /// An older vector, and when it was reported.
-    before: (VersionVector, Instant),
+    earlier: (VersionVector, Instant),
     /// The latest time at which everything on the remote replica is known to be here too.
     fresh_as_of: Option<Instant>,
     /// The vector to catch up with, and the time to which that advances `fresh_as_of`.
@@ -76,7 +76,7 @@ struct ReceivedReport {
 /// A full set of reports that this replica has yet to catch up with.
 #[derive(Clone, Debug)]
 struct Round {
-    of: BTreeSet<StoreId>,
+    replicas: BTreeSet<StoreId>,
     epoch: Epoch,
     join: VersionVector,
     meet: VersionVector,
@@ -84,13 +84,13 @@ struct Round {
 
 #[derive(Clone, Debug, Default)]
 struct NamespaceReports {
-    heard: BTreeMap<StoreId, ReceivedReport>,
+    by_store: BTreeMap<StoreId, ReceivedReport>,
     round: Option<Round>,
     /// Checkpoints up to this Unix time may predate the last sync or repair.
     repaired_ms: u64,
     /// By replica and origin: the first missing sequence number, the Unix time when it was accepted, and when it was
     /// first seen missing.
-    lacking: BTreeMap<(StoreId, StoreId), (u64, u64, Instant)>,
+    oldest_missing: BTreeMap<(StoreId, StoreId), (u64, u64, Instant)>,
 }
 
 /// The reports of a region's other replicas.
@@ -98,46 +98,46 @@ struct NamespaceReports {
 pub struct Reports(BTreeMap<NamespaceId, NamespaceReports>);
 
 impl Reports {
-    /// Records a report. `asked` is when it was requested, so the report is at least that recent.
-    pub fn heard(
+    /// Records a report. `requested_at` is when it was requested, so the report is at least that recent.
+    pub fn record_report(
         &mut self,
         namespace: NamespaceId,
         from: StoreId,
         report: Report,
         applied_index: u64,
-        asked: Instant,
+        requested_at: Instant,
     ) {
-        let of = self.0.entry(namespace).or_default();
-        let catch_up_target = (asked, report.vector.clone());
-        let heard = match of.heard.remove(&from) {
-            Some(old) if old.at > asked => old,
+        let namespace_reports = self.0.entry(namespace).or_default();
+        let catch_up_target = (requested_at, report.vector.clone());
+        let received = match namespace_reports.by_store.remove(&from) {
+            Some(old) if old.at > requested_at => old,
             Some(old) => ReceivedReport {
-                before: if asked - old.before.1 >= STALLED * 2 {
+                earlier: if requested_at - old.earlier.1 >= STALLED_AFTER * 2 {
                     (old.report.vector, old.at)
                 } else {
-                    old.before
+                    old.earlier
                 },
                 // Keep an unreached target. Otherwise a busy replica could never be caught up with.
                 catch_up_target: old.catch_up_target.or(Some(catch_up_target)),
                 fresh_as_of: old.fresh_as_of,
-                acknowledged: old.acknowledged.filter(|(_, at)| *at > asked),
+                acknowledged: old.acknowledged.filter(|(_, at)| *at > requested_at),
                 acted_on: false,
                 report,
                 applied_index,
-                at: asked,
+                at: requested_at,
             },
             None => ReceivedReport {
-                before: (report.vector.clone(), asked),
+                earlier: (report.vector.clone(), requested_at),
                 catch_up_target: Some(catch_up_target),
                 fresh_as_of: None,
                 acknowledged: None,
                 acted_on: false,
                 report,
                 applied_index,
-                at: asked,
+                at: requested_at,
             },
         };
-        of.heard.insert(from, heard);
+        namespace_reports.by_store.insert(from, received);
     }
 
     /// Records that a replica has acknowledged `vector` as synced.
@@ -148,9 +148,11 @@ impl Reports {
         vector: VersionVector,
         now: Instant,
     ) {
-        let of = self.0.get_mut(&namespace);
-        if let Some(heard) = of.and_then(|of| of.heard.get_mut(&from)) {
-            heard.acknowledged = Some((vector, now));
+        let namespace_reports = self.0.get_mut(&namespace);
+        if let Some(received) = namespace_reports
+            .and_then(|namespace_reports| namespace_reports.by_store.get_mut(&from))
+        {
+            received.acknowledged = Some((vector, now));
         }
     }
 
@@ -164,13 +166,13 @@ impl Reports {
         (first_missing, logged_ms): (u64, Option<u64>),
         now: Instant,
     ) -> Option<(u64, Instant)> {
-        let lacking = &mut self.0.entry(namespace).or_default().lacking;
-        let known = lacking.get(&(store, origin)).copied();
+        let oldest_missing = &mut self.0.entry(namespace).or_default().oldest_missing;
+        let known = oldest_missing.get(&(store, origin)).copied();
         let known = known.filter(|(first, ..)| *first == first_missing);
         let known_ms = known.map(|(_, ms, _)| ms);
         let accepted_ms = [known_ms, logged_ms].into_iter().flatten().min()?;
         let seen = known.map_or(now, |(.., seen)| seen);
-        lacking.insert((store, origin), (first_missing, accepted_ms, seen));
+        oldest_missing.insert((store, origin), (first_missing, accepted_ms, seen));
         Some((accepted_ms, seen))
     }
 
@@ -181,20 +183,20 @@ impl Reports {
 
     /// Discards reports from before a seal. Any of their writes that are missing here were quarantined.
     pub fn sealed(&mut self, namespace: NamespaceId, last_seal: Epoch) {
-        if let Some(of) = self.0.get_mut(&namespace) {
-            of.heard.retain(|_, heard| heard.report.epoch >= last_seal);
+        if let Some(namespace_reports) = self.0.get_mut(&namespace) {
+            namespace_reports.by_store.retain(|_, received| received.report.epoch >= last_seal);
         }
     }
 
     /// A replica's last report.
     pub fn of(&self, namespace: NamespaceId, store: StoreId) -> Option<&Report> {
-        Some(&self.0.get(&namespace)?.heard.get(&store)?.report)
+        Some(&self.0.get(&namespace)?.by_store.get(&store)?.report)
     }
 
     /// The time since a replica's last report was requested.
     pub fn age(&self, namespace: NamespaceId, store: StoreId, now: Instant) -> Option<Duration> {
-        let heard = self.0.get(&namespace)?.heard.get(&store)?;
-        Some(now.saturating_duration_since(heard.at))
+        let received = self.0.get(&namespace)?.by_store.get(&store)?;
+        Some(now.saturating_duration_since(received.at))
     }
 
     /// The causally stable vector, once a round of reports completes. `own` is this replica's synced report, and
@@ -209,19 +211,24 @@ impl Reports {
         if others.is_empty() {
             return Some(own.vector.clone());
         }
-        let of = self.0.get_mut(&namespace)?;
-        if of.round.as_ref().is_none_or(|round| round.of != *others || round.epoch != own.epoch) {
-            of.round = None;
+        let namespace_reports = self.0.get_mut(&namespace)?;
+        if namespace_reports
+            .round
+            .as_ref()
+            .is_none_or(|round| round.replicas != *others || round.epoch != own.epoch)
+        {
+            namespace_reports.round = None;
             let mut round: Option<Round> = None;
             for store in others {
-                let heard = of.heard.get(store)?;
-                if heard.report.epoch != own.epoch || heard.applied_index > own_applied_index {
+                let received = namespace_reports.by_store.get(store)?;
+                if received.report.epoch != own.epoch || received.applied_index > own_applied_index
+                {
                     return None;
                 }
-                let vector = &heard.report.vector;
+                let vector = &received.report.vector;
                 round = Some(match round {
                     None => Round {
-                        of: others.clone(),
+                        replicas: others.clone(),
                         epoch: own.epoch,
                         join: vector.clone(),
                         meet: vector.clone(),
@@ -233,41 +240,46 @@ impl Reports {
                     }
                 });
             }
-            of.round = round;
+            namespace_reports.round = round;
         }
-        let caught_up = of.round.take_if(|round| own.vector.covers(&round.join))?;
+        let caught_up = namespace_reports.round.take_if(|round| own.vector.covers(&round.join))?;
         Some(caught_up.meet)
     }
 
     /// A replica's lag behind all known writes, as of its last report. An upper bound if it never reported.
     pub fn lag(&self, namespace: NamespaceId, store: StoreId, own: &EventualState) -> Lag {
         let (mut known, mut skipped) = (own.vector.clone(), own.skipped.clone());
-        let mut has = own.causally_stable.clone();
-        for (from, heard) in self.0.get(&namespace).into_iter().flat_map(|of| &of.heard) {
-            known.join(&heard.report.vector);
-            skipped.join(&heard.report.skipped);
+        let mut replica_vector = own.causally_stable.clone();
+        for (from, received) in self
+            .0
+            .get(&namespace)
+            .into_iter()
+            .flat_map(|namespace_reports| &namespace_reports.by_store)
+        {
+            known.join(&received.report.vector);
+            skipped.join(&received.report.skipped);
             if *from == store {
-                has.join(&heard.report.vector);
-                if let Some((vector, _)) = &heard.acknowledged {
-                    has.join(vector);
+                replica_vector.join(&received.report.vector);
+                if let Some((vector, _)) = &received.acknowledged {
+                    replica_vector.join(vector);
                 }
             }
         }
         // A replica always has its own writes, whoever relayed them here.
-        has.raise(store, known.get(store));
-        lag_of(&has, &known, &skipped)
+        replica_vector.raise(store, known.get(store));
+        lag_of(&replica_vector, &known, &skipped)
     }
 
     /// Records this replica's vector, and advances freshness for the reports that it now covers.
     pub fn applied(&mut self, namespace: NamespaceId, own: &VersionVector) {
-        let Some(of) = self.0.get_mut(&namespace) else {
+        let Some(namespace_reports) = self.0.get_mut(&namespace) else {
             return;
         };
-        for heard in of.heard.values_mut() {
-            if let Some((asked, _)) =
-                heard.catch_up_target.take_if(|(_, vector)| own.covers(vector))
+        for received in namespace_reports.by_store.values_mut() {
+            if let Some((requested_at, _)) =
+                received.catch_up_target.take_if(|(_, vector)| own.covers(vector))
             {
-                heard.fresh_as_of = heard.fresh_as_of.max(Some(asked));
+                received.fresh_as_of = received.fresh_as_of.max(Some(requested_at));
             }
         }
     }
@@ -280,11 +292,11 @@ impl Reports {
         others: &BTreeSet<StoreId>,
         now: Instant,
     ) -> Option<Duration> {
-        let of = self.0.get(&namespace);
+        let namespace_reports = self.0.get(&namespace);
         others
             .iter()
             .map(|store| {
-                let fresh = of?.heard.get(store)?.fresh_as_of?;
+                let fresh = namespace_reports?.by_store.get(store)?.fresh_as_of?;
                 Some(now.saturating_duration_since(fresh))
             })
             .try_fold(Duration::ZERO, |oldest, age| Some(oldest.max(age?)))
@@ -292,9 +304,14 @@ impl Reports {
 
     /// Whether this replica has, at some time, held all that each responsive replica reported.
     pub fn has_caught_up(&self, namespace: NamespaceId, now: Instant) -> bool {
-        let heard = self.0.get(&namespace).into_iter().flat_map(|of| of.heard.values());
-        let mut recent = heard.filter(|heard| now.saturating_duration_since(heard.at) < RECENT);
-        recent.clone().next().is_some() && recent.all(|heard| heard.fresh_as_of.is_some())
+        let received = self
+            .0
+            .get(&namespace)
+            .into_iter()
+            .flat_map(|namespace_reports| namespace_reports.by_store.values());
+        let mut recent =
+            received.filter(|received| now.saturating_duration_since(received.at) < RECENT);
+        recent.clone().next().is_some() && recent.all(|received| received.fresh_as_of.is_some())
     }
 
     /// Whether no replica can provide a write after `dot`. Each of `required` must have reported recently in this epoch.
@@ -306,20 +323,26 @@ impl Reports {
         required: &BTreeSet<StoreId>,
         now: Instant,
     ) -> bool {
-        let heard = self.0.get(&namespace).into_iter().flat_map(|of| &of.heard);
-        let recent = heard.filter(|(_, heard)| {
-            heard.report.epoch == epoch && now.saturating_duration_since(heard.at) < RECENT
+        let received = self
+            .0
+            .get(&namespace)
+            .into_iter()
+            .flat_map(|namespace_reports| &namespace_reports.by_store);
+        let recent = received.filter(|(_, received)| {
+            received.report.epoch == epoch && now.saturating_duration_since(received.at) < RECENT
         });
         let recent: BTreeMap<_, _> = recent.collect();
         required.iter().all(|store| recent.contains_key(store))
-            && recent.values().all(|heard| heard.report.vector.get(dot.origin) <= dot.sequence)
+            && recent
+                .values()
+                .all(|received| received.report.vector.get(dot.origin) <= dot.sequence)
     }
 
     /// Discards the reports of stores that are no longer replicas.
     pub fn retain(&mut self, others: &BTreeSet<StoreId>) {
-        for of in self.0.values_mut() {
-            of.heard.retain(|store, _| others.contains(store));
-            of.lacking.retain(|(store, _), _| others.contains(store));
+        for namespace_reports in self.0.values_mut() {
+            namespace_reports.by_store.retain(|store, _| others.contains(store));
+            namespace_reports.oldest_missing.retain(|(store, _), _| others.contains(store));
         }
     }
 
@@ -333,15 +356,16 @@ impl Reports {
         origin: StoreId,
         own: &VersionVector,
     ) -> bool {
-        let heard_of = |store| self.0.get(&namespace)?.heard.get(&store);
-        heard_of(store).is_some_and(|heard| {
-            let has = heard.report.vector.get(origin);
-            let is_stalled =
-                heard.before.0.get(origin) == has && heard.at >= heard.before.1 + STALLED;
-            let is_silent = heard_of(origin).is_none_or(|origin| heard.at >= origin.at + SILENT);
-            let is_truncated =
-                heard_of(origin).is_some_and(|at| at.report.truncated.get(origin) > has);
-            has < own.get(origin) && (is_stalled || is_silent || is_truncated)
+        let report_from = |store| self.0.get(&namespace)?.by_store.get(&store);
+        report_from(store).is_some_and(|received| {
+            let last_applied = received.report.vector.get(origin);
+            let is_stalled = received.earlier.0.get(origin) == last_applied
+                && received.at >= received.earlier.1 + STALLED_AFTER;
+            let is_silent =
+                report_from(origin).is_none_or(|origin| received.at >= origin.at + SILENT_AFTER);
+            let is_truncated = report_from(origin)
+                .is_some_and(|at| at.report.truncated.get(origin) > last_applied);
+            last_applied < own.get(origin) && (is_stalled || is_silent || is_truncated)
         })
     }
 
@@ -354,14 +378,14 @@ impl Reports {
         gc_watermark: &VersionVector,
         now: Instant,
     ) -> Option<(StoreId, bool)> {
-        let heard = &self.0.get(&namespace)?.heard;
+        let received = &self.0.get(&namespace)?.by_store;
         // Ignore unresponsive replicas, which cannot send their logs.
         let reports = || {
-            heard
+            received
                 .iter()
-                .filter(|(_, heard)| !heard.acted_on)
-                .filter(|(_, heard)| now.saturating_duration_since(heard.at) < RECENT)
-                .map(|(store, heard)| (*store, &heard.report))
+                .filter(|(_, received)| !received.acted_on)
+                .filter(|(_, received)| now.saturating_duration_since(received.at) < RECENT)
+                .map(|(store, received)| (*store, &received.report))
                 .filter(|(_, report)| report.epoch == own.epoch)
         };
         if !is_lost(&own.vector, reports().map(|(_, report)| (&report.vector, &report.truncated))) {
@@ -381,12 +405,13 @@ impl Reports {
         if own.partial {
             return None;
         }
-        let of = self.0.get(&namespace)?;
-        of.heard
+        let namespace_reports = self.0.get(&namespace)?;
+        namespace_reports
+            .by_store
             .iter()
-            .find(|(_, heard)| {
-                let report = &heard.report;
-                if heard.acted_on || report.epoch != own.epoch || report.partial {
+            .find(|(_, received)| {
+                let report = &received.report;
+                if received.acted_on || report.epoch != own.epoch || report.partial {
                     return false;
                 }
                 if report.vector == own.vector
@@ -396,7 +421,7 @@ impl Reports {
                 }
                 let both = own.checkpoint.as_ref().zip(report.checkpoint.as_ref());
                 both.is_some_and(|(own, theirs)| {
-                    own.at_ms > of.repaired_ms && own.contradicts(theirs)
+                    own.at_ms > namespace_reports.repaired_ms && own.contradicts(theirs)
                 })
             })
             .map(|(store, _)| *store)
@@ -404,8 +429,10 @@ impl Reports {
 
     /// The highest reported expiry watermark up to `at_most_ms`. Higher ones come from a clock that is ahead.
     pub fn expired_through_ms(&self, namespace: NamespaceId, epoch: Epoch, at_most_ms: u64) -> u64 {
-        let heard = self.0.get(&namespace).into_iter();
-        let reports = heard.flat_map(|of| of.heard.values().map(|heard| &heard.report));
+        let received = self.0.get(&namespace).into_iter();
+        let reports = received.flat_map(|namespace_reports| {
+            namespace_reports.by_store.values().map(|received| &received.report)
+        });
         reports
             .filter(|report| report.epoch == epoch && report.expired_through_ms <= at_most_ms)
             .map(|report| report.expired_through_ms)
@@ -416,10 +443,10 @@ impl Reports {
     /// Notes that a report has triggered a sync or repair. Another needs a new report, and any checkpoint must be later
     /// than the Unix time `now_ms`.
     pub fn acted_on(&mut self, namespace: NamespaceId, store: StoreId, now_ms: u64) {
-        if let Some(of) = self.0.get_mut(&namespace)
-            && let Some(heard) = of.heard.get_mut(&store)
+        if let Some(namespace_reports) = self.0.get_mut(&namespace)
+            && let Some(received) = namespace_reports.by_store.get_mut(&store)
         {
-            (heard.acted_on, of.repaired_ms) = (true, now_ms);
+            (received.acted_on, namespace_reports.repaired_ms) = (true, now_ms);
         }
     }
 }
@@ -431,16 +458,16 @@ pub fn is_lost<'r>(
     replicas: impl Iterator<Item = (&'r VersionVector, &'r VersionVector)> + Clone,
 ) -> bool {
     let mut known = VersionVector::new();
-    for (holds, _) in replicas.clone() {
-        known.join(holds);
+    for (applied, _) in replicas.clone() {
+        known.join(applied);
     }
     known.iter().any(|(origin, last)| {
         let have = have.get(origin);
         have < last
             && replicas
                 .clone()
-                .filter(|(holds, _)| holds.get(origin) > have)
-                .all(|(_, gone)| gone.get(origin) > have)
+                .filter(|(applied, _)| applied.get(origin) > have)
+                .all(|(_, truncated)| truncated.get(origin) > have)
     })
 }
 
@@ -486,9 +513,9 @@ mod tests {
     fn nothing_is_stable_before_every_replica_has_reported() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = report(&[(1, 5), (2, 5)]);
-        reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
         assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
-        reports.heard(NAMESPACE, store(3), report(&[(1, 4), (2, 2)]), 7, now);
+        reports.record_report(NAMESPACE, store(3), report(&[(1, 4), (2, 2)]), 7, now);
         let causally_stable = reports.causally_stable(NAMESPACE, &own, 9, &others());
         assert_eq!(causally_stable, Some(vector(&[(1, 4)])));
     }
@@ -499,12 +526,12 @@ mod tests {
     fn stability_waits_for_older_writes_in_flight() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let mut own = report(&[(1, 5)]);
-        reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
-        reports.heard(NAMESPACE, store(3), report(&[(1, 5), (3, 1)]), 7, now);
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
+        reports.record_report(NAMESPACE, store(3), report(&[(1, 5), (3, 1)]), 7, now);
         assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
         own.vector.raise(store(3), 1);
         // Newer reports do not restart the wait.
-        reports.heard(NAMESPACE, store(3), report(&[(1, 5), (3, 9)]), 7, now);
+        reports.record_report(NAMESPACE, store(3), report(&[(1, 5), (3, 9)]), 7, now);
         let causally_stable = reports.causally_stable(NAMESPACE, &own, 9, &others());
         assert_eq!(causally_stable, Some(vector(&[(1, 5)])));
     }
@@ -513,11 +540,11 @@ mod tests {
     fn reports_of_another_epoch_or_a_newer_log_do_not_count() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = report(&[(1, 5)]);
-        reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
-        reports.heard(NAMESPACE, store(3), report(&[(1, 5)]), 10, now);
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
+        reports.record_report(NAMESPACE, store(3), report(&[(1, 5)]), 10, now);
         assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
         let older = Report { epoch: Epoch(0), ..report(&[(1, 5)]) };
-        reports.heard(NAMESPACE, store(3), older, 9, now);
+        reports.record_report(NAMESPACE, store(3), older, 9, now);
         assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
     }
 
@@ -526,8 +553,8 @@ mod tests {
         let (mut reports, began) = (Reports::default(), Instant::now());
         let at = |ms| began + Duration::from_millis(ms);
         let mut own = vector(&[(1, 5)]);
-        reports.heard(NAMESPACE, store(2), report(&[(1, 5)]), 0, at(0));
-        reports.heard(NAMESPACE, store(3), report(&[(3, 2)]), 0, at(100));
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 5)]), 0, at(0));
+        reports.record_report(NAMESPACE, store(3), report(&[(3, 2)]), 0, at(100));
         reports.applied(NAMESPACE, &own);
         assert_eq!(reports.staleness(NAMESPACE, &others(), at(200)), None);
         own.raise(store(3), 2);
@@ -540,9 +567,9 @@ mod tests {
     fn lag_counts_writes_on_any_replica() {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = vector(&[(1, 5)]);
-        reports.heard(NAMESPACE, store(2), report(&[(1, 2)]), 0, now);
-        reports.heard(NAMESPACE, store(3), report(&[(3, 4)]), 0, now);
-        let lag_of = |reports: &Reports, of| reports.lag(NAMESPACE, store(of), &holding(&own));
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 2)]), 0, now);
+        reports.record_report(NAMESPACE, store(3), report(&[(3, 4)]), 0, now);
+        let lag_of = |reports: &Reports, id| reports.lag(NAMESPACE, store(id), &holding(&own));
         let lag = lag_of(&reports, 2);
         assert_eq!(lag.writes, 7);
         assert_eq!(lag.first_missing, vector(&[(1, 3), (3, 1)]));
@@ -551,10 +578,10 @@ mod tests {
         let later = now + Duration::from_millis(10);
         reports.acknowledged(NAMESPACE, store(2), vector(&[(1, 5)]), later);
         assert_eq!(lag_of(&reports, 2).writes, 4);
-        reports.heard(NAMESPACE, store(2), report(&[(1, 3)]), 0, now);
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 3)]), 0, now);
         assert_eq!(lag_of(&reports, 2).writes, 4);
         let later = later + Duration::from_millis(10);
-        reports.heard(NAMESPACE, store(2), report(&[(1, 3)]), 0, later);
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 3)]), 0, later);
         assert_eq!(lag_of(&reports, 2).writes, 6);
     }
 
@@ -574,9 +601,9 @@ mod tests {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let mut restarted = report(&[(3, 1002)]);
         restarted.skipped.add(store(3), 1, 1000);
-        reports.heard(NAMESPACE, store(3), restarted, 0, now);
+        reports.record_report(NAMESPACE, store(3), restarted, 0, now);
         let later = Report { epoch: Epoch(4), ..report(&[]) };
-        reports.heard(NAMESPACE, store(2), later, 0, now);
+        reports.record_report(NAMESPACE, store(2), later, 0, now);
         let lag = |reports: &Reports| {
             let lag = reports.lag(NAMESPACE, store(2), &EventualState::default());
             lag.writes
@@ -598,8 +625,9 @@ mod tests {
     fn truncation_does_not_reset_the_age_of_missing_writes() {
         let (mut reports, mut now) = (Reports::default(), Instant::now());
         let mut since = |first_missing, logged_ms| {
-            let of = (store(2), store(1));
-            let since = reports.lacking_since(NAMESPACE, of, (first_missing, logged_ms), now);
+            let store_and_origin = (store(2), store(1));
+            let since =
+                reports.lacking_since(NAMESPACE, store_and_origin, (first_missing, logged_ms), now);
             now += Duration::from_millis(1);
             since.map(|(accepted_ms, _)| accepted_ms)
         };
@@ -614,9 +642,9 @@ mod tests {
     #[test]
     fn remote_expiry_watermarks_count_unless_a_clock_is_ahead() {
         let (mut reports, now) = (Reports::default(), Instant::now());
-        for (of, expired_through_ms) in [(2, 50), (3, 900)] {
+        for (id, expired_through_ms) in [(2, 50), (3, 900)] {
             let report = Report { expired_through_ms, ..report(&[(1, 5)]) };
-            reports.heard(NAMESPACE, store(of), report, 0, now);
+            reports.record_report(NAMESPACE, store(id), report, 0, now);
         }
         let through = |epoch, now_ms| reports.expired_through_ms(NAMESPACE, epoch, now_ms);
         assert_eq!(through(Epoch(1), 100), 50);
@@ -629,14 +657,14 @@ mod tests {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let own = report(&[(1, 5)]);
         let differs = Report { digest: Digest(9), ..own.clone() };
-        reports.heard(NAMESPACE, store(2), differs.clone(), 0, now);
+        reports.record_report(NAMESPACE, store(2), differs.clone(), 0, now);
         assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));
         reports.acted_on(NAMESPACE, store(2), 0);
         assert_eq!(reports.differing(NAMESPACE, &own), None);
         let lag = reports.lag(NAMESPACE, store(2), &holding(&own.vector));
         assert_eq!(lag.writes, 0);
         let later = now + Duration::from_millis(250);
-        reports.heard(NAMESPACE, store(2), differs, 0, later);
+        reports.record_report(NAMESPACE, store(2), differs, 0, later);
         assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));
     }
 
@@ -648,14 +676,14 @@ mod tests {
         let stalled = |reports: &Reports, origin| {
             reports.needs_relay(NAMESPACE, store(2), store(origin), &own)
         };
-        reports.heard(NAMESPACE, store(1), report(&[(1, 5)]), 0, at(0));
-        reports.heard(NAMESPACE, store(2), report(&[(1, 1), (3, 5)]), 0, at(0));
+        reports.record_report(NAMESPACE, store(1), report(&[(1, 5)]), 0, at(0));
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 1), (3, 5)]), 0, at(0));
         assert!(!stalled(&reports, 1));
-        reports.heard(NAMESPACE, store(2), report(&[(1, 1), (3, 5)]), 0, at(500));
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 1), (3, 5)]), 0, at(500));
         assert!(stalled(&reports, 1) && !stalled(&reports, 3));
-        reports.heard(NAMESPACE, store(2), report(&[(1, 2), (3, 5)]), 0, at(1000));
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 2), (3, 5)]), 0, at(1000));
         assert!(!stalled(&reports, 1));
-        reports.heard(NAMESPACE, store(2), report(&[(1, 3), (3, 5)]), 0, at(2000));
+        reports.record_report(NAMESPACE, store(2), report(&[(1, 3), (3, 5)]), 0, at(2000));
         assert!(stalled(&reports, 1), "its origin says nothing any more");
     }
 
@@ -664,10 +692,10 @@ mod tests {
         let (mut reports, now) = (Reports::default(), Instant::now());
         let (own, gc_watermark) = (report(&[(1, 1)]), VersionVector::new());
         let truncated = |to| Report { truncated: vector(&[(1, to)]), ..report(&[(1, 9)]) };
-        reports.heard(NAMESPACE, store(2), truncated(1), 0, now);
-        reports.heard(NAMESPACE, store(3), truncated(5), 0, now);
+        reports.record_report(NAMESPACE, store(2), truncated(1), 0, now);
+        reports.record_report(NAMESPACE, store(3), truncated(5), 0, now);
         assert_eq!(reports.sync_source(NAMESPACE, &own, &gc_watermark, now), None);
-        reports.heard(NAMESPACE, store(2), truncated(2), 0, now);
+        reports.record_report(NAMESPACE, store(2), truncated(2), 0, now);
         let from = reports.sync_source(NAMESPACE, &own, &gc_watermark, now);
         assert!(from.is_some());
         // A source behind this replica's GC watermark could resurrect deleted keys.
@@ -689,7 +717,7 @@ mod tests {
         };
         let own = Report { vector: vector(&[(1, 8)]), ..at(2000, 5, 7) };
         let differs = |reports: &mut Reports, theirs| {
-            reports.heard(NAMESPACE, store(2), theirs, 0, now);
+            reports.record_report(NAMESPACE, store(2), theirs, 0, now);
             reports.differing(NAMESPACE, &own).is_some()
         };
         for harmless in [at(2000, 5, 7), at(2000, 4, 6), at(4000, 5, 6)] {
@@ -711,10 +739,10 @@ mod tests {
             report(&[(1, 6)]),
             own.clone(),
         ] {
-            reports.heard(NAMESPACE, store(2), same, 0, now);
+            reports.record_report(NAMESPACE, store(2), same, 0, now);
             assert_eq!(reports.differing(NAMESPACE, &own), None);
         }
-        reports.heard(NAMESPACE, store(2), other, 0, now);
+        reports.record_report(NAMESPACE, store(2), other, 0, now);
         assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));
     }
 }

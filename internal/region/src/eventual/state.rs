@@ -80,10 +80,10 @@ impl EventualState {
             && (record.expires_at_ms == 0 || record.expires_at_ms > self.expired_through_ms)
     }
 
-    /// Whether a sync from a source at `of` may be merged. The source must have seen every tombstone collected here, or
+    /// Whether a sync from a source at `source_vector` may be merged. The source must have seen every tombstone collected here, or
     /// it could resurrect deleted records.
-    pub fn may_merge(&self, of: &VersionVector) -> bool {
-        of.covers(&self.gc_watermark)
+    pub fn may_merge(&self, source_vector: &VersionVector) -> bool {
+        source_vector.covers(&self.gc_watermark)
     }
 
     /// Raises the GC watermark to `causally_stable` when a tombstone within it is collected.
@@ -92,12 +92,17 @@ impl EventualState {
     }
 
     /// The state after a snapshot resync replaces all of this replica's data. It combines the source's data state with
-    /// the local sequence numbers and conflict counts. `was_there` says whether this replica took part in the last
+    /// the local sequence numbers and conflict counts. `took_part_in_seal` says whether this replica took part in the last
     /// eventual period until its seal.
     #[must_use]
-    pub fn replaced_by(self, me: StoreId, source: EventualState, was_there: bool) -> EventualState {
+    pub fn replaced_by(
+        self,
+        me: StoreId,
+        source: EventualState,
+        took_part_in_seal: bool,
+    ) -> EventualState {
         EventualState {
-            unanswered_through_ms: match was_there {
+            unanswered_through_ms: match took_part_in_seal {
                 true => self.unanswered_through_ms,
                 false => source.last_timestamp.unix_ms(),
             },

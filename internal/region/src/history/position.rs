@@ -10,7 +10,7 @@
 //!   replica has not applied: otherwise an older value could be the last that the reader receives for a key.
 //! - All remaining changes of a finished period are delivered before any change of the next.
 
-use crate::change::{At, Change, Kind, Own, Time};
+use crate::change::{At, Change, EventualProgress, Kind, Period};
 use crate::state::{FENCES_KEPT, NamespaceState};
 use rdb_types::{Epoch, Mode, NamespaceId, RegionId, SessionToken, VersionVector, WatchCursor};
 
@@ -27,7 +27,7 @@ pub enum LogPosition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
     /// The period.
-    pub time: Time,
+    pub time: Period,
     /// The highest epoch delivered.
     pub epoch: Epoch,
     /// The region's revision.
@@ -44,13 +44,13 @@ pub struct Position {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evicted {
     /// The period of the newest evicted change.
-    pub time: Time,
+    pub time: Period,
     /// In a strong period, the log position just after that change.
     pub next: (u64, u32),
     /// The revision just before `next`.
     pub revision: u64,
     /// In an eventual period, the progress that covers the evicted changes.
-    pub own: Own,
+    pub own: EventualProgress,
 }
 
 impl Evicted {
@@ -58,14 +58,14 @@ impl Evicted {
     pub fn add(&mut self, change: &Change) {
         if self.time < change.time() {
             self.time = change.time();
-            self.own = Own::default();
+            self.own = EventualProgress::default();
         }
         match change.at {
             At::Log { index, nth } => {
                 self.next = (index, nth + 1);
                 self.revision = self.revision.max(change.revision);
             }
-            At::Own { dot, expired_ms } => {
+            At::Eventual { dot, expired_ms } => {
                 if let Some(dot) = dot {
                     self.own.vector.raise(dot.origin, dot.sequence);
                 }
@@ -77,7 +77,7 @@ impl Evicted {
 
 impl Position {
     /// The position just after a revision in a strong period.
-    pub fn after(time: Time, epoch: Epoch, revision: u64) -> Position {
+    pub fn after(time: Period, epoch: Epoch, revision: u64) -> Position {
         Position {
             time,
             epoch,
@@ -108,7 +108,7 @@ impl Position {
         let began_eventual = state.mode == Mode::Eventual && state.epoch == first;
         let eventual = token.writes(since).is_some() || !strong || began_eventual;
         Some(Position {
-            time: Time { since, eventual },
+            time: Period { since, eventual },
             epoch: token.epoch(),
             revision: token.revision(),
             log: LogPosition::After(token.revision()),
@@ -160,8 +160,8 @@ impl Position {
                 change.revision >= revision
             }
             (At::Log { .. }, LogPosition::After(revision)) => change.revision > revision,
-            (At::Own { dot, expired_ms: 0 }, _) => dot.is_none_or(|dot| !self.vector.has(dot)),
-            (At::Own { dot, expired_ms }, _) => {
+            (At::Eventual { dot, expired_ms: 0 }, _) => dot.is_none_or(|dot| !self.vector.has(dot)),
+            (At::Eventual { dot, expired_ms }, _) => {
                 let delivered =
                     self.expired_through_ms.is_some_and(|delivered| expired_ms <= delivered);
                 !delivered || dot.is_some_and(|dot| !self.vector.has(dot))
@@ -170,18 +170,18 @@ impl Position {
     }
 
     /// Whether no change after this position has been evicted.
-    pub fn is_held(&self, lost: &Evicted) -> bool {
-        match lost.time.cmp(&self.time) {
+    pub fn is_held(&self, evicted: &Evicted) -> bool {
+        match evicted.time.cmp(&self.time) {
             std::cmp::Ordering::Less => true,
             std::cmp::Ordering::Greater => false,
             std::cmp::Ordering::Equal if self.time.eventual => {
                 let delivered = self.expired_through_ms;
-                self.vector.covers(&lost.own.vector)
-                    && delivered.is_none_or(|delivered| delivered >= lost.own.expired_through_ms)
+                self.vector.covers(&evicted.own.vector)
+                    && delivered.is_none_or(|delivered| delivered >= evicted.own.expired_through_ms)
             }
             std::cmp::Ordering::Equal => match self.log {
-                LogPosition::Next(index, nth) => (index, nth) >= lost.next,
-                LogPosition::After(revision) => revision >= lost.revision,
+                LogPosition::Next(index, nth) => (index, nth) >= evicted.next,
+                LogPosition::After(revision) => revision >= evicted.revision,
             },
         }
     }
@@ -196,7 +196,7 @@ impl Position {
                 self.epoch = self.epoch.max(change.epoch);
             }
             // Advance only at the end of a batch, because the order of the writes within it is unknown.
-            At::Own { .. } => {
+            At::Eventual { .. } => {
                 if let Some(mark) = &change.mark {
                     self.reach(change.time(), change.epoch, mark);
                 }
@@ -205,7 +205,7 @@ impl Position {
     }
 
     /// Advances to `own` in an eventual period, after everything up to it was delivered.
-    pub fn reach(&mut self, time: Time, epoch: Epoch, own: &Own) {
+    pub fn reach(&mut self, time: Period, epoch: Epoch, own: &EventualProgress) {
         if self.time < time {
             self.time = time;
             self.vector = VersionVector::new();
@@ -218,7 +218,7 @@ impl Position {
     }
 
     /// Advances to log entry `index`, after everything before it was delivered.
-    pub(crate) fn reach_index(&mut self, time: Time, epoch: Epoch, index: u64, revision: u64) {
+    pub(crate) fn reach_index(&mut self, time: Period, epoch: Epoch, index: u64, revision: u64) {
         let ahead = match self.log {
             LogPosition::Next(next, nth) if self.time == time => (next, nth) > (index, 0),
             _ => false,

@@ -10,7 +10,7 @@
 //! - A cursor never passes a batch that is held for its sync.
 
 use super::position::{Evicted, Position};
-use crate::change::{At, Change, Own, Time};
+use crate::change::{At, Change, EventualProgress, Period};
 use bytes::Bytes;
 use rdb_types::Epoch;
 use std::collections::{BTreeSet, HashSet, VecDeque};
@@ -43,9 +43,9 @@ impl Keys {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
     /// The namespace switched modes. All earlier changes were delivered.
-    Turned {
+    ModeSwitched {
         /// The new period.
-        time: Time,
+        time: Period,
         /// The new epoch.
         epoch: Epoch,
     },
@@ -64,11 +64,13 @@ pub struct Cursor {
     next: u64,
     /// Changes before this number predate the watch, and `from` determines which of them are delivered.
     began: u64,
-    turns: u64,
-    breaks: u64,
+    /// The ring's count of period changes, as this watch last saw it.
+    period_changes: u64,
+    /// The ring's count of replacements when the watch began.
+    replacements: u64,
     from: Position,
     /// In an eventual period, changes to skip because the client has received a newer one for the same key.
-    overtaken: BTreeSet<u64>,
+    superseded: BTreeSet<u64>,
     /// The position up to which changes were delivered.
     pub position: Position,
 }
@@ -89,17 +91,19 @@ pub struct Ring {
     /// The number of the oldest retained change.
     first: u64,
     bytes: usize,
-    lost: Option<Evicted>,
-    time: Time,
+    evicted: Option<Evicted>,
+    time: Period,
     epoch: Epoch,
     /// The region's revision when the current period began on this replica.
     since_revision: u64,
     /// In an eventual period, this replica's progress.
-    own: Own,
-    turns: u64,
-    breaks: u64,
+    own: EventualProgress,
+    /// The number of times that a new period began.
+    period_changes: u64,
+    /// The number of times that the data was replaced.
+    replacements: u64,
     /// The number of the first change of the current period.
-    turned: u64,
+    period_start: u64,
     /// Whether the current period is eventual and directly followed another eventual one.
     reopened: bool,
     /// The batches that await their sync, oldest first: the id of each, and the number of its first change.
@@ -116,20 +120,25 @@ pub struct Head {
 }
 
 impl Ring {
-    /// Creates an empty ring. `lost` covers any earlier changes.
-    pub fn new(time: Time, epoch: Epoch, own: Own, lost: Option<Evicted>) -> Ring {
+    /// Creates an empty ring. `evicted` covers any earlier changes.
+    pub fn new(
+        time: Period,
+        epoch: Epoch,
+        own: EventualProgress,
+        evicted: Option<Evicted>,
+    ) -> Ring {
         Ring {
             changes: VecDeque::new(),
             first: 0,
             bytes: 0,
-            since_revision: lost.as_ref().map_or(0, |lost| lost.revision),
-            lost,
+            since_revision: evicted.as_ref().map_or(0, |evicted| evicted.revision),
+            evicted,
             time,
             epoch,
             own,
-            turns: 0,
-            breaks: 0,
-            turned: 0,
+            period_changes: 0,
+            replacements: 0,
+            period_start: 0,
             reopened: false,
             held: VecDeque::new(),
         }
@@ -146,12 +155,12 @@ impl Ring {
     }
 
     /// The changes that are not retained, if any.
-    pub fn lost(&self) -> Option<&Evicted> {
-        self.lost.as_ref()
+    pub fn evicted(&self) -> Option<&Evicted> {
+        self.evicted.as_ref()
     }
 
     /// The namespace's current period.
-    pub fn time(&self) -> Time {
+    pub fn time(&self) -> Period {
         self.time
     }
 
@@ -163,10 +172,10 @@ impl Ring {
     /// `own`.
     pub(crate) fn set_period(
         &mut self,
-        time: Time,
+        time: Period,
         epoch: Epoch,
         revision: u64,
-        own: impl FnOnce() -> Own,
+        own: impl FnOnce() -> EventualProgress,
     ) {
         self.epoch = epoch;
         if self.time != time {
@@ -174,20 +183,20 @@ impl Ring {
             self.time = time;
             self.since_revision = revision;
             self.own = own();
-            self.turns += 1;
-            self.turned = self.end();
+            self.period_changes += 1;
+            self.period_start = self.end();
         }
     }
 
     /// Evicts everything and ends all watches, because the data was replaced and the changes are unknown.
-    pub fn replace(&mut self, time: Time, epoch: Epoch, own: Own, lost: Evicted) {
+    pub fn replace(&mut self, time: Period, epoch: Epoch, own: EventualProgress, evicted: Evicted) {
         self.first = self.end();
         self.changes.clear();
         self.bytes = 0;
-        self.breaks += 1;
-        self.set_period(time, epoch, lost.revision, Own::default);
-        self.since_revision = lost.revision;
-        self.lost = Some(lost);
+        self.replacements += 1;
+        self.set_period(time, epoch, evicted.revision, EventualProgress::default);
+        self.since_revision = evicted.revision;
+        self.evicted = Some(evicted);
         self.own = own;
     }
 
@@ -208,7 +217,7 @@ impl Ring {
     }
 
     /// Ends an eventual batch. `own` is the replica's progress after it.
-    pub fn mark(&mut self, own: Own, epoch: Epoch, pushed: bool) {
+    pub fn mark(&mut self, own: EventualProgress, epoch: Epoch, pushed: bool) {
         self.epoch = self.epoch.max(epoch);
         if let Some(last) = self.changes.back_mut().filter(|_| pushed) {
             last.mark = Some(Arc::new(own.clone()));
@@ -223,13 +232,17 @@ impl Ring {
         };
         self.first += 1;
         self.bytes -= change.bytes();
-        match &mut self.lost {
-            Some(lost) => lost.add(&change),
+        match &mut self.evicted {
+            Some(evicted) => evicted.add(&change),
             none => {
-                let mut lost =
-                    Evicted { time: change.time(), next: (0, 0), revision: 0, own: Own::default() };
-                lost.add(&change);
-                *none = Some(lost);
+                let mut evicted = Evicted {
+                    time: change.time(),
+                    next: (0, 0),
+                    revision: 0,
+                    own: EventualProgress::default(),
+                };
+                evicted.add(&change);
+                *none = Some(evicted);
             }
         }
         true
@@ -244,9 +257,9 @@ impl Ring {
 
     /// The position just after a revision. If that is from an earlier strong period, the whole intervening eventual
     /// period follows it. `None` if later changes have been evicted.
-    pub fn behind(&self, revision: u64) -> Option<Position> {
-        let lost = self.lost.as_ref().map_or(0, |lost| lost.revision);
-        if lost > revision {
+    pub fn position_after(&self, revision: u64) -> Option<Position> {
+        let evicted = self.evicted.as_ref().map_or(0, |evicted| evicted.revision);
+        if evicted > revision {
             return None;
         }
         let (time, epoch) = if revision >= self.since_revision {
@@ -264,7 +277,7 @@ impl Ring {
 
     /// Starts a watch after a position. `None` if later changes have been evicted.
     pub(crate) fn watch_from(&self, position: Position) -> Option<Cursor> {
-        if self.lost.as_ref().is_some_and(|lost| !position.is_held(lost)) {
+        if self.evicted.as_ref().is_some_and(|evicted| !position.is_held(evicted)) {
             return None;
         }
         let mut cursor = self.cursor(position, self.first);
@@ -286,9 +299,9 @@ impl Ring {
             let number = self.first + at as u64;
             if cursor.from.wants(change) {
                 if delivered.contains(change.pair.key()) {
-                    cursor.overtaken.insert(number);
+                    cursor.superseded.insert(number);
                 }
-            } else if matches!(change.at, At::Own { dot: Some(_), expired_ms: 0 }) {
+            } else if matches!(change.at, At::Eventual { dot: Some(_), expired_ms: 0 }) {
                 delivered.insert(change.pair.key());
             }
         }
@@ -299,10 +312,10 @@ impl Ring {
         Cursor {
             next,
             began: self.end(),
-            turns: self.turns,
-            breaks: self.breaks,
+            period_changes: self.period_changes,
+            replacements: self.replacements,
             from: position.clone(),
-            overtaken: BTreeSet::new(),
+            superseded: BTreeSet::new(),
             position,
         }
     }
@@ -319,19 +332,24 @@ impl Ring {
     ///
     /// # Errors
     /// The watch has ended.
-    pub fn look(&self, cursor: &mut Cursor, keys: &Keys, head: Head) -> Result<ChangeBatch, Ended> {
-        if cursor.breaks != self.breaks {
+    pub fn read_changes(
+        &self,
+        cursor: &mut Cursor,
+        keys: &Keys,
+        head: Head,
+    ) -> Result<ChangeBatch, Ended> {
+        if cursor.replacements != self.replacements {
             return Err(Ended::Replaced);
         }
         if cursor.next < self.first {
             return Err(Ended::Overrun);
         }
-        let turned = cursor.turns != self.turns;
-        let end = if turned { self.turned } else { self.end() };
+        let period_changed = cursor.period_changes != self.period_changes;
+        let end = if period_changed { self.period_start } else { self.end() };
         let held = self.held.front().map(|(_, first)| *first);
         let end = held.map_or(end, |first| end.min(first));
         let skipped = usize::try_from(cursor.next - self.first).unwrap_or(usize::MAX);
-        let mut piece = ChangeBatch::default();
+        let mut batch = ChangeBatch::default();
         let mut bytes = 0;
         let mut previous = None;
         for (scanned, change) in self.changes.iter().skip(skipped).enumerate() {
@@ -345,51 +363,53 @@ impl Ring {
             cursor.next += 1;
             // In an eventual period, deliver every change applied since the watch began, even if the client saw it on a
             // store that was ahead. This store may have delivered an older value since.
-            let live = number >= cursor.began && change.time().eventual;
-            if !live && (!cursor.from.wants(change) || cursor.overtaken.contains(&number)) {
+            let is_new_eventual_change = number >= cursor.began && change.time().eventual;
+            if !is_new_eventual_change
+                && (!cursor.from.wants(change) || cursor.superseded.contains(&number))
+            {
                 continue;
             }
             if keys.has(change.pair.key()) {
                 bytes += change.bytes();
-                piece.changes.push(change.clone());
+                batch.changes.push(change.clone());
             }
             cursor.position.pass(change);
         }
         if cursor.next < end {
-            piece.more = true;
-            return Ok(piece);
+            batch.more = true;
+            return Ok(batch);
         }
         if held.is_some() {
-            return Ok(piece);
+            return Ok(batch);
         }
-        if !turned {
+        if !period_changed {
             self.reach_end(&mut cursor.position, head);
-        } else if cursor.turns + 1 == self.turns && self.reopened {
+        } else if cursor.period_changes + 1 == self.period_changes && self.reopened {
             // A new eventual period began because a store left. The mode is the same, so the watch continues.
-            cursor.turns = self.turns;
-            piece.more = true;
-        } else if piece.changes.is_empty() {
-            return Err(Ended::Turned { time: self.time, epoch: self.epoch });
+            cursor.period_changes = self.period_changes;
+            batch.more = true;
+        } else if batch.changes.is_empty() {
+            return Err(Ended::ModeSwitched { time: self.time, epoch: self.epoch });
         } else {
-            piece.more = true;
+            batch.more = true;
         }
-        Ok(piece)
+        Ok(batch)
     }
 
     /// The oldest position from which a watch can resume on this replica.
     pub fn oldest(&self, head: Head) -> Position {
-        match &self.lost {
+        match &self.evicted {
             None => {
                 Position { vector: Default::default(), ..Position::after(self.time, self.epoch, 0) }
             }
-            Some(lost) if lost.time.eventual => Position {
-                vector: lost.own.vector.clone(),
-                expired_through_ms: Some(lost.own.expired_through_ms),
-                ..Position::after(lost.time, self.epoch, 0)
+            Some(evicted) if evicted.time.eventual => Position {
+                vector: evicted.own.vector.clone(),
+                expired_through_ms: Some(evicted.own.expired_through_ms),
+                ..Position::after(evicted.time, self.epoch, 0)
             },
-            Some(lost) => Position {
-                log: super::position::LogPosition::Next(lost.next.0, lost.next.1),
-                ..Position::after(lost.time, self.epoch, lost.revision.min(head.revision))
+            Some(evicted) => Position {
+                log: super::position::LogPosition::Next(evicted.next.0, evicted.next.1),
+                ..Position::after(evicted.time, self.epoch, evicted.revision.min(head.revision))
             },
         }
     }

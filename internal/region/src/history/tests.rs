@@ -3,7 +3,7 @@
 use super::position::{Evicted, LogPosition, Position};
 use super::ring::{Cursor, Ended, Head, Keys, Ring};
 use super::{Begin, HISTORY_BYTES, History};
-use crate::change::{At, Change, Kind, Own, Time};
+use crate::change::{At, Change, EventualProgress, Kind, Period};
 use crate::state::{Fence, NamespaceState, RegionState};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 
 const NAMESPACE: NamespaceId = NamespaceId(5);
 const REGION: RegionId = RegionId(2);
-const STRONG: Time = Time { since: Epoch(0), eventual: false };
-const EVENTUAL: Time = Time { since: Epoch(0), eventual: true };
+const STRONG: Period = Period { since: Epoch(0), eventual: false };
+const EVENTUAL: Period = Period { since: Epoch(0), eventual: true };
 
-fn all() -> Keys {
+fn all_keys() -> Keys {
     Keys::Prefix(Bytes::new())
 }
 
@@ -33,7 +33,7 @@ fn vector(parts: &[(u64, u64)]) -> VersionVector {
 }
 
 /// A change at this log position, with its revision as its version.
-fn logged(kind: Kind, index: u64, nth: u32, revision: u64) -> Change {
+fn strong_change(kind: Kind, index: u64, nth: u32, revision: u64) -> Change {
     let record = Record {
         timestamp: Timestamp(revision),
         epoch: Epoch(1),
@@ -43,7 +43,7 @@ fn logged(kind: Kind, index: u64, nth: u32, revision: u64) -> Change {
     Change { revision, ..Change::new(kind, b"k", &record, Epoch(0), At::Log { index, nth }) }
 }
 
-fn own(key: &str, origin: u64, sequence: u64, timestamp: u64) -> Change {
+fn eventual_change(key: &str, origin: u64, sequence: u64, timestamp: u64) -> Change {
     let record = Record {
         timestamp: Timestamp(timestamp),
         origin_sequence: sequence,
@@ -51,7 +51,7 @@ fn own(key: &str, origin: u64, sequence: u64, timestamp: u64) -> Change {
         ..Record::default()
     };
     let dot = Some(Dot { origin: store(origin), sequence });
-    let at = At::Own { dot, expired_ms: 0 };
+    let at = At::Eventual { dot, expired_ms: 0 };
     Change::new(Kind::Put, key.as_bytes(), &record, Epoch(0), at)
 }
 
@@ -62,16 +62,16 @@ fn head(next_index: u64, revision: u64) -> Head {
 fn read_versions(ring: &Ring, cursor: &mut Cursor, head: Head) -> Result<Vec<u64>, Ended> {
     let mut read_versions = Vec::new();
     loop {
-        let piece = ring.look(cursor, &all(), head)?;
-        read_versions.extend(piece.changes.iter().map(|change| change.version));
-        if !piece.more {
+        let batch = ring.read_changes(cursor, &all_keys(), head)?;
+        read_versions.extend(batch.changes.iter().map(|change| change.version));
+        if !batch.more {
             return Ok(read_versions);
         }
     }
 }
 
 fn strong(changes: impl IntoIterator<Item = Change>) -> Ring {
-    let mut ring = Ring::new(STRONG, Epoch(1), Own::default(), None);
+    let mut ring = Ring::new(STRONG, Epoch(1), EventualProgress::default(), None);
     changes.into_iter().for_each(|change| ring.push(change));
     ring
 }
@@ -79,10 +79,10 @@ fn strong(changes: impl IntoIterator<Item = Change>) -> Ring {
 #[test]
 fn a_watch_from_a_revision_gets_the_expiries_after_it() {
     let ring = strong([
-        logged(Kind::Put, 3, 0, 1),
-        logged(Kind::Put, 3, 1, 2),
-        logged(Kind::Expire, 4, 0, 2),
-        logged(Kind::Put, 5, 0, 3),
+        strong_change(Kind::Put, 3, 0, 1),
+        strong_change(Kind::Put, 3, 1, 2),
+        strong_change(Kind::Expire, 4, 0, 2),
+        strong_change(Kind::Put, 5, 0, 3),
     ]);
     let head = head(6, 3);
     for (after, wanted) in [(0, &[1, 2, 2, 3][..]), (2, &[2, 3]), (3, &[])] {
@@ -94,7 +94,7 @@ fn a_watch_from_a_revision_gets_the_expiries_after_it() {
 
 #[test]
 fn eviction_rejects_old_positions_and_overruns_slow_readers() {
-    let mut ring = strong((1..=4).map(|at| logged(Kind::Put, at, 0, at)));
+    let mut ring = strong((1..=4).map(|at| strong_change(Kind::Put, at, 0, at)));
     let mut slow = ring.watch_from(Position::after(STRONG, Epoch(1), 0)).unwrap();
     assert!(ring.evict_oldest() && ring.evict_oldest());
     assert_eq!(read_versions(&ring, &mut slow, head(5, 4)), Err(Ended::Overrun));
@@ -108,37 +108,37 @@ fn eviction_rejects_old_positions_and_overruns_slow_readers() {
 
 #[test]
 fn a_mode_switch_ends_a_watch_after_all_earlier_changes() {
-    let mut ring = strong([logged(Kind::Put, 1, 0, 1)]);
+    let mut ring = strong([strong_change(Kind::Put, 1, 0, 1)]);
     let mut cursor = ring.watch_from_now(head(2, 1));
     assert!(read_versions(&ring, &mut cursor, head(2, 1)).unwrap().is_empty());
-    ring.push(logged(Kind::Put, 2, 0, 2));
-    ring.set_period(EVENTUAL, Epoch(2), 2, Own::default);
-    ring.push(own("k", 1, 1, 3));
-    let piece = ring.look(&mut cursor, &all(), head(4, 2)).unwrap();
-    assert_eq!((piece.changes.len(), piece.more), (1, true));
-    let ended = ring.look(&mut cursor, &all(), head(4, 2)).unwrap_err();
+    ring.push(strong_change(Kind::Put, 2, 0, 2));
+    ring.set_period(EVENTUAL, Epoch(2), 2, EventualProgress::default);
+    ring.push(eventual_change("k", 1, 1, 3));
+    let batch = ring.read_changes(&mut cursor, &all_keys(), head(4, 2)).unwrap();
+    assert_eq!((batch.changes.len(), batch.more), (1, true));
+    let ended = ring.read_changes(&mut cursor, &all_keys(), head(4, 2)).unwrap_err();
     let (time, epoch) = (EVENTUAL, Epoch(2));
-    assert_eq!(ended, Ended::Turned { time, epoch });
+    assert_eq!(ended, Ended::ModeSwitched { time, epoch });
     // A watch resumed from that position misses nothing.
-    let mut on = ring.watch_from(cursor.position).unwrap();
-    assert_eq!(read_versions(&ring, &mut on, head(4, 2)).unwrap(), [3]);
+    let mut resumed = ring.watch_from(cursor.position).unwrap();
+    assert_eq!(read_versions(&ring, &mut resumed, head(4, 2)).unwrap(), [3]);
 }
 
 /// Regression: a watch from a revision before two switches started in the current period, and skipped the changes in
 /// between.
 #[test]
 fn a_watch_from_before_a_switch_gets_all_later_changes() {
-    const AGAIN: Time = Time { since: Epoch(3), eventual: false };
-    let mut ring = strong([logged(Kind::Put, 1, 0, 1), logged(Kind::Put, 2, 0, 2)]);
-    ring.set_period(EVENTUAL, Epoch(2), 2, Own::default);
-    ring.push(own("k", 1, 1, 3));
+    const AGAIN: Period = Period { since: Epoch(3), eventual: false };
+    let mut ring = strong([strong_change(Kind::Put, 1, 0, 1), strong_change(Kind::Put, 2, 0, 2)]);
+    ring.set_period(EVENTUAL, Epoch(2), 2, EventualProgress::default);
+    ring.push(eventual_change("k", 1, 1, 3));
     // Writes to the region's other namespaces advance the revision meanwhile.
-    ring.set_period(AGAIN, Epoch(4), 6, Own::default);
-    let mut later = logged(Kind::Put, 9, 0, 7);
+    ring.set_period(AGAIN, Epoch(4), 6, EventualProgress::default);
+    let mut later = strong_change(Kind::Put, 9, 0, 7);
     (later.epoch, later.since) = (Epoch(4), AGAIN.since);
     ring.push(later);
     let from = |ring: &Ring, revision| {
-        let mut cursor = ring.watch_from(ring.behind(revision)?)?;
+        let mut cursor = ring.watch_from(ring.position_after(revision)?)?;
         Some(read_versions(ring, &mut cursor, head(10, 7)).unwrap())
     };
     assert_eq!(from(&ring, 0).unwrap(), [1, 2, 3, 7]);
@@ -147,7 +147,7 @@ fn a_watch_from_before_a_switch_gets_all_later_changes() {
     assert_eq!(from(&ring, 6).unwrap(), [7]);
     assert_eq!(from(&ring, 7).unwrap(), [0; 0]);
     // The position, and so its token, names the earlier period.
-    let position = ring.behind(1).unwrap();
+    let position = ring.position_after(1).unwrap();
     assert_eq!((position.time, position.epoch), (STRONG, Epoch(1)));
     // Evicted changes are not skipped silently.
     ring.evict_oldest();
@@ -158,11 +158,12 @@ fn a_watch_from_before_a_switch_gets_all_later_changes() {
 
 #[test]
 fn a_snapshot_ends_watches_and_evicts_earlier_changes() {
-    let mut ring = strong([logged(Kind::Put, 1, 0, 1)]);
+    let mut ring = strong([strong_change(Kind::Put, 1, 0, 1)]);
     let mut cursor = ring.watch_from_now(head(2, 1));
     let before = cursor.position.clone();
-    let lost = Evicted { time: STRONG, next: (9, 0), revision: 8, own: Own::default() };
-    ring.replace(STRONG, Epoch(1), Own::default(), lost);
+    let evicted =
+        Evicted { time: STRONG, next: (9, 0), revision: 8, own: EventualProgress::default() };
+    ring.replace(STRONG, Epoch(1), EventualProgress::default(), evicted);
     assert_eq!(read_versions(&ring, &mut cursor, head(9, 8)), Err(Ended::Replaced));
     assert!(ring.watch_from(before).is_none());
     assert!(ring.watch_from(Position::after(STRONG, Epoch(1), 8)).is_some());
@@ -170,8 +171,12 @@ fn a_snapshot_ends_watches_and_evicts_earlier_changes() {
 
 #[test]
 fn a_resumed_eventual_watch_skips_superseded_changes() {
-    let mut ring = Ring::new(EVENTUAL, Epoch(2), Own::default(), None);
-    for change in [own("k", 1, 1, 1), own("k", 2, 1, 2), own("other", 1, 2, 3)] {
+    let mut ring = Ring::new(EVENTUAL, Epoch(2), EventualProgress::default(), None);
+    for change in [
+        eventual_change("k", 1, 1, 1),
+        eventual_change("k", 2, 1, 2),
+        eventual_change("other", 1, 2, 3),
+    ] {
         ring.push(change);
     }
     let seen = |vector| Position { vector, ..Position::after(EVENTUAL, Epoch(2), 0) };
@@ -180,22 +185,22 @@ fn a_resumed_eventual_watch_skips_superseded_changes() {
     assert_eq!(read_versions(&ring, &mut cursor, head(0, 0)).unwrap(), [3]);
     // A write that arrives now is delivered, although the client has seen it elsewhere.
     let mut cursor = ring.watch_from(seen(vector(&[(1, 2), (2, 2)]))).unwrap();
-    ring.push(own("k", 2, 2, 9));
+    ring.push(eventual_change("k", 2, 2, 9));
     assert_eq!(read_versions(&ring, &mut cursor, head(0, 0)).unwrap(), [9]);
 }
 
 #[test]
 fn eventual_expiries_are_delivered_unless_already_seen() {
-    let mut ring = Ring::new(EVENTUAL, Epoch(2), Own::default(), None);
-    let mut expiry = own("k", 1, 1, 7);
+    let mut ring = Ring::new(EVENTUAL, Epoch(2), EventualProgress::default(), None);
+    let mut expiry = eventual_change("k", 1, 1, 7);
     expiry.kind = Kind::Expire;
-    if let At::Own { expired_ms, .. } = &mut expiry.at {
+    if let At::Eventual { expired_ms, .. } = &mut expiry.at {
         *expired_ms = 100;
     }
     ring.push(expiry);
-    let seen = |sequence, read_versions| Position {
+    let seen = |sequence, delivered_ms| Position {
         vector: vector(&[(1, sequence)]),
-        expired_through_ms: read_versions,
+        expired_through_ms: delivered_ms,
         ..Position::after(EVENTUAL, Epoch(2), 0)
     };
     for (position, wanted) in [
@@ -263,7 +268,7 @@ fn positions_after_the_last_change_survive_a_restart() {
         let history = History::open(region, none).unwrap();
         let position =
             Position { log: LogPosition::Next(index, nth), ..Position::after(STRONG, Epoch(1), 0) };
-        let begun = history.watch(NAMESPACE, Mode::Strong, Begin::Behind(position));
+        let begun = history.watch(NAMESPACE, Mode::Strong, Begin::After(position));
         begun.is_ok()
     };
     for (changed, positions) in [
@@ -291,8 +296,8 @@ fn skipped_numbers_do_not_count_as_evicted() {
         crate::eventual::EventualState { vector: vector(&[(1, 65_600)]), ..Default::default() };
     own.skipped.add(store(1), 101, 65_600);
     let state = NamespaceState::new(Mode::Eventual);
-    let lost = super::all(&state, Some(&own), head(1, 0));
-    assert_eq!(lost.own.vector, vector(&[(1, 100)]));
+    let evicted = super::all_evicted(&state, Some(&own), head(1, 0));
+    assert_eq!(evicted.own.vector, vector(&[(1, 100)]));
 }
 
 #[test]
@@ -312,22 +317,22 @@ fn memory_is_bounded_whatever_is_written() {
         assert!(history.bytes() <= HISTORY_BYTES);
     }
     for index in 40..100 {
-        let small = (NamespaceId(9), logged(Kind::Put, index, 0, index));
+        let small = (NamespaceId(9), strong_change(Kind::Put, index, 0, index));
         history.applied(head(index + 1, index), states(9).into_iter(), vec![small]);
     }
     assert_eq!(history.oldest(NamespaceId(9)).unwrap().revision, 89);
 }
 
-/// A replica whose history starts at entry `began` and retains `most` changes.
-fn replica(changes: &[Change], began: u64, most: usize, upto: u64) -> (Ring, Head) {
+/// A replica whose history starts at entry `began` and retains `max_changes` changes.
+fn replica(changes: &[Change], began: u64, max_changes: usize, upto: u64) -> (Ring, Head) {
     let before = changes.iter().filter(|change| entry(change) < began);
-    let lost = Evicted {
+    let evicted = Evicted {
         time: STRONG,
         next: (began, 0),
         revision: before.map(|change| change.revision).max().unwrap_or(0),
-        own: Own::default(),
+        own: EventualProgress::default(),
     };
-    let mut ring = Ring::new(STRONG, Epoch(1), Own::default(), Some(lost));
+    let mut ring = Ring::new(STRONG, Epoch(1), EventualProgress::default(), Some(evicted));
     let mut revision = 0;
     for change in changes.iter().filter(|change| entry(change) < upto) {
         revision = revision.max(change.revision);
@@ -335,14 +340,14 @@ fn replica(changes: &[Change], began: u64, most: usize, upto: u64) -> (Ring, Hea
             ring.push(change.clone());
         }
     }
-    while ring.count() > most && ring.evict_oldest() {}
+    while ring.count() > max_changes && ring.evict_oldest() {}
     (ring, head(upto, revision))
 }
 
 fn entry(change: &Change) -> u64 {
     match change.at {
         At::Log { index, .. } => index,
-        At::Own { .. } => 0,
+        At::Eventual { .. } => 0,
     }
 }
 
@@ -357,21 +362,21 @@ proptest! {
         for (index, count) in (1u64..).zip(&entries) {
             for nth in 0..*count {
                 let revision = changes.len() as u64 + 1;
-                changes.push(logged(Kind::Put, index, nth, revision));
+                changes.push(strong_change(Kind::Put, index, nth, revision));
             }
         }
         let end = entries.len() as u64 + 1;
         let (mut position, mut seen) = (Position::after(STRONG, Epoch(1), 0), Vec::new());
-        for (began, most, upto, pieces) in stores.into_iter().chain([(0, 99, end, 99)]) {
-            let (ring, head) = replica(&changes, began, most, upto.min(end));
+        for (began, max_changes, upto, reads) in stores.into_iter().chain([(0, 99, end, 99)]) {
+            let (ring, head) = replica(&changes, began, max_changes, upto.min(end));
             // A store that is behind makes the watch wait.
             if head.revision < position.revision {
                 continue;
             }
             let Some(mut cursor) = ring.watch_from(position.clone()) else { continue };
-            for _ in 0..=pieces {
-                let piece = ring.look(&mut cursor, &all(), head).unwrap();
-                seen.extend(piece.changes.iter().map(|change| change.version));
+            for _ in 0..=reads {
+                let batch = ring.read_changes(&mut cursor, &all_keys(), head).unwrap();
+                seen.extend(batch.changes.iter().map(|change| change.version));
             }
             // Round-trip the position through a token.
             let token = WatchToken(vec![cursor.position.token(REGION, NAMESPACE)]).encode();
@@ -395,16 +400,16 @@ proptest! {
         for (timestamp, (origin, key)) in (1u64..).zip(writes) {
             let log = logs.entry(origin).or_default();
             let key = format!("k{key}");
-            log.push(own(&key, origin, log.len() as u64 + 1, timestamp));
+            log.push(eventual_change(&key, origin, log.len() as u64 + 1, timestamp));
         }
         let everything: Vec<u64> = (1..4).flat_map(|origin| vec![origin; 14]).collect();
         let mut position = Position::after(EVENTUAL, Epoch(2), 0);
         let mut seen: BTreeMap<Bytes, u64> = BTreeMap::new();
-        let mut there: BTreeMap<Bytes, u64> = BTreeMap::new();
+        let mut replica_values: BTreeMap<Bytes, u64> = BTreeMap::new();
         for order in stores.into_iter().chain([everything]) {
-            let mut ring = Ring::new(EVENTUAL, Epoch(2), Own::default(), None);
+            let mut ring = Ring::new(EVENTUAL, Epoch(2), EventualProgress::default(), None);
             let mut applied = VersionVector::new();
-            there.clear();
+            replica_values.clear();
             let mut cursor = None;
             for (at, origin) in order.iter().enumerate() {
                 // Apply half of the writes before the watch starts, and the rest after.
@@ -415,41 +420,42 @@ proptest! {
                 let next = applied.get(store(*origin));
                 let Some(change) = log.get(next as usize) else { continue };
                 applied.raise(store(*origin), next + 1);
-                let existing = there.get(change.pair.key()).copied().unwrap_or(0);
+                let existing = replica_values.get(change.pair.key()).copied().unwrap_or(0);
                 let wins = change.version > existing;
                 if wins {
-                    there.insert(Bytes::copy_from_slice(change.pair.key()), change.version);
+                    replica_values.insert(Bytes::copy_from_slice(change.pair.key()), change.version);
                     ring.push(change.clone());
                 }
-                let own = Own { vector: applied.clone(), expired_through_ms: 0 };
+                let own = EventualProgress { vector: applied.clone(), expired_through_ms: 0 };
                 ring.mark(own, Epoch(2), wins);
             }
             let Some(mut cursor) = cursor.or_else(|| ring.watch_from(position.clone())) else {
                 return Err(TestCaseError::fail("nothing was let go"));
             };
             loop {
-                let piece = ring.look(&mut cursor, &all(), head(0, 0)).unwrap();
-                for change in &piece.changes {
+                let batch = ring.read_changes(&mut cursor, &all_keys(), head(0, 0)).unwrap();
+                for change in &batch.changes {
                     seen.insert(Bytes::copy_from_slice(change.pair.key()), change.version);
                 }
-                if !piece.more {
+                if !batch.more {
                     break;
                 }
             }
             position = cursor.position;
         }
-        prop_assert_eq!(seen, there);
+        prop_assert_eq!(seen, replica_values);
     }
 }
 
 #[test]
 fn a_held_batch_is_neither_delivered_nor_covered_by_the_position() {
-    let applied = |sequence| Own { vector: vector(&[(1, sequence)]), expired_through_ms: 0 };
-    let mut ring = Ring::new(EVENTUAL, Epoch(2), Own::default(), None);
+    let applied =
+        |sequence| EventualProgress { vector: vector(&[(1, sequence)]), expired_through_ms: 0 };
+    let mut ring = Ring::new(EVENTUAL, Epoch(2), EventualProgress::default(), None);
     let mut cursor = ring.watch_from_now(head(1, 0));
     for batch in 1..=3 {
         ring.hold(batch);
-        ring.push(own("k", 1, batch, batch));
+        ring.push(eventual_change("k", 1, batch, batch));
         ring.mark(applied(batch), Epoch(2), true);
     }
     let mut release = |batch| {

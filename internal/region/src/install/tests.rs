@@ -165,25 +165,28 @@ async fn a_snapshot_removes_local_rows_of_deleted_namespaces() {
     let source = region(0, b'n', log_id(2, 90));
     let dropped = raft::RegionNamespaceRow { epoch: 4, dropped: true, ..Default::default() };
     source.write(&row(dropped)).unwrap();
-    let here = || {
+    let local = || {
         let engine = region(2, b'o', log_id(1, 7));
         let mut batch = row(NamespaceState::new(Mode::Eventual).to_row());
         let own_rows = [
-            (Family::OriginLog, own::all_entries(RegionId(2), namespace).start),
-            (Family::Conflicts, own::all_conflicts(RegionId(2), namespace).start),
-            (Family::RequestIds, layout::request_id(own::beside(RegionId(2)), 0, namespace, b"id")),
+            (Family::OriginLog, eventual_layout::all_entries(RegionId(2), namespace).start),
+            (Family::Conflicts, eventual_layout::all_conflicts(RegionId(2), namespace).start),
+            (
+                Family::RequestIds,
+                layout::request_id(eventual_layout::with_top_bit(RegionId(2)), 0, namespace, b"id"),
+            ),
         ];
         for (family, key) in own_rows {
             batch.put(family, [&key[..], b"row"].concat(), &b"x"[..]);
         }
-        let state = own::state(RegionId(2), namespace);
+        let state = eventual_layout::state(RegionId(2), namespace);
         batch.put(Family::Region, state, EventualState::default().to_row().encode_to_vec());
         engine.write(&batch).unwrap();
         engine.sync().unwrap();
         engine
     };
     for crash in [false, true] {
-        let engine = here();
+        let engine = local();
         let spool = MemorySpool::default();
         let mut machine = open(&engine, &spool).await.unwrap();
         if crash {
@@ -204,7 +207,7 @@ async fn a_snapshot_removes_local_rows_of_deleted_namespaces() {
             let left = engine.scan(family, &whole, false).count();
             assert_eq!(left, 0, "{family}");
         }
-        let state = own::state(RegionId(2), namespace);
+        let state = eventual_layout::state(RegionId(2), namespace);
         assert_eq!(engine.get(Family::Region, &state).unwrap(), None);
     }
 }
@@ -222,7 +225,8 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
         let key = layout::region_namespace(RegionId(2), namespace);
         batch.put(Family::Region, key, state.to_row().encode_to_vec());
         own.write_row(RegionId(2), namespace, &mut batch);
-        let answer = layout::request_id(own::beside(RegionId(2)), 0, namespace, b"id");
+        let answer =
+            layout::request_id(eventual_layout::with_top_bit(RegionId(2)), 0, namespace, b"id");
         batch.put(Family::RequestIds, answer, &b"x"[..]);
         engine.write(&batch).unwrap();
         engine.sync().unwrap();
@@ -233,7 +237,7 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
     };
     let source = region(0, b'n', log_id(2, 90));
     write(&source, &sealed(vec![fence(2)]), &source_state);
-    for (here, answers, unanswered_ms) in [
+    for (local, answers, unanswered_ms) in [
         (sealed(vec![fence(2)]), 1, 0),
         // The replica missed the whole eventual period.
         (sealed(vec![]), 1, source_state.last_timestamp.unix_ms()),
@@ -241,12 +245,16 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
         (NamespaceState::new(Mode::Eventual), 0, source_state.last_timestamp.unix_ms()),
     ] {
         let engine = region(2, b'o', log_id(1, 7));
-        write(&engine, &here, &EventualState::default());
+        write(&engine, &local, &EventualState::default());
         let mut machine = open(&engine, &MemorySpool::default()).await.unwrap();
         let installed = install(&mut machine, &meta(log_id(2, 90)), frozen(&source)).await;
         installed.unwrap();
-        let ids =
-            KeyRange::prefix(&layout::request_id(own::beside(RegionId(2)), 0, namespace, b""));
+        let ids = KeyRange::prefix(&layout::request_id(
+            eventual_layout::with_top_bit(RegionId(2)),
+            0,
+            namespace,
+            b"",
+        ));
         assert_eq!(engine.scan(Family::RequestIds, &ids, false).count(), answers);
         let own = EventualState::load(RegionId(2), namespace, engine.as_ref()).unwrap();
         assert_eq!(own.unanswered_through_ms, unanswered_ms);

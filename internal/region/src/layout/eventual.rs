@@ -18,7 +18,7 @@
 //! that are not yet in the Raft log, and the replicated quarantine list.
 //!
 //! `request_ids` and `conflicts` hold both replicated and local rows. A snapshot replaces the replicated rows and
-//! must leave the local ones alone, so one of the two sets uses the region id with its top bit set ([`beside`]).
+//! must leave the local ones alone, so one of the two sets uses the region id with its top bit set ([`with_top_bit`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_storage::KeyRange;
@@ -31,7 +31,7 @@ const UNREPORTED: u8 = 2;
 
 /// The region id with its top bit set. It prefixes the eventual request ids and the replicated quarantine list, in
 /// families that hold both replicated and local rows.
-pub fn beside(region: RegionId) -> RegionId {
+pub fn with_top_bit(region: RegionId) -> RegionId {
     RegionId(region.0 | 1 << 63)
 }
 
@@ -145,14 +145,14 @@ pub(crate) fn lists_after(
     if let Some((timestamp, user_key)) = after {
         let rows = [quarantined, unreported, conflict];
         for (list, row) in lists.iter_mut().zip(rows) {
-            list.start = behind(&row(region, namespace, timestamp, user_key));
+            list.start = key_after(&row(region, namespace, timestamp, user_key));
         }
     }
     lists
 }
 
 /// The smallest key greater than `key`.
-pub fn behind(key: &[u8]) -> Bytes {
+pub fn key_after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
@@ -199,17 +199,17 @@ pub fn quarantined(
     timestamp: Timestamp,
     user_key: &[u8],
 ) -> Bytes {
-    conflict(beside(region), namespace, timestamp, user_key)
+    conflict(with_top_bit(region), namespace, timestamp, user_key)
 }
 
 /// A namespace's replicated quarantine list, oldest first.
 pub(crate) fn all_quarantined(region: RegionId, namespace: NamespaceId) -> KeyRange {
-    conflicts(beside(region), namespace)
+    conflicts(with_top_bit(region), namespace)
 }
 
 /// The replicated quarantine lists of all of a region's namespaces.
 pub(crate) fn quarantined_in(region: RegionId) -> KeyRange {
-    KeyRange::prefix(&beside(region).0.to_be_bytes())
+    KeyRange::prefix(&with_top_bit(region).0.to_be_bytes())
 }
 
 /// The key of a locally quarantined write that is not in the Raft log yet.
@@ -308,8 +308,8 @@ mod tests {
             let holding = whole.iter().filter(|list| list.contains(&first));
             assert_eq!(holding.count(), 1);
             assert!(whole[at].contains(&first));
-            let is_the_logs = quarantined_in(REGION).contains(&first);
-            assert_eq!(is_the_logs, at == 0);
+            let is_replicated = quarantined_in(REGION).contains(&first);
+            assert_eq!(is_replicated, at == 0);
             assert_eq!(all_conflicts(REGION, NAMESPACE).contains(&first), at > 0);
         }
     }

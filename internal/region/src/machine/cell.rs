@@ -29,7 +29,7 @@ impl SummaryCell {
         let sealing = sealing.filter(|(_, state)| state.sealing.is_some());
         let sealing: Vec<_> = sealing.map(|(namespace, _)| *namespace).collect();
         for namespace in sealing {
-            note_pause(&mut summary, namespace, true);
+            track_pause(&mut summary, namespace, true);
         }
         let (applied, _) = watch::channel(summary.applied_index);
         SummaryCell {
@@ -120,8 +120,8 @@ impl SummaryCell {
                     summary.pauses.remove(namespace);
                     summary.dropped.insert(*namespace, *dropped);
                 } else if let Some(namespace_state) = state.namespaces.get(namespace) {
-                    let refuses = namespace_state.sealing.is_some();
-                    note_pause(&mut summary, *namespace, refuses);
+                    let is_paused = namespace_state.sealing.is_some();
+                    track_pause(&mut summary, *namespace, is_paused);
                     summary.namespaces.insert(*namespace, namespace_state.clone());
                 }
             }
@@ -129,9 +129,9 @@ impl SummaryCell {
             summary.checkpoints.clone_from(&state.checkpoints);
         }
         // Do this last, so that a watch that started before now is ended too.
-        let gone = touched.iter();
+        let touched_ids = touched.iter();
         self.history
-            .drop_namespaces(gone.filter(|namespace| state.dropped.contains_key(namespace)));
+            .drop_namespaces(touched_ids.filter(|namespace| state.dropped.contains_key(namespace)));
         self.announce(state);
     }
 
@@ -154,7 +154,7 @@ impl SummaryCell {
         let pauses = std::mem::take(&mut summary.pauses);
         *summary = Summary { installs, pauses, ..state.summary() };
         for (namespace, namespace_state) in &state.namespaces {
-            note_pause(&mut summary, *namespace, namespace_state.sealing.is_some());
+            track_pause(&mut summary, *namespace, namespace_state.sealing.is_some());
         }
         drop(summary);
         self.announce(state);
@@ -167,9 +167,9 @@ impl SummaryCell {
 }
 
 /// Tracks how long a namespace's writes are paused.
-fn note_pause(summary: &mut Summary, namespace: NamespaceId, refuses: bool) {
+fn track_pause(summary: &mut Summary, namespace: NamespaceId, is_paused: bool) {
     let known = summary.pauses.get(&namespace).copied().unwrap_or_default();
-    let pause = match (known.since, refuses) {
+    let pause = match (known.since, is_paused) {
         (None, true) => Pause { since: Some(Instant::now()), ..known },
         (Some(since), false) => Pause { since: None, last: since.elapsed() },
         _ => return,

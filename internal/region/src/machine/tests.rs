@@ -59,8 +59,8 @@ async fn a_seal_in_progress_at_startup_is_timed_from_startup() {
 async fn the_members_are_those_as_of_the_applied_index() {
     let mut machine = open(Arc::new(MemoryEngine::new())).await;
     let cell = machine.cell();
-    let seen = || cell.with(|summary| (summary.applied_index, summary.members().all));
-    assert_eq!(seen(), (0, BTreeSet::new()));
+    let published = || cell.with(|summary| (summary.applied_index, summary.members().all));
+    assert_eq!(published(), (0, BTreeSet::new()));
     let mut all = BTreeSet::new();
     for (index, joins) in [(1, 1), (2, 3), (3, 2)] {
         all.insert(joins);
@@ -71,7 +71,7 @@ async fn the_members_are_those_as_of_the_applied_index() {
             Entry { log_id: log_id(1, index), payload: EntryPayload::Membership(members.unwrap()) };
         let entries = futures::stream::iter([Ok((entry, None))]);
         machine.apply(entries).await.unwrap();
-        assert_eq!(seen(), (index, all.iter().copied().map(store).collect()));
+        assert_eq!(published(), (index, all.iter().copied().map(store).collect()));
     }
 }
 
@@ -82,7 +82,7 @@ async fn the_log_is_not_compacted_while_a_snapshot_is_in_flight() {
     let SnapshotData::Frozen(frozen) = machine.snapshot().await.unwrap().snapshot else {
         panic!("it is this replica's own");
     };
-    let second = |count| tokio::time::advance(std::time::Duration::from_secs(count));
+    let advance_secs = |count| tokio::time::advance(std::time::Duration::from_secs(count));
     let transfers = machine.snapshots_in_flight();
     let transfer = frozen.snapshots_in_flight().begin();
     assert!(machine.may_compact_log(false));
@@ -94,12 +94,12 @@ async fn the_log_is_not_compacted_while_a_snapshot_is_in_flight() {
     assert!(machine.may_compact_log(false));
     assert!(!machine.may_compact_log(false));
     // The receiver gets as long as the transfer took to catch up.
-    second(20).await;
-    transfer.arrived();
+    advance_secs(20).await;
+    transfer.record_installed();
     drop(transfer);
-    second(19).await;
+    advance_secs(19).await;
     assert!(!transfers.take_deferred_compaction());
-    second(1).await;
+    advance_secs(1).await;
     assert!(transfers.take_deferred_compaction() && !transfers.take_deferred_compaction());
     assert!(machine.may_compact_log(false));
     // An abandoned transfer no longer holds the log.

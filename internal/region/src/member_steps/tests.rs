@@ -7,7 +7,7 @@ fn id(id: u64) -> StoreId {
 }
 
 /// Stores 1 to 3 vote and have caught up. Store 1 leads.
-fn three() -> (MetaState, Region) {
+fn three_voters() -> (MetaState, Region) {
     let ids: BTreeSet<StoreId> = (1..=3).map(id).collect();
     let tables = MetaState {
         stores: ids.iter().map(|id| (*id, StoreRow::default())).collect(),
@@ -32,7 +32,7 @@ fn set(tables: &mut MetaState, store: u64, state: MemberState) -> &mut StoreRow 
     row
 }
 
-fn wait(tables: &MetaState, region: &Region, store: u64) -> String {
+fn wait_reason(tables: &MetaState, region: &Region, store: u64) -> String {
     let mut next = next(tables, region);
     assert_eq!(next.step, None);
     next.waits.remove(&id(store)).unwrap()
@@ -40,37 +40,37 @@ fn wait(tables: &MetaState, region: &Region, store: u64) -> String {
 
 #[test]
 fn a_learner_is_promoted_only_once_it_has_caught_up() {
-    let (mut tables, mut region) = three();
+    let (mut tables, mut region) = three_voters();
     assert!(next(&tables, &region).is_idle());
     set(&mut tables, 4, MemberState::Joining);
     assert_eq!(next(&tables, &region).step, Some(Step::AddLearner(id(4))));
     region.members.all.insert(id(4));
     for health in [Health::Unreachable, Health::Resyncing, Health::Behind(1), Health::Corrupt] {
         region.health.insert(id(4), health);
-        assert_eq!(wait(&tables, &region, 4), format!("store 4 {health}"));
+        assert_eq!(wait_reason(&tables, &region, 4), format!("store 4 {health}"));
     }
     region.health.insert(id(4), Health::CaughtUp);
     region.is_sealing = true;
-    assert_eq!(wait(&tables, &region, 4), "a namespace is being sealed");
+    assert_eq!(wait_reason(&tables, &region, 4), "a namespace is being sealed");
     region.is_sealing = false;
     assert_eq!(next(&tables, &region).step, Some(Step::Promote(id(4))));
 }
 
 #[test]
 fn a_stale_table_does_not_remove_a_newer_member() {
-    let (mut tables, region) = three();
+    let (mut tables, region) = three_voters();
     tables.stores.remove(&id(3));
     assert!(next(&tables, &region).is_idle());
 }
 
 #[test]
 fn a_store_leaves_only_after_the_fences_and_its_quarantined_writes() {
-    let (mut tables, mut region) = three();
+    let (mut tables, mut region) = three_voters();
     set(&mut tables, 3, MemberState::Leaving);
     assert_eq!(next(&tables, &region).step, Some(Step::Retire(id(3))));
     region.retired.insert(id(3));
     region.fences_due.push(BTreeSet::new());
-    assert!(wait(&tables, &region, 3).contains("not drained"));
+    assert!(wait_reason(&tables, &region, 3).contains("not drained"));
 
     // A later --accept-missing reaches the fences that are still due.
     set(&mut tables, 3, MemberState::Leaving).accept_missing = vec![2];
@@ -78,7 +78,7 @@ fn a_store_leaves_only_after_the_fences_and_its_quarantined_writes() {
 
     region.fences_due.clear();
     region.health.insert(id(3), Health::Unreported);
-    assert!(wait(&tables, &region, 3).contains("quarantined"));
+    assert!(wait_reason(&tables, &region, 3).contains("quarantined"));
     region.health.insert(id(3), Health::CaughtUp);
     assert_eq!(next(&tables, &region).step, Some(Step::Demote(id(3))));
     region.members.voters.remove(&id(3));
@@ -87,20 +87,20 @@ fn a_store_leaves_only_after_the_fences_and_its_quarantined_writes() {
 
 #[test]
 fn a_voter_stays_while_the_others_would_have_no_quorum() {
-    let (mut tables, mut region) = three();
+    let (mut tables, mut region) = three_voters();
     set(&mut tables, 1, MemberState::Up).non_voting = true;
     region.health.insert(id(2), Health::Unreachable);
-    assert!(wait(&tables, &region, 1).contains("no quorum; store 2 does not respond"));
+    assert!(wait_reason(&tables, &region, 1).contains("no quorum; store 2 does not respond"));
     region.health.insert(id(2), Health::Corrupt);
     assert_eq!(next(&tables, &region).step, Some(Step::TransferLeader(id(3))));
 }
 
 #[test]
 fn a_leaving_store_hands_over_the_meta_region_without_waiting_for_the_data_regions() {
-    let (mut tables, mut region) = three();
+    let (mut tables, mut region) = three_voters();
     region.data_replicas = Some(region.members.all.clone());
     set(&mut tables, 3, MemberState::Leaving);
-    assert!(wait(&tables, &region, 3).contains("data regions"));
+    assert!(wait_reason(&tables, &region, 3).contains("data regions"));
     set(&mut tables, 1, MemberState::Leaving);
     assert_eq!(next(&tables, &region).step, Some(Step::TransferLeader(id(2))));
 }

@@ -135,11 +135,13 @@ impl AuthState {
                 let is_root = |token: &Token| {
                     token.grants.contains(&Grant::Root) && !token.has_expired(now_ms)
                 };
-                let end = |token: &Token| token.row.expires_at_ms.wrapping_sub(1);
+                let last_valid_ms = |token: &Token| token.row.expires_at_ms.wrapping_sub(1);
                 if self.row.enabled
                     && is_root(token)
                     && !self.tokens().any(|other| {
-                        other.row.name != *name && is_root(other) && end(other) >= end(token)
+                        other.row.name != *name
+                            && is_root(other)
+                            && last_valid_ms(other) >= last_valid_ms(token)
                     })
                 {
                     return Err(refused(format!(

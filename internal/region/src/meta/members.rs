@@ -229,22 +229,23 @@ impl MetaState {
             }
             self.put_store(&mut rows, id, row);
         }
-        for held in &command.namespaces {
-            let known = self.namespaces.get(&NamespaceId(held.id));
-            if known
-                .is_some_and(|row| row.deleted || (row.attempt >= held.attempt && !held.dropped))
-            {
+        for in_data_regions in &command.namespaces {
+            let known = self.namespaces.get(&NamespaceId(in_data_regions.id));
+            if known.is_some_and(|row| {
+                row.deleted || (row.attempt >= in_data_regions.attempt && !in_data_regions.dropped)
+            }) {
                 continue;
             }
             let mut row = known.cloned().unwrap_or_else(|| raft::NamespaceRow {
-                id: held.id,
-                name: format!("recovered-{}", held.id),
+                id: in_data_regions.id,
+                name: format!("recovered-{}", in_data_regions.id),
                 ..raft::NamespaceRow::default()
             });
-            (row.mode, row.target, row.deleted) = (held.mode, held.mode, held.dropped);
-            (row.attempt, row.settled_attempt) = (held.attempt, held.attempt);
+            (row.mode, row.target, row.deleted) =
+                (in_data_regions.mode, in_data_regions.mode, in_data_regions.dropped);
+            (row.attempt, row.settled_attempt) = (in_data_regions.attempt, in_data_regions.attempt);
             self.put_namespace(&mut rows, row);
-            cluster.next_namespace_id = cluster.next_namespace_id.max(held.id + 1);
+            cluster.next_namespace_id = cluster.next_namespace_id.max(in_data_regions.id + 1);
         }
         cluster.cluster_id.clone_from(&command.cluster_id);
         self.put_cluster(&mut rows, cluster);

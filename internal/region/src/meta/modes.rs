@@ -35,7 +35,7 @@ pub fn is_switching(row: &NamespaceRow) -> bool {
 }
 
 /// Whether an aborted or cancelled switch is being rolled back.
-pub fn being_undone(row: &NamespaceRow) -> bool {
+pub fn is_rolling_back(row: &NamespaceRow) -> bool {
     is_switching(row) && row.target == row.mode
 }
 
@@ -53,7 +53,7 @@ impl MetaState {
             return Err(Error::invalid("mode", text).outcome(Outcome::NotApplied));
         };
         let mut missing: BTreeSet<u32> = command.accept_missing.iter().copied().collect();
-        self.may_be_missing(wanted, &missing)?;
+        self.check_missing_stores(wanted, &missing)?;
         let wanted = convert::mode_to_wire(wanted);
         if !is_switching(&row) {
             if wanted == row.mode {
@@ -69,7 +69,7 @@ impl MetaState {
             return Ok((row, Rows::new()));
         }
         missing.extend(known);
-        self.may_be_missing(convert::mode(wanted).unwrap_or_default(), &missing)?;
+        self.check_missing_stores(convert::mode(wanted).unwrap_or_default(), &missing)?;
         // Work done under the old attempt included those stores, so the new attempt continues from it.
         Ok(self.begin(row, wanted, missing))
     }
@@ -78,7 +78,7 @@ impl MetaState {
     ///
     /// # Errors
     /// `INVALID_ARGUMENT`, with the reason in its message.
-    pub fn may_be_missing(&self, wanted: Mode, missing: &BTreeSet<u32>) -> Result<(), Error> {
+    pub fn check_missing_stores(&self, wanted: Mode, missing: &BTreeSet<u32>) -> Result<(), Error> {
         let refused = |text: String| {
             let error = Error::invalid("accept_missing", text);
             Err(error.outcome(Outcome::NotApplied))
@@ -93,8 +93,8 @@ impl MetaState {
         }
         let is_member =
             |id: u32| StoreId::new(u64::from(id)).is_some_and(|id| self.stores.contains_key(&id));
-        if let Some(stranger) = missing.iter().find(|id| !is_member(**id)) {
-            return refused(format!("store {stranger} is not a member of this cluster"));
+        if let Some(non_member) = missing.iter().find(|id| !is_member(**id)) {
+            return refused(format!("store {non_member} is not a member of this cluster"));
         }
         let voters = self.voters();
         let stays = |id: &&StoreId| !missing.contains(&u32::from(id.get()));
@@ -108,7 +108,7 @@ impl MetaState {
     }
 
     fn cancel(&mut self, row: NamespaceRow) -> (NamespaceRow, Rows) {
-        if !is_switching(&row) || being_undone(&row) {
+        if !is_switching(&row) || is_rolling_back(&row) {
             return (row, Rows::new());
         }
         self.roll_back(row, CANCELLED, Vec::new())
@@ -166,7 +166,7 @@ impl MetaState {
             return Ok((row, Rows::new()));
         }
         if !command.why.is_empty() {
-            if being_undone(&row) {
+            if is_rolling_back(&row) {
                 // A rollback cannot be aborted.
                 return Ok((row, Rows::new()));
             }
@@ -247,19 +247,19 @@ fn with_vote(row: &NamespaceRow, store: StoreId, mode: Option<i32>) -> Namespace
 
 fn by_name(declared: &[raft::DeclaredNamespace]) -> BTreeMap<&str, i32> {
     let declared = declared.iter();
-    declared.map(|of| (of.name.as_str(), of.mode)).collect()
+    declared.map(|namespace| (namespace.name.as_str(), namespace.mode)).collect()
 }
 
-fn text_of(mode: i32) -> &'static str {
+fn mode_name(mode: i32) -> &'static str {
     convert::mode(mode).map_or("unknown", Mode::as_str)
 }
 
 /// The error for a request that conflicts with a switch in progress.
 pub(super) fn in_progress(row: &NamespaceRow) -> Error {
-    let (name, mode, target) = (&row.name, text_of(row.mode), text_of(row.target));
-    let (to, text) = if being_undone(row) {
+    let (name, mode, target) = (&row.name, mode_name(row.mode), mode_name(row.target));
+    let (to, text) = if is_rolling_back(row) {
         let end = row.last_switch.clone().unwrap_or_default();
-        let to = text_of(end.to);
+        let to = mode_name(end.to);
         let mut text = format!(
             "the switch of {name} to {to} ended ({}) and is being undone: wait until `flaredb ns modes` shows it as {mode} again, then retry",
             end.why

@@ -8,7 +8,7 @@
 //! - The committed mode always takes precedence.
 //! - Each mismatch begins once and ends once.
 
-use super::{RegionView, text_of};
+use super::{RegionView, mode_name};
 use rdb_proto::raft::{ModeMismatch, NamespaceReport, NamespaceRow, RegionReport};
 use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ impl ObservedMode {
         reports: &[RegionReport],
         newest: &BTreeMap<RegionId, RegionView>,
     ) -> ObservedMode {
-        let mut has = ObservedMode { declared, ..ObservedMode::default() };
+        let mut observed = ObservedMode { declared, ..ObservedMode::default() };
         for report in reports {
             let region = RegionId(report.region_id);
             let Some(newest) = newest.get(&region) else {
@@ -46,9 +46,9 @@ impl ObservedMode {
             };
             let mut namespaces = report.namespaces.iter();
             let own = namespaces.find(|own| own.namespace_id == row.id);
-            has.add(region, own, newest);
+            observed.add(region, own, newest);
         }
-        has
+        observed
     }
 
     fn add(&mut self, region: RegionId, own: Option<&NamespaceReport>, newest: &RegionView) {
@@ -79,26 +79,26 @@ impl ObservedMode {
 
     /// Describes how the store differs from the cluster.
     pub fn differs(&self, row: &NamespaceRow) -> String {
-        let mut words = Vec::new();
+        let mut differences = Vec::new();
         if self.declares_another(row) {
-            words.push(format!("declares {}", text_of(self.declared)));
+            differences.push(format!("declares {}", mode_name(self.declared)));
         }
         if self.applies_another(row) {
-            words.push(self.applies());
+            differences.push(self.applies());
         }
-        words.join(" and ")
+        differences.join(" and ")
     }
 
     /// Describes the mode and epoch that the store applies.
     pub fn applies(&self) -> String {
-        let copy =
+        let resync_note =
             if self.fresh_copy_needed { ", and is waiting for a snapshot resync" } else { "" };
         match self.behind {
             Some((region, epoch, newest)) => format!(
-                "applies {} (epoch {epoch} of region {region}, where the cluster is at {newest}){copy}",
-                text_of(self.applied)
+                "applies {} (epoch {epoch} of region {region}, where the cluster is at {newest}){resync_note}",
+                mode_name(self.applied)
             ),
-            None => format!("applies {}{copy}", text_of(self.applied)),
+            None => format!("applies {}{resync_note}", mode_name(self.applied)),
         }
     }
 }
@@ -165,8 +165,8 @@ impl Mismatches {
         });
         since.has = has.clone();
         since.applies = if has.applies_another(row) { has.applies() } else { String::new() };
-        let counts = declares || now.saturating_duration_since(since.at) >= mismatch_after;
-        if since.reported || !counts {
+        let is_due = declares || now.saturating_duration_since(since.at) >= mismatch_after;
+        if since.reported || !is_due {
             return None;
         }
         since.reported = true;
@@ -224,7 +224,7 @@ mod tests {
         StoreId::new(id).unwrap()
     }
 
-    fn says(mode: i32, epoch: u64) -> RegionReport {
+    fn report_of(mode: i32, epoch: u64) -> RegionReport {
         RegionReport {
             region_id: 2,
             namespaces: vec![NamespaceReport {
@@ -241,24 +241,24 @@ mod tests {
     fn what_counts_as_another_mode() {
         let stable = row(STRONG, STRONG);
         let switching = row(STRONG, EVENTUAL);
-        let newest = regions(NamespaceId(7), &[RegionId(2)], &[says(STRONG, 5)]);
+        let newest = regions(NamespaceId(7), &[RegionId(2)], &[report_of(STRONG, 5)]);
         for (row, declared, report, declares, applies) in [
-            (&stable, 0, says(STRONG, 5), false, false),
-            (&stable, STRONG, says(STRONG, 5), false, false),
-            (&stable, EVENTUAL, says(STRONG, 5), true, false),
-            (&stable, 0, says(EVENTUAL, 4), false, true),
-            (&stable, 0, says(EVENTUAL, 5), false, true),
+            (&stable, 0, report_of(STRONG, 5), false, false),
+            (&stable, STRONG, report_of(STRONG, 5), false, false),
+            (&stable, EVENTUAL, report_of(STRONG, 5), true, false),
+            (&stable, 0, report_of(EVENTUAL, 4), false, true),
+            (&stable, 0, report_of(EVENTUAL, 5), false, true),
             (&stable, 0, RegionReport { region_id: 2, ..Default::default() }, false, true),
             // During a switch, either mode may be applied or declared.
-            (&switching, EVENTUAL, says(EVENTUAL, 5), false, false),
-            (&switching, STRONG, says(STRONG, 5), false, false),
-            (&switching, 0, says(STRONG, 4), false, true),
+            (&switching, EVENTUAL, report_of(EVENTUAL, 5), false, false),
+            (&switching, STRONG, report_of(STRONG, 5), false, false),
+            (&switching, 0, report_of(STRONG, 4), false, true),
         ] {
             let has = ObservedMode::of(row, declared, std::slice::from_ref(&report), &newest);
             assert_eq!(has.declares_another(row), declares, "{has:?}");
             assert_eq!(has.applies_another(row), applies, "{has:?}");
         }
-        let behind = ObservedMode::of(&stable, 0, &[says(EVENTUAL, 4)], &newest);
+        let behind = ObservedMode::of(&stable, 0, &[report_of(EVENTUAL, 4)], &newest);
         assert_eq!(
             behind.applies(),
             "applies eventual (epoch 4 of region 2, where the cluster is at 5)"
@@ -267,13 +267,13 @@ mod tests {
 
     #[test]
     fn mismatches_are_reported_once_and_lag_only_after_a_delay() {
-        let mut kept = Mismatches::default();
+        let mut mismatches = Mismatches::default();
         let row = row(STRONG, STRONG);
         let began = Instant::now();
-        let mut look = |has: ObservedMode, after_s: u64| {
+        let mut observe = |has: ObservedMode, after_s: u64| {
             let now = (began + Duration::from_secs(after_s), 1000 + after_s);
-            let change = kept.observe(&row, store(2), has, now, AFTER);
-            (change.map(|change| change.began), kept.to_wire())
+            let change = mismatches.observe(&row, store(2), has, now, AFTER);
+            (change.map(|change| change.began), mismatches.to_wire())
         };
         let declares = ObservedMode { declared: EVENTUAL, ..ObservedMode::default() };
         let mismatch = |since_ms| {
@@ -287,39 +287,39 @@ mod tests {
                 ..mismatch(since_ms).remove(0)
             }]
         };
-        assert_eq!(look(ObservedMode::default(), 0), (None, vec![]));
-        assert_eq!(look(declares.clone(), 1), (Some(true), mismatch(1001)));
-        assert_eq!(look(declares, 2), (None, mismatch(1001)));
-        assert_eq!(look(ObservedMode::default(), 3), (Some(false), vec![]));
-        assert_eq!(look(ObservedMode::default(), 4), (None, vec![]));
+        assert_eq!(observe(ObservedMode::default(), 0), (None, vec![]));
+        assert_eq!(observe(declares.clone(), 1), (Some(true), mismatch(1001)));
+        assert_eq!(observe(declares, 2), (None, mismatch(1001)));
+        assert_eq!(observe(ObservedMode::default(), 3), (Some(false), vec![]));
+        assert_eq!(observe(ObservedMode::default(), 4), (None, vec![]));
         let behind = ObservedMode {
             applied: EVENTUAL,
             epoch: 3,
             behind: Some((RegionId(2), 3, 5)),
             ..ObservedMode::default()
         };
-        assert_eq!(look(behind.clone(), 5), (None, vec![]));
-        assert_eq!(look(behind.clone(), 14), (None, vec![]));
-        assert_eq!(look(behind.clone(), 15), (Some(true), lags(1005)));
-        assert_eq!(look(ObservedMode::default(), 16), (Some(false), vec![]));
+        assert_eq!(observe(behind.clone(), 5), (None, vec![]));
+        assert_eq!(observe(behind.clone(), 14), (None, vec![]));
+        assert_eq!(observe(behind.clone(), 15), (Some(true), lags(1005)));
+        assert_eq!(observe(ObservedMode::default(), 16), (Some(false), vec![]));
         // A store that catches up within the grace period is not reported.
-        assert_eq!(look(behind, 17), (None, vec![]));
-        assert_eq!(look(ObservedMode::default(), 18), (None, vec![]));
+        assert_eq!(observe(behind, 17), (None, vec![]));
+        assert_eq!(observe(ObservedMode::default(), 18), (None, vec![]));
     }
 
     #[test]
     fn retain_drops_untracked_stores() {
-        let mut kept = Mismatches::default();
+        let mut mismatches = Mismatches::default();
         let row = row(STRONG, STRONG);
         let now = (Instant::now(), 1);
         for id in 1..=3 {
             let has = ObservedMode { declared: EVENTUAL, ..ObservedMode::default() };
-            kept.observe(&row, store(id), has, now, AFTER);
+            mismatches.observe(&row, store(id), has, now, AFTER);
         }
-        assert_eq!(kept.namespaces(), [NamespaceId(7)].into());
-        kept.retain(|_, of| of == store(2));
-        assert_eq!(kept.to_wire().len(), 1);
-        kept.retain(|_, _| false);
-        assert!(kept.namespaces().is_empty());
+        assert_eq!(mismatches.namespaces(), [NamespaceId(7)].into());
+        mismatches.retain(|_, id| id == store(2));
+        assert_eq!(mismatches.to_wire().len(), 1);
+        mismatches.retain(|_, _| false);
+        assert!(mismatches.namespaces().is_empty());
     }
 }

@@ -9,8 +9,8 @@
 //! - An attempt completes only when every region has followed it.
 //! - A rollback is never aborted, because there is no other state to return to.
 
-use super::{RegionView, text_of};
-use crate::meta::modes::{being_undone, is_switching};
+use super::{RegionView, mode_name};
+use crate::meta::modes::{is_rolling_back, is_switching};
 use rdb_proto::raft::{NamespaceRow, SwitchProgress};
 use rdb_types::RegionId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,25 +43,26 @@ pub fn next(
     if !is_switching(row) {
         return Next::Wait;
     }
-    let mut left =
+    let mut pending =
         regions.iter().filter(|(_, region)| !region.followed(row.target, row.attempt)).peekable();
-    if left.peek().is_none() {
+    if pending.peek().is_none() {
         // The region map is not known here yet if it is empty.
         return if regions.is_empty() { Next::Wait } else { Next::Settle };
     }
-    if being_undone(row) || seen_for < switch_timeout {
+    if is_rolling_back(row) || seen_for < switch_timeout {
         return Next::Wait;
     }
-    let waiting_for: BTreeSet<u32> = left
+    let waiting_for: BTreeSet<u32> = pending
         .clone()
         .filter_map(|(_, region)| progress_of(region, row.attempt))
         .flat_map(|progress| progress.waiting_for.iter().copied())
         .collect();
-    let reasons: Vec<String> = left.map(|(id, region)| reason(*id, region, row.attempt)).collect();
+    let reasons: Vec<String> =
+        pending.map(|(id, region)| reason(*id, region, row.attempt)).collect();
     Next::GiveUp {
         why: format!(
             "it was not {} within {} ms: {}",
-            text_of(row.target),
+            mode_name(row.target),
             switch_timeout.as_millis(),
             reasons.join("; ")
         ),
@@ -131,7 +132,7 @@ mod tests {
         RegionView { sealing: true, ..at(EVENTUAL, attempt) }
     }
 
-    fn of(views: &[RegionView]) -> BTreeMap<RegionId, RegionView> {
+    fn regions_with(views: &[RegionView]) -> BTreeMap<RegionId, RegionView> {
         let ids = (2..).map(RegionId);
         ids.zip(views.iter().cloned()).collect()
     }
@@ -140,7 +141,7 @@ mod tests {
     fn a_switch_is_over_when_every_region_has_followed() {
         let to_strong = row(EVENTUAL, STRONG, 4, 3);
         let undone = row(EVENTUAL, EVENTUAL, 5, 3);
-        for (row, regions, over) in [
+        for (row, regions, is_complete) in [
             // No switch is requested.
             (row(STRONG, STRONG, 3, 3), &[at(STRONG, 3)][..], false),
             (row(STRONG, STRONG, 0, 0), &[at(STRONG, 0)], false),
@@ -161,24 +162,24 @@ mod tests {
             (undone.clone(), &[sealing(4), at(EVENTUAL, 5)], false),
             (undone, &[at(EVENTUAL, 5), at(EVENTUAL, 5)], true),
         ] {
-            let next = next(&row, &of(regions), Duration::ZERO, LIMIT);
-            let expected = if over { Next::Settle } else { Next::Wait };
+            let next = next(&row, &regions_with(regions), Duration::ZERO, LIMIT);
+            let expected = if is_complete { Next::Settle } else { Next::Wait };
             assert_eq!(next, expected, "{row:?} {regions:?}");
         }
     }
 
     #[test]
     fn switch_aborts_after_timeout_but_rollback_never_does() {
-        let given_up = |row: &NamespaceRow, seen_for| {
-            let regions = of(&[at(EVENTUAL, 3), at(STRONG, 9)]);
+        let is_aborted = |row: &NamespaceRow, seen_for| {
+            let regions = regions_with(&[at(EVENTUAL, 3), at(STRONG, 9)]);
             let next = next(row, &regions, seen_for, LIMIT);
             matches!(next, Next::GiveUp { .. })
         };
         let to_strong = row(EVENTUAL, STRONG, 4, 3);
-        assert!(!given_up(&to_strong, LIMIT - Duration::from_millis(1)));
-        assert!(given_up(&to_strong, LIMIT));
-        assert!(!given_up(&row(STRONG, STRONG, 5, 3), LIMIT * 1000));
-        assert!(!given_up(&row(STRONG, STRONG, 3, 3), LIMIT * 1000));
+        assert!(!is_aborted(&to_strong, LIMIT - Duration::from_millis(1)));
+        assert!(is_aborted(&to_strong, LIMIT));
+        assert!(!is_aborted(&row(STRONG, STRONG, 5, 3), LIMIT * 1000));
+        assert!(!is_aborted(&row(STRONG, STRONG, 3, 3), LIMIT * 1000));
     }
 
     #[test]
@@ -202,7 +203,7 @@ mod tests {
             }),
             ..at(EVENTUAL, 3)
         };
-        let regions = of(&[waits, at(STRONG, 4), earlier, RegionView::default()]);
+        let regions = regions_with(&[waits, at(STRONG, 4), earlier, RegionView::default()]);
         let row = row(EVENTUAL, STRONG, 4, 3);
         let Next::GiveUp { why, waiting_for } = next(&row, &regions, LIMIT, LIMIT) else {
             panic!("it is too late");

@@ -55,17 +55,17 @@ mod tests {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let mut times = SwitchTimes::default();
-        let mut seen = |row: [NamespaceRow; 1], seconds| {
+        let mut age_secs = |row: [NamespaceRow; 1], seconds| {
             times.look(row.iter(), after(seconds));
             let in_flight = times.in_flight(after(seconds + 1));
             in_flight.get(&NamespaceId(4)).map(Duration::as_secs)
         };
-        assert_eq!(seen(row(2, 2), 0), None);
-        assert_eq!(seen(row(3, 2), 10), Some(1));
-        assert_eq!(seen(row(3, 2), 15), Some(6));
-        assert_eq!(seen(row(4, 2), 20), Some(11), "given up, and being undone");
+        assert_eq!(age_secs(row(2, 2), 0), None);
+        assert_eq!(age_secs(row(3, 2), 10), Some(1));
+        assert_eq!(age_secs(row(3, 2), 15), Some(6));
+        assert_eq!(age_secs(row(4, 2), 20), Some(11), "given up, and being undone");
         // One switch ended and another began between two updates.
-        assert_eq!(seen(row(5, 4), 30), Some(1));
-        assert_eq!(seen(row(5, 5), 40), None);
+        assert_eq!(age_secs(row(5, 4), 30), Some(1));
+        assert_eq!(age_secs(row(5, 5), 40), None);
     }
 }

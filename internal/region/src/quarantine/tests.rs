@@ -10,7 +10,7 @@ const FENCE: u64 = 3;
 const WRITES: u64 = 40;
 /// The log is truncated through this sequence number. Earlier writes exist only as records.
 const TRUNCATED: u64 = 10;
-const VALUE: usize = 512 << 10;
+const VALUE_BYTES: usize = 512 << 10;
 
 fn origin() -> StoreId {
     StoreId::new(3).unwrap()
@@ -35,7 +35,7 @@ fn replica() -> MemoryEngine {
     let mut batch = WriteBatch::new();
     for sequence in 1..=WRITES {
         let key = Bytes::from(format!("key {sequence:02}"));
-        let value = Bytes::from(vec![b'v'; VALUE]);
+        let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
         let record = Record {
             value: value.clone(),
             timestamp: timestamp(sequence),
@@ -69,11 +69,11 @@ fn replica() -> MemoryEngine {
     engine
 }
 
-fn walk(engine: &MemoryEngine) -> FenceScan {
+fn start_scan(engine: &MemoryEngine) -> FenceScan {
     let mut fence = VersionVector::default();
     fence.raise(origin(), FENCE);
-    let own = EventualState::load(REGION, NAMESPACE, engine).unwrap();
-    FenceScan::new(&descriptor(), NAMESPACE, fence, &own)
+    let local_state = EventualState::load(REGION, NAMESPACE, engine).unwrap();
+    FenceScan::new(&descriptor(), NAMESPACE, fence, &local_state)
 }
 
 /// Runs a scan to its end and returns the number of batches.
@@ -83,7 +83,7 @@ fn finish(
 ) -> usize {
     let mut batches = 0;
     while let Some(batch) = next().unwrap() {
-        assert!(batch.size_bytes() < BATCH_BYTES + VALUE + (64 << 10));
+        assert!(batch.size_bytes() < BATCH_BYTES + VALUE_BYTES + (64 << 10));
         engine.write(&batch).unwrap();
         batches += 1;
     }
@@ -99,22 +99,22 @@ fn unreported(engine: &MemoryEngine) -> Vec<ConflictRow> {
 #[test]
 fn quarantine_batches_are_bounded_and_survive_crashes() {
     let engine = replica();
-    let mut beyond = walk(&engine);
-    let batches = finish(&engine, || beyond.next_batch(&engine));
+    let mut fence_scan = start_scan(&engine);
+    let batches = finish(&engine, || fence_scan.next_batch(&engine));
     assert!(batches > 3, "{batches} batches");
-    for safe in 0..=batches {
+    for batches_before_crash in 0..=batches {
         let engine = replica();
-        let mut beyond = walk(&engine);
-        for _ in 0..safe {
-            let batch = beyond.next_batch(&engine).unwrap().unwrap();
+        let mut fence_scan = start_scan(&engine);
+        for _ in 0..batches_before_crash {
+            let batch = fence_scan.next_batch(&engine).unwrap().unwrap();
             engine.write(&batch).unwrap();
             engine.sync().unwrap();
         }
-        let mut beyond = walk(&engine);
-        finish(&engine, || beyond.next_batch(&engine));
+        let mut fence_scan = start_scan(&engine);
+        finish(&engine, || fence_scan.next_batch(&engine));
         let listed = unreported(&engine);
         assert!(listed.iter().all(|row| row.quarantined));
-        assert!(listed.iter().all(|row| row.value.len() == VALUE));
+        assert!(listed.iter().all(|row| row.value.len() == VALUE_BYTES));
         let listed: Vec<u64> = listed.iter().map(|row| row.sequence).collect();
         assert_eq!(listed, (FENCE + 1..=WRITES).collect::<Vec<_>>());
     }
@@ -124,39 +124,39 @@ fn quarantine_batches_are_bounded_and_survive_crashes() {
 #[test]
 fn writes_in_the_snapshot_are_released_from_quarantine() {
     let engine = replica();
-    let mut beyond = walk(&engine);
-    finish(&engine, || beyond.next_batch(&engine));
-    let (held, overwritten) = (5, 6);
+    let mut fence_scan = start_scan(&engine);
+    finish(&engine, || fence_scan.next_batch(&engine));
+    let (in_snapshot, overwritten) = (5, 6);
     let mut batch = WriteBatch::new();
     for sequence in 1..=WRITES {
         let global = GlobalKey::new(NAMESPACE, format!("key {sequence:02}").as_bytes());
         let record = Record {
-            timestamp: timestamp(if sequence == held { held } else { 100 }),
+            timestamp: timestamp(if sequence == in_snapshot { in_snapshot } else { 100 }),
             ..Record::default()
         };
-        match [held, overwritten].contains(&sequence) {
+        match [in_snapshot, overwritten].contains(&sequence) {
             true => batch.put(Family::Data, global.as_bytes().clone(), record.encode()),
             false => batch.delete(Family::Data, global.as_bytes().clone()),
         }
     }
     engine.write(&batch).unwrap();
     // A crash midway repeats the check.
-    let mut compared = SnapshotCheck::new(REGION, NAMESPACE);
-    let first = compared.next_batch(&engine).unwrap().unwrap();
+    let mut check = SnapshotCheck::new(REGION, NAMESPACE);
+    let first = check.next_batch(&engine).unwrap().unwrap();
     engine.write(&first).unwrap();
     for _ in 0..2 {
-        let mut compared = SnapshotCheck::new(REGION, NAMESPACE);
-        let batches = finish(&engine, || compared.next_batch(&engine));
+        let mut check = SnapshotCheck::new(REGION, NAMESPACE);
+        let batches = finish(&engine, || check.next_batch(&engine));
         assert!(batches > 3, "{batches} batches");
         let listed = unreported(&engine);
         let winners = listed.iter().map(|row| (row.sequence, row.winner_timestamp));
         let expected =
-            (FENCE + 1..=WRITES).filter(|sequence| *sequence != held).map(
-                |sequence| match sequence == overwritten {
+            (FENCE + 1..=WRITES).filter(|sequence| *sequence != in_snapshot).map(|sequence| {
+                match sequence == overwritten {
                     true => (sequence, timestamp(100).0),
                     false => (sequence, 0),
-                },
-            );
+                }
+            });
         assert_eq!(winners.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
     }
 }

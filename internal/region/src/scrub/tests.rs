@@ -33,17 +33,19 @@ fn replica(mode: Mode) -> MemoryEngine {
     for (name, dead) in [("d", tombstone), ("e", record(1, EXPIRED_MS))] {
         put(&engine, Family::Data, key(name), dead.encode());
     }
-    let (mut state, mut own) = (NamespaceState::new(mode), EventualState::default());
+    let (mut state, mut eventual) = (NamespaceState::new(mode), EventualState::default());
     match mode {
         Mode::Strong => {
             (state.digest, state.keys, state.expired_through_ms) = (digest, 3, EXPIRED_MS)
         }
-        Mode::Eventual => (own.digest, own.keys, own.expired_through_ms) = (digest, 3, EXPIRED_MS),
+        Mode::Eventual => {
+            (eventual.digest, eventual.keys, eventual.expired_through_ms) = (digest, 3, EXPIRED_MS)
+        }
     }
     let mut batch = WriteBatch::new();
-    own.write_row(REGION, NAMESPACE, &mut batch);
-    let at = layout::region_namespace(REGION, NAMESPACE);
-    batch.put(Family::Region, at, state.to_row().encode_to_vec());
+    eventual.write_row(REGION, NAMESPACE, &mut batch);
+    let state_key = layout::region_namespace(REGION, NAMESPACE);
+    batch.put(Family::Region, state_key, state.to_row().encode_to_vec());
     engine.write(&batch).unwrap();
     engine
 }
@@ -110,7 +112,7 @@ fn the_rows_of_the_region_are_read_in_every_family() {
     let engine = replica(Mode::Strong);
     let mut before = finish(scrub(), &engine).0;
     for family in Family::ALL.into_iter().filter(|it| *it != Family::Data) {
-        for region in [REGION, own::beside(REGION), RegionId(3)] {
+        for region in [REGION, eventual_layout::with_top_bit(REGION), RegionId(3)] {
             put(&engine, family, layout::region(region), b"xy");
         }
         let after = finish(scrub(), &engine).0;

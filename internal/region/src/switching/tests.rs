@@ -64,7 +64,7 @@ fn run_steps(state: &mut NamespaceState, steps: Vec<SwitchStep>) -> Vec<String> 
 }
 
 #[test]
-fn there_and_back() {
+fn switch_to_eventual_and_back_with_an_abort() {
     let mut state = NamespaceState::new(Mode::Strong);
     let changes = run_steps(
         &mut state,
@@ -157,18 +157,18 @@ fn replica_becomes_strong_only_with_exactly_the_sealed_data() {
     let mut state = NamespaceState::new(Mode::Eventual);
     run_steps(&mut state, vec![step(1, 1, begin(&[3]))]);
     let Step::Seal(seal) = seal(&[1, 2]) else { unreachable!() };
-    let own = EventualState {
+    let local_state = EventualState {
         vector: vector(&[(1, 5), (2, 3)]),
         digest: Digest(9),
         ..EventualState::default()
     };
-    assert_eq!(check_can_seal(&state, store(1), &seal, &own), Ok(()));
-    assert!(check_can_seal(&state, store(3), &seal, &own).is_err(), "no participant");
+    assert_eq!(check_can_seal(&state, store(1), &seal, &local_state), Ok(()));
+    assert!(check_can_seal(&state, store(3), &seal, &local_state).is_err(), "no participant");
     for wrong in [
-        EventualState { vector: vector(&[(1, 5)]), ..own.clone() },
-        EventualState { vector: vector(&[(1, 5), (2, 4)]), ..own.clone() },
-        EventualState { digest: Digest(8), ..own.clone() },
-        EventualState { partial: vector(&[(2, 9)]), ..own.clone() },
+        EventualState { vector: vector(&[(1, 5)]), ..local_state.clone() },
+        EventualState { vector: vector(&[(1, 5), (2, 4)]), ..local_state.clone() },
+        EventualState { digest: Digest(8), ..local_state.clone() },
+        EventualState { partial: vector(&[(2, 9)]), ..local_state.clone() },
     ] {
         assert!(check_can_seal(&state, store(1), &seal, &wrong).is_err(), "{wrong:?}");
     }

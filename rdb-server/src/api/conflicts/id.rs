@@ -15,7 +15,7 @@ pub(super) struct ConflictId {
 }
 
 impl ConflictId {
-    pub(super) fn of(row: &MergedRow) -> ConflictId {
+    pub(super) fn from_row(row: &MergedRow) -> ConflictId {
         ConflictId {
             region: row.region,
             timestamp: Timestamp(row.row.timestamp),
@@ -24,8 +24,8 @@ impl ConflictId {
     }
 
     /// Whether this is the row's id.
-    pub(super) fn names(&self, row: &MergedRow) -> bool {
-        *self == ConflictId::of(row)
+    pub(super) fn identifies(&self, row: &MergedRow) -> bool {
+        *self == ConflictId::from_row(row)
     }
 
     /// # Errors
@@ -36,7 +36,7 @@ impl ConflictId {
             let region = RegionId(parts.next()?.parse().ok()?);
             let timestamp = parts.next().filter(|timestamp| timestamp.len() == 16)?;
             let timestamp = Timestamp(u64::from_str_radix(timestamp, 16).ok()?);
-            let key = bytes_of(parts.next()?)?;
+            let key = decode_hex(parts.next()?)?;
             Some(ConflictId { region, timestamp, key })
         };
         read().ok_or_else(|| {
@@ -49,7 +49,7 @@ impl ConflictId {
     }
 }
 
-fn bytes_of(hexadecimal: &str) -> Option<Bytes> {
+fn decode_hex(hexadecimal: &str) -> Option<Bytes> {
     if !hexadecimal.is_ascii() || !hexadecimal.len().is_multiple_of(2) {
         return None;
     }

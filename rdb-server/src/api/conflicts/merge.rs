@@ -44,7 +44,7 @@ struct Log {
 }
 
 impl Log {
-    fn take(&mut self, page: ReadConflictsReply) {
+    fn add_page(&mut self, page: ReadConflictsReply) {
         self.rows.extend(page.rows);
         self.after = page.last.filter(|_| page.more);
     }
@@ -59,28 +59,28 @@ impl Listing {
         replicas: Vec<(RegionId, StoreId)>,
     ) -> Result<(Listing, BTreeSet<StoreId>), Error> {
         let mut listing = Listing { stores, namespace, prefix, logs: Vec::new() };
-        let asked = replicas.iter().map(|(region, store)| {
+        let requests = replicas.iter().map(|(region, store)| {
             let page = listing.page(*region, *store, None);
             async move { (*region, *store, page.await) }
         });
-        let (mut missing, mut why_not) = (BTreeSet::new(), String::new());
-        for (region, store, page) in futures::future::join_all(asked).await {
+        let (mut missing, mut last_error) = (BTreeSet::new(), String::new());
+        for (region, store, page) in futures::future::join_all(requests).await {
             match page {
                 Ok(page) => {
                     let mut log = Log { region, store, rows: VecDeque::new(), after: None };
-                    log.take(page);
+                    log.add_page(page);
                     listing.logs.push(log);
                 }
                 Err(why) => {
                     missing.insert(store);
-                    why_not = why;
+                    last_error = why;
                 }
             }
         }
         if listing.logs.is_empty() {
             return Err(Error::new(
                 Reason::NotReady,
-                format!("no replica returned its conflict log: {why_not}; try again"),
+                format!("no replica returned its conflict log: {last_error}; try again"),
             ));
         }
         Ok((listing, missing))
@@ -127,23 +127,23 @@ impl Listing {
                         ),
                     )
                 })?;
-                self.logs[at].take(page);
+                self.logs[at].add_page(page);
             }
         }
-        Ok(first(&mut self.logs))
+        Ok(pop_smallest(&mut self.logs))
     }
 }
 
 /// Removes the smallest row from every log that has it, and merges the copies.
-fn first(logs: &mut [Log]) -> Option<MergedRow> {
+fn pop_smallest(logs: &mut [Log]) -> Option<MergedRow> {
     let position = |log: &Log| {
         let row = log.rows.front()?;
         Some((log.region, row.timestamp, row.key.clone()))
     };
-    let at = logs.iter().filter_map(position).min()?;
+    let smallest = logs.iter().filter_map(position).min()?;
     let mut merged: Option<MergedRow> = None;
     for log in logs {
-        if position(log).as_ref() != Some(&at) {
+        if position(log).as_ref() != Some(&smallest) {
             continue;
         }
         let Some(row) = log.rows.pop_front() else {
@@ -188,14 +188,14 @@ mod tests {
             log(2, 2, vec![row(5, "a", 11), row(6, "c", 8), row(7, "a", 9)]),
             log(3, 1, vec![row(1, "z", 2)]),
         ];
-        let mut seen = Vec::new();
-        while let Some(merged) = first(&mut logs) {
+        let mut listed = Vec::new();
+        while let Some(merged) = pop_smallest(&mut logs) {
             let stores: Vec<u16> = merged.stores.iter().map(|store| store.get()).collect();
             let winner = merged.row.winner_timestamp;
-            seen.push((merged.region.0, merged.row.timestamp, winner, stores));
+            listed.push((merged.region.0, merged.row.timestamp, winner, stores));
         }
         assert_eq!(
-            seen,
+            listed,
             [
                 (2, 5, 11, vec![1, 2]),
                 (2, 6, 8, vec![2]),

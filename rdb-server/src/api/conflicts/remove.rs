@@ -71,7 +71,7 @@ impl ConflictLogs {
         rows: Vec<ConflictPosition>,
         not_removed: &mut NotRemoved,
     ) {
-        let asked = self.members.iter().map(|store| {
+        let requests = self.members.iter().map(|store| {
             let remove = peer_request::Body::RemoveConflicts(raft::RemoveConflicts {
                 namespace_id: self.namespace.id,
                 rows: rows.clone(),
@@ -81,7 +81,7 @@ impl ConflictLogs {
                 (*store, answer.await)
             }
         });
-        for (store, answer) in futures::future::join_all(asked).await {
+        for (store, answer) in futures::future::join_all(requests).await {
             let why = match answer {
                 Ok(peer_response::Body::RemoveConflicts(_)) => continue,
                 Ok(_) => "unexpected response".to_owned(),

@@ -41,32 +41,33 @@ impl ConflictLogs {
     ) -> Result<RestoreConflictResponse, Error> {
         let (mut listing, missing) = self.list(selection.prefix()).await?;
         let mut restore = Restore {
-            of: self,
+            logs: self,
             router,
             if_untouched,
             deadline,
             response: RestoreConflictResponse::default(),
-            own: BTreeMap::new(),
+            own_writes: BTreeMap::new(),
             not_removed: BTreeMap::new(),
         };
-        let (mut chosen, mut bytes) = (Vec::<MergedRow>::new(), 0);
+        let (mut batch, mut bytes) = (Vec::<MergedRow>::new(), 0);
         while let Some(row) = listing.next().await? {
             if !selection.contains(&row) {
                 continue;
             }
             // A second write to a key needs the version of the first, so it starts a new batch.
-            let is_repeated_key = if_untouched && chosen.iter().any(|of| of.row.key == row.row.key);
-            if is_repeated_key || chosen.len() == BATCH_WRITES || bytes >= BATCH_BYTES {
-                restore.rows(std::mem::take(&mut chosen)).await?;
+            let is_repeated_key =
+                if_untouched && batch.iter().any(|other| other.row.key == row.row.key);
+            if is_repeated_key || batch.len() == BATCH_WRITES || bytes >= BATCH_BYTES {
+                restore.restore_batch(std::mem::take(&mut batch)).await?;
                 bytes = 0;
             }
             bytes += row.row.key.len() + row.row.value.len();
-            chosen.push(row);
+            batch.push(row);
             if selection.is_one() {
                 break;
             }
         }
-        restore.rows(chosen).await?;
+        restore.restore_batch(batch).await?;
         let mut response = restore.response;
         selection.check_found(response.restored + response.skipped)?;
         let mut not_removed = restore.not_removed;
@@ -91,14 +92,14 @@ fn warn(warnings: &mut Vec<String>, text: String) {
 
 /// A restore in progress.
 struct Restore<'r> {
-    of: &'r ConflictLogs,
+    logs: &'r ConflictLogs,
     router: &'r Router,
     if_untouched: bool,
     deadline: Instant,
     response: RestoreConflictResponse,
     /// This restore's last write to each key, kept only for `if_untouched`. Later writes to a key are checked against
     /// its state before the first.
-    own: BTreeMap<(RegionId, Bytes), OwnWrite>,
+    own_writes: BTreeMap<(RegionId, Bytes), OwnWrite>,
     /// Stores that did not remove their rows, and why.
     not_removed: NotRemoved,
 }
@@ -123,46 +124,46 @@ struct OwnWrite {
 }
 
 impl Restore<'_> {
-    async fn rows(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
-        let mut chosen = Vec::with_capacity(rows.len());
+    async fn restore_batch(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
+        let mut batch = Vec::with_capacity(rows.len());
         for row in rows {
-            let compares = self.if_untouched && self.is_strong(row.region)?;
-            let existing = self.key_state(&row, compares)?;
-            match self.op(&row, &existing, compares)? {
+            let uses_cas = self.if_untouched && self.is_strong(row.region)?;
+            let existing = self.key_state(&row, uses_cas)?;
+            match self.op(&row, &existing, uses_cas)? {
                 Ok(op) => {
-                    if let Some(again) = self.applied_since(&row)? {
-                        let id = ConflictId::of(&row);
+                    if let Some(applied_version) = self.applied_since(&row)? {
+                        let id = ConflictId::from_row(&row);
                         warn(
                             &mut self.response.warnings,
                             format!(
                                 "{id}: its request was retried and applied as version {}, so with this restore it takes effect twice",
-                                again.0
+                                applied_version.0
                             ),
                         );
                     }
-                    chosen.push((row, op, existing.before));
+                    batch.push((row, op, existing.before));
                 }
                 Err(why) => {
                     self.response.skipped += 1;
-                    let id = ConflictId::of(&row);
+                    let id = ConflictId::from_row(&row);
                     warn(&mut self.response.warnings, format!("{id} is skipped: {why}"));
                 }
             }
         }
-        let ops: Vec<_> = chosen.iter().map(|(_, op, _)| (op.clone(), 0)).collect();
-        let lost = |op: &WriteOp, written: &Written| {
+        let ops: Vec<_> = batch.iter().map(|(_, op, _)| (op.clone(), 0)).collect();
+        let lost_swap = |op: &WriteOp, written: &Written| {
             use write_op::Kind::{CasDelete, CasPut};
             matches!(op.kind(), CasPut | CasDelete) && !written.applied.swapped
         };
-        let name = &self.of.namespace.name;
+        let name = &self.logs.namespace.name;
         let written = self.router.write(name, ops, self.deadline).await;
-        let mut done: BTreeMap<RegionId, Vec<ConflictPosition>> = BTreeMap::new();
-        let mut refused = None;
-        for ((row, op, before), written) in chosen.into_iter().zip(written) {
+        let mut restored_rows: BTreeMap<RegionId, Vec<ConflictPosition>> = BTreeMap::new();
+        let mut write_error = None;
+        for ((row, op, before), written) in batch.into_iter().zip(written) {
             match written {
-                Ok(written) if lost(&op, &written) => {
+                Ok(written) if lost_swap(&op, &written) => {
                     self.response.skipped += 1;
-                    let id = ConflictId::of(&row);
+                    let id = ConflictId::from_row(&row);
                     let text = format!("{id} is skipped: the key was written meanwhile");
                     warn(&mut self.response.warnings, text);
                 }
@@ -174,9 +175,10 @@ impl Restore<'_> {
                             version: Timestamp(written.applied.version),
                             deletion: row.row.deletion,
                         };
-                        self.own.insert((row.region, row.row.key.clone()), own);
+                        self.own_writes.insert((row.region, row.row.key.clone()), own);
                     }
-                    done.entry(row.region)
+                    restored_rows
+                        .entry(row.region)
                         .or_default()
                         .push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key });
                 }
@@ -184,21 +186,25 @@ impl Restore<'_> {
                 // only this write. This does not hold for a compare-and-swap, which may have lost.
                 Err(error)
                     if matches!(op.kind(), write_op::Kind::Put | write_op::Kind::Delete)
-                        && error.metadata.get("field").is_some_and(|of| of == "request_id") =>
+                        && error
+                            .metadata
+                            .get("field")
+                            .is_some_and(|field| field == "request_id") =>
                 {
                     self.response.restored += 1;
-                    done.entry(row.region)
+                    restored_rows
+                        .entry(row.region)
                         .or_default()
                         .push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key });
                 }
-                Err(error) => refused = Some(error),
+                Err(error) => write_error = Some(error),
             }
         }
         // Remove the restored rows from the logs even if other writes failed.
-        for (region, rows) in done {
-            self.of.remove(region, rows, &mut self.not_removed).await;
+        for (region, rows) in restored_rows {
+            self.logs.remove(region, rows, &mut self.not_removed).await;
         }
-        match refused {
+        match write_error {
             Some(error) if self.response.restored == 0 => Err(error),
             Some(error) => {
                 let message = format!(
@@ -218,27 +224,27 @@ impl Restore<'_> {
         if id.is_empty() {
             return Ok(None);
         }
-        let applied = self.router.regions().require(row.region)?.applied_at(self.of.id(), id)?;
+        let applied = self.router.regions().require(row.region)?.applied_at(self.logs.id(), id)?;
         Ok(applied.filter(|timestamp| timestamp.0 != row.row.timestamp))
     }
 
     fn is_strong(&self, region: RegionId) -> Result<bool, Error> {
-        Ok(self.router.regions().require(region)?.mode(self.of.id()) == Some(Mode::Strong))
+        Ok(self.router.regions().require(region)?.mode(self.logs.id()) == Some(Mode::Strong))
     }
 
-    /// Reads the current state of a row's key, if `if_untouched` needs it. With `compares`, any other write to the key
+    /// Reads the current state of a row's key, if `if_untouched` needs it. With `uses_cas`, any other write to the key
     /// makes the next compare-and-swap fail.
-    fn key_state(&self, row: &MergedRow, compares: bool) -> Result<KeyState, Error> {
+    fn key_state(&self, row: &MergedRow, uses_cas: bool) -> Result<KeyState, Error> {
         if !self.if_untouched {
             return Ok(KeyState::default());
         }
-        let (key, namespace) = (&row.row.key, self.of.id());
+        let (key, namespace) = (&row.row.key, self.logs.id());
         let existing = self.router.regions().require(row.region)?.current_record(namespace, key)?;
-        let own = self.own.get(&(row.region, key.clone()));
+        let own = self.own_writes.get(&(row.region, key.clone()));
         // This replica may not have applied the restore's writes yet. A record that is no newer than them is not a
         // foreign write.
         let own = own.filter(|own| match &existing {
-            _ if compares => true,
+            _ if uses_cas => true,
             Some(record) => record.timestamp <= own.version,
             None => own.deletion,
         });
@@ -258,19 +264,20 @@ impl Restore<'_> {
         })
     }
 
-    /// Builds the write that restores a row, or returns why the row is skipped. With `compares`, the write is
+    /// Builds the write that restores a row, or returns why the row is skipped. With `uses_cas`, the write is
     /// conditional on the current version.
     fn op(
         &self,
         row: &MergedRow,
         existing: &KeyState,
-        compares: bool,
+        uses_cas: bool,
     ) -> Result<Result<WriteOp, String>, Error> {
         let MergedRow { region, row, .. } = row;
         // If this restore already overwrote the key, it was checked then.
         if self.if_untouched
             && !(existing.is_own && row.quarantined)
-            && let Some(why) = self.touched(*region, self.of.id(), row, existing.before.as_ref())?
+            && let Some(why) =
+                self.modification_reason(*region, self.logs.id(), row, existing.before.as_ref())?
         {
             return Ok(Err(why.to_owned()));
         }
@@ -283,13 +290,13 @@ impl Restore<'_> {
         // The timestamp identifies the write permanently, so two restores through one store apply it once.
         let mut request_id = conflicts::restore_id(Timestamp(row.timestamp));
         let mut expected_version = 0;
-        let kind = match (row.deletion, compares) {
+        let kind = match (row.deletion, uses_cas) {
             (true, true) => write_op::Kind::CasDelete,
             (true, false) => write_op::Kind::Delete,
             (false, true) => write_op::Kind::CasPut,
             (false, false) => write_op::Kind::Put,
         };
-        if compares {
+        if uses_cas {
             expected_version = existing.version.0;
             request_id += &format!("/{expected_version:016x}");
         }
@@ -306,7 +313,7 @@ impl Restore<'_> {
 
     /// Explains how the key was, or may have been, modified since this write lost or was
     /// quarantined. Returns `None` if this store knows of no modification.
-    fn touched(
+    fn modification_reason(
         &self,
         region: RegionId,
         namespace: NamespaceId,

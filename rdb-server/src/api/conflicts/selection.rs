@@ -32,7 +32,7 @@ impl Selection {
     /// Whether a row listed under [`Selection::prefix`] is selected.
     pub(super) fn contains(&self, row: &MergedRow) -> bool {
         match self {
-            Selection::One(id) => id.names(row),
+            Selection::One(id) => id.identifies(row),
             Selection::Prefix(_) => true,
         }
     }

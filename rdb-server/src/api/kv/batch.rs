@@ -7,7 +7,7 @@
 //! - A message is charged to the connection's [`Account`] before it is split, and a response until the
 //!   front end takes it.
 
-use super::group::{Done, Group, GroupKey, OpResult, call_of};
+use super::group::{Group, GroupKey, OpOutput, OpResult, call_of};
 use crate::api::{Api, ApiError, ApiResult, MAX_TIMEOUT, Operation, Principal, RequestContext};
 use crate::client_buffers::{Account, Charge, SMALL_BYTES};
 use crate::telemetry::metrics::Timed;
@@ -39,7 +39,7 @@ const OPERATION_BYTES: usize = 1 << 10;
 const FAILURE_BYTES: usize = 640;
 
 /// A message with up to this many operations never waits for the budget.
-const PROMPT_OPERATIONS: usize = 1024;
+const NO_WAIT_OPERATIONS: usize = 1024;
 
 /// The groups of a message that have not started. Each produces one response message.
 type Groups = Box<dyn Iterator<Item = BoxFuture<'static, kv::BatchResponse>> + Send>;
@@ -73,15 +73,21 @@ impl Api {
             let mut work = FuturesUnordered::new();
             let mut open = true;
             let mut end = None;
-            let (mut groups, mut held): (Groups, _) = (Box::new(std::iter::empty()), None);
+            let (mut groups, mut message_charge): (Groups, _) =
+                (Box::new(std::iter::empty()), None);
             loop {
                 // Spawned, so that one message does not wait for another's disk I/O.
-                let start =
-                    |group| tokio::spawn(charged(group, held.clone(), context.account.clone()));
+                let start = |group| {
+                    tokio::spawn(run_charged(
+                        group,
+                        message_charge.clone(),
+                        context.account.clone(),
+                    ))
+                };
                 let free = MAX_STARTED - work.len();
                 work.extend(groups.by_ref().take(free).map(start));
                 if work.len() < MAX_STARTED {
-                    held = None;
+                    message_charge = None;
                 }
                 if !open && work.is_empty() {
                     break;
@@ -98,7 +104,7 @@ impl Api {
                     }
                     message = requests.next(), if open && work.len() < BATCH_WINDOW => match message {
                         Some(Ok((message, charge))) => {
-                            (groups, held) = (self.split(&context, &caller, message), charge);
+                            (groups, message_charge) = (self.split(&context, &caller, message), charge);
                         }
                         Some(Err(error)) => {
                             end = Some(error);
@@ -150,7 +156,7 @@ impl Api {
                     rejected.push((id, Err(ApiError::new(error, false))));
                 }
                 // Timeouts are rounded up to 100 ms so that similar ones share a group.
-                Ok(op) => op.join(&mut groups, id, timeout_ms.div_ceil(100) * 100),
+                Ok(op) => op.add_to_group(&mut groups, id, timeout_ms.div_ceil(100) * 100),
             }
         }
         let rejected = (!rejected.is_empty()).then(|| async { response_of(rejected) }.boxed());
@@ -211,7 +217,7 @@ async fn reserve<E: From<ApiError>>(
     let Some(account) = account.filter(|_| bytes > SMALL_BYTES) else {
         return Ok((message, None));
     };
-    if message.also.len() <= PROMPT_OPERATIONS {
+    if message.also.len() <= NO_WAIT_OPERATIONS {
         return Ok((message, Some(Arc::new(account.charge(bytes)))));
     }
     let decoded = size_of_val(&message.also[..]) + message.encoded_len();
@@ -223,7 +229,7 @@ async fn reserve<E: From<ApiError>>(
 }
 
 /// Runs a group while its message is charged, and charges its response as soon as that exists.
-async fn charged(
+async fn run_charged(
     group: BoxFuture<'static, kv::BatchResponse>,
     message: Option<Arc<Charge>>,
     account: Option<Arc<Account>>,
@@ -242,7 +248,7 @@ async fn charged(
 /// Replaces large values with `OVERLOADED` if the store cannot buffer them.
 fn reject_unless_admitted(results: &mut [OpResult], account: &Account) {
     let value_bytes = |result: &OpResult| match &result.1 {
-        Ok(Done::Read(found)) => found.record.as_ref().map_or(0, |record| record.value.len()),
+        Ok(OpOutput::Read(found)) => found.record.as_ref().map_or(0, |record| record.value.len()),
         _ => 0,
     };
     let Err(error) = account.admit(results.iter().map(value_bytes).sum()) else {
@@ -298,7 +304,7 @@ async fn catch_panic(
 
 fn response_of(results: Vec<OpResult>) -> kv::BatchResponse {
     let mut responses = results.into_iter().map(|(id, result)| {
-        let result = result.and_then(Done::into_response).unwrap_or_else(|failed| {
+        let result = result.and_then(OpOutput::into_response).unwrap_or_else(|failed| {
             batch_response::Result::Failure(failed.error.to_failure(failed.idempotent))
         });
         kv::BatchResponse { id, result: Some(result), also: Vec::new() }
@@ -317,7 +323,7 @@ mod tests {
         let response =
             response_of(catch_panic(pending, async { panic!("a broken invariant") }).await);
         let results: Vec<_> = std::iter::once(&response).chain(&response.also).collect();
-        let said: Vec<_> = results
+        let outcomes: Vec<_> = results
             .iter()
             .map(|result| match &result.result {
                 Some(batch_response::Result::Failure(failure)) => {
@@ -328,7 +334,7 @@ mod tests {
             })
             .collect();
         assert_eq!(
-            said,
+            outcomes,
             [(7, None, true), (9, Some("unknown"), true), (11, Some("unknown"), false)]
         );
     }

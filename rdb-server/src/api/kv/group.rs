@@ -11,22 +11,22 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// The id of an operation and its result.
-pub(super) type OpResult = (u64, ApiResult<Done>);
+pub(super) type OpResult = (u64, ApiResult<OpOutput>);
 
-pub(super) enum Done {
+pub(super) enum OpOutput {
     Read(Found),
     Written(Kind, Written),
 }
 
-impl Done {
+impl OpOutput {
     /// Fails for a read of a collection.
     pub(super) fn into_response(self) -> ApiResult<batch_response::Result> {
         match self {
-            Done::Read(Found { record: Some(record), .. }) if record.kind.is_collection() => {
+            OpOutput::Read(Found { record: Some(record), .. }) if record.kind.is_collection() => {
                 Err(ApiError::idempotent(Error::wrong_type(record.kind)))
             }
-            Done::Read(found) => Ok(read_response(found)),
-            Done::Written(kind, written) => Ok(write_response(kind, written)),
+            OpOutput::Read(found) => Ok(read_response(found)),
+            OpOutput::Written(kind, written) => Ok(write_response(kind, written)),
         }
     }
 }
@@ -68,7 +68,12 @@ impl Validated {
         }
     }
 
-    pub(super) fn join(self, groups: &mut BTreeMap<GroupKey, Group>, id: u64, timeout_ms: u64) {
+    pub(super) fn add_to_group(
+        self,
+        groups: &mut BTreeMap<GroupKey, Group>,
+        id: u64,
+        timeout_ms: u64,
+    ) {
         match self {
             Validated::Read { namespace, read } => {
                 let key = GroupKey {
@@ -122,7 +127,10 @@ pub(super) fn call_of(op: &batch_request::Op) -> Call<'_> {
 
 impl Group {
     /// Groups operations that are all reads or all writes.
-    pub(super) fn of(namespace: &str, operations: impl Iterator<Item = Validated>) -> Group {
+    pub(super) fn from_operations(
+        namespace: &str,
+        operations: impl Iterator<Item = Validated>,
+    ) -> Group {
         let (namespace, mut reads, mut ops) = (namespace.to_owned(), Vec::new(), Vec::new());
         for operation in operations {
             match operation {
@@ -169,7 +177,7 @@ impl Group {
                 let results = found.map(|found| {
                     let mut found = found.map_err(ApiError::idempotent)?;
                     found.record.take_if(|record| record.kind == collection::Kind::Row);
-                    Ok(Done::Read(found))
+                    Ok(OpOutput::Read(found))
                 });
                 ids.into_iter().zip(results).collect()
             }
@@ -178,7 +186,7 @@ impl Group {
                     ops.iter().map(|(op, _)| (op.kind(), !op.request_id.is_empty())).collect();
                 let written = router.write(&namespace, ops, deadline).await.into_iter();
                 let results = written.zip(kinds).map(|(written, (kind, has_id))| match written {
-                    Ok(written) => Ok(Done::Written(kind, written)),
+                    Ok(written) => Ok(OpOutput::Written(kind, written)),
                     Err(error) => Err(ApiError::new(error, has_id)),
                 });
                 ids.into_iter().zip(results).collect()
@@ -267,18 +275,18 @@ mod tests {
             op: WriteOp::default(),
             seen_epoch: 0,
         };
-        read(kv::Consistency::Stale, b"").join(&mut groups, 1, 0);
-        read(kv::Consistency::Stale, b"token").join(&mut groups, 2, 0);
-        read(kv::Consistency::Default, b"").join(&mut groups, 3, 500);
-        read(kv::Consistency::Linearizable, b"").join(&mut groups, 4, 500);
-        write().join(&mut groups, 5, 500);
-        write().join(&mut groups, 6, 500);
-        let together: Vec<(u64, Vec<u64>)> = groups
+        read(kv::Consistency::Stale, b"").add_to_group(&mut groups, 1, 0);
+        read(kv::Consistency::Stale, b"token").add_to_group(&mut groups, 2, 0);
+        read(kv::Consistency::Default, b"").add_to_group(&mut groups, 3, 500);
+        read(kv::Consistency::Linearizable, b"").add_to_group(&mut groups, 4, 500);
+        write().add_to_group(&mut groups, 5, 500);
+        write().add_to_group(&mut groups, 6, 500);
+        let grouped_ids: Vec<(u64, Vec<u64>)> = groups
             .into_iter()
-            .map(|(together, group)| match group {
-                Group::Reads { ids, .. } | Group::Writes { ids, .. } => (together.timeout_ms, ids),
+            .map(|(key, group)| match group {
+                Group::Reads { ids, .. } | Group::Writes { ids, .. } => (key.timeout_ms, ids),
             })
             .collect();
-        assert_eq!(together, [(0, vec![1]), (0, vec![2]), (500, vec![3, 4]), (500, vec![5, 6])]);
+        assert_eq!(grouped_ids, [(0, vec![1]), (0, vec![2]), (500, vec![3, 4]), (500, vec![5, 6])]);
     }
 }

@@ -24,10 +24,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A put is checked exactly once fewer than this many like it would fit. That covers a follower's usual lag.
-const MARGIN: u64 = 32;
+const EXACT_CHECK_MARGIN: u64 = 32;
 
 /// The interval at which a put that waits for pending ones is checked again.
-const RECHECK: Duration = Duration::from_millis(2);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The most rows of collections that are read to check one write exactly.
 const MAX_ROWS_READ: usize = 1024;
@@ -74,7 +74,7 @@ impl Api {
     /// Counts one operation against the rate of a namespace.
     pub(in crate::api) fn check_rate(&self, namespace: &str) -> Result<(), Error> {
         match self.namespaces.tables().namespace(crate::api::operation::name_of(namespace)) {
-            Some(row) if self.take_rate(row, 1) == 0 => Err(too_fast(row)),
+            Some(row) if self.take_rate(row, 1) == 0 => Err(rate_exceeded(row)),
             _ => Ok(()),
         }
     }
@@ -104,7 +104,7 @@ impl Api {
             _ => self.take_rate(row, ids.len()),
         };
         let mut errors: Vec<_> =
-            (0..ids.len()).map(|at| (at >= admitted).then(|| too_fast(row))).collect();
+            (0..ids.len()).map(|at| (at >= admitted).then(|| rate_exceeded(row))).collect();
         let _reservation = match &group {
             Group::Writes { ops, .. } => {
                 self.reserve(row, &ops[..admitted], &mut errors, deadline).await
@@ -153,7 +153,7 @@ impl Api {
         let puts = ops
             .iter()
             .enumerate()
-            .flat_map(|(at, (op, _))| stored_by(op).into_iter().map(move |put| (at, put)));
+            .flat_map(|(at, (op, _))| planned_puts(op).into_iter().map(move |put| (at, put)));
         let puts: Vec<_> = puts.collect();
         if puts.is_empty() {
             return None;
@@ -165,8 +165,9 @@ impl Api {
             [keys, bytes]
         };
         loop {
-            let as_new =
-                |(at, put): &(usize, Stored)| (*at, [1, (put.key.len() + put.value_bytes) as u64]);
+            let as_new = |(at, put): &(usize, PlannedPut)| {
+                (*at, [1, (put.key.len() + put.value_bytes) as u64])
+            };
             let mut growth: Vec<(usize, Size)> = puts.iter().map(as_new).collect();
             growth.extend(
                 rows.iter().map(|(at, rows)| (*at, [0, rows.iter().map(|row| row.1).sum()])),
@@ -176,9 +177,9 @@ impl Api {
                 let usage = usages.entry(row.id).or_default();
                 (usage.admitted, usage.finished)
             };
-            let most = plus(stored(), minus(admitted, finished));
+            let upper_bound = plus(stored(), minus(admitted, finished));
             let total = growth.iter().map(|it| it.1).fold([0; 2], plus);
-            if (0..2).any(|at| most[at] + MARGIN * total[at] > limit[at]) {
+            if (0..2).any(|at| upper_bound[at] + EXACT_CHECK_MARGIN * total[at] > limit[at]) {
                 // In a strong namespace, these reads also bring the counts up to date with the finished puts.
                 let reads = puts
                     .iter()
@@ -206,31 +207,36 @@ impl Api {
                 let mut usages = self.quotas.0.lock();
                 let usage = usages.entry(row.id).or_default();
                 let (used, pending) = (stored(), minus(usage.admitted, finished));
-                let (size, rejected) = fit(&growth, plus(used, pending), limit);
+                let (size, rejected) = admit_in_order(&growth, plus(used, pending), limit);
                 if rejected.is_empty()
-                    || rejected == fit(&growth, used, limit).1
-                    || Instant::now() + RECHECK >= deadline
+                    || rejected == admit_in_order(&growth, used, limit).1
+                    || Instant::now() + RECHECK_INTERVAL >= deadline
                 {
-                    for (at, over) in rejected {
-                        let quota = ["max_keys", "max_bytes"][over];
-                        errors[at] = Some(too_large(row, quota, used[over], limit[over]));
+                    for (at, limit_index) in rejected {
+                        let quota = ["max_keys", "max_bytes"][limit_index];
+                        errors[at] =
+                            Some(size_exceeded(row, quota, used[limit_index], limit[limit_index]));
                     }
                     usage.admitted = plus(usage.admitted, size);
                     return Some(Reservation { quotas: &self.quotas, namespace: row.id, size });
                 }
             }
-            tokio::time::sleep(RECHECK).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 }
 
 /// Admits puts in order. Returns their total growth, and for each rejected operation the index of the limit that it exceeds.
-fn fit(growth: &[(usize, Size)], used: Size, limit: Size) -> (Size, BTreeMap<usize, usize>) {
+fn admit_in_order(
+    growth: &[(usize, Size)],
+    used: Size,
+    limit: Size,
+) -> (Size, BTreeMap<usize, usize>) {
     let (mut total, mut rejected) = ([0; 2], BTreeMap::new());
     for (op, size) in growth {
         match (0..2).find(|at| size[*at] > 0 && used[*at] + total[*at] + size[*at] > limit[*at]) {
             _ if rejected.contains_key(op) => {}
-            Some(over) => drop(rejected.insert(*op, over)),
+            Some(limit_index) => drop(rejected.insert(*op, limit_index)),
             None => total = plus(total, *size),
         }
     }
@@ -238,7 +244,7 @@ fn fit(growth: &[(usize, Size)], used: Size, limit: Size) -> (Size, BTreeMap<usi
 }
 
 /// A value that a write may store.
-struct Stored {
+struct PlannedPut {
     key: Bytes,
     value_bytes: usize,
     appends: bool,
@@ -259,16 +265,16 @@ fn rows_of(write: &WriteOp) -> Vec<(Bytes, u64)> {
 }
 
 /// For a transaction, counts both lists and ignores its deletes.
-fn stored_by(write: &WriteOp) -> Vec<Stored> {
+fn planned_puts(write: &WriteOp) -> Vec<PlannedPut> {
     let headers = write.collections().unwrap_or_default().into_iter().map(|it| it.key);
     let headers: BTreeSet<Bytes> = headers.collect();
-    let stored = |key: &Bytes, value_bytes, appends| Stored {
+    let stored = |key: &Bytes, value_bytes, appends| PlannedPut {
         key: key.clone(),
         value_bytes,
         appends,
         is_header: headers.contains(key),
     };
-    let of_txn = |op: &Op| match op {
+    let put_of_op = |op: &Op| match op {
         Op::Put(put) => Some(stored(&put.key, put.value.len(), false)),
         Op::Append(append) => Some(stored(&append.key, append.value.len(), true)),
         Op::Increment(increment) => {
@@ -280,7 +286,7 @@ fn stored_by(write: &WriteOp) -> Vec<Stored> {
         Kind::Put | Kind::CasPut => vec![stored(&write.key, write.value.len(), false)],
         Kind::Delete | Kind::CasDelete => Vec::new(),
         Kind::Txn | Kind::Collections => {
-            write.txn().unwrap_or_default().ops().filter_map(of_txn).collect()
+            write.txn().unwrap_or_default().ops().filter_map(put_of_op).collect()
         }
     }
 }
@@ -290,7 +296,7 @@ fn exceeded(row: &NamespaceRow, quota: &str, limit: u64, text: String) -> Error 
     error.with("quota", quota).with("limit", limit).outcome(Outcome::NotApplied)
 }
 
-fn too_large(row: &NamespaceRow, quota: &str, used: u64, limit: u64) -> Error {
+fn size_exceeded(row: &NamespaceRow, quota: &str, used: u64, limit: u64) -> Error {
     let text = format!(
         "this write would exceed {quota} of namespace {} ({used} of {limit} used): delete keys, or raise the quota with `flaredb ns update`",
         row.name
@@ -298,7 +304,7 @@ fn too_large(row: &NamespaceRow, quota: &str, used: u64, limit: u64) -> Error {
     exceeded(row, quota, limit, text)
 }
 
-fn too_fast(row: &NamespaceRow) -> Error {
+fn rate_exceeded(row: &NamespaceRow) -> Error {
     let rate = row.quota.unwrap_or_default().max_rate;
     let text = format!(
         "namespace {} allows {rate} operations per second on each store (max_rate): slow down",

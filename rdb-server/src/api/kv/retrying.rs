@@ -8,7 +8,7 @@
 //! - A write is not retried once a later one of its key has been applied.
 //! - A write is reported as not applied only if no attempt was.
 
-use super::group::{Done, Group, Validated};
+use super::group::{Group, OpOutput, Validated};
 use super::txn::response_of;
 use crate::api::{Api, Operation, Principal, RequestContext};
 use crate::telemetry::metrics::Timed;
@@ -70,7 +70,7 @@ impl Api {
     }
 
     /// Like [`Api::connect`], but a denial is not audited.
-    pub(crate) fn is_known(&self, context: &RequestContext) -> bool {
+    pub(crate) fn is_authenticated(&self, context: &RequestContext) -> bool {
         // As for monitoring, the token need not be confirmed by a quorum.
         self.access.authenticate(context, Operation::Metrics).is_ok()
     }
@@ -106,8 +106,8 @@ impl Api {
             keys.iter().map(|key| check(caller, key)).collect()
         });
         let record = |result| match result {
-            Ok(Done::Read(found)) => Ok(found.record),
-            Ok(Done::Written(..)) => unreachable!("a read has a read's result"),
+            Ok(OpOutput::Read(found)) => Ok(found.record),
+            Ok(OpOutput::Written(..)) => unreachable!("a read has a read's result"),
             Err(Error { reason: Reason::NamespaceNotFound, .. }) => Ok(None),
             Err(error) => Err(error),
         };
@@ -144,17 +144,17 @@ impl Api {
                 Write::Txn(_) | Write::Collections(..) => Operation::Txn,
             })
             .collect();
-        let mut support = Ok(());
+        let mut cluster_support = Ok(());
         if operations.contains(&Operation::Txn) {
             let has_collections =
                 writes.iter().any(|(write, _)| matches!(write, Write::Collections(..)));
             let kind = if has_collections { Kind::Collections } else { Kind::Txn };
             let deadline = context.deadline.unwrap_or_else(|| self.default_deadline());
-            support = self.await_support(kind, deadline).await;
+            cluster_support = self.await_support(kind, deadline).await;
         }
         let check = |caller: &Principal, (write, epoch)| {
             if let Write::Txn(_) | Write::Collections(..) = write {
-                support.clone()?;
+                cluster_support.clone()?;
             }
             let op = WriteOp {
                 epoch,
@@ -167,8 +167,8 @@ impl Api {
             writes.into_iter().map(|write| check(caller, write)).collect()
         });
         let response = |done| match done {
-            Done::Written(Kind::Txn | Kind::Collections, written) => response_of(written),
-            Done::Written(_, written) => Ok(kv::TxnResponse {
+            OpOutput::Written(Kind::Txn | Kind::Collections, written) => response_of(written),
+            OpOutput::Written(_, written) => Ok(kv::TxnResponse {
                 succeeded: true,
                 results: vec![kv::TxnResult {
                     existed: written.applied.existed,
@@ -176,7 +176,7 @@ impl Api {
                 }],
                 ..Default::default()
             }),
-            Done::Read(_) => unreachable!("a write has a write's result"),
+            OpOutput::Read(_) => unreachable!("a write has a write's result"),
         };
         results.await.into_iter().map(|result| result.and_then(response)).collect()
     }
@@ -233,7 +233,7 @@ impl Api {
         namespace: &str,
         operations: Vec<Operation>,
         check: impl FnOnce(&Principal) -> Vec<Slot<Validated>>,
-    ) -> Vec<Slot<Done>> {
+    ) -> Vec<Slot<OpOutput>> {
         let started = Instant::now();
         let results = match self.admit_retrying(context, namespace).await {
             Ok((caller, deadline)) => {
@@ -277,7 +277,7 @@ impl Api {
         namespace: &str,
         checked: Vec<Slot<Validated>>,
         deadline: Instant,
-    ) -> Vec<Slot<Done>> {
+    ) -> Vec<Slot<OpOutput>> {
         let (mut results, mut pending) = (Vec::with_capacity(checked.len()), Vec::new());
         for (at, op) in checked.into_iter().enumerate() {
             match op {
@@ -287,9 +287,10 @@ impl Api {
         }
         let mut backoff = Backoff::until(deadline);
         while !pending.is_empty() {
-            let group = Group::of(namespace, pending.iter().map(|(_, op, _)| op.clone()));
+            let group =
+                Group::from_operations(namespace, pending.iter().map(|(_, op, _)| op.clone()));
             let done = self.execute(context, caller, group, deadline).await;
-            let (mut again, mut written) = (Vec::new(), BTreeSet::new());
+            let (mut to_retry, mut written) = (Vec::new(), BTreeSet::new());
             for ((at, op, was_unknown), (_, result)) in pending.into_iter().zip(done).rev() {
                 let write = match &op {
                     Validated::Write { op, .. } => Some(op),
@@ -314,11 +315,11 @@ impl Api {
                     false => error,
                 };
                 match backoff.may_retry(&error) && !is_final {
-                    true => again.push((at, op, is_unknown)),
+                    true => to_retry.push((at, op, is_unknown)),
                     false => results.push((at, Err(error))),
                 }
             }
-            pending = again.into_iter().rev().collect();
+            pending = to_retry.into_iter().rev().collect();
             if !pending.is_empty() {
                 backoff.wait().await;
             }

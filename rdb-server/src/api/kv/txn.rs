@@ -2,7 +2,7 @@
 //!
 //! Invariant: the caller needs a grant for every compare and for both lists, whichever runs.
 
-use super::group::{Done, Group};
+use super::group::{Group, OpOutput};
 use super::validate::{check_key, check_len, check_range, check_ttl};
 use crate::api::{Api, ApiError, ApiResult, Call, Operation, Principal, RequestContext};
 use crate::config::LARGEST_KEY;
@@ -67,7 +67,7 @@ impl Api {
             ops: vec![(self.txn_op(request), seen_epoch)],
         };
         match self.execute(context, caller, group, deadline).await.pop() {
-            Some((_, Ok(Done::Written(_, written)))) => response_of(written),
+            Some((_, Ok(OpOutput::Written(_, written)))) => response_of(written),
             Some((_, Err(failed))) => Err(failed.error),
             _ => unreachable!("a write has a write's result"),
         }
@@ -76,8 +76,10 @@ impl Api {
     /// Fails if a store of the cluster could not apply a transaction of this kind.
     pub(super) async fn await_support(&self, kind: Kind, deadline: Instant) -> Result<(), Error> {
         let check = |tables: &rdb_region::meta::MetaState| match kind {
-            Kind::Collections => tables.all_know(WIRE_MINOR_COLLECTIONS, "write a collection"),
-            _ => tables.all_know(WIRE_MINOR_TRANSACTIONS, "run a transaction"),
+            Kind::Collections => {
+                tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "write a collection")
+            }
+            _ => tables.require_wire_minor(WIRE_MINOR_TRANSACTIONS, "run a transaction"),
         };
         let tables = self.namespaces.tables();
         if tables.cluster.is_some() && check(&tables).is_ok() {

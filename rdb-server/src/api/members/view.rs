@@ -18,7 +18,7 @@ use std::sync::Arc;
 const ALIVE_MS: u64 = 1500;
 
 /// A member's information from the store table alone.
-pub(super) fn recorded(store: StoreId, row: &StoreRow) -> admin::MemberInfo {
+pub(super) fn recorded_info(store: StoreId, row: &StoreRow) -> admin::MemberInfo {
     admin::MemberInfo {
         store_id: u32::from(store.get()),
         address: row.member.as_ref().map(|it| it.address.clone()).unwrap_or_default(),
@@ -30,7 +30,8 @@ pub(super) fn recorded(store: StoreId, row: &StoreRow) -> admin::MemberInfo {
     }
 }
 
-fn named(stores: &BTreeSet<StoreId>) -> String {
+/// The subject and verb of "store 3 does not respond" or "stores 2, 3 do not respond".
+fn stores_with_verb(stores: &BTreeSet<StoreId>) -> String {
     let ids: Vec<String> = stores.iter().map(StoreId::to_string).collect();
     match &ids[..] {
         [one] => format!("store {one} does"),
@@ -53,10 +54,10 @@ impl View {
     /// The time since any responding store last heard from `store`.
     fn silence_ms(&self, store: StoreId) -> u64 {
         let statuses = || self.statuses.values().flatten();
-        let heard =
+        let contact_ages =
             statuses().filter_map(|status| status.contact_age_ms.get(&u32::from(store.get())));
         let longest_uptime = || statuses().map(|status| status.uptime_ms).max();
-        heard.copied().min().or_else(longest_uptime).unwrap_or(0)
+        contact_ages.copied().min().or_else(longest_uptime).unwrap_or(0)
     }
 
     fn silent_since_ms(&self, store: StoreId) -> u64 {
@@ -81,7 +82,7 @@ impl View {
             .tables
             .stores
             .iter()
-            .any(|(id, row)| self.responds(*id) && is_wildcard(&recorded(*id, row).address))
+            .any(|(id, row)| self.responds(*id) && is_wildcard(&recorded_info(*id, row).address))
         {
             return Err(Error::new(
                 Reason::NotReady,
@@ -114,7 +115,7 @@ impl View {
         }
         Err(refused(format!(
             "without store {store} the cluster would lose its quorum, because {} not respond: restart or remove the unresponsive stores first",
-            named(&down)
+            stores_with_verb(&down)
         )))
     }
 
@@ -151,7 +152,7 @@ impl View {
                 if is_leaving { "its removal is in progress, but cannot" } else { "cannot" };
             return Err(refused(format!(
                 "{cannot} drain store {store}, because {} not respond: start the missing stores, or pass --accept-missing. {effect}",
-                named(&missing)
+                stores_with_verb(&missing)
             )));
         }
         // The store responds, so the flag can only mean that draining it fails.
@@ -190,7 +191,7 @@ impl View {
         if !others.is_empty() {
             return wait(format!(
                 "{} not respond either: start the missing stores, or first run `flaredb member remove {store} --accept-missing`",
-                named(&others)
+                stores_with_verb(&others)
             ));
         }
         self.removal(store, true)
@@ -206,7 +207,7 @@ impl View {
                 self.silent_since_ms(store)
             },
             pending: if is_removed { Vec::new() } else { self.pending(store, row) },
-            ..recorded(store, row)
+            ..recorded_info(store, row)
         }
     }
 

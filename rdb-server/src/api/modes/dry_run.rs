@@ -10,7 +10,7 @@ use rdb_proto::raft::{NamespaceReport, NamespaceRow, Plan, RegionReport, SetTarg
 use rdb_region::eventual::conflicts;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::is_switching;
-use rdb_region::modes::{data_regions, text_of};
+use rdb_region::modes::{data_regions, mode_name};
 use rdb_types::{Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(super) type TimedStatuses = BTreeMap<StoreId, (Result<StoreStatus, String>, 
 /// sync there.
 const ROUNDS: u32 = 4;
 /// The assumed sync time of an ordinary SSD. The actual disk is not measured.
-const SYNC: Duration = Duration::from_millis(2);
+const SYNC_TIME: Duration = Duration::from_millis(2);
 
 /// A lower bound on the replication rate, on a busy two-core machine. A backlog that would exceed the switch timeout
 /// must be replicated before the switch.
@@ -43,18 +43,18 @@ pub(super) struct DryRun<'a> {
 
 impl DryRun<'_> {
     /// Predicts the effect of the switch.
-    pub(super) fn plan(&self, answers: &TimedStatuses) -> Plan {
+    pub(super) fn plan(&self, statuses: &TimedStatuses) -> Plan {
         let regions: Vec<_> = data_regions(self.tables.cluster.as_ref())
             .into_iter()
-            .map(|id| Region::of(self.row, id, answers))
+            .map(|id| Region::from_statuses(self.row, id, statuses))
             .collect();
-        let unreachable: BTreeMap<u32, &str> = answers
+        let unreachable: BTreeMap<u32, &str> = statuses
             .iter()
             .filter_map(|(store, (status, _))| {
                 Some((u32::from(store.get()), status.as_ref().err()?.as_str()))
             })
             .collect();
-        let skews = answers.values().filter_map(|(status, _)| {
+        let skews = statuses.values().filter_map(|(status, _)| {
             let clock = status.as_ref().ok()?.clock.as_ref()?;
             clock.skew_ms
         });
@@ -72,7 +72,7 @@ impl DryRun<'_> {
             if self.target == Mode::Strong {
                 let exchanged = |region: &Region<'_>| region.to_exchange(self.accept_missing);
                 plan.writes_to_exchange = regions.iter().map(exchanged).sum();
-                plan.estimated_write_pause_us = self.pause(answers).as_micros() as u64;
+                plan.estimated_write_pause_us = self.pause(statuses).as_micros() as u64;
                 plan.stops_working.extend(self.quarantine_warning());
             } else {
                 plan.stops_working.extend(collections_warning(&regions));
@@ -87,19 +87,20 @@ impl DryRun<'_> {
         !is_switching(self.row) && self.row.mode == convert::mode_to_wire(self.target)
     }
 
-    fn pause(&self, answers: &TimedStatuses) -> Duration {
-        let taking_part = answers.iter().filter(|(store, (status, _))| {
+    fn pause(&self, statuses: &TimedStatuses) -> Duration {
+        let taking_part = statuses.iter().filter(|(store, (status, _))| {
             status.is_ok() && !self.accept_missing.contains(&u32::from(store.get()))
         });
         let slowest = taking_part.map(|(_, (_, took))| *took).max();
-        (slowest.unwrap_or_default() + SYNC) * ROUNDS
+        (slowest.unwrap_or_default() + SYNC_TIME) * ROUNDS
     }
 
     /// Warns about writes that only a store in `accept_missing` holds.
     fn quarantine_warning(&self) -> Option<String> {
         let stores: Vec<_> = self.accept_missing.iter().map(u32::to_string).collect();
         let policies = self.row.policies.as_ref();
-        let bound = conflicts::bound_bytes(policies.map_or(0, |of| of.conflict_log_bytes));
+        let bound =
+            conflicts::bound_bytes(policies.map_or(0, |policies| policies.conflict_log_bytes));
         let bound = ByteSize::from_bytes(bound);
         (!stores.is_empty()).then(|| {
             format!(
@@ -110,7 +111,7 @@ impl DryRun<'_> {
     }
 
     fn obstacles(&self, regions: &[Region<'_>], unreachable: &BTreeMap<u32, &str>) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut obstacles = Vec::new();
         let command = SetTarget {
             name: self.row.name.clone(),
             mode: convert::mode_to_wire(self.target),
@@ -119,56 +120,60 @@ impl DryRun<'_> {
         };
         // Try the command on a copy, to report the exact error that it would get.
         if let Err(error) = self.tables.clone().set_target(&command) {
-            found.push(error.message);
+            obstacles.push(error.message);
         }
         if !self.meta_quorum {
-            found.push("the meta region has no quorum, so no switch can be requested".to_owned());
+            obstacles
+                .push("the meta region has no quorum, so no switch can be requested".to_owned());
         }
         for region in regions {
             if !region.reports.values().any(|report| report.quorum) {
-                found.push(format!("region {} has no quorum", region.id));
+                obstacles.push(format!("region {} has no quorum", region.id));
             }
         }
         if self.target == Mode::Eventual {
-            return found;
+            return obstacles;
         }
         let takes_part = |store: &u32| !self.accept_missing.contains(store);
         // Suggest all unreachable stores at once, or the switch would wait for the next one.
-        let without = self.accept_missing.iter().chain(unreachable.keys());
-        let without: BTreeSet<u32> = without.copied().collect();
+        let missing_stores = self.accept_missing.iter().chain(unreachable.keys());
+        let missing_stores: BTreeSet<u32> = missing_stores.copied().collect();
         let voters = self.tables.voters();
-        let is_missing = |id: &&StoreId| without.contains(&u32::from(id.get()));
+        let is_missing = |id: &&StoreId| missing_stores.contains(&u32::from(id.get()));
         let majority = voters.iter().filter(is_missing).count() * 2 < voters.len();
-        let without: Vec<String> = without.iter().map(u32::to_string).collect();
-        let without = without.join(" --accept-missing ");
+        let missing_stores: Vec<String> = missing_stores.iter().map(u32::to_string).collect();
+        let missing_stores = missing_stores.join(" --accept-missing ");
         for (store, why) in unreachable.iter().filter(|(store, _)| takes_part(store)) {
-            let known = format!("store {store} cannot be reached: ");
-            let why = why.strip_prefix(&known).unwrap_or(why);
-            let or = match majority {
+            let prefix = format!("store {store} cannot be reached: ");
+            let why = why.strip_prefix(&prefix).unwrap_or(why);
+            let alternative = match majority {
                 true => format!(
-                    ", or proceed without it (`--accept-missing {without}`) and quarantine the writes that only it holds"
+                    ", or proceed without it (`--accept-missing {missing_stores}`) and quarantine the writes that only it holds"
                 ),
                 false => String::new(),
             };
-            found.push(format!("store {store} cannot be reached ({why}): bring it back{or}"));
+            obstacles.push(format!(
+                "store {store} cannot be reached ({why}): bring it back{alternative}"
+            ));
         }
         for region in regions {
-            found.extend(region.obstacles(takes_part));
+            obstacles.extend(region.obstacles(takes_part));
             let writes = region.to_exchange(self.accept_missing);
             if writes > MIN_WRITES_PER_SECOND.saturating_mul(self.timeout.as_secs().max(1)) {
-                found.push(format!(
+                obstacles.push(format!(
                     "{writes} writes are still to be exchanged in region {}, too many to finish within switch_timeout: wait until `flaredb status` shows less lag",
                     region.id
                 ));
             }
         }
-        found
+        obstacles
     }
 }
 
 fn collections_warning(regions: &[Region<'_>]) -> Option<String> {
-    let of = |region: &Region<'_>| region.namespaces.values().map(|it| it.collections).max();
-    let count: u64 = regions.iter().filter_map(of).sum();
+    let collections_in =
+        |region: &Region<'_>| region.namespaces.values().map(|it| it.collections).max();
+    let count: u64 = regions.iter().filter_map(collections_in).sum();
     (count > 0).then(|| {
         format!(
             "all writes to this namespace's Redis collections ({count}), including pops and deletes: they stay readable until they expire"
@@ -209,15 +214,17 @@ struct Region<'a> {
 }
 
 impl<'a> Region<'a> {
-    fn of(row: &NamespaceRow, id: RegionId, answers: &'a TimedStatuses) -> Region<'a> {
+    fn from_statuses(row: &NamespaceRow, id: RegionId, statuses: &'a TimedStatuses) -> Region<'a> {
         let mut region = Region { id, reports: BTreeMap::new(), namespaces: BTreeMap::new() };
-        for (store, (status, _)) in answers {
+        for (store, (status, _)) in statuses {
             let regions = status.iter().flat_map(|status| &status.regions);
             for report in regions.filter(|report| report.region_id == id.0) {
                 region.reports.insert(*store, report);
                 let mut namespaces = report.namespaces.iter();
-                if let Some(of) = namespaces.find(|of| of.namespace_id == row.id) {
-                    region.namespaces.insert(*store, of);
+                if let Some(namespace) =
+                    namespaces.find(|namespace| namespace.namespace_id == row.id)
+                {
+                    region.namespaces.insert(*store, namespace);
                 }
             }
         }
@@ -256,7 +263,7 @@ impl<'a> Region<'a> {
     }
 
     fn obstacles(&self, takes_part: impl Fn(&u32) -> bool) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut obstacles = Vec::new();
         for (store, report) in &self.namespaces {
             if !takes_part(&u32::from(store.get())) {
                 continue;
@@ -264,27 +271,27 @@ impl<'a> Region<'a> {
             let id = self.id;
             if report.fresh_copy_needed || report.partial {
                 let verb = if report.partial { "is receiving" } else { "is waiting for" };
-                found.push(format!(
+                obstacles.push(format!(
                     "store {store} {verb} a snapshot resync of region {id}: retry when it is complete"
                 ));
             }
             for held in &report.held {
-                found.push(format!(
+                obstacles.push(format!(
                     "store {store} holds back the writes of store {} in region {id}: their timestamps are {} ms ahead",
                     held.origin, held.ahead_ms
                 ));
             }
         }
-        found
+        obstacles
     }
 }
 
 /// Summarizes a plan in one line for the log.
-pub(super) fn line(row: &NamespaceRow, target: Mode, plan: &Plan) -> String {
+pub(super) fn summary_line(row: &NamespaceRow, target: Mode, plan: &Plan) -> String {
     format!(
         "{} from {} to {target}: {}",
         row.name,
-        text_of(row.mode),
+        mode_name(row.mode),
         if plan.would_succeed { "would succeed".to_owned() } else { plan.obstacles.join("; ") }
     )
 }
@@ -310,7 +317,7 @@ mod tests {
         tables
     }
 
-    fn has(sequences: [u64; 3]) -> NamespaceReport {
+    fn report_with_vector(sequences: [u64; 3]) -> NamespaceReport {
         let parts = (1..).zip(sequences);
         NamespaceReport {
             namespace_id: 2,
@@ -334,19 +341,19 @@ mod tests {
         })
     }
 
-    fn answers(said: [Result<StoreStatus, String>; 3]) -> TimedStatuses {
+    fn statuses(responses: [Result<StoreStatus, String>; 3]) -> TimedStatuses {
         let stores = (1..).filter_map(StoreId::new);
         let took = (1..).map(Duration::from_millis);
-        stores.zip(said.into_iter().zip(took)).collect()
+        stores.zip(responses.into_iter().zip(took)).collect()
     }
 
-    fn away() -> Result<StoreStatus, String> {
+    fn unreachable_store() -> Result<StoreStatus, String> {
         Err("store 3 cannot be reached: connection refused".into())
     }
 
-    fn plan(tables: &MetaState, target: Mode, missing: &[u32], answers: &TimedStatuses) -> Plan {
+    fn plan(tables: &MetaState, target: Mode, missing: &[u32], statuses: &TimedStatuses) -> Plan {
         let before = tables.clone();
-        let asked = DryRun {
+        let dry_run = DryRun {
             row: tables.namespace("logs").unwrap(),
             tables,
             target,
@@ -354,17 +361,17 @@ mod tests {
             meta_quorum: true,
             timeout: Duration::from_secs(10),
         };
-        let plan = asked.plan(answers);
+        let plan = dry_run.plan(statuses);
         assert_eq!(*tables, before);
         plan
     }
 
     #[test]
     fn the_writes_that_any_replica_lacks_are_counted_once() {
-        let all = answers([
-            status_with(has([5, 2, 0]), 3),
-            status_with(has([4, 2, 1]), -20),
-            status_with(has([5, 0, 1]), 0),
+        let all = statuses([
+            status_with(report_with_vector([5, 2, 0]), 3),
+            status_with(report_with_vector([4, 2, 1]), -20),
+            status_with(report_with_vector([5, 0, 1]), 0),
         ]);
         let plan = plan(&tables(2), Mode::Strong, &[], &all);
         // One write from store 1, two from store 2, and one from store 3.
@@ -378,25 +385,29 @@ mod tests {
 
     #[test]
     fn unreachable_store_blocks_switch_to_strong_unless_accepted() {
-        let mut first = has([5, 0, 0]);
+        let mut first = report_with_vector([5, 0, 0]);
         first.lags = vec![ReplicaLag { store_id: 3, writes: 70, ..Default::default() }];
-        let two = answers([status_with(first, 0), status_with(has([5, 0, 0]), 0), away()]);
-        let with_it = plan(&tables(2), Mode::Strong, &[], &two);
-        assert_eq!(with_it.unreachable_stores, [3]);
-        assert_eq!(with_it.writes_to_exchange, 70);
-        assert!(!with_it.would_succeed);
-        let text = &with_it.obstacles[0];
+        let two = statuses([
+            status_with(first, 0),
+            status_with(report_with_vector([5, 0, 0]), 0),
+            unreachable_store(),
+        ]);
+        let with_store_3 = plan(&tables(2), Mode::Strong, &[], &two);
+        assert_eq!(with_store_3.unreachable_stores, [3]);
+        assert_eq!(with_store_3.writes_to_exchange, 70);
+        assert!(!with_store_3.would_succeed);
+        let text = &with_store_3.obstacles[0];
         assert!(text.contains("store 3 cannot be reached (connection refused)"), "{text}");
         let without = plan(&tables(2), Mode::Strong, &[3], &two);
         assert_eq!((without.would_succeed, without.writes_to_exchange), (true, 0));
         assert_eq!(without.unreachable_stores, [3]);
-        let said = |plan: &Plan| plan.stops_working.join("\n");
-        assert!(!said(&with_it).contains("quarantined"));
+        let stops_working = |plan: &Plan| plan.stops_working.join("\n");
+        assert!(!stops_working(&with_store_3).contains("quarantined"));
         assert!(
-            said(&without).contains("only store 3 has: they are quarantined")
-                && said(&without).contains("beyond 64MiB"),
+            stops_working(&without).contains("only store 3 has: they are quarantined")
+                && stops_working(&without).contains("beyond 64MiB"),
             "{}",
-            said(&without)
+            stops_working(&without)
         );
         let eventual = plan(&tables(1), Mode::Eventual, &[], &two);
         assert!(eventual.would_succeed);
@@ -406,39 +417,44 @@ mod tests {
 
     #[test]
     fn rejections_and_waits_are_obstacles() {
-        let mut copying = has([1, 1, 1]);
+        let mut copying = report_with_vector([1, 1, 1]);
         copying.fresh_copy_needed = true;
-        let mut holds = has([1, 1, 1]);
+        let mut holds = report_with_vector([1, 1, 1]);
         holds.held = vec![HeldStream { origin: 1, held_ms: 1, ahead_ms: 90_000 }];
-        let all = answers([
-            status_with(has([1, 1, 1]), 0),
+        let all = statuses([
+            status_with(report_with_vector([1, 1, 1]), 0),
             status_with(copying, 0),
             status_with(holds, 0),
         ]);
         let waits = plan(&tables(2), Mode::Strong, &[], &all);
         assert_eq!(waits.obstacles.len(), 2, "{:?}", waits.obstacles);
-        let mut half = has([1, 1, 1]);
-        half.partial = true;
-        let behind = answers([
-            status_with(has([500_000, 1, 1]), 0),
-            status_with(half, 0),
-            status_with(has([1, 1, 1]), 0),
+        let mut partial = report_with_vector([1, 1, 1]);
+        partial.partial = true;
+        let behind = statuses([
+            status_with(report_with_vector([500_000, 1, 1]), 0),
+            status_with(partial, 0),
+            status_with(report_with_vector([1, 1, 1]), 0),
         ]);
         let waits = plan(&tables(2), Mode::Strong, &[], &behind);
         assert!(waits.obstacles[0].contains("store 2 is receiving"), "{waits:?}");
         assert!(waits.obstacles[1].contains("499999 writes"), "{waits:?}");
         let mut switching = tables(2);
-        let ask = SetTarget { name: "logs".into(), mode: 1, ..Default::default() };
-        switching.set_target(&ask).unwrap();
+        let set_target = SetTarget { name: "logs".into(), mode: 1, ..Default::default() };
+        switching.set_target(&set_target).unwrap();
         let refused = plan(&switching, Mode::Eventual, &[], &all);
         assert!(refused.obstacles[0].contains("--cancel"), "{refused:?}");
-        let alone = plan(&tables(1), Mode::Eventual, &[], &answers([away(), away(), away()]));
+        let alone = plan(
+            &tables(1),
+            Mode::Eventual,
+            &[],
+            &statuses([unreachable_store(), unreachable_store(), unreachable_store()]),
+        );
         assert_eq!(alone.obstacles, ["region 2 has no quorum"]);
     }
 
     #[test]
     fn every_feature_that_needs_a_strong_namespace_is_listed() {
-        let all = answers([0; 3].map(|_| status_with(has([1, 1, 1]), 0)));
+        let all = statuses([0; 3].map(|_| status_with(report_with_vector([1, 1, 1]), 0)));
         let lost = plan(&tables(1), Mode::Eventual, &[], &all).stops_working;
         let gained = plan(&tables(2), Mode::Strong, &[], &all).starts_working;
         assert_eq!(lost, gained);
@@ -451,7 +467,12 @@ mod tests {
 
     #[test]
     fn switch_to_the_current_mode_is_a_no_op() {
-        let plan = plan(&tables(1), Mode::Strong, &[], &answers([away(), away(), away()]));
+        let plan = plan(
+            &tables(1),
+            Mode::Strong,
+            &[],
+            &statuses([unreachable_store(), unreachable_store(), unreachable_store()]),
+        );
         assert!(plan.would_succeed);
         assert_eq!(plan.unreachable_stores, [1, 2, 3]);
         assert!(plan.stops_working.is_empty() && plan.starts_working.is_empty());

@@ -10,11 +10,11 @@ use rdb_proto::raft::{NamespaceMode, NamespaceRow, StoreMode};
 use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::is_switching;
 use rdb_region::modes::mismatch::ObservedMode;
-use rdb_region::modes::{data_regions, regions, state, text_of};
+use rdb_region::modes::{data_regions, mode_name, regions, state};
 use rdb_types::NamespaceId;
 
 /// Builds the mode report of a namespace.
-pub(super) fn of(
+pub(super) fn mode_report(
     row: &NamespaceRow,
     tables: &MetaState,
     statuses: &Statuses,
@@ -25,57 +25,58 @@ pub(super) fn of(
     let reports = answered().flat_map(|status| &status.regions);
     let views = regions(NamespaceId(row.id), &expected, reports);
     // Each store tracks its own mismatches, and the meta region's leader tracks those of all stores.
-    let known = |store: u32| {
-        let known = answered().flat_map(|status| &status.mismatches);
-        let of_it = known.filter(|known| known.namespace_id == row.id && known.store_id == store);
-        of_it.min_by_key(|known| known.since_ms)
+    let mismatch = |store: u32| {
+        let mismatch = answered().flat_map(|status| &status.mismatches);
+        let of_store = mismatch
+            .filter(|mismatch| mismatch.namespace_id == row.id && mismatch.store_id == store);
+        of_store.min_by_key(|mismatch| mismatch.since_ms)
     };
     let now_ms = i64::try_from(now_unix_ms).unwrap_or(i64::MAX);
     let (mut stores, mut disagree, mut declared_otherwise) = (Vec::new(), Vec::new(), false);
     for (store, status) in statuses {
         let id = u32::from(store.get());
         let last_declared = tables.stores.get(store).map(|row| &row.declared[..]);
-        let known = known(id);
-        let since = known.map(|known| known.since_ms);
-        let (has, applies) = match status {
+        let mismatch = mismatch(id);
+        let since = mismatch.map(|mismatch| mismatch.since_ms);
+        let (observed, applies) = match status {
             Ok(status) => {
                 let declared = declared_mode(&status.declared, &row.name);
-                let has = ObservedMode::of(row, declared, &status.regions, &views);
-                let applies = has.applies_another(row).then(|| has.applies());
-                (has, applies)
+                let observed = ObservedMode::of(row, declared, &status.regions, &views);
+                let applies = observed.applies_another(row).then(|| observed.applies());
+                (observed, applies)
             }
             Err(_) => {
-                let has = ObservedMode {
+                let observed = ObservedMode {
                     declared: declared_mode(last_declared.unwrap_or_default(), &row.name),
-                    applied: known.map_or(0, |known| known.applied),
-                    epoch: known.map_or(0, |known| known.epoch),
+                    applied: mismatch.map_or(0, |mismatch| mismatch.applied),
+                    epoch: mismatch.map_or(0, |mismatch| mismatch.epoch),
                     ..ObservedMode::default()
                 };
-                let applies = known.filter(|known| !known.applies.is_empty());
-                let applies = applies.map(|known| {
-                    format!("is unreachable, and in its last report {}", known.applies)
+                let applies = mismatch.filter(|mismatch| !mismatch.applies.is_empty());
+                let applies = applies.map(|mismatch| {
+                    format!("is unreachable, and in its last report {}", mismatch.applies)
                 });
-                (has, applies)
+                (observed, applies)
             }
         };
         let mut mismatched_since_ms = 0;
-        if has.declares_another(row) {
+        if observed.declares_another(row) {
             declared_otherwise = true;
             // Without a recorded start, no monitor has seen the mismatch yet.
             mismatched_since_ms = since.unwrap_or(now_ms);
-            let text = format!("store {store} declares {}", text_of(has.declared));
-            disagree.push(aged(text, mismatched_since_ms, now_ms));
+            let text = format!("store {store} declares {}", mode_name(observed.declared));
+            disagree.push(with_age(text, mismatched_since_ms, now_ms));
         }
         // Lag counts as a mismatch only after a monitoring store has observed it for some time.
         if let (Some(since), Some(applies)) = (since, applies) {
-            disagree.push(aged(format!("store {store} {applies}"), since, now_ms));
+            disagree.push(with_age(format!("store {store} {applies}"), since, now_ms));
             mismatched_since_ms = since;
         }
         stores.push(StoreMode {
             store_id: id,
-            declared: has.declared,
-            applied: has.applied,
-            epoch: has.epoch,
+            declared: observed.declared,
+            applied: observed.applied,
+            epoch: observed.epoch,
             reachable: status.is_ok(),
             mismatched_since_ms,
         });
@@ -90,20 +91,20 @@ pub(super) fn of(
         mismatched: !disagree.is_empty(),
         mismatch: describe_mismatch(row, &stores, &disagree, declared_otherwise),
         stores,
-        given_up: given_up(row),
+        given_up: describe_abort(row),
     }
 }
 
 /// Describes the last switch if it was aborted, for callers that did not wait for it.
-fn given_up(row: &NamespaceRow) -> String {
+fn describe_abort(row: &NamespaceRow) -> String {
     let end = row.last_switch.as_ref().filter(|end| !end.done);
     end.map_or_else(String::new, |end| {
-        format!("the last switch, to {}, was aborted: {}", text_of(end.to), end.why)
+        format!("the last switch, to {}, was aborted: {}", mode_name(end.to), end.why)
     })
 }
 
 /// Appends the age if it is at least a second.
-fn aged(text: String, since_ms: i64, now_ms: i64) -> String {
+fn with_age(text: String, since_ms: i64, now_ms: i64) -> String {
     match now_ms.saturating_sub(since_ms) / 1000 {
         ..1 => text,
         seconds => format!("{text} (for {seconds} s)"),
@@ -121,19 +122,19 @@ fn describe_mismatch(
     }
     let mut text = disagree.join(", ");
     let name = &row.name;
-    text.push_str(&format!("; the cluster serves {}", text_of(row.mode)));
+    text.push_str(&format!("; the cluster serves {}", mode_name(row.mode)));
     if row.target != row.mode {
-        text.push_str(&format!(" and is switching to {}", text_of(row.target)));
+        text.push_str(&format!(" and is switching to {}", mode_name(row.target)));
     }
     let end = row.last_switch.as_ref();
-    let given_up = end.filter(|end| !end.done && row.votes.is_empty());
-    match given_up {
+    let aborted_switch = end.filter(|end| !end.done && row.votes.is_empty());
+    match aborted_switch {
         _ if !declared_otherwise => {}
         // The abort cleared all votes, so matching config files do not start another switch.
         Some(end) => {
-            let (asked, why) = (text_of(end.to), &end.why);
+            let (requested_mode, why) = (mode_name(end.to), &end.why);
             text.push_str(&format!(
-                "; the last switch, to {asked}, was aborted ({why}) and its votes were cleared: `flaredb ns set-mode {name} {asked}` retries it"
+                "; the last switch, to {requested_mode}, was aborted ({why}) and its votes were cleared: `flaredb ns set-mode {name} {requested_mode}` retries it"
             ));
         }
         None => match stores.iter().all(|it| it.declared == stores[0].declared) {
@@ -141,19 +142,19 @@ fn describe_mismatch(
             // Only a changed declaration counts as a vote, and this one has not changed.
             true => text.push_str(&format!(
                 ", as requested: switch to {0} (`flaredb ns set-mode {name} {0}`), or declare {1} in the configuration files",
-                text_of(stores[0].declared),
-                text_of(row.mode)
+                mode_name(stores[0].declared),
+                mode_name(row.mode)
             )),
         },
     }
     if let Some(vote) = row.votes.first() {
-        let (asked, votes) = (text_of(vote.mode), row.votes.len());
+        let (requested_mode, votes) = (mode_name(vote.mode), row.votes.len());
         let members: Vec<u32> = stores.iter().map(|store| store.store_id).collect();
         let voted = |store: &u32| row.votes.iter().any(|vote| vote.store_id == *store);
         let missing = members.iter().filter(|store| !voted(store));
         let missing: Vec<String> = missing.map(u32::to_string).collect();
         text.push_str(&format!(
-            "; {votes} of {} stores vote for {asked} by a changed declaration, and not yet store {}: the last vote, or `flaredb ns set-mode {name} {asked}`, starts the switch",
+            "; {votes} of {} stores vote for {requested_mode} by a changed declaration, and not yet store {}: the last vote, or `flaredb ns set-mode {name} {requested_mode}`, starts the switch",
             members.len(),
             missing.join(" and ")
         ));
@@ -205,7 +206,7 @@ mod tests {
         tables.register_store(&command).unwrap();
     }
 
-    fn says(declared: i32, epoch: u64, since_ms: Option<i64>) -> Result<StoreStatus, String> {
+    fn status(declared: i32, epoch: u64, since_ms: Option<i64>) -> Result<StoreStatus, String> {
         let mismatch = |since_ms| ModeMismatch {
             namespace_id: 2,
             store_id: 3,
@@ -231,19 +232,19 @@ mod tests {
         })
     }
 
-    fn listed(tables: &MetaState, said: [Result<StoreStatus, String>; 3]) -> NamespaceMode {
+    fn listed(tables: &MetaState, responses: [Result<StoreStatus, String>; 3]) -> NamespaceMode {
         let stores = (1..).filter_map(rdb_types::StoreId::new);
         let row = tables.namespace("logs").unwrap();
-        of(row, tables, &stores.zip(said).collect(), 9000)
+        mode_report(row, tables, &stores.zip(responses).collect(), 9000)
     }
 
-    fn agrees() -> Result<StoreStatus, String> {
-        says(STRONG, 5, None)
+    fn agreeing_status() -> Result<StoreStatus, String> {
+        status(STRONG, 5, None)
     }
 
     #[test]
     fn stores_that_agree_are_no_mismatch() {
-        let mode = listed(&tables(), [agrees(), agrees(), agrees()]);
+        let mode = listed(&tables(), [agreeing_status(), agreeing_status(), agreeing_status()]);
         assert!(!mode.mismatched && mode.mismatch.is_empty());
         assert_eq!((mode.epoch, mode.state), (5, State::Stable as i32));
         assert!(mode.stores.iter().all(|store| store.mismatched_since_ms == 0));
@@ -254,8 +255,8 @@ mod tests {
         let mut tables = tables();
         register(&mut tables, 1, EVENTUAL);
         register(&mut tables, 3, EVENTUAL);
-        let eventual = || says(EVENTUAL, 5, None);
-        let mode = listed(&tables, [eventual(), agrees(), Err("gone".into())]);
+        let eventual = || status(EVENTUAL, 5, None);
+        let mode = listed(&tables, [eventual(), agreeing_status(), Err("gone".into())]);
         assert!(mode.mismatched);
         assert_eq!(
             mode.mismatch,
@@ -283,8 +284,8 @@ mod tests {
                 SettleTarget { namespace_id: 2, attempt, why: why.into(), waiting_for: vec![1] };
             tables.settle_target(&command).unwrap();
         }
-        let says = || says(EVENTUAL, 5, None);
-        let mode = listed(&tables, [says(), says(), says()]);
+        let status = || status(EVENTUAL, 5, None);
+        let mode = listed(&tables, [status(), status(), status()]);
         assert_eq!(
             mode.given_up,
             "the last switch, to eventual, was aborted: store 1 did not answer"
@@ -300,28 +301,30 @@ mod tests {
     #[test]
     fn a_store_that_lags_is_named_once_it_was_seen_for_long_enough() {
         let tables = tables();
-        let behind = || says(STRONG, 3, None);
-        let mode = listed(&tables, [agrees(), agrees(), behind()]);
+        let behind = || status(STRONG, 3, None);
+        let mode = listed(&tables, [agreeing_status(), agreeing_status(), behind()]);
         assert!(!mode.mismatched, "{}", mode.mismatch);
         // The meta region's leader has observed the lag since 700 ms.
-        let mode = listed(&tables, [agrees(), says(STRONG, 5, Some(700)), behind()]);
+        let mode = listed(&tables, [agreeing_status(), status(STRONG, 5, Some(700)), behind()]);
         assert_eq!(
             mode.mismatch,
             "store 3 applies strong (epoch 3 of region 2, where the cluster is at 5) (for 8 s); the cluster serves strong"
         );
         assert_eq!(mode.stores[2].mismatched_since_ms, 700);
         // The store no longer responds, so its last report is used.
-        let mode = listed(&tables, [agrees(), says(STRONG, 5, Some(700)), Err("gone".into())]);
+        let mode =
+            listed(&tables, [agreeing_status(), status(STRONG, 5, Some(700)), Err("gone".into())]);
         assert_eq!(
             mode.mismatch,
             "store 3 is unreachable, and in its last report applies strong (epoch 3 of region 2, where the cluster is at \
              5) (for 8 s); the cluster serves strong"
         );
-        let of_it = &mode.stores[2];
-        assert_eq!((of_it.applied, of_it.epoch, of_it.mismatched_since_ms), (STRONG, 3, 700));
-        assert!(!of_it.reachable);
+        let store_3 = &mode.stores[2];
+        assert_eq!((store_3.applied, store_3.epoch, store_3.mismatched_since_ms), (STRONG, 3, 700));
+        assert!(!store_3.reachable);
         // The store has caught up, but the monitoring store has not noticed yet.
-        let mode = listed(&tables, [agrees(), says(STRONG, 5, Some(700)), agrees()]);
+        let mode =
+            listed(&tables, [agreeing_status(), status(STRONG, 5, Some(700)), agreeing_status()]);
         assert!(!mode.mismatched);
     }
 }

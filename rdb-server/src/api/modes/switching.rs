@@ -21,9 +21,9 @@ use rdb_proto::raft::{
     ModeChange, NamespaceRow, RegionReport, SetTarget, SwitchEnd, UpdateNamespaceModeRequest,
 };
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::{being_undone, is_switching};
+use rdb_region::meta::modes::{is_rolling_back, is_switching};
 use rdb_region::modes::reconciler::{progress_of, why_of};
-use rdb_region::modes::{RegionView, data_regions, regions, state, text_of, write_pause_us};
+use rdb_region::modes::{RegionView, data_regions, mode_name, regions, state, write_pause_us};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{NamespaceId, NamespaceName, Reason, RegionId};
@@ -90,7 +90,7 @@ impl Switching {
             id: NamespaceId(row.id),
             attempt: row.attempt,
             target: row.target,
-            without: row.accept_missing.clone(),
+            accept_missing: row.accept_missing.clone(),
             changes,
             others: Vec::new(),
             last: None,
@@ -107,9 +107,9 @@ impl Switching {
         let row = find_row(&tables, &set.name)?;
         let target = convert::mode(set.mode).unwrap_or_default();
         let accept_missing = set.accept_missing.iter().copied().collect();
-        tables.may_be_missing(target, &accept_missing)?;
+        tables.check_missing_stores(target, &accept_missing)?;
         let answers = self.stores.timed_statuses(&tables).await;
-        let asked = DryRun {
+        let dry_run_inputs = DryRun {
             row,
             tables: &tables,
             target,
@@ -117,8 +117,8 @@ impl Switching {
             meta_quorum,
             timeout: self.regions.context().config.load().consistency.switch_timeout,
         };
-        let plan = asked.plan(&answers);
-        tracing::info!(plan = %dry_run::line(row, target, &plan), "a switch was planned");
+        let plan = dry_run_inputs.plan(&answers);
+        tracing::info!(plan = %dry_run::summary_line(row, target, &plan), "a switch was planned");
         let reports: Vec<RegionReport> = answers
             .into_values()
             .filter_map(|(status, _)| status.ok())
@@ -138,9 +138,9 @@ impl Switching {
         tables: &MetaState,
         others: &[RegionReport],
     ) -> BTreeMap<RegionId, RegionView> {
-        let own = self.regions.data_reports();
+        let local_reports = self.regions.data_reports();
         let expected = data_regions(tables.cluster.as_ref());
-        regions(NamespaceId(row.id), &expected, own.iter().chain(others))
+        regions(NamespaceId(row.id), &expected, local_reports.iter().chain(others))
     }
 
     fn fetch_reports(&self) -> BoxFuture<'static, Vec<RegionReport>> {
@@ -160,9 +160,9 @@ fn validate(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
     let name = NamespaceName::of_request(&request.namespace)
         .map_err(|error| refused("namespace", error.to_string()))?;
     if request.cancel {
-        let odd =
+        let incompatible =
             [(request.dry_run, "dry_run"), (!request.accept_missing.is_empty(), "accept_missing")];
-        if let Some((_, field)) = odd.into_iter().find(|(set, _)| *set) {
+        if let Some((_, field)) = incompatible.into_iter().find(|(set, _)| *set) {
             let text = format!("{field} cannot be combined with cancel");
             return Err(refused(field, text));
         }
@@ -180,35 +180,40 @@ fn validate(request: &UpdateNamespaceModeRequest) -> Result<SetTarget, Error> {
 
 /// Builds the progress message for a namespace's switch.
 fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeChange {
-    let going = is_switching(row);
-    let left = || {
-        let left = views.values();
-        left.filter(|view| !view.followed(row.target, row.attempt))
+    let in_progress = is_switching(row);
+    let pending_regions = || {
+        let pending_regions = views.values();
+        pending_regions.filter(|view| !view.followed(row.target, row.attempt))
     };
-    let reported = || left().filter_map(|view| progress_of(view, row.attempt));
-    let mut waiting_for: Vec<u32> = reported().flat_map(|of| of.waiting_for.clone()).collect();
+    let reported = || pending_regions().filter_map(|view| progress_of(view, row.attempt));
+    let mut waiting_for: Vec<u32> =
+        reported().flat_map(|progress| progress.waiting_for.clone()).collect();
     waiting_for.sort_unstable();
     waiting_for.dedup();
     let why: Vec<&str> = reported().map(why_of).filter(|why| !why.is_empty()).collect();
     let step = match reported().next() {
-        _ if !going => "done",
-        _ if being_undone(row) => "undoing",
+        _ if !in_progress => "done",
+        _ if is_rolling_back(row) => "undoing",
         Some(progress) => &progress.step,
-        None if left().next().is_none() => "installing",
+        None if pending_regions().next().is_none() => "installing",
         None => "recorded",
     };
     ModeChange {
         plan: None,
-        state: state(going, views) as i32,
+        state: state(in_progress, views) as i32,
         mode: row.mode,
         epoch: views.values().map(|view| view.epoch).max().unwrap_or(0),
         step: step.to_owned(),
-        remaining_writes: if going { reported().map(|of| of.remaining_writes).sum() } else { 0 },
-        regions_done: (views.len() - left().count()) as u32,
+        remaining_writes: if in_progress {
+            reported().map(|progress| progress.remaining_writes).sum()
+        } else {
+            0
+        },
+        regions_done: (views.len() - pending_regions().count()) as u32,
         regions_total: views.len() as u32,
         write_pause_us: 0,
-        waiting_for: if going { waiting_for } else { Vec::new() },
-        why: if going { why.join("; ") } else { String::new() },
+        waiting_for: if in_progress { waiting_for } else { Vec::new() },
+        why: if in_progress { why.join("; ") } else { String::new() },
         nothing_to_cancel: false,
     }
 }
@@ -237,14 +242,20 @@ fn attempt_state(row: &NamespaceRow, attempt: u64) -> AttemptState {
     }
 }
 
-/// The error for the caller of an aborted switch. `without` lists the stores already accepted as missing, and `members`
+/// The error for the caller of an aborted switch. `accept_missing` lists the stores already accepted as missing, and `voter_count`
 /// is the number of voters.
-fn aborted(row: &NamespaceRow, end: &SwitchEnd, without: &[u32], members: usize) -> Error {
-    let (name, from, to) = (&row.name, text_of(end.from), text_of(end.to));
+fn aborted(
+    row: &NamespaceRow,
+    end: &SwitchEnd,
+    accept_missing: &[u32],
+    voter_count: usize,
+) -> Error {
+    let (name, from, to) = (&row.name, mode_name(end.from), mode_name(end.to));
     let stores: Vec<String> = end.waiting_for.iter().map(u32::to_string).collect();
-    let next: BTreeSet<u32> = end.waiting_for.iter().chain(without).copied().collect();
-    let next: Vec<String> = next.iter().map(u32::to_string).collect();
-    let undone = if being_undone(row) {
+    let suggested_missing: BTreeSet<u32> =
+        end.waiting_for.iter().chain(accept_missing).copied().collect();
+    let suggested_missing: Vec<String> = suggested_missing.iter().map(u32::to_string).collect();
+    let undone = if is_rolling_back(row) {
         format!("it is being undone, after which the namespace is {from}")
     } else {
         format!("the namespace is {from} as before")
@@ -260,11 +271,11 @@ fn aborted(row: &NamespaceRow, end: &SwitchEnd, without: &[u32], members: usize)
             "; retry once {noun} {stores} {are} reachable and {have} caught up (`flaredb status`)"
         );
         // Suggest this only if a majority remains, or the switch would be rejected.
-        if next.len() * 2 < members {
+        if suggested_missing.len() * 2 < voter_count {
             hint.push_str(&format!(
                 ", or proceed now and quarantine the writes that only {noun} {stores} {have}: `flaredb ns \
                  set-mode {name} {to} --accept-missing {}`",
-                next.join(" --accept-missing ")
+                suggested_missing.join(" --accept-missing ")
             ));
         }
     }
@@ -288,7 +299,7 @@ struct Watcher {
     attempt: u64,
     target: i32,
     /// The stores accepted as missing.
-    without: Vec<u32>,
+    accept_missing: Vec<u32>,
     changes: mpsc::Sender<ApiResult<ModeChange>>,
     /// The latest reports of the other stores.
     others: Vec<RegionReport>,
@@ -297,7 +308,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    async fn run(mut self, asked: NamespaceRow) {
+    async fn run(mut self, requested_row: NamespaceRow) {
         let timeout = {
             let config = self.switching.regions.context().config.load();
             config.consistency.switch_timeout
@@ -307,7 +318,7 @@ impl Watcher {
         let ended = tokio::select! {
             biased;
             () = sender.closed() => return,
-            ended = tokio::time::timeout_at(until, self.watch(asked)) => ended,
+            ended = tokio::time::timeout_at(until, self.watch(requested_row)) => ended,
         };
         if ended.is_err() {
             let text =
@@ -318,10 +329,10 @@ impl Watcher {
         }
     }
 
-    async fn watch(&mut self, asked: NamespaceRow) {
-        let mut row = asked;
+    async fn watch(&mut self, requested_row: NamespaceRow) {
+        let mut row = requested_row;
         let mut fetch_reports = self.switching.fetch_reports();
-        let mut ask_at = Instant::now();
+        let mut next_fetch_at = Instant::now();
         let mut aborted_at = None;
         loop {
             let index = self.switching.namespaces.applied_index();
@@ -336,7 +347,7 @@ impl Watcher {
             match attempt_state(&row, self.attempt) {
                 AttemptState::Running(attempt) => {
                     self.attempt = attempt;
-                    self.without.clone_from(&row.accept_missing);
+                    self.accept_missing.clone_from(&row.accept_missing);
                     self.report(progress(&row, &views)).await;
                 }
                 AttemptState::Done => return self.done(&row).await,
@@ -350,10 +361,10 @@ impl Watcher {
             }
             tokio::select! {
                 biased;
-                others = &mut fetch_reports, if ask_at <= Instant::now() => {
+                others = &mut fetch_reports, if next_fetch_at <= Instant::now() => {
                     self.others = others;
                     fetch_reports = self.switching.fetch_reports();
-                    ask_at = Instant::now() + POLL_INTERVAL;
+                    next_fetch_at = Instant::now() + POLL_INTERVAL;
                 }
                 () = self.switching.namespaces.changed(index, POLL_INTERVAL) => {}
             }
@@ -376,8 +387,8 @@ impl Watcher {
         let views = loop {
             let others = self.switching.fetch_reports().await;
             let views = regions(self.id, &data_regions(tables.cluster.as_ref()), others.iter());
-            let all_there = views.values().all(|view| view.replicas_there == view.replicas);
-            if all_there || began.elapsed() >= CATCH_UP_TIMEOUT {
+            let all_caught_up = views.values().all(|view| view.replicas_at_epoch == view.replicas);
+            if all_caught_up || began.elapsed() >= CATCH_UP_TIMEOUT {
                 break views;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -403,8 +414,8 @@ impl Watcher {
             ..progress(row, views)
         };
         self.report(change).await;
-        let members = self.switching.namespaces.tables().voters().len();
-        let error = ApiError::idempotent(aborted(row, end, &self.without, members));
+        let voter_count = self.switching.namespaces.tables().voters().len();
+        let error = ApiError::idempotent(aborted(row, end, &self.accept_missing, voter_count));
         let _ = self.changes.send(Err(error)).await;
     }
 }
@@ -519,17 +530,17 @@ mod tests {
             (RegionId(3), view(EVENTUAL, 3, Some(draining.clone()))),
         ]
         .into();
-        let going = progress(&row(EVENTUAL, STRONG, 4, 3), &views);
-        assert_eq!((going.regions_done, going.regions_total), (1, 2));
-        assert_eq!((going.step.as_str(), going.remaining_writes), ("draining", 7));
-        assert_eq!((going.waiting_for, going.epoch), (vec![3], 4));
+        let in_progress = progress(&row(EVENTUAL, STRONG, 4, 3), &views);
+        assert_eq!((in_progress.regions_done, in_progress.regions_total), (1, 2));
+        assert_eq!((in_progress.step.as_str(), in_progress.remaining_writes), ("draining", 7));
+        assert_eq!((in_progress.waiting_for, in_progress.epoch), (vec![3], 4));
         let back = progress(&row(EVENTUAL, EVENTUAL, 5, 3), &views);
         assert_eq!(back.step, "undoing");
         let views = [(RegionId(2), view(EVENTUAL, 3, Some(draining)))].into();
         let completed = progress(&row(EVENTUAL, EVENTUAL, 3, 3), &views);
         assert_eq!((completed.step.as_str(), completed.remaining_writes), ("done", 0));
-        let unheard = progress(&row(EVENTUAL, STRONG, 5, 3), &views);
-        assert_eq!(unheard.step, "recorded");
+        let unreported = progress(&row(EVENTUAL, STRONG, 5, 3), &views);
+        assert_eq!(unreported.step, "recorded");
     }
 
     #[test]

@@ -107,7 +107,8 @@ impl Api {
 
     pub(super) fn leader_runs_jobs(&self) -> bool {
         let tables = self.namespaces.tables();
-        tables.cluster.is_some() && tables.all_know(WIRE_MINOR_COLLECTIONS, "forward").is_ok()
+        tables.cluster.is_some()
+            && tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "forward").is_ok()
     }
 
     pub(super) async fn forward(

@@ -54,12 +54,12 @@ impl Fixture {
     }
 
     fn start(&self, me: Member, configured: Configured) -> Arc<Cluster> {
-        let kept = StoredMembership {
+        let stored = StoredMembership {
             bootstrap: Some(self.0.clone()),
             roster: Some(self.1.clone()),
             ..StoredMembership::default()
         };
-        Cluster::new(me, configured, kept, Box::new(|_| ())).unwrap()
+        Cluster::new(me, configured, stored, Box::new(|_| ())).unwrap()
     }
 }
 
@@ -89,8 +89,8 @@ fn a_lone_store_stops_when_a_cluster_that_lists_it_dials() {
 
 #[test]
 fn separate_from_lets_an_empty_directory_bootstrap() {
-    let (kept, persist) = (StoredMembership::default(), Box::new(|_| ()));
-    let empty = Cluster::new(member(1, "b1"), separate_from("a"), kept, persist).unwrap();
+    let (stored, persist) = (StoredMembership::default(), Box::new(|_| ()));
+    let empty = Cluster::new(member(1, "b1"), separate_from("a"), stored, persist).unwrap();
     assert!(dial(&Fixture::new("a", &[1, 2]).store(2), &empty).is_err());
     assert!(empty.next_step().is_ok());
 }
@@ -161,6 +161,6 @@ fn an_old_member_stops_at_a_store_that_replaced_the_survivor() {
 fn recovering_a_removed_store_does_not_stop_its_cluster() {
     let before = Fixture::new("a", &[1, 2, 3]);
     let salvaged = before.recovered(3, "b").store(3);
-    let live = before.without(&[3]).store(1);
-    assert_eq!(stopped(&live, &salvaged), (false, false));
+    let remaining_member = before.without(&[3]).store(1);
+    assert_eq!(stopped(&remaining_member, &salvaged), (false, false));
 }

@@ -66,8 +66,8 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let own = self.layer.id().cloned();
-        let verdict = check(&request, own.as_ref());
+        let own_id = self.layer.id().cloned();
+        let verdict = check(&request, own_id.as_ref());
         let response = match verdict {
             Ok(()) => self.inner.call(request).left_future(),
             Err(error) => {
@@ -76,34 +76,34 @@ where
             }
         };
         Box::pin(response.map_ok(|mut response| {
-            if let Some(own) = own {
-                response.headers_mut().insert(CLUSTER_ID_HEADER, own);
+            if let Some(own_id) = own_id {
+                response.headers_mut().insert(CLUSTER_ID_HEADER, own_id);
             }
             response
         }))
     }
 }
 
-fn check<B>(request: &Request<B>, own: Option<&HeaderValue>) -> Result<(), Error> {
+fn check<B>(request: &Request<B>, own_id: Option<&HeaderValue>) -> Result<(), Error> {
     let Some(expected) = request.headers().get(CLUSTER_ID_HEADER) else {
         return Ok(());
     };
-    let Some(own) = own else {
+    let Some(own_id) = own_id else {
         // A stream opened now would go on to serve whichever cluster this store joins.
         let service = request.uri().path().split('/').nth(1);
         let checked_later = expected.is_empty() && service != Some(kv_server::SERVICE_NAME);
         return checked_later.then_some(()).ok_or_else(Error::joining);
     };
-    if expected.is_empty() || expected == own {
+    if expected.is_empty() || expected == own_id {
         return Ok(());
     }
-    let [own, expected] = [own, expected].map(|id| String::from_utf8_lossy(id.as_bytes()));
+    let [own_id, expected] = [own_id, expected].map(|id| String::from_utf8_lossy(id.as_bytes()));
     // Cluster ids are UUIDs. A longer header is not echoed in full.
     let expected: String = expected.chars().take(64).collect();
     let text = format!(
-        "this store belongs to cluster {own}, and the client is pinned to cluster {expected}"
+        "this store belongs to cluster {own_id}, and the client is pinned to cluster {expected}"
     );
     Err(Error::new(Reason::Refused, text)
-        .with("cluster_id", own)
+        .with("cluster_id", own_id)
         .with("expected_cluster_id", expected))
 }

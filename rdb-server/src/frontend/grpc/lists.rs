@@ -114,7 +114,7 @@ fn has_list(field: &FieldDescriptorProto, types: &Types<'_>, depth: usize) -> bo
 
 /// The meaning of the next varint.
 #[derive(Clone, Copy, Default)]
-enum Next {
+enum NextVarint {
     #[default]
     Key,
     Value,
@@ -131,7 +131,7 @@ pub(super) struct ItemCounter {
     groups: usize,
     offset: u64,
     skip: u64,
-    next: Next,
+    next: NextVarint,
     varint: u64,
     shift: u32,
     counts: Vec<(&'static Field, usize)>,
@@ -159,17 +159,17 @@ impl ItemCounter {
             if byte & 0x80 == 0 {
                 self.shift = 0;
                 let varint = std::mem::take(&mut self.varint);
-                self.take(varint)?;
+                self.parse_varint(varint)?;
             }
         }
     }
 
-    fn take(&mut self, varint: u64) -> Result<(), Error> {
+    fn parse_varint(&mut self, varint: u64) -> Result<(), Error> {
         match std::mem::take(&mut self.next) {
-            Next::Key => return self.take_key(varint),
-            Next::Value => {}
-            Next::Length(None) => self.skip = varint,
-            Next::Length(Some(field)) => {
+            NextVarint::Key => return self.parse_key(varint),
+            NextVarint::Value => {}
+            NextVarint::Length(None) => self.skip = varint,
+            NextVarint::Length(Some(field)) => {
                 // Packed numbers have at least one byte each.
                 self.count(field, if field.is_number { varint } else { 1 })?;
                 let fields = field.message.map_or(&[][..], |at| &SCHEMA.messages[at]);
@@ -182,17 +182,17 @@ impl ItemCounter {
         Ok(())
     }
 
-    fn take_key(&mut self, key: u64) -> Result<(), Error> {
+    fn parse_key(&mut self, key: u64) -> Result<(), Error> {
         while self.nested.last().is_some_and(|(_, end)| *end < self.offset) {
             self.nested.pop();
         }
         let fields = self.nested.last().map_or(self.root, |(fields, _)| fields);
         let field = fields.iter().find(|it| it.number == key >> 3 && self.groups == 0);
         match key & 7 {
-            0 => self.next = Next::Value,
+            0 => self.next = NextVarint::Value,
             1 => self.skip = 8,
             2 => {
-                self.next = Next::Length(field);
+                self.next = NextVarint::Length(field);
                 return Ok(());
             }
             3 => self.groups += 1,

@@ -250,22 +250,23 @@ where
         Box::pin(async move {
             let mut call = std::pin::pin!(call);
             // tonic's timer runs for the full timeout and polls this future first, so this timer always fires first.
-            let due = timeout.map(|timeout| started + shortened(timeout, 20));
-            let arrived = started + RECEIVE_TIMEOUT;
-            let first = due.map_or(arrived, |due| due.min(arrived));
-            let answered = match timeout_at(first, call.as_mut()).await {
-                Ok(answered) => Some(answered),
+            let call_deadline = timeout.map(|timeout| started + shortened(timeout, 20));
+            let receive_deadline = started + RECEIVE_TIMEOUT;
+            let first_deadline = call_deadline
+                .map_or(receive_deadline, |call_deadline| call_deadline.min(receive_deadline));
+            let result = match timeout_at(first_deadline, call.as_mut()).await {
+                Ok(result) => Some(result),
                 Err(_elapsed) if !accepted.load(Ordering::Acquire) => None,
-                Err(_elapsed) => match due {
+                Err(_elapsed) => match call_deadline {
                     None => Some(call.await),
-                    Some(due) => timeout_at(due, call).await.ok(),
+                    Some(call_deadline) => timeout_at(call_deadline, call).await.ok(),
                 },
             };
-            let Some(answered) = answered else {
+            let Some(result) = result else {
                 let error = timed_out(accepted.load(Ordering::Acquire), is_read);
                 return Ok(error.to_status(false).into_http());
             };
-            Ok(match answered {
+            Ok(match result {
                 Ok(response) if !accepted.load(Ordering::Acquire) => {
                     match bare_status(response.headers())
                         .and_then(|status| convert_decode_error(&status, max_request_bytes))
@@ -274,7 +275,7 @@ where
                         None => response,
                     }
                 }
-                answered => answered?,
+                result => result?,
             })
         })
     }
@@ -308,17 +309,17 @@ pub(super) fn convert_decode_error(status: &Status, max_request_bytes: u64) -> O
     if !status.details().is_empty() {
         return None;
     }
-    let said = status.message();
+    let tonic_message = status.message();
     let error = match status.code() {
         Code::OutOfRange | Code::ResourceExhausted => {
-            let has = found_bytes(said).map_or_else(
+            let size_clause = found_bytes(tonic_message).map_or_else(
                 || "the message is larger than".to_owned(),
                 |bytes| format!("the message has {bytes} bytes, more than"),
             );
             Error::invalid(
                 "message",
                 format!(
-                    "{has} limits.max_request ({max_request_bytes} bytes) allows; it was not read and nothing of it was applied: send less in one message, or raise the limit on all stores"
+                    "{size_clause} limits.max_request ({max_request_bytes} bytes) allows; it was not read and nothing of it was applied: send less in one message, or raise the limit on all stores"
                 ),
             )
             .with("limit", max_request_bytes)
@@ -326,16 +327,16 @@ pub(super) fn convert_decode_error(status: &Status, max_request_bytes: u64) -> O
         Code::Internal => Error::invalid(
             "message",
             format!(
-                "the message cannot be decoded ({said}); nothing of it was applied: send what kv.proto describes"
+                "the message cannot be decoded ({tonic_message}); nothing of it was applied: send what kv.proto describes"
             ),
         ),
-        Code::Unimplemented if said.is_empty() => Error::new(
+        Code::Unimplemented if tonic_message.is_empty() => Error::new(
             Reason::Unimplemented,
             "this store does not implement that method; list its methods by reflection, or upgrade it",
         ),
         Code::Unimplemented => Error::new(
             Reason::Unimplemented,
-            format!("unsupported request encoding ({said}): send it uncompressed"),
+            format!("unsupported request encoding ({tonic_message}): send it uncompressed"),
         ),
         _ => return None,
     };
@@ -343,8 +344,8 @@ pub(super) fn convert_decode_error(status: &Status, max_request_bytes: u64) -> O
 }
 
 /// The size in tonic's "Error, decoded message length too large: found 5 bytes, the limit is: 4 bytes".
-fn found_bytes(said: &str) -> Option<u64> {
-    let (_, found) = said.split_once("found ")?;
+fn found_bytes(tonic_message: &str) -> Option<u64> {
+    let (_, found) = tonic_message.split_once("found ")?;
     found.split(' ').next()?.parse().ok()
 }
 
@@ -432,21 +433,21 @@ mod tests {
             let request = Request::builder().uri("/flaredb.kv.v1.Kv/Put");
             request.body(Body::empty()).unwrap()
         };
-        type Answer = Result<Response<Body>, std::convert::Infallible>;
-        let silent = tower::service_fn(|_: Request<Body>| std::future::pending::<Answer>());
+        type CallResult = Result<Response<Body>, std::convert::Infallible>;
+        let silent = tower::service_fn(|_: Request<Body>| std::future::pending::<CallResult>());
         let started = Instant::now();
-        let answered = layer.layer(silent).call(put()).await.unwrap();
+        let result = layer.layer(silent).call(put()).await.unwrap();
         assert_eq!(started.elapsed().as_secs(), RECEIVE_TIMEOUT.as_secs());
-        assert_eq!(answered.headers()["grpc-status"], "4");
+        assert_eq!(result.headers()["grpc-status"], "4");
 
         let slow = tower::service_fn(|request: Request<Body>| async move {
             let state = request.extensions().get::<CallState>().unwrap();
             state.accepted.store(true, Ordering::Release);
             tokio::time::sleep(RECEIVE_TIMEOUT * 3).await;
-            Answer::Ok(Response::new(Body::empty()))
+            CallResult::Ok(Response::new(Body::empty()))
         });
-        let answered = layer.layer(slow).call(put()).await.unwrap();
-        assert!(!answered.headers().contains_key("grpc-status"));
+        let result = layer.layer(slow).call(put()).await.unwrap();
+        assert!(!result.headers().contains_key("grpc-status"));
     }
 
     #[test]

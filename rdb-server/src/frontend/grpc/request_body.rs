@@ -37,7 +37,7 @@ pub(super) fn limit(
             max_bytes,
             received,
             message: PartialMessage::default(),
-            retained: 0,
+            retained_bytes: 0,
             error: None,
         })
     })
@@ -47,7 +47,7 @@ pub(super) fn limit(
 struct PartialMessage {
     prefix: [u8; PREFIX_BYTES],
     /// The bytes that have arrived, including the prefix.
-    arrived: usize,
+    received_bytes: usize,
     counter: Option<ItemCounter>,
 }
 
@@ -59,7 +59,7 @@ impl PartialMessage {
     }
 
     fn memory(&self) -> usize {
-        self.arrived + ITEM_BYTES * self.counter.as_ref().map_or(0, ItemCounter::items)
+        self.received_bytes + ITEM_BYTES * self.counter.as_ref().map_or(0, ItemCounter::items)
     }
 }
 
@@ -70,7 +70,7 @@ struct LimitedBody {
     received: Arc<Received>,
     message: PartialMessage,
     /// The memory of the complete message of a call that is not a stream.
-    retained: usize,
+    retained_bytes: usize,
     /// Follows the messages that shared a frame with the rejected one.
     error: Option<Error>,
 }
@@ -81,10 +81,10 @@ impl LimitedBody {
         let mut at = 0;
         while at < data.len() {
             let message = &mut self.message;
-            if message.arrived < PREFIX_BYTES {
-                message.prefix[message.arrived] = data[at];
-                (message.arrived, at) = (message.arrived + 1, at + 1);
-                if message.arrived < PREFIX_BYTES {
+            if message.received_bytes < PREFIX_BYTES {
+                message.prefix[message.received_bytes] = data[at];
+                (message.received_bytes, at) = (message.received_bytes + 1, at + 1);
+                if message.received_bytes < PREFIX_BYTES {
                     continue;
                 }
                 if message.length() > self.max_bytes {
@@ -95,22 +95,22 @@ impl LimitedBody {
                 }
                 message.counter = self.input.and_then(Input::counter);
             }
-            let missing = PREFIX_BYTES + message.length() - message.arrived;
+            let missing = PREFIX_BYTES + message.length() - message.received_bytes;
             let piece = &data[at..data.len().min(at + missing)];
             if let Some(counter) = &mut message.counter {
                 counter.feed(piece)?;
             }
-            (message.arrived, at) = (message.arrived + piece.len(), at + piece.len());
+            (message.received_bytes, at) = (message.received_bytes + piece.len(), at + piece.len());
             if piece.len() == missing {
                 let memory = std::mem::take(message).memory();
                 if self.input.is_some_and(|input| !input.is_stream) {
-                    self.retained = self.retained.max(memory);
-                    self.received.resize(self.retained)?;
+                    self.retained_bytes = self.retained_bytes.max(memory);
+                    self.received.resize(self.retained_bytes)?;
                 }
                 *accepted = at;
             }
         }
-        self.received.resize(self.retained + self.message.memory())
+        self.received.resize(self.retained_bytes + self.message.memory())
     }
 }
 

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Runs before every route.
-pub(super) async fn screen(
+pub(super) async fn check_caller(
     State(api): State<Arc<Api>>,
     mut request: Request,
     next: Next,

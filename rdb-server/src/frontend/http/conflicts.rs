@@ -51,7 +51,7 @@ pub(super) async fn list(
     let parsed = HttpRequest::of(&api, request).and_then(|mut call| {
         let prefix = call.query.bytes("prefix").unwrap_or_default();
         let limit = call.query.number("limit", 1..=MAX_LIMIT)?;
-        call.query.done()?;
+        call.query.reject_unknown()?;
         Ok((call, prefix, limit.unwrap_or(DEFAULT_LIMIT)))
     });
     let (call, prefix, limit) = parsed.map_err(|error| Problem::of(&error))?;
@@ -69,7 +69,7 @@ pub(super) async fn list(
     let first = rows.next().await.transpose()?;
     let rows = futures::stream::iter(first.map(Ok)).chain(rows);
     let mut written = 0;
-    let pieces = rows.ready_chunks(CONFLICTS_PER_CHUNK).map(move |rows| {
+    let chunks = rows.ready_chunks(CONFLICTS_PER_CHUNK).map(move |rows| {
         let mut out = Vec::new();
         for row in rows {
             let row = row.map_err(|failed| io::Error::other(failed.error.message))?;
@@ -83,20 +83,20 @@ pub(super) async fn list(
         }
         Ok::<_, io::Error>((Bytes::from(out), written > limit))
     });
-    let begin = futures::stream::iter([Ok(Bytes::from_static(b"{\"conflicts\":[\n"))]);
-    let body = futures::stream::unfold(Some((Box::pin(pieces), false, missing)), async |state| {
-        let (mut pieces, more, missing) = state?;
-        match pieces.next().await {
-            Some(Ok((piece, more))) => Some((Ok(piece), Some((pieces, more, missing)))),
+    let opening = futures::stream::iter([Ok(Bytes::from_static(b"{\"conflicts\":[\n"))]);
+    let body = futures::stream::unfold(Some((Box::pin(chunks), false, missing)), async |state| {
+        let (mut chunks, has_more, missing) = state?;
+        match chunks.next().await {
+            Some(Ok((chunk, has_more))) => Some((Ok(chunk), Some((chunks, has_more, missing)))),
             Some(Err(error)) => Some((Err(error), None)),
             None => {
-                let end = format!("\n],\"more\":{more},\"missing_stores\":{missing}}}\n");
+                let end = format!("\n],\"more\":{has_more},\"missing_stores\":{missing}}}\n");
                 Some((Ok(Bytes::from(end)), None))
             }
         }
     });
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-    Ok((headers, Body::from_stream(begin.chain(body))).into_response())
+    Ok((headers, Body::from_stream(opening.chain(body))).into_response())
 }
 
 /// Restore conflicts
@@ -178,7 +178,7 @@ pub(super) async fn dismiss(
 fn with_prefix(api: &Api, request: Request) -> Result<(HttpRequest, Bytes), Problem> {
     let parsed = HttpRequest::of(api, request).and_then(|mut call| {
         let prefix = call.query.bytes("prefix").unwrap_or_default();
-        call.query.done().map(|()| (call, prefix))
+        call.query.reject_unknown().map(|()| (call, prefix))
     });
     parsed.map_err(Problem::rejected)
 }

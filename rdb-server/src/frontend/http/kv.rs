@@ -56,16 +56,16 @@ pub(super) fn receipt_headers(receipt: &kv::Receipt) -> HeaderMap {
     headers
 }
 
-/// Merges the request's session token `before` into the receipt. Only a read has checked that
+/// Merges the request's session token into the receipt. Only a read has checked that
 /// token.
 pub(super) fn receipt_of(
     receipt: Option<kv::Receipt>,
-    before: &Bytes,
+    request_token: &Bytes,
     is_read: bool,
 ) -> kv::Receipt {
     let mut receipt = receipt.unwrap_or_default();
-    let asked: &[u8] = if is_read { before } else { &[] };
-    receipt.session = joined(before, asked, &receipt.session);
+    let checked_token: &[u8] = if is_read { request_token } else { &[] };
+    receipt.session = joined(request_token, checked_token, &receipt.session);
     receipt
 }
 
@@ -111,7 +111,7 @@ pub(super) async fn get(
     let mut call = HttpRequest::of(&api, request).map_err(|error| Problem::of(&error))?;
     let mut parse = || -> Result<_, Error> {
         let consistency = call.query.consistency()?;
-        call.query.done()?;
+        call.query.reject_unknown()?;
         Ok((consistency, call.session_context()?, call.preconditions(false)?))
     };
     let (consistency, context, mut preconditions) = parse().map_err(|error| Problem::of(&error))?;
@@ -195,12 +195,12 @@ pub(super) async fn put(
                 request_id: write.request_id.clone(),
                 ..Default::default()
             };
-            let done = api.put(&write.context, message).await?;
-            (done.version, done.receipt)
+            let response = api.put(&write.context, message).await?;
+            (response.version, response.receipt)
         }
         false => {
-            let done = write.swap(&api, Change::Value(value)).await?;
-            (done.new_version, done.receipt)
+            let response = write.swap(&api, Change::Value(value)).await?;
+            (response.new_version, response.receipt)
         }
     };
     let receipt = receipt_of(receipt, write.context.session(), false);
@@ -248,12 +248,12 @@ pub(super) async fn delete(
                 request_id: write.request_id.clone(),
                 ..Default::default()
             };
-            let done = api.delete(&write.context, message).await?;
-            (done.existed, done.version, done.receipt)
+            let response = api.delete(&write.context, message).await?;
+            (response.existed, response.version, response.receipt)
         }
         false => {
-            let done = write.swap(&api, Change::Delete(true)).await?;
-            (done.current_version != 0, done.new_version, done.receipt)
+            let response = write.swap(&api, Change::Delete(true)).await?;
+            (response.current_version != 0, response.new_version, response.receipt)
         }
     };
     let receipt = receipt_of(receipt, write.context.session(), false);
@@ -282,7 +282,7 @@ impl Write {
             }
             let ttl_ms =
                 if has_value { call.query.millis("ttl_ms", 0..=MAX_TTL_MS)? } else { None };
-            call.query.done()?;
+            call.query.reject_unknown()?;
             Ok(Write {
                 preconditions,
                 ttl_ms: ttl_ms.unwrap_or(0),
@@ -308,16 +308,16 @@ impl Write {
             seen_epoch: 0,
         };
         let allow = |version| self.preconditions.allow(version);
-        let mut done = match version {
+        let mut response = match version {
             Some(_) => api.compare_and_swap(&self.context, message).await?,
             None => api.swap_if(&self.context, message, allow).await?,
         };
-        if done.success {
-            done.current_version = version.unwrap_or(done.current_version);
-            return Ok(done);
+        if response.success {
+            response.current_version = version.unwrap_or(response.current_version);
+            return Ok(response);
         }
-        let receipt = receipt_of(done.receipt, self.context.session(), false);
-        Err(Problem::precondition(done.current_version)
+        let receipt = receipt_of(response.receipt, self.context.session(), false);
+        Err(Problem::precondition(response.current_version)
             .with("outcome", Outcome::NotApplied.as_str())
             .headers(self.response_headers(&receipt)))
     }

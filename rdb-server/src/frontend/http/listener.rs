@@ -51,7 +51,7 @@ const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The registry entry of an open connection.
 struct Activity {
-    moved: Instant,
+    last_active: Instant,
     close: CancellationToken,
 }
 
@@ -129,7 +129,7 @@ struct BoundedListener {
     config: LiveConfig,
     permits: Arc<Semaphore>,
     open: Registry,
-    next: u64,
+    last_number: u64,
 }
 
 impl BoundedListener {
@@ -139,7 +139,7 @@ impl BoundedListener {
             config,
             permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             open: Registry::default(),
-            next: 0,
+            last_number: 0,
         }
     }
 
@@ -150,7 +150,7 @@ impl BoundedListener {
         }
         let idlest = {
             let open = self.open.lock();
-            let idlest = open.values().min_by_key(|open| open.moved);
+            let idlest = open.values().min_by_key(|open| open.last_active);
             idlest.map(|open| open.close.clone())
         };
         idlest?.cancel();
@@ -173,18 +173,18 @@ impl BoundedListener {
             let _ = stream.set_nodelay(true);
             // A connection has no traffic while its request is processed.
             let request = self.config.load().consistency.request_timeout;
-            let idle_for = IDLE_TIMEOUT.max(request.saturating_add(RESPONSE_GRACE));
+            let idle_timeout = IDLE_TIMEOUT.max(request.saturating_add(RESPONSE_GRACE));
             let close = CancellationToken::new();
-            let open = Activity { moved: Instant::now(), close: close.clone() };
-            self.next += 1;
-            self.open.lock().insert(self.next, open);
+            let open = Activity { last_active: Instant::now(), close: close.clone() };
+            self.last_number += 1;
+            self.open.lock().insert(self.last_number, open);
             let connection = Connection {
                 stream,
-                idle: Box::pin(sleep(idle_for)),
-                idle_for,
+                idle: Box::pin(sleep(idle_timeout)),
+                idle_timeout,
                 closed: Box::pin(close.clone().cancelled_owned()),
                 close,
-                number: self.next,
+                number: self.last_number,
                 open: self.open.clone(),
                 _permit: permit,
             };
@@ -197,7 +197,7 @@ impl BoundedListener {
 struct Connection {
     stream: TcpStream,
     idle: Pin<Box<Sleep>>,
-    idle_for: Duration,
+    idle_timeout: Duration,
     close: CancellationToken,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
     number: u64,
@@ -213,11 +213,11 @@ impl Drop for Connection {
 
 impl Connection {
     /// Records traffic in either direction, and resets the idle timer.
-    fn moved(&mut self) {
+    fn record_activity(&mut self) {
         let now = Instant::now();
-        self.idle.as_mut().reset(now + self.idle_for);
+        self.idle.as_mut().reset(now + self.idle_timeout);
         if let Some(open) = self.open.lock().get_mut(&self.number) {
-            open.moved = now;
+            open.last_active = now;
         }
     }
 
@@ -244,7 +244,7 @@ impl AsyncRead for Connection {
         if read.is_pending() {
             return self.poll_closed(context);
         }
-        self.moved();
+        self.record_activity();
         read
     }
 }
@@ -268,7 +268,7 @@ impl AsyncWrite for Connection {
         if written.is_pending() {
             return self.poll_closed(context);
         }
-        self.moved();
+        self.record_activity();
         written
     }
 
@@ -310,7 +310,7 @@ mod tests {
     }
 
     /// Returns true if a read is pending, and false if it timed out.
-    async fn waits(connection: &mut Connection) -> bool {
+    async fn is_read_pending(connection: &mut Connection) -> bool {
         match poll!(pin!(connection.read_u8())) {
             Poll::Pending => true,
             Poll::Ready(read) => {
@@ -324,15 +324,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_active_transfer_never_times_out() {
         let (mut connection, mut client) = connected().await;
-        assert!(waits(&mut connection).await);
+        assert!(is_read_pending(&mut connection).await);
         for _ in 0..4 {
             advance(IDLE_TIMEOUT * 2 / 3).await;
             connection.write_all(b"piece").await.unwrap();
             client.read_exact(&mut [0; 5]).await.unwrap();
-            assert!(waits(&mut connection).await);
+            assert!(is_read_pending(&mut connection).await);
         }
         advance(IDLE_TIMEOUT + Duration::from_secs(1)).await;
-        assert!(!waits(&mut connection).await, "now nothing moved");
+        assert!(!is_read_pending(&mut connection).await, "now nothing moved");
     }
 
     /// Regression: a request that took over 30 seconds got no response.
@@ -341,11 +341,11 @@ mod tests {
         let mut config = Config::default();
         config.consistency.request_timeout = 4 * IDLE_TIMEOUT;
         let (mut connection, _client) = connected_to(config).await;
-        assert!(waits(&mut connection).await);
+        assert!(is_read_pending(&mut connection).await);
         advance(4 * IDLE_TIMEOUT).await;
-        assert!(waits(&mut connection).await);
+        assert!(is_read_pending(&mut connection).await);
         advance(2 * RESPONSE_GRACE).await;
-        assert!(!waits(&mut connection).await);
+        assert!(!is_read_pending(&mut connection).await);
     }
 
     /// Regression: a client that read less than a third of the kernel's buffer (1.2 MB) looked idle. The test measures

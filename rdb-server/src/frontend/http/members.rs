@@ -62,7 +62,7 @@ pub(super) async fn remove(
             dry_run: call.query.flag("dry_run")?,
             accept_missing: call.query.flag("accept_missing")?,
         };
-        call.query.done()?;
+        call.query.reject_unknown()?;
         Ok((call, message))
     });
     let (call, message) = parsed.map_err(Problem::rejected)?;

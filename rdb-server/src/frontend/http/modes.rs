@@ -72,7 +72,7 @@ pub(super) async fn switch(
     let parsed = HttpRequest::of(&api, request).and_then(|mut call| {
         let dry_run = call.query.flag("dry_run")?;
         let wait = call.query.flag("wait")?;
-        call.query.done()?;
+        call.query.reject_unknown()?;
         Ok((call, dry_run, wait && !dry_run))
     });
     let (mut call, dry_run, wait) = parsed.map_err(Problem::rejected)?;

@@ -60,9 +60,9 @@ pub(super) async fn create(
         mode: new.mode.map_or(0, i32::from),
         policies: Some(new.policies.unwrap_or_default().0.to_wire()),
     };
-    let made = api.create_namespace(&call.context(), &message).await?;
-    let location = HeaderValue::try_from(format!("/v1/namespaces/{}", made.name));
-    let mut response = (StatusCode::CREATED, Json(Namespace::from(made))).into_response();
+    let created = api.create_namespace(&call.context(), &message).await?;
+    let location = HeaderValue::try_from(format!("/v1/namespaces/{}", created.name));
+    let mut response = (StatusCode::CREATED, Json(Namespace::from(created))).into_response();
     if let Ok(location) = location {
         response.headers_mut().insert(header::LOCATION, location);
     }

@@ -173,10 +173,10 @@ impl IntoResponses for CommonErrors {
 }
 
 /// An error response with a problem document.
-fn problem(meaning: &str) -> ResponseBuilder {
+fn problem(description: &str) -> ResponseBuilder {
     let schema = Ref::from_schema_name("Problem");
     let content = ContentBuilder::new().schema(Some(schema)).build();
-    ResponseBuilder::new().description(meaning).content(MEDIA_TYPE, content)
+    ResponseBuilder::new().description(description).content(MEDIA_TYPE, content)
 }
 
 /// Adds the parts of the document that the macros cannot express.
@@ -190,11 +190,11 @@ impl Modify for Common {
         let components = api.components.get_or_insert_default();
         components
             .add_security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-        for (status, meaning) in COMMON_ERRORS {
+        for (status, description) in COMMON_ERRORS {
             let response = match status {
                 // hyper sends these, without a body.
-                414 | 431 => ResponseBuilder::new().description(meaning),
-                _ => problem(meaning),
+                414 | 431 => ResponseBuilder::new().description(description),
+                _ => problem(description),
             };
             let responses = &mut components.responses;
             responses.insert(format!("Refusal{status}"), RefOr::T(response.build()));
@@ -221,11 +221,11 @@ impl Modify for Common {
                     // A missing body is the empty value.
                     body.required = Some(openapi::Required::False);
                 }
-                let meaning = match is_json {
+                let description = match is_json {
                     true => "The Content-Type is not JSON, or the body has a Content-Encoding",
                     false => "The body has a Content-Encoding",
                 };
-                responses.insert("415".to_owned(), problem(meaning).into());
+                responses.insert("415".to_owned(), problem(description).into());
             }
         }
         let parameters =
@@ -296,8 +296,8 @@ mod tests {
         let paths = document["paths"].as_object().unwrap();
         for (path, methods) in paths.iter().filter(|(path, _)| path.contains("{ns}")) {
             for (method, operation) in methods.as_object().unwrap() {
-                let answers = &operation["responses"];
-                assert!(answers["404"].is_object(), "{method} {path}");
+                let responses = &operation["responses"];
+                assert!(responses["404"].is_object(), "{method} {path}");
             }
         }
     }

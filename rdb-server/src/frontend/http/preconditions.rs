@@ -54,7 +54,7 @@ impl Preconditions {
     /// Reads the headers. A tag takes precedence over the corresponding date.
     pub(super) fn of(headers: &HeaderMap, is_write: bool) -> Result<Preconditions, Error> {
         // `field` has a different released spelling for reads and writes.
-        let field = |of_write, of_read| if is_write { of_write } else { of_read };
+        let field = |for_write, for_read| if is_write { for_write } else { for_read };
         let if_match = tags(headers, &header::IF_MATCH, field("If-Match", "if-match"))?;
         let none_match_field = field("If-None-Match", "if-none-match");
         let if_none_match = tags(headers, &header::IF_NONE_MATCH, none_match_field)?;

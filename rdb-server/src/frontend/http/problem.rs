@@ -118,14 +118,14 @@ impl Problem {
 
     /// 412 for a failed precondition on a key. `current_version` is 0 if the key does not exist.
     pub(super) fn precondition(current_version: u64) -> Problem {
-        let there = match current_version {
+        let key_state = match current_version {
             0 => "the key does not exist".to_owned(),
             version => format!("the key has version {version}"),
         };
         let mut problem = Problem::new(
             StatusCode::PRECONDITION_FAILED,
             PRECONDITION_FAILED,
-            format!("the precondition failed: {there}; read the key again before retrying"),
+            format!("the precondition failed: {key_state}; read the key again before retrying"),
         )
         .with("current_version", current_version);
         if current_version != 0 {
@@ -178,16 +178,16 @@ impl Problem {
     }
 
     /// 415 for a `Content-Type` other than JSON.
-    pub(super) fn not_json(got: &str) -> Problem {
-        let got = match got {
+    pub(super) fn not_json(content_type: &str) -> Problem {
+        let content_type = match content_type {
             "" => "no Content-Type".to_owned(),
-            got => format!("Content-Type {got}"),
+            content_type => format!("Content-Type {content_type}"),
         };
         Problem::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             UNSUPPORTED_MEDIA_TYPE,
             format!(
-                "this route requires JSON, but the request has {got}: send `Content-Type: application/json` (curl --json does)"
+                "this route requires JSON, but the request has {content_type}: send `Content-Type: application/json` (curl --json does)"
             ),
         )
         .header(header::ACCEPT, "application/json")
@@ -198,12 +198,12 @@ impl Problem {
     /// 413 for a body over the limit. The body is discarded.
     pub(super) fn too_large(field: &str, key: &str, limit: u64) -> Problem {
         // Some limits are not configurable.
-        let or = match key.contains('.') {
+        let raise_hint = match key.contains('.') {
             true => ", or raise the limit on all stores",
             false => "",
         };
         let text = format!(
-            "the body is larger than {key} allows ({limit} bytes); nothing was applied: send less{or}"
+            "the body is larger than {key} allows ({limit} bytes); nothing was applied: send less{raise_hint}"
         );
         let error = Error::invalid(field, text).with("limit", limit);
         Problem::rejected(error).status(StatusCode::PAYLOAD_TOO_LARGE)
@@ -267,13 +267,15 @@ impl From<ApiError> for Problem {
     fn from(failed: ApiError) -> Problem {
         let retry_after = failed.error.retry_after(failed.idempotent);
         let error = failed.error;
-        let of_value = error.metadata.get("field").is_some_and(|field| field == "value");
+        let is_value_error = error.metadata.get("field").is_some_and(|field| field == "value");
         let http = match error.code() {
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             Code::PermissionDenied => StatusCode::FORBIDDEN,
             Code::NotFound => StatusCode::NOT_FOUND,
             _ if error.kind == Some(Kind::WrongType) => StatusCode::CONFLICT,
-            _ if of_value && error.metadata.contains_key("limit") => StatusCode::PAYLOAD_TOO_LARGE,
+            _ if is_value_error && error.metadata.contains_key("limit") => {
+                StatusCode::PAYLOAD_TOO_LARGE
+            }
             _ => status_of(error.reason),
         };
         let mut problem = Problem::new(http, error.reason_name(), &error.message);
@@ -313,13 +315,13 @@ impl IntoResponse for Problem {
         let mut response = Response::new(Body::from(text));
         *response.status_mut() = status;
         response.headers_mut().extend(headers);
-        let answer = response.headers_mut();
-        answer.insert(header::CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
-        answer.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        let response_headers = response.headers_mut();
+        response_headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
+        response_headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if let Some(delay) = retry_after {
             // Rounded up to whole seconds.
             let seconds = delay.as_millis().div_ceil(1000).max(1) as u64;
-            answer.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+            response_headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
         response
     }

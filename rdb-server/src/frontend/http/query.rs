@@ -137,7 +137,7 @@ impl Query {
     ///
     /// # Errors
     /// An unknown parameter remains.
-    pub(super) fn done(&self) -> Result<(), Error> {
+    pub(super) fn reject_unknown(&self) -> Result<(), Error> {
         match self.0.keys().next() {
             None => Ok(()),
             Some(name) => {
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(field(query.number("limit", 1..=9).unwrap_err()), "limit");
         assert_eq!(field(query.flag("reverse").unwrap_err()), "reverse");
         assert_eq!(field(query.consistency().unwrap_err()), "consistency");
-        assert_eq!(field(query.done().unwrap_err()), "tll_ms");
+        assert_eq!(field(query.reject_unknown().unwrap_err()), "tll_ms");
     }
 
     #[test]

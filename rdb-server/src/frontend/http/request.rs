@@ -84,7 +84,7 @@ impl HttpRequest {
 
     fn plain(api: &Api, request: Request) -> Result<HttpRequest, Error> {
         let call = HttpRequest::of(api, request)?;
-        call.query.done()?;
+        call.query.reject_unknown()?;
         Ok(call)
     }
 
@@ -206,28 +206,28 @@ impl HttpRequest {
         let too_large = || Problem::too_large(field, key, limit);
         let body = std::mem::take(self.body.get_mut());
         // Checks the declared length first, so that a client waiting for `100 Continue` need not send the body.
-        let announced = http_body::Body::size_hint(&body).lower();
-        if announced > limit {
+        let declared_bytes = http_body::Body::size_hint(&body).lower();
+        if declared_bytes > limit {
             return Err(too_large());
         }
         let read = async {
             let mut pieces = body.into_data_stream();
-            let mut whole = BytesMut::new();
+            let mut buffer = BytesMut::new();
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|error| {
                     let text = format!("the body is incomplete ({error}); nothing was applied");
                     Problem::rejected(Error::invalid(field, text))
                 })?;
-                if (whole.len() + piece.len()) as u64 > limit {
+                if (buffer.len() + piece.len()) as u64 > limit {
                     return Err(too_large());
                 }
-                if let Err(error) = self.received.resize(whole.len() + piece.len()) {
+                if let Err(error) = self.received.resize(buffer.len() + piece.len()) {
                     buffering::discard(Body::from_stream(pieces), self.deadline);
                     return Err(Problem::rejected(error));
                 }
-                whole.extend_from_slice(&piece);
+                buffer.extend_from_slice(&piece);
             }
-            Ok(whole.freeze())
+            Ok(buffer.freeze())
         };
         match timeout_at(self.deadline, read).await {
             Ok(read) => read,

@@ -28,7 +28,7 @@ use std::time::Duration;
 /// ([`super::IDLE_TIMEOUT`]); this allows for the slowest rate that it tolerates.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Entries of a listing that says no limit.
+/// The limit of a listing that sets none.
 const DEFAULT_LIMIT: i64 = 1000;
 /// The longest listing. It is streamed, so this only keeps numbers small.
 const MAX_LIMIT: i64 = 1_000_000_000;
@@ -68,12 +68,12 @@ impl ScanParams {
             consistency,
             namespace: call.namespace.clone(),
         };
-        query.done()?;
+        query.reject_unknown()?;
         let options = kv::ReadOptions { consistency: read, ..Default::default() };
         Ok((params, options))
     }
 
-    /// The scan that answers it: one entry more than is shown, to know whether there are more.
+    /// Builds the scan request. It asks for one extra entry, which shows whether there are more.
     fn scan(&self, read: kv::ReadOptions) -> kv::ScanRequest {
         let mut scan = kv::ScanRequest {
             namespace: self.namespace.clone(),
@@ -112,8 +112,8 @@ impl ScanParams {
         scan
     }
 
-    /// The address of what follows `last`.
-    fn next(&self, last: &[u8]) -> String {
+    /// The URL of the page that follows the key `last`.
+    fn next_page_url(&self, last: &[u8]) -> String {
         let mut text =
             format!("/v1/kv/{}?limit={}", percent_encode(self.namespace.as_bytes()), self.limit);
         let bytes = [
@@ -175,7 +175,7 @@ pub(super) async fn list(
     let mut call = HttpRequest::of(&api, request).map_err(|error| Problem::of(&error))?;
     let (params, read) = ScanParams::of(&mut call).map_err(|error| Problem::of(&error))?;
     let context = call.session_context().map_err(|error| Problem::of(&error))?;
-    let before = context.session().clone();
+    let request_token = context.session().clone();
     let mut pages = api.scan(&context, params.scan(read), Some(PAGE_TIMEOUT)).await?;
     // Until the response starts, an error can still set the status code.
     let first = match pages.next().await {
@@ -183,27 +183,27 @@ pub(super) async fn list(
         None => kv::ScanResponse::default(),
     };
     let writer = Writer {
-        left: params.limit as usize,
+        remaining: params.limit as usize,
         params,
         written: 0,
         last: None,
-        more: false,
-        receipt: kv::Receipt { session: before.clone(), ..Default::default() },
-        before,
+        has_more: false,
+        receipt: kv::Receipt { session: request_token.clone(), ..Default::default() },
+        request_token,
     };
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
     let body = Body::from_stream(document(writer, first, pages));
     Ok((headers, body).into_response())
 }
 
-/// The document, a piece for each page.
+/// Streams the JSON document, one chunk for each page.
 fn document(
     writer: Writer,
     first: kv::ScanResponse,
     pages: ApiStream<kv::ScanResponse>,
 ) -> impl Stream<Item = Result<Bytes, io::Error>> {
-    let begin = futures::stream::iter([Ok(first)]).chain(pages);
-    futures::stream::unfold(Some((writer, begin)), async |state| {
+    let all_pages = futures::stream::iter([Ok(first)]).chain(pages);
+    futures::stream::unfold(Some((writer, all_pages)), async |state| {
         let (mut writer, mut pages) = state?;
         match pages.next().await {
             Some(Ok(page)) => {
@@ -225,21 +225,21 @@ fn document(
 struct Writer {
     params: ScanParams,
     /// Entries that may still be written.
-    left: usize,
+    remaining: usize,
     written: usize,
     last: Option<Bytes>,
-    more: bool,
+    has_more: bool,
     /// Covers all pages.
     receipt: kv::Receipt,
-    /// The session's token of the request.
-    before: Bytes,
+    /// The session token that the request carried.
+    request_token: Bytes,
 }
 
 impl Writer {
     fn page(&mut self, page: kv::ScanResponse) -> Result<Bytes, io::Error> {
         if let Some(receipt) = page.receipt {
             let stalest = self.receipt.staleness_bound_ms;
-            let session = joined(&self.receipt.session, &self.before, &receipt.session);
+            let session = joined(&self.receipt.session, &self.request_token, &receipt.session);
             self.receipt = kv::Receipt {
                 session,
                 staleness_bound_ms: receipt.staleness_bound_ms.max(stalest),
@@ -248,8 +248,8 @@ impl Writer {
         }
         let mut out = Vec::new();
         for entry in &page.entries {
-            if self.left == 0 {
-                self.more = true;
+            if self.remaining == 0 {
+                self.has_more = true;
                 break;
             }
             out.extend_from_slice(match self.written {
@@ -257,7 +257,7 @@ impl Writer {
                 _ => b",\n",
             });
             serde_json::to_writer(&mut out, &Entry::of(entry, self.params.keys_only))?;
-            self.left -= 1;
+            self.remaining -= 1;
             self.written += 1;
             self.last = Some(entry.key.clone());
         }
@@ -270,7 +270,7 @@ impl Writer {
             out.extend_from_slice(b"{\"entries\":[");
         }
         let next = match &self.last {
-            Some(last) if self.more => Some(self.params.next(last)),
+            Some(last) if self.has_more => Some(self.params.next_page_url(last)),
             _ => None,
         };
         out.extend_from_slice(b"\n],\"next\":");
@@ -328,7 +328,7 @@ mod tests {
         let mut params = params("p/", None, true);
         params.consistency = Some("stale".into());
         assert_eq!(
-            params.next(b"p/\xff&"),
+            params.next_page_url(b"p/\xff&"),
             "/v1/kv/n?limit=2&prefix=p%2F&consistency=stale&reverse=true&after=p%2F%FF%26"
         );
     }

@@ -75,7 +75,7 @@ fn parse(call: &mut HttpRequest) -> Result<(kv::WatchRequest, Option<Duration>),
         (query.bytes("key"), query.bytes("prefix"), query.bytes("session"));
     let from_revision = query.number("from_revision", 0..=i64::MAX)?;
     let timeout_ms = query.millis("timeout_ms", 1..=MAX_TIMEOUT_MS)?;
-    query.done()?;
+    query.reject_unknown()?;
     // A browser reconnects to the original URL, so the header must win.
     let (field, token, from_revision) = match call.header(&LAST_EVENT_ID)? {
         Some(id) if !id.is_empty() => ("Last-Event-ID", id.as_bytes(), None),

@@ -109,7 +109,7 @@ impl Session {
     pub(super) fn is_logged_in(&mut self) -> bool {
         // Auth requires TLS, so a plaintext login never expires.
         let is_permanent = self.has_logged_in && !self.origin.is_encrypted();
-        self.has_logged_in = is_permanent || self.shared.api.is_known(&self.context());
+        self.has_logged_in = is_permanent || self.shared.api.is_authenticated(&self.context());
         self.has_logged_in
     }
 

@@ -15,7 +15,7 @@ mod request;
 pub(super) mod request_ids;
 
 use super::Shared;
-use super::writer::{Job, Piece};
+use super::writer::{Job, SyncPiece};
 use crate::peer::admission::AdmissionLimiter;
 use bytes::Bytes;
 use rdb_proto::convert::{vector, vector_to_wire};
@@ -38,16 +38,16 @@ const RANGE_RECORDS: u64 = 512;
 /// The size limit of a range, which one record may exceed. A range that differs is sent whole.
 const RANGE_BYTES: usize = 1 << 20;
 /// The maximum number of ranges in one request.
-const RANGES: usize = 64;
+const RANGES_PER_REQUEST: usize = 64;
 /// The size limit of the records in one response, which one record may exceed.
 const REPLY_BYTES: usize = 1 << 20;
 
 /// The reason for a sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Need {
-    /// Missing writes are no longer in any origin log. `of_partial` is set if the source reported that it is syncing
+pub(super) enum SyncReason {
+    /// Missing writes are no longer in any origin log. `source_is_partial` is set if the source reported that it is syncing
     /// too.
-    Copy { of_partial: bool },
+    CatchUp { source_is_partial: bool },
     /// Replicas with the same writes hold different data. Writes not yet seen here are skipped: they arrive through the
     /// origin logs, with their full entries.
     Repair,
@@ -61,7 +61,7 @@ pub(super) struct SyncedRange {
 }
 
 /// The part of a namespace that the region holds, as user keys.
-fn held(shared: &Shared, namespace: NamespaceId) -> KeyRange {
+fn local_range(shared: &Shared, namespace: NamespaceId) -> KeyRange {
     let region = data_range(shared.core.cell.descriptor());
     let start = GlobalKey::namespace_start(namespace).max(region.start);
     let end = match (GlobalKey::namespace_end(namespace), region.end) {
@@ -79,7 +79,7 @@ pub(super) async fn compare(
     request: CompareRange,
 ) -> Result<CompareRangeReply, Error> {
     let namespace = NamespaceId(request.namespace_id);
-    let epoch = shared.serves(namespace).map(|served| served.epoch.0);
+    let epoch = shared.serving_state(namespace).map(|served| served.epoch.0);
     if epoch != Some(request.epoch) {
         return Err(Error::new(
             Reason::StaleEpoch,
@@ -87,20 +87,21 @@ pub(super) async fn compare(
         )
         .with("epoch", epoch.unwrap_or(0)));
     }
-    let turn = {
-        let mut comparing = shared.comparing.lock();
-        comparing.entry(from).or_insert(AdmissionLimiter::new(1)).take(1, 0)
+    let permit = {
+        let mut compare_limiters = shared.compare_limiters.lock();
+        compare_limiters.entry(from).or_insert(AdmissionLimiter::new(1)).take(1, 0)
     };
-    shared.serves_sync(namespace, from);
-    let _turn = turn
+    shared.record_sync_request(namespace, from);
+    let _permit = permit
         .map_err(|_| Error::new(Reason::Overloaded, "an earlier comparison is still being read"))?;
     let view = shared.core.engine.snapshot();
     // The vector must come from the same snapshot. A record beyond it would count on only one side.
     let state = EventualState::load(shared.region, namespace, view.as_ref())?;
-    let range = held(&shared, namespace);
-    let mut reply = tasks::blocking(move || differing(view.as_ref(), namespace, &range, &request))
-        .await
-        .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
+    let range = local_range(&shared, namespace);
+    let mut reply =
+        tasks::blocking(move || differing_records(view.as_ref(), namespace, &range, &request))
+            .await
+            .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
     // The snapshot may include unsynced writes, so the response waits for a later disk sync.
     let barrier = shared.core.committer.commit(WriteBatch::new(), Durability::Synced);
     barrier.await.map_err(Error::from)?;
@@ -111,17 +112,17 @@ pub(super) async fn compare(
 }
 
 /// Returns the local records of the ranges whose digests differ.
-fn differing(
+fn differing_records(
     view: &dyn View,
     namespace: NamespaceId,
-    held: &KeyRange,
+    local_range: &KeyRange,
     request: &CompareRange,
 ) -> Result<CompareRangeReply, StorageError> {
     let mut reply = CompareRangeReply::default();
     let mut bytes = 0;
     for theirs in &request.ranges {
         let end = if theirs.end.is_empty() {
-            held.end.clone()
+            local_range.end.clone()
         } else {
             Some(GlobalKey::new(namespace, &theirs.end).as_bytes().clone())
         };
@@ -129,7 +130,7 @@ fn differing(
             start: GlobalKey::new(namespace, &theirs.start)
                 .as_bytes()
                 .clone()
-                .max(held.start.clone()),
+                .max(local_range.start.clone()),
             end,
         };
         let (mut digest, mut count, mut size) = (Digest::default(), 0, 0);
@@ -170,29 +171,29 @@ fn differing(
 }
 
 /// Summarises the next local ranges from `start`, and returns the key to resume at.
-fn ranges(
+fn summarise_ranges(
     view: &dyn View,
-    held: &KeyRange,
+    local_range: &KeyRange,
     start: Option<Bytes>,
     namespace: NamespaceId,
 ) -> Result<(Vec<RangeDigest>, Option<Bytes>), StorageError> {
     let first = start.map_or_else(
-        || held.start.clone(),
+        || local_range.start.clone(),
         |key| GlobalKey::new(namespace, &key).as_bytes().clone(),
     );
-    let user = |key: &Bytes| key.slice(rdb_types::key::PREFIX_BYTES.min(key.len())..);
-    let range = KeyRange { start: first.clone(), end: held.end.clone() };
-    let mut found = vec![RangeDigest { start: user(&first), ..RangeDigest::default() }];
+    let user_key = |key: &Bytes| key.slice(rdb_types::key::PREFIX_BYTES.min(key.len())..);
+    let range = KeyRange { start: first.clone(), end: local_range.end.clone() };
+    let mut found = vec![RangeDigest { start: user_key(&first), ..RangeDigest::default() }];
     let (mut digest, mut bytes) = (Digest::default(), 0);
     for item in view.scan(Family::Data, &range, false) {
         let (key, record) = item?;
-        let key = user(&key);
+        let key = user_key(&key);
         let count = found.len();
         let Some(last) = found.last_mut() else { break };
         if last.records == RANGE_RECORDS || bytes >= RANGE_BYTES {
             last.end = key.clone();
             last.digest = Bytes::copy_from_slice(&digest.to_bytes());
-            if count == RANGES {
+            if count == RANGES_PER_REQUEST {
                 return Ok((found, Some(key)));
             }
             (digest, bytes) = (Digest::default(), 0);
@@ -210,69 +211,74 @@ fn ranges(
     Ok((found, None))
 }
 
-/// Fetches and merges the ranges that differ on another replica. When a `Copy` sync returns, everything that the source
+/// Fetches and merges the ranges that differ on another replica. When a `CatchUp` sync returns, everything that the source
 /// had at its start is merged.
-pub(super) async fn take(
+pub(super) async fn sync_from(
     shared: &Arc<Shared>,
     namespace: NamespaceId,
     from: StoreId,
-    need: Need,
+    reason: SyncReason,
 ) -> Result<SyncedRange, Error> {
-    let Some(served) = shared.serves(namespace) else {
+    let Some(served) = shared.serving_state(namespace) else {
         return Ok(SyncedRange::default());
     };
-    let range = held(shared, namespace);
+    let range = local_range(shared, namespace);
     let sync_session = SyncSession { shared, from, namespace, epoch: served.epoch };
     let before = shared.state(namespace);
     let mut synced_range = SyncedRange::default();
     let mut start: Option<Bytes> = None;
-    let mut whole: Option<VersionVector> = None;
+    let mut initial_vector: Option<VersionVector> = None;
     loop {
         // A sync may bring only new data, and the source does not throttle it.
         if shared.core.disk_levels.own() == Level::Full {
             let why = "not enough disk space for an anti-entropy sync: free some space";
             return Err(Error::new(Reason::NoSpace, why));
         }
-        let (view, held, at) = (shared.core.engine.snapshot(), range.clone(), start.clone());
-        let (ranges, next) = tasks::blocking(move || ranges(view.as_ref(), &held, at, namespace))
-            .await
-            .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
+        let (view, local_range, at) = (shared.core.engine.snapshot(), range.clone(), start.clone());
+        let (ranges, next) =
+            tasks::blocking(move || summarise_ranges(view.as_ref(), &local_range, at, namespace))
+                .await
+                .map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
         let request = peer_request::Body::CompareRange(CompareRange {
             namespace_id: namespace.0,
             epoch: served.epoch.0,
             ranges,
         });
-        let peer_response::Body::CompareRange(reply) = sync_session.ask(request).await? else {
+        let peer_response::Body::CompareRange(reply) = sync_session.send(request).await? else {
             return Err(unexpected_response());
         };
         let read = |parts| {
             vector(parts).ok_or_else(|| Error::invalid("vector", "it contains an invalid store id"))
         };
-        let (mut of, mut beyond) = (read(&reply.vector)?, read(&reply.beyond)?);
+        let (mut source_vector, mut beyond) = (read(&reply.vector)?, read(&reply.beyond)?);
         // The source has finished its own sync, or is an older build that does not send `beyond`. Its next report shows
         // which.
-        if need == (Need::Copy { of_partial: true }) && whole.is_none() && beyond.is_empty() {
+        if reason == (SyncReason::CatchUp { source_is_partial: true })
+            && initial_vector.is_none()
+            && beyond.is_empty()
+        {
             return Err(Error::new(Reason::NotReady, "its own anti-entropy sync has just ended"));
         }
-        if shared.serves(namespace) != Some(served) || reply.epoch != served.epoch.0 {
+        if shared.serving_state(namespace) != Some(served) || reply.epoch != served.epoch.0 {
             return Err(Error::new(Reason::StaleEpoch, "the namespace was switched"));
         }
-        let whole = whole.get_or_insert_with(|| of.clone());
+        let initial_vector = initial_vector.get_or_insert_with(|| source_vector.clone());
         let mut records = reply.records;
-        if need == Need::Repair {
-            (of, beyond) = (of.meet(&shared.state(namespace).vector), VersionVector::new());
-            records.retain(|stored| !is_beyond(stored, &of));
+        if reason == SyncReason::Repair {
+            (source_vector, beyond) =
+                (source_vector.meet(&shared.state(namespace).vector), VersionVector::new());
+            records.retain(|stored| !is_beyond(stored, &source_vector));
         }
         synced_range.records += records.len() as u64;
         start = if reply.more { Some(reply.resume) } else { next };
-        let mut brought = of.clone();
-        brought.join(&beyond);
-        sync_session.merge(Piece::Records { records, of, beyond }).await?;
+        let mut synced_bound = source_vector.clone();
+        synced_bound.join(&beyond);
+        sync_session.merge(SyncPiece::Records { records, source_vector, beyond }).await?;
         if start.is_none() {
-            if need != Need::Repair {
-                sync_session.conflicts(&before.vector, &brought).await?;
-                sync_session.merge(Piece::Whole(whole.clone())).await?;
-                sync_session.request_ids(whole, before.unanswered_through_ms).await?;
+            if reason != SyncReason::Repair {
+                sync_session.conflicts(&before.vector, &synced_bound).await?;
+                sync_session.merge(SyncPiece::Complete(initial_vector.clone())).await?;
+                sync_session.request_ids(initial_vector, before.unanswered_through_ms).await?;
             }
             return Ok(synced_range);
         }
@@ -294,18 +300,18 @@ struct SyncSession<'s> {
 }
 
 impl SyncSession<'_> {
-    async fn ask(&self, request: peer_request::Body) -> Result<peer_response::Body, Error> {
+    async fn send(&self, request: peer_request::Body) -> Result<peer_response::Body, Error> {
         let (transport, region) = (&self.shared.core.transport, self.shared.region);
         let call =
             |request, timeout| transport.call(self.from, Lane::Bulk, region, request, timeout);
-        let answer = request::ask(request, call).await;
-        answer.map_err(|error| match error {
+        let response = request::send(request, call).await;
+        response.map_err(|error| match error {
             TransportError::Refused(rejection) => rejection,
             error => Error::new(Reason::NotReady, error.to_string()),
         })
     }
 
-    async fn merge(&self, piece: Piece) -> Result<(), Error> {
+    async fn merge(&self, piece: SyncPiece) -> Result<(), Error> {
         let job =
             |reply| Job::SyncedRange { namespace: self.namespace, epoch: self.epoch, piece, reply };
         self.shared.do_job(job).await
@@ -313,7 +319,11 @@ impl SyncSession<'_> {
 
     /// Fetches the source's conflict log. This runs after the records, so the log includes every write that lost to one
     /// of them.
-    async fn conflicts(&self, had: &VersionVector, brought: &VersionVector) -> Result<(), Error> {
+    async fn conflicts(
+        &self,
+        vector_before: &VersionVector,
+        synced_bound: &VersionVector,
+    ) -> Result<(), Error> {
         let mut after = None;
         loop {
             let request = peer_request::Body::ReadConflicts(ReadConflicts {
@@ -321,9 +331,9 @@ impl SyncSession<'_> {
                 prefix: Bytes::new(),
                 limit: u32::MAX,
                 after,
-                already_checked: vector_to_wire(had),
+                already_checked: vector_to_wire(vector_before),
             });
-            let page = match self.ask(request).await {
+            let page = match self.send(request).await {
                 Ok(peer_response::Body::ReadConflicts(page)) => page,
                 Ok(_) => return Err(unexpected_response()),
                 // A retry would fail the same way, and all the data has already arrived.
@@ -334,8 +344,9 @@ impl SyncSession<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            let (rows, had, brought) = (page.rows, had.clone(), brought.clone());
-            self.merge(Piece::Conflicts { rows, had, brought }).await?;
+            let (rows, vector_before, synced_bound) =
+                (page.rows, vector_before.clone(), synced_bound.clone());
+            self.merge(SyncPiece::Conflicts { rows, vector_before, synced_bound }).await?;
             after = page.last.filter(|_| page.more);
             if after.is_none() {
                 return Ok(());
@@ -368,15 +379,17 @@ mod tests {
         engine
     }
 
-    /// Runs the exchange of [`take`] and [`compare`]. Returns the number of records received and the size of the
+    /// Runs the exchange of [`sync_from`] and [`compare`]. Returns the number of records received and the size of the
     /// largest response.
-    fn exchanged(ours: &MemoryEngine, theirs: &MemoryEngine) -> (usize, usize) {
-        let held = KeyRange::from(GlobalKey::namespace_start(NAMESPACE));
+    fn run_exchange(ours: &MemoryEngine, theirs: &MemoryEngine) -> (usize, usize) {
+        let local_range = KeyRange::from(GlobalKey::namespace_start(NAMESPACE));
         let (mut records, mut largest, mut start) = (0, 0, None);
         loop {
-            let (ranges, next) = ranges(ours, &held, start, NAMESPACE).expect("memory");
+            let (ranges, next) =
+                summarise_ranges(ours, &local_range, start, NAMESPACE).expect("memory");
             let request = CompareRange { ranges, ..CompareRange::default() };
-            let reply = differing(theirs, NAMESPACE, &held, &request).expect("memory");
+            let reply =
+                differing_records(theirs, NAMESPACE, &local_range, &request).expect("memory");
             let bytes = reply.records.iter().map(|stored| stored.record.len()).sum();
             records += reply.records.len();
             largest = largest.max(bytes);
@@ -392,11 +405,11 @@ mod tests {
     #[test]
     fn large_records_stay_within_the_response_size_limit() {
         let theirs = replica(0..600, 60_000);
-        for (ours, brought) in
+        for (ours, expected_records) in
             [(replica(0..0, 0), 600), (replica(0..600, 1), 600), (replica(0..600, 60_000), 0)]
         {
-            let (records, largest) = exchanged(&ours, &theirs);
-            assert_eq!(records, brought);
+            let (records, largest) = run_exchange(&ours, &theirs);
+            assert_eq!(records, expected_records);
             assert!(largest <= 2 * REPLY_BYTES + 120_000, "{largest}");
         }
     }

@@ -22,7 +22,7 @@ impl Shared {
         now_ms: u64,
     ) -> Vec<raft::ReplicaLag> {
         let mut reports = self.reports.lock();
-        self.others()
+        self.other_replicas()
             .into_iter()
             .map(|store| {
                 let age = reports.age(namespace, store, now);
@@ -50,16 +50,18 @@ impl Shared {
                             .first_timestamp(namespace, origin, sequence, state)
                             .map(Timestamp::unix_ms);
                         // A write that is no longer in the local log is at least as old as the newest write.
-                        let is_gone = lag.writes > 0 && sequence <= state.truncated.get(origin);
+                        let is_truncated =
+                            lag.writes > 0 && sequence <= state.truncated.get(origin);
                         let logged_ms =
-                            logged_ms.or(is_gone.then(|| state.last_timestamp.unix_ms()));
+                            logged_ms.or(is_truncated.then(|| state.last_timestamp.unix_ms()));
                         let (store, first) = ((store, origin), (sequence, logged_ms));
                         reports.lacking_since(namespace, store, first, now)
                     })
                     // The write's timestamp may be ahead of the local clock.
-                    .map(|(accepted_ms, seen)| {
-                        let seen = now.saturating_duration_since(seen).as_millis() as u64;
-                        now_ms.saturating_sub(accepted_ms).max(seen)
+                    .map(|(accepted_ms, noticed_at)| {
+                        let noticed_ms =
+                            now.saturating_duration_since(noticed_at).as_millis() as u64;
+                        now_ms.saturating_sub(accepted_ms).max(noticed_ms)
                     })
                     .max();
                 raft::ReplicaLag {

@@ -31,17 +31,16 @@ const PUSH_ENTRIES: usize = 1024;
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// The interval between polls of the other replica's progress.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// The timeouts of a push and, below, of a poll. A push lost in a partition occupies the window for this long after the
-/// partition heals.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of a push. A push lost in a partition occupies the window for this long after the partition heals.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The initial and maximum backoff after a failure.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// The response to a push or a poll.
-enum Answer {
+enum Completion {
     Pushed { runs: Vec<Run>, bytes: usize, reply: Result<peer_response::Body, TransportError> },
-    Reports { asked: Instant, reply: Result<peer_response::Body, TransportError> },
+    Reports { sent_at: Instant, reply: Result<peer_response::Body, TransportError> },
 }
 
 /// Replicates to `to` until the region stops or `to` is no longer a member.
@@ -50,31 +49,31 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         outbox: Outbox::new(),
         shared: shared.clone(),
         to,
-        next: NamespaceId(0),
-        rest: BACKOFF.0,
+        next_namespace: NamespaceId(0),
+        backoff: BACKOFF.0,
         paused_until: None,
         window: Window::default(),
     };
     let mut synced = shared.synced.subscribe();
-    let mut answers: FuturesUnordered<BoxFuture<'static, Answer>> = FuturesUnordered::new();
-    let (mut asking, mut ask_at) = (false, Instant::now());
+    let mut in_flight: FuturesUnordered<BoxFuture<'static, Completion>> = FuturesUnordered::new();
+    let (mut is_polling, mut next_poll_at) = (false, Instant::now());
     loop {
         let now = Instant::now();
-        if !asking && now >= ask_at {
-            answers.push(link.ask());
-            asking = true;
+        if !is_polling && now >= next_poll_at {
+            in_flight.push(link.poll_reports());
+            is_polling = true;
         }
         link.paused_until.take_if(|until| now >= *until);
         while link.may_push()
             && let Some(push) = link.push()
         {
-            answers.push(push);
+            in_flight.push(push);
         }
         // Considers only future deadlines. A poll in flight is not due again, and a past deadline would make this task
         // spin.
-        let mut wake = now + TIMEOUT;
-        if !asking {
-            wake = wake.min(ask_at);
+        let mut wake = now + PUSH_TIMEOUT;
+        if !is_polling {
+            wake = wake.min(next_poll_at);
         }
         if let Some(until) = link.paused_until {
             wake = wake.min(until);
@@ -82,26 +81,26 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         tokio::select! {
             biased;
             () = shared.stop.cancelled() => return,
-            Some(answer) = answers.next(), if !answers.is_empty() => match answer {
-                Answer::Pushed { runs, bytes, reply } => link.pushed(&runs, bytes, reply),
-                Answer::Reports { asked, reply } => {
-                    asking = false;
-                    ask_at = asked.max(Instant::now() - REPORT_INTERVAL) + REPORT_INTERVAL;
-                    link.reported(asked, reply);
+            Some(completion) = in_flight.next(), if !in_flight.is_empty() => match completion {
+                Completion::Pushed { runs, bytes, reply } => link.on_push_reply(&runs, bytes, reply),
+                Completion::Reports { sent_at, reply } => {
+                    is_polling = false;
+                    next_poll_at = sent_at.max(Instant::now() - REPORT_INTERVAL) + REPORT_INTERVAL;
+                    link.on_reports(sent_at, reply);
                 }
             },
             // New entries matter only while a push is allowed.
             changed = synced.changed(), if link.may_push() => if changed.is_err() { return },
             () = tokio::time::sleep_until(wake) => {}
         }
-        if !shared.others().contains(&to) && answers.is_empty() {
+        if !shared.other_replicas().contains(&to) && in_flight.is_empty() {
             // The store is no longer a member, or not yet one. Check again after a pause.
             tokio::select! {
                 biased;
                 () = shared.stop.cancelled() => return,
                 () = tokio::time::sleep(BACKOFF.1) => {}
             }
-            if !shared.others().contains(&to) {
+            if !shared.other_replicas().contains(&to) {
                 return;
             }
         }
@@ -113,8 +112,8 @@ struct Link {
     to: StoreId,
     outbox: Outbox,
     /// The namespace that the next push starts with, so that a busy one cannot starve the others.
-    next: NamespaceId,
-    rest: Duration,
+    next_namespace: NamespaceId,
+    backoff: Duration,
     /// No pushes are sent until this time.
     paused_until: Option<Instant>,
     window: Window,
@@ -131,15 +130,15 @@ impl Link {
         shared.core.transport.call(self.to, lane, shared.region, request, timeout)
     }
 
-    fn ask(&self) -> BoxFuture<'static, Answer> {
-        let asked = Instant::now();
+    fn poll_reports(&self) -> BoxFuture<'static, Completion> {
+        let sent_at = Instant::now();
         // The control lane keeps the poll from queueing behind pushes.
-        let question = peer_request::Body::Reports(raft::ReportsRequest {});
-        let reply = self.call(Lane::Control, question, REPORT_TIMEOUT);
-        Box::pin(async move { Answer::Reports { asked, reply: reply.await } })
+        let request = peer_request::Body::Reports(raft::ReportsRequest {});
+        let reply = self.call(Lane::Control, request, REPORT_TIMEOUT);
+        Box::pin(async move { Completion::Reports { sent_at, reply: reply.await } })
     }
 
-    fn reported(&mut self, asked: Instant, reply: Result<peer_response::Body, TransportError>) {
+    fn on_reports(&mut self, sent_at: Instant, reply: Result<peer_response::Body, TransportError>) {
         let Ok(peer_response::Body::Reports(reply)) = reply else {
             // Any pushes in flight will get no response either.
             return;
@@ -151,7 +150,7 @@ impl Link {
             let Some((namespace, report)) = report_from_wire(wire) else {
                 continue;
             };
-            if shared.serves(namespace).is_none_or(|served| served.epoch != report.epoch) {
+            if shared.serving_state(namespace).is_none_or(|served| served.epoch != report.epoch) {
                 self.outbox.reset(namespace);
                 continue;
             }
@@ -160,28 +159,28 @@ impl Link {
             // later.
             let durable = shared.durable_state(namespace);
             let last = state.vector.get(me).max(durable.vector.get(me));
-            let theirs = report.vector.get(me);
+            let remote_last = report.vector.get(me);
             // A restart skips sequence numbers, which hides where this disk's log ended. No other replica's log should
             // end within the skipped range, or have a skip that starts later in it.
             let skipped_there = report.skipped.iter().filter(|(origin, ..)| *origin == me);
             let lost_before = skipped_there
                 .map(|(_, first, _)| first - 1)
-                .chain([theirs])
+                .chain([remote_last])
                 .find_map(|end| durable.skipped.lost_before(me, end));
-            if let Some(last) = lost_before.or((theirs > last).then_some(last)) {
+            if let Some(last) = lost_before.or((remote_last > last).then_some(last)) {
                 let _ = shared.core.fatal.send(Some(format!(
-                    "store {} holds write {theirs} of this store in namespace {namespace}, and this disk ends at {last}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or replace this store: start one with a new --store-id, --join and --replace",
+                    "store {} holds write {remote_last} of this store in namespace {namespace}, and this disk ends at {last}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or replace this store: start one with a new --store-id, --join and --replace",
                     self.to
                 ).into()));
                 return;
             }
             self.outbox.acknowledged(namespace, &report.vector);
-            reports.heard(namespace, self.to, report, reply.applied_index, asked);
+            reports.record_report(namespace, self.to, report, reply.applied_index, sent_at);
             reports.applied(namespace, &state.vector);
         }
     }
 
-    fn pushed(
+    fn on_push_reply(
         &mut self,
         runs: &[Run],
         bytes: usize,
@@ -194,7 +193,7 @@ impl Link {
         if let Ok(peer_response::Body::PushOrigins(reply)) = reply {
             for part in &reply.vectors {
                 let namespace = NamespaceId(part.namespace_id);
-                let served = self.shared.serves(namespace);
+                let served = self.shared.serving_state(namespace);
                 match vector(&part.vector) {
                     Some(vector) if served.is_some_and(|served| served.epoch.0 == part.epoch) => {
                         self.outbox.acknowledged(namespace, &vector);
@@ -207,12 +206,12 @@ impl Link {
             }
         }
         if self.outbox.answered(runs) {
-            self.rest = BACKOFF.0;
+            self.backoff = BACKOFF.0;
         } else {
-            self.paused_until = Some(Instant::now() + self.rest);
+            self.paused_until = Some(Instant::now() + self.backoff);
             // Doubles the backoff once for all pushes that were in flight together.
             if self.outbox.is_open() {
-                self.rest = (self.rest * 2).min(BACKOFF.1);
+                self.backoff = (self.backoff * 2).min(BACKOFF.1);
             }
         }
     }
@@ -222,13 +221,13 @@ impl Link {
     }
 
     /// Sends the next push, if there is anything to send.
-    fn push(&mut self) -> Option<BoxFuture<'static, Answer>> {
+    fn push(&mut self) -> Option<BoxFuture<'static, Completion>> {
         let shared = self.shared.clone();
         let served = shared.served();
         let push_bytes = self.window.push_bytes();
-        let after = served.range(self.next..);
+        let after = served.range(self.next_namespace..);
         let order: Vec<_> = after
-            .chain(served.range(..self.next))
+            .chain(served.range(..self.next_namespace))
             .map(|(namespace, served)| (*namespace, *served))
             .collect();
         let (mut runs, mut wire, mut bytes, mut count) = (Vec::new(), Vec::new(), 0, 0);
@@ -265,7 +264,7 @@ impl Link {
                     entries,
                 });
             }
-            self.next = NamespaceId(namespace.0 + 1);
+            self.next_namespace = NamespaceId(namespace.0 + 1);
         }
         if wire.is_empty() {
             return None;
@@ -279,8 +278,8 @@ impl Link {
             runs: wire,
             accepting_data: shared.core.disk_levels.own() == Level::Normal,
         });
-        let reply = self.call(Lane::Origins, push, TIMEOUT);
-        Some(Box::pin(async move { Answer::Pushed { runs, bytes, reply: reply.await } }))
+        let reply = self.call(Lane::Origins, push, PUSH_TIMEOUT);
+        Some(Box::pin(async move { Completion::Pushed { runs, bytes, reply: reply.await } }))
     }
 
     /// Reads about `max_bytes` bytes from the start of a run. Returns the entries, their size and the last sequence number.
@@ -293,7 +292,7 @@ impl Link {
             let (key, value) = match item {
                 Ok(entry) => entry,
                 Err(error) => {
-                    shared.core.corruption.met(ReadKind::Sent, &error);
+                    shared.core.corruption.record_error(ReadKind::Sent, &error);
                     break;
                 }
             };

@@ -5,7 +5,7 @@
 //!
 //! Invariant: at most one anti-entropy sync runs at a time.
 
-use super::{Served, Shared, anti_entropy, link};
+use super::{ServingState, Shared, anti_entropy, link};
 use rdb_region::eventual::EventualState;
 use rdb_region::eventual::reports::RECENT;
 use rdb_runtime::disk_space::Level;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::writer::{Job, Piece};
+use super::writer::{Job, SyncPiece};
 
 /// The interval between maintenance passes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -41,7 +41,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         sync_task: None,
         first: NamespaceId(0),
         corrupted: BTreeSet::new(),
-        said: BTreeMap::new(),
+        lag_logged_at: BTreeMap::new(),
     };
     loop {
         tokio::select! {
@@ -55,12 +55,12 @@ pub(super) async fn run(shared: Arc<Shared>) {
         if served.is_empty() {
             continue;
         }
-        let others = shared.others();
+        let others = shared.other_replicas();
         shared.reports.lock().retain(&others);
-        worker.link(&others);
+        worker.start_links(&others);
         let (first, served) = (worker.first, &served);
         for (&namespace, &served) in served.range(first..).chain(served.range(..first)) {
-            if let Err(error) = worker.keep(namespace, served).await {
+            if let Err(error) = worker.maintain(namespace, served).await {
                 tracing::debug!(region = shared.region.0, namespace = shared.name_of(namespace), namespace_id = namespace.0, %error, "namespace maintenance failed");
             }
         }
@@ -77,12 +77,12 @@ struct MaintenanceWorker {
     /// Namespaces with an unreadable expired record or tombstone.
     corrupted: BTreeSet<NamespaceId>,
     /// When each replica's missed lag objective was last logged.
-    said: BTreeMap<(NamespaceId, StoreId), Instant>,
+    lag_logged_at: BTreeMap<(NamespaceId, StoreId), Instant>,
 }
 
 impl MaintenanceWorker {
     /// Ensures that one sender runs for each other replica.
-    fn link(&mut self, others: &BTreeSet<StoreId>) {
+    fn start_links(&mut self, others: &BTreeSet<StoreId>) {
         self.links.retain(|_, link| !link.is_finished());
         for store in others {
             let shared = &self.shared;
@@ -92,25 +92,30 @@ impl MaintenanceWorker {
         }
     }
 
-    async fn keep(&mut self, namespace: NamespaceId, served: Served) -> Result<(), Error> {
+    async fn maintain(
+        &mut self,
+        namespace: NamespaceId,
+        served: ServingState,
+    ) -> Result<(), Error> {
         let shared = self.shared.clone();
         // The order matters. A store added by an entry after the index starts from a later snapshot, which holds
         // everything in the vector. The replicas are those as of the index.
         let Some(durable) = shared.durable_in(served, namespace) else {
             return Ok(());
         };
-        let own = shared.own_report(served.epoch, &durable);
+        let own_report = shared.own_report(served.epoch, &durable);
         let (applied_index, others) = shared.applied();
         let causally_stable = {
             let mut reports = shared.reports.lock();
             reports.sealed(namespace, served.last_seal);
             reports.applied(namespace, &shared.state(namespace).vector);
-            others
-                .and_then(|others| reports.causally_stable(namespace, &own, applied_index, &others))
+            others.and_then(|others| {
+                reports.causally_stable(namespace, &own_report, applied_index, &others)
+            })
         };
         // Collecting a tombstone would make the records in flight from the sync source too old.
         let causally_stable = causally_stable
-            .filter(|_| self.sync_task.as_ref().is_none_or(|(of, _)| *of != namespace));
+            .filter(|_| self.sync_task.as_ref().is_none_or(|(id, _)| *id != namespace));
         // A store with a skewed clock expires nothing on its own, and follows the other replicas.
         let clock = &shared.core.clock;
         let (own_ms, is_skewed) = (clock.next_timestamp_ms(), clock.excess_skew().is_some());
@@ -125,8 +130,8 @@ impl MaintenanceWorker {
             // and keeps the other jobs of a batch from failing repeatedly.
             let is_corrupt = self.corrupted.contains(&namespace);
             let causally_stable = causally_stable.clone().filter(|_| !is_corrupt);
-            let kept = shared
-                .do_job(|reply| Job::Keep {
+            let result = shared
+                .do_job(|reply| Job::Maintain {
                     namespace,
                     expired_through_ms: if is_corrupt { 0 } else { now_ms },
                     expired_elsewhere_ms: if is_corrupt { 0 } else { expired_elsewhere_ms },
@@ -135,7 +140,7 @@ impl MaintenanceWorker {
                     reply,
                 })
                 .await;
-            match kept {
+            match result {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(error) if error.reason == Reason::Corruption && !is_corrupt => {
@@ -144,7 +149,7 @@ impl MaintenanceWorker {
                 Err(error) => return Err(error),
             }
         }
-        self.watch_lag(namespace, served.epoch, &durable, now_ms);
+        self.check_lag(namespace, served.epoch, &durable, now_ms);
         self.repair_from_source(namespace, served);
         self.abandon_sync(namespace, served, &durable).await
     }
@@ -154,15 +159,15 @@ impl MaintenanceWorker {
     fn log_limit(&self, namespace: NamespaceId, state: &EventualState) -> u64 {
         let (shared, now) = (&self.shared, Instant::now());
         let (reports, mut syncing) = (shared.reports.lock(), shared.syncing.lock());
-        syncing.retain(|(of, store), asked| {
+        syncing.retain(|(id, store), requested_at| {
             let is_catching_up = || {
                 let responds = reports.age(namespace, *store, now).is_some_and(|age| age < RECENT);
                 responds && reports.lag(namespace, *store, state).writes > CAUGHT_UP_WRITES
             };
-            *of != namespace || now - *asked < RECENT || is_catching_up()
+            *id != namespace || now - *requested_at < RECENT || is_catching_up()
         });
         let limit = shared.core.config.load().limits.origin_log.as_bytes();
-        let is_source = syncing.keys().any(|(of, _)| *of == namespace);
+        let is_source = syncing.keys().any(|(id, _)| *id == namespace);
         match is_source && shared.core.disk_levels.own() == Level::Normal {
             true => (SYNC_LOG_FACTOR * limit).max(MIN_SYNC_LOG_BYTES) + state.bytes,
             false => limit,
@@ -174,7 +179,7 @@ impl MaintenanceWorker {
     async fn abandon_sync(
         &self,
         namespace: NamespaceId,
-        served: Served,
+        served: ServingState,
         state: &EventualState,
     ) -> Result<(), Error> {
         if state.partial.is_empty() || self.sync_task.is_some() {
@@ -185,30 +190,36 @@ impl MaintenanceWorker {
             let due = summary.namespaces.get(&namespace).and_then(|it| it.fence_due.clone());
             (summary.members().all, summary.retired.clone(), due.unwrap_or_default())
         });
-        let is_gone = |origin: &StoreId| {
+        let is_removed = |origin: &StoreId| {
             !others.contains(origin) || (retired.contains(origin) && missing.contains(origin))
         };
         let mut lost: Vec<_> = state
             .partial
             .iter()
-            .filter(|(origin, last)| is_gone(origin) && *last > state.vector.get(*origin))
+            .filter(|(origin, last)| is_removed(origin) && *last > state.vector.get(*origin))
             .collect();
         others.retain(|store| *store != shared.core.me && !missing.contains(store));
         lost.retain(|(origin, _)| {
-            let own = Dot { origin: *origin, sequence: state.vector.get(*origin) };
-            shared.reports.lock().is_last(namespace, served.epoch, own, &others, Instant::now())
+            let own_last = Dot { origin: *origin, sequence: state.vector.get(*origin) };
+            shared.reports.lock().is_last(
+                namespace,
+                served.epoch,
+                own_last,
+                &others,
+                Instant::now(),
+            )
         });
         if lost.is_empty() {
             return Ok(());
         }
         let lost: VersionVector = lost.into_iter().collect();
         tracing::warn!(region = shared.region.0, namespace = shared.name_of(namespace), through = %lost, "the source of an anti-entropy sync was removed: keeping the part of its writes that arrived");
-        let (epoch, piece) = (served.epoch, Piece::Whole(lost));
+        let (epoch, piece) = (served.epoch, SyncPiece::Complete(lost));
         shared.do_job(|reply| Job::SyncedRange { namespace, epoch, piece, reply }).await
     }
 
     /// Logs and counts replicas that are further behind than the namespace's lag objective.
-    fn watch_lag(
+    fn check_lag(
         &mut self,
         namespace: NamespaceId,
         epoch: Epoch,
@@ -226,7 +237,7 @@ impl MaintenanceWorker {
                 continue;
             };
             if lag.oldest_ms <= objective_ms {
-                if self.said.remove(&(namespace, store)).is_some() {
+                if self.lag_logged_at.remove(&(namespace, store)).is_some() {
                     tracing::info!(
                         region = self.shared.region.0,
                         namespace = self.shared.name_of(namespace),
@@ -238,12 +249,12 @@ impl MaintenanceWorker {
                 }
                 continue;
             }
-            let said = self.said.get(&(namespace, store));
-            if said.is_none_or(|said| now.saturating_duration_since(*said) >= WARN_INTERVAL) {
-                if said.is_none() {
+            let last_logged = self.lag_logged_at.get(&(namespace, store));
+            if last_logged.is_none_or(|at| now.saturating_duration_since(*at) >= WARN_INTERVAL) {
+                if last_logged.is_none() {
                     self.shared.core.counters.lag_breached(namespace, store);
                 }
-                self.said.insert((namespace, store), now);
+                self.lag_logged_at.insert((namespace, store), now);
                 tracing::warn!(
                     region = self.shared.region.0,
                     namespace = self.shared.name_of(namespace),
@@ -260,7 +271,7 @@ impl MaintenanceWorker {
     }
 
     /// Starts an anti-entropy sync if the origin logs do not go back far enough, or if replicas have diverged.
-    fn repair_from_source(&mut self, namespace: NamespaceId, served: Served) {
+    fn repair_from_source(&mut self, namespace: NamespaceId, served: ServingState) {
         if self.sync_task.is_some() {
             return;
         }
@@ -273,16 +284,16 @@ impl MaintenanceWorker {
         let Some(durable) = shared.durable_in(served, namespace) else {
             return;
         };
-        let own = shared.own_report(served.epoch, &durable);
+        let own_report = shared.own_report(served.epoch, &durable);
         let (behind, differing) = {
             let reports = shared.reports.lock();
             let behind =
-                reports.sync_source(namespace, &own, &durable.gc_watermark, Instant::now());
-            (behind, reports.differing(namespace, &own))
+                reports.sync_source(namespace, &own_report, &durable.gc_watermark, Instant::now());
+            (behind, reports.differing(namespace, &own_report))
         };
         let (region, name) = (shared.region.0, shared.name_of(namespace));
-        let (from, need) = match (behind, differing) {
-            (Some((from, of_partial)), _) => {
+        let (from, reason) = match (behind, differing) {
+            (Some((from, source_is_partial)), _) => {
                 tracing::info!(
                     region,
                     namespace = name,
@@ -290,7 +301,7 @@ impl MaintenanceWorker {
                     from = from.get(),
                     "the missing writes are no longer in any origin log: starting an anti-entropy sync"
                 );
-                (from, anti_entropy::Need::Copy { of_partial })
+                (from, anti_entropy::SyncReason::CatchUp { source_is_partial })
             }
             (None, Some(from)) => {
                 tracing::error!(
@@ -298,22 +309,22 @@ impl MaintenanceWorker {
                     namespace = name,
                     namespace_id = namespace.0,
                     store = from.get(),
-                    vector = %own.vector,
+                    vector = %own_report.vector,
                     "two replicas have seen the same writes and hold different data, which is a bug or disk corruption: comparing ranges and merging"
                 );
                 shared.core.counters.repaired(namespace);
-                (from, anti_entropy::Need::Repair)
+                (from, anti_entropy::SyncReason::Repair)
             }
             (None, None) => return,
         };
         self.first = NamespaceId(namespace.0.wrapping_add(1));
         let task = tasks::spawn(async move {
-            match anti_entropy::take(&shared, namespace, from, need).await {
-                Ok(came) => tracing::info!(
+            match anti_entropy::sync_from(&shared, namespace, from, reason).await {
+                Ok(synced) => tracing::info!(
                     region,
                     namespace = name,
                     namespace_id = namespace.0,
-                    records = came.records,
+                    records = synced.records,
                     "anti-entropy sync complete"
                 ),
                 Err(error) => {

@@ -63,22 +63,22 @@ impl PastResponses {
     ///
     /// # Errors
     /// Reading failed, or this replica was unreachable when the write may have been answered.
-    pub(crate) fn of(&self, op: &WriteOp) -> Result<Option<WriteResult>, Error> {
+    pub(crate) fn response_to(&self, op: &WriteOp) -> Result<Option<WriteResult>, Error> {
         let Some(id) = RequestId::new(op.request_id.clone()) else {
             return Ok(None);
         };
         let look_up = |ids: &IdTable, region| {
-            let asked = IdentifiedWrite {
+            let write = IdentifiedWrite {
                 region,
                 namespace: self.namespace,
                 fingerprint: fingerprint(op),
                 id: &id,
                 now: Timestamp::ZERO,
             };
-            ids.look_up(self.engine.as_ref(), &FreshIds::default(), asked, u64::MAX)
+            ids.look_up(self.engine.as_ref(), &FreshIds::default(), write, u64::MAX)
         };
-        let outcome = match look_up(&self.ids, layout::beside(self.region))? {
-            Ok(Known::Answered(applied)) => write_result::Outcome::Applied(applied),
+        let outcome = match look_up(&self.ids, layout::with_top_bit(self.region))? {
+            Ok(Known::AlreadyApplied(applied)) => write_result::Outcome::Applied(applied),
             Err(error) if error.reason == Reason::InvalidArgument => {
                 write_result::Outcome::Error(error.to_wire())
             }

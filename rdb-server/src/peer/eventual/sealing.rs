@@ -35,12 +35,12 @@ const FETCH_BYTES: usize = 1 << 20;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handles a sealing request from the region's leader.
-pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<SealingReply, Error> {
+pub(super) async fn handle(shared: &Arc<Shared>, ask: AskSealing) -> Result<SealingReply, Error> {
     let (namespace, epoch) = (NamespaceId(ask.namespace_id), Epoch(ask.epoch));
     let fence = vector(&ask.fence)
         .ok_or_else(|| Error::invalid("fence", "it contains an invalid store id"))?;
     wait_for_epoch(shared, namespace, epoch).await?;
-    let Some(served) = shared.serves(namespace) else {
+    let Some(served) = shared.serving_state(namespace) else {
         return Err(Error::new(
             Reason::NotReady,
             format!("namespace {namespace} is not served by this replica"),
@@ -48,26 +48,26 @@ pub(super) async fn answer(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
     };
     if served.open {
         if ask.promise {
-            return Err(stale(namespace, epoch));
+            return Err(stale_epoch_error(namespace, epoch));
         }
         let durable = shared.durable_in(served, namespace);
         return durable
             .map(|durable| reply_of(epoch, &durable))
-            .ok_or_else(|| stale(namespace, epoch));
+            .ok_or_else(|| stale_epoch_error(namespace, epoch));
     }
     if ask.promise {
-        gather(shared, namespace, epoch, &fence, &ask).await?;
+        fetch_up_to_fence(shared, namespace, epoch, &fence, &ask).await?;
         let cutoff_ms = ask.expiry_cutoff_ms;
-        while !work(shared, namespace, epoch, SealWork::Expire { cutoff_ms }).await? {}
+        while !run_seal_job(shared, namespace, epoch, SealWork::Expire { cutoff_ms }).await? {}
     } else {
-        work(shared, namespace, epoch, SealWork::Look).await?;
+        run_seal_job(shared, namespace, epoch, SealWork::Barrier).await?;
     }
     let barrier = shared.core.committer.commit(WriteBatch::new(), Durability::Synced);
     barrier.await.map_err(Error::from)?;
     let state = shared.state(namespace);
     // The state matches the request only if the epoch has not ended meanwhile.
-    if shared.serves(namespace) != Some(served) {
-        return Err(stale(namespace, epoch));
+    if shared.serving_state(namespace) != Some(served) {
+        return Err(stale_epoch_error(namespace, epoch));
     }
     if ask.promise && state.vector != fence {
         return Err(Error::new(
@@ -100,7 +100,7 @@ fn reply_of(epoch: Epoch, state: &EventualState) -> SealingReply {
     }
 }
 
-fn stale(namespace: NamespaceId, epoch: Epoch) -> Error {
+fn stale_epoch_error(namespace: NamespaceId, epoch: Epoch) -> Error {
     Error::new(Reason::StaleEpoch, format!("namespace {namespace} is beyond epoch {epoch} here"))
 }
 
@@ -113,13 +113,15 @@ async fn wait_for_epoch(
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut applied = shared.core.cell.subscribe();
     loop {
-        let here = shared.core.cell.with(|summary| {
+        let local_epoch = shared.core.cell.with(|summary| {
             let state = summary.namespaces.get(&namespace);
             state.map(|state| state.epoch)
         });
-        match here {
-            Some(here) if here == epoch => return Ok(()),
-            Some(here) if here > epoch => return Err(stale(namespace, epoch)),
+        match local_epoch {
+            Some(local_epoch) if local_epoch == epoch => return Ok(()),
+            Some(local_epoch) if local_epoch > epoch => {
+                return Err(stale_epoch_error(namespace, epoch));
+            }
             _ => {}
         }
         let waited = tokio::time::timeout_at(deadline, applied.changed()).await;
@@ -132,7 +134,7 @@ async fn wait_for_epoch(
     }
 }
 
-async fn work(
+async fn run_seal_job(
     shared: &Shared,
     namespace: NamespaceId,
     epoch: Epoch,
@@ -142,7 +144,7 @@ async fn work(
 }
 
 /// Fetches the missing entries up to the fence.
-async fn gather(
+async fn fetch_up_to_fence(
     shared: &Arc<Shared>,
     namespace: NamespaceId,
     epoch: Epoch,
@@ -151,8 +153,8 @@ async fn gather(
 ) -> Result<(), Error> {
     for (origin, last) in fence.iter() {
         loop {
-            let have = shared.state(namespace).vector.get(origin);
-            if have >= last {
+            let local_last = shared.state(namespace).vector.get(origin);
+            if local_last >= last {
                 break;
             }
             let holder = ask
@@ -171,15 +173,15 @@ async fn gather(
                 namespace_id: namespace.0,
                 epoch: epoch.0,
                 origin: u32::from(origin.get()),
-                first: have + 1,
+                first: local_last + 1,
                 last,
             };
             let entries = fetch_from(shared, holder, fetch).await?;
-            work(
+            run_seal_job(
                 shared,
                 namespace,
                 epoch,
-                SealWork::Gather { origin, entries, fence: fence.clone() },
+                SealWork::MergeEntries { origin, entries, fence: fence.clone() },
             )
             .await?;
         }
@@ -217,9 +219,9 @@ pub(super) fn serve_fetch(
     let namespace = NamespaceId(fetch.namespace_id);
     let origin = StoreId::new(u64::from(fetch.origin))
         .ok_or_else(|| Error::invalid("origin", "invalid store id"))?;
-    let served = shared.serves(namespace);
+    let served = shared.serving_state(namespace);
     if served.is_none_or(|served| served.epoch.0 != fetch.epoch) {
-        return Err(stale(namespace, Epoch(fetch.epoch)));
+        return Err(stale_epoch_error(namespace, Epoch(fetch.epoch)));
     }
     let durable = shared.durable_state(namespace);
     if durable.truncated.get(origin) >= fetch.first {

@@ -13,10 +13,10 @@
 mod job;
 mod round;
 
-use super::{Shared, leaving};
+use super::{Shared, shutting_down};
 use crate::peer::corruption::ReadKind;
-use job::Answer;
-pub(super) use job::{Job, Piece, SealWork};
+use job::PendingResponse;
+pub(super) use job::{Job, SealWork, SyncPiece};
 use parking_lot::Mutex;
 use rdb_region::eventual::applier::RESERVED_NUMBERS;
 use rdb_region::eventual::checkpoints::Checkpoints;
@@ -41,79 +41,84 @@ const BATCH_BYTES: usize = 96 << 10;
 
 /// A rendezvous between a batch's sync and the responses that wait for it. Either may come first.
 #[derive(Default)]
-struct AtSync(Mutex<Gathered>);
+struct SyncWaiters(Mutex<SyncState>);
 
 #[derive(Default)]
-struct Gathered {
-    answers: Vec<Answer>,
+struct SyncState {
+    responses: Vec<PendingResponse>,
     /// The result of the sync, once it has finished.
     result: Option<Result<(), StorageError>>,
 }
 
-impl AtSync {
+impl SyncWaiters {
     /// Records the result of the sync, and sends the waiting responses.
     fn synced(&self, shared: &Shared, result: Result<(), StorageError>) {
-        let answers = {
+        let responses = {
             let mut state = self.0.lock();
             state.result = Some(result.clone());
-            std::mem::take(&mut state.answers)
+            std::mem::take(&mut state.responses)
         };
-        Self::answer(shared, answers, &result);
+        Self::respond(shared, responses, &result);
     }
 
-    fn wait(&self, shared: &Shared, answers: Vec<Answer>) {
+    fn wait(&self, shared: &Shared, responses: Vec<PendingResponse>) {
         let result = {
             let mut state = self.0.lock();
             match &state.result {
                 Some(result) => result.clone(),
                 None => {
-                    state.answers = answers;
+                    state.responses = responses;
                     return;
                 }
             }
         };
-        Self::answer(shared, answers, &result);
+        Self::respond(shared, responses, &result);
     }
 
-    fn answer(shared: &Shared, answers: Vec<Answer>, result: &Result<(), StorageError>) {
+    fn respond(
+        shared: &Shared,
+        responses: Vec<PendingResponse>,
+        result: &Result<(), StorageError>,
+    ) {
         match result {
-            Ok(()) => answers.into_iter().for_each(|answer| answer.send(shared)),
+            Ok(()) => responses.into_iter().for_each(|response| response.send(shared)),
             Err(error) => {
                 let rejection = Error::from(error.clone()).outcome(Outcome::Unknown);
-                answers.into_iter().for_each(|answer| answer.job.refuse(&rejection));
+                responses.into_iter().for_each(|response| response.job.refuse(&rejection));
             }
         }
     }
 }
 
 /// State carried from one batch to the next.
-struct Carried {
+struct WriterState {
     ids: IdTable,
     checkpoints: Checkpoints,
 }
 
 /// Runs the writer until the region stops.
 pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
-    let mut carried = match load_ids(shared.region, shared.core.engine.as_ref()) {
-        Ok(ids) => Carried { ids, checkpoints: Checkpoints::default() },
+    let mut writer_state = match load_ids(shared.region, shared.core.engine.as_ref()) {
+        Ok(ids) => WriterState { ids, checkpoints: Checkpoints::default() },
         Err(error) => return stop_store(&shared, &error.to_string()),
     };
     for namespace in shared.served().into_keys() {
-        if let Err(error) = do_batch(&shared, &mut carried, vec![look(namespace)]).await {
+        if let Err(error) = do_batch(&shared, &mut writer_state, vec![barrier_job(namespace)]).await
+        {
             return stop_store(&shared, &error);
         }
     }
-    let mut taken = Vec::new();
+    let mut received_jobs = Vec::new();
     loop {
         let received = tokio::select! {
             biased;
             () = shared.stop.cancelled() => return reject_all(&mut inbox),
-            received = inbox.recv_many(&mut taken, JOBS_PER_BATCH) => received,
+            received = inbox.recv_many(&mut received_jobs, JOBS_PER_BATCH) => received,
         };
         if received == 0 {
             return;
         }
-        let mut jobs = taken.drain(..).peekable();
+        let mut jobs = received_jobs.drain(..).peekable();
         while jobs.peek().is_some() {
             let (mut batch, mut bytes) = (Vec::new(), 0);
             while bytes < BATCH_BYTES
@@ -131,10 +136,10 @@ pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
                     *written_to.entry(namespace).or_default() += job.writes();
                 }
             }
-            if let Err(error) = reserve(&shared, &mut carried, written_to).await {
+            if let Err(error) = reserve(&shared, &mut writer_state, written_to).await {
                 return stop_store(&shared, &error);
             }
-            if let Err(error) = do_batch(&shared, &mut carried, batch).await {
+            if let Err(error) = do_batch(&shared, &mut writer_state, batch).await {
                 return stop_store(&shared, &error);
             }
         }
@@ -145,7 +150,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
 fn reject_all(inbox: &mut mpsc::Receiver<Job>) {
     inbox.close();
     while let Ok(job) = inbox.try_recv() {
-        job.refuse(&leaving().outcome(Outcome::NotApplied));
+        job.refuse(&shutting_down().outcome(Outcome::NotApplied));
     }
 }
 
@@ -154,19 +159,19 @@ fn reject_all(inbox: &mut mpsc::Receiver<Job>) {
 /// first write after a start, creation or seal, has to wait for this.
 async fn reserve(
     shared: &Arc<Shared>,
-    carried: &mut Carried,
+    writer_state: &mut WriterState,
     written_to: BTreeMap<NamespaceId, u64>,
 ) -> Result<(), String> {
-    let lacking = written_to
+    let unreserved = written_to
         .into_iter()
         .filter(|(namespace, count)| !has_reserved_numbers(shared, *namespace, *count));
-    let jobs: Vec<Job> = lacking
+    let jobs: Vec<Job> = unreserved
         .map(|(namespace, count)| Job::Reserve { namespace, count, reply: oneshot::channel().0 })
         .collect();
     if jobs.is_empty() {
         return Ok(());
     }
-    do_batch(shared, carried, jobs).await?;
+    do_batch(shared, writer_state, jobs).await?;
     let committer = &shared.core.committer;
     // If this sync fails, the writes fail too.
     let _ = committer.commit(WriteBatch::new(), Durability::Synced).await;
@@ -175,7 +180,7 @@ async fn reserve(
 
 /// Whether the synced bound covers `count` more writes. Also true if the namespace accepts no writes.
 fn has_reserved_numbers(shared: &Shared, namespace: NamespaceId, count: u64) -> bool {
-    let Some(served) = shared.serves(namespace).filter(|served| served.open) else {
+    let Some(served) = shared.serving_state(namespace).filter(|served| served.open) else {
         return true;
     };
     let bound = {
@@ -191,8 +196,8 @@ fn has_reserved_numbers(shared: &Shared, namespace: NamespaceId, count: u64) -> 
 }
 
 /// A job with no effect other than that of entering the namespace.
-fn look(namespace: NamespaceId) -> Job {
-    Job::Seal { namespace, epoch: Epoch(0), work: SealWork::Look, reply: oneshot::channel().0 }
+fn barrier_job(namespace: NamespaceId) -> Job {
+    Job::Seal { namespace, epoch: Epoch(0), work: SealWork::Barrier, reply: oneshot::channel().0 }
 }
 
 fn stop_store(shared: &Shared, why: &str) {
@@ -208,7 +213,7 @@ fn stop_store(shared: &Shared, why: &str) {
 /// Runs `jobs` as one batch. An `Err` is fatal to the store.
 async fn do_batch(
     shared: &Arc<Shared>,
-    carried: &mut Carried,
+    writer_state: &mut WriterState,
     jobs: Vec<Job>,
 ) -> Result<(), String> {
     // No namespace moves to or from the Raft log's ownership until this batch is readable.
@@ -222,9 +227,9 @@ async fn do_batch(
     let (writes, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_write);
     let engine = shared.core.engine.clone();
     let mut applier =
-        EventualApplier::new(shared.core.me, shared.region, engine.as_ref(), carried.ids);
-    applier.resume(std::mem::take(&mut carried.checkpoints));
-    applier.knowing(shared.core.cell.with(|summary| summary.ids));
+        EventualApplier::new(shared.core.me, shared.region, engine.as_ref(), writer_state.ids);
+    applier.resume(std::mem::take(&mut writer_state.checkpoints));
+    applier.use_log_ids(shared.core.cell.with(|summary| summary.ids));
     applier.expect(records, bytes);
     let mut round = Round {
         shared,
@@ -232,7 +237,7 @@ async fn do_batch(
         timestamps: Ok(Timestamp::ZERO),
         converged: BTreeMap::new(),
     };
-    let mut answers = Vec::with_capacity(writes.len() + others.len());
+    let mut responses = Vec::with_capacity(writes.len() + others.len());
     let written_to: BTreeSet<NamespaceId> = writes.iter().filter_map(Job::written_to).collect();
     let after: Vec<Timestamp> = writes.iter().flat_map(Job::after).collect();
     let mut jobs = others.into_iter().chain(writes);
@@ -246,22 +251,22 @@ async fn do_batch(
             }
             // A session may come from a store whose clock is ahead, so the clock advances to its timestamp.
             let clock = &shared.core.clock;
-            let near = after.iter().copied().filter(|seen| clock.is_near(*seen));
-            clock.observe(near.max().unwrap_or(Timestamp::ZERO));
+            let unskewed = after.iter().copied().filter(|seen| clock.is_near(*seen));
+            clock.observe(unskewed.max().unwrap_or(Timestamp::ZERO));
             round.timestamps = shared.core.clock.timestamps_for_writes(count).await;
         }
         match round.apply(&job) {
-            Ok(Ok(came)) => answers.push(Answer { job, came }),
+            Ok(Ok(outcome)) => responses.push(PendingResponse { job, outcome }),
             Ok(Err(rejection)) => job.refuse(&rejection),
             Err(error) => {
                 let rejection = Error::from(error.clone()).outcome(Outcome::NotApplied);
-                let applied_jobs = answers.into_iter().map(|answer| answer.job);
+                let applied_jobs = responses.into_iter().map(|response| response.job);
                 for job in applied_jobs.chain([job]).chain(jobs) {
                     job.refuse(&rejection);
                 }
                 // Corruption is reported and recorded, and the intact data is still served.
                 return if error.is_bad_read() {
-                    shared.core.corruption.met(ReadKind::Changed, &error);
+                    shared.core.corruption.record_error(ReadKind::Changed, &error);
                     Ok(())
                 } else {
                     Err(error.to_string())
@@ -271,10 +276,10 @@ async fn do_batch(
     }
     let converged = round.converged;
     let applied = applier.finish();
-    if applied.batch.is_empty() && !answers.iter().any(|it| it.needs_earlier_sync(shared)) {
-        carried.checkpoints = applied.checkpoints;
-        for answer in answers {
-            answer.send(shared);
+    if applied.batch.is_empty() && !responses.iter().any(|it| it.needs_earlier_sync(shared)) {
+        writer_state.checkpoints = applied.checkpoints;
+        for response in responses {
+            response.send(shared);
         }
         return Ok(());
     }
@@ -282,8 +287,8 @@ async fn do_batch(
     let states: BTreeMap<NamespaceId, Arc<EventualState>> =
         applied.states.into_iter().map(|(namespace, state)| (namespace, Arc::new(state))).collect();
     let (written, was_written) = oneshot::channel();
-    let at_sync = Arc::new(AtSync::default());
-    let (durable, committed, waiting) = (states.clone(), shared.clone(), at_sync.clone());
+    let sync_waiters = Arc::new(SyncWaiters::default());
+    let (durable, committed, waiting) = (states.clone(), shared.clone(), sync_waiters.clone());
     let is_sync = |namespace: &NamespaceId| {
         shared.core.policies.of(*namespace).durability != rdb_types::Durability::Relaxed
     };
@@ -292,21 +297,23 @@ async fn do_batch(
     let until_synced = hold.clone();
     shared.core.committer.submit_submission(Submission {
         batch: applied.batch,
-        defers_sync: answers.iter().all(|answer| answer.is_early(shared)),
+        defers_sync: responses.iter().all(|response| response.is_early(shared)),
         written: Some(Box::new(move |result| drop(written.send(result)))),
         synced: Some(Box::new(move |result| {
             if result.is_ok() {
-                let mut known = committed.durable.write();
+                let mut durable_states = committed.durable.write();
                 let me = committed.core.me;
-                let own = |state: Option<&Arc<EventualState>>| state.map(|it| it.vector.get(me));
-                let is_more =
-                    durable.iter().any(|(of, state)| own(Some(state)) > own(known.get(of)));
-                known.extend(durable);
-                drop(known);
+                let own_last =
+                    |state: Option<&Arc<EventualState>>| state.map(|it| it.vector.get(me));
+                let has_new_local_writes = durable
+                    .iter()
+                    .any(|(id, state)| own_last(Some(state)) > own_last(durable_states.get(id)));
+                durable_states.extend(durable);
+                drop(durable_states);
                 committed.core.cell.history().release(&until_synced);
                 // Only local writes wake the senders. Other origins send their own, and a periodic check finds any that
                 // need relaying.
-                if is_more {
+                if has_new_local_writes {
                     committed.synced.send_if_modified(|batches| {
                         *batches += 1;
                         true
@@ -323,25 +330,25 @@ async fn do_batch(
             let full = error.is_no_space();
             let outcome = if full { Outcome::NotApplied } else { Outcome::Unknown };
             let rejection = Error::from(error.clone()).outcome(outcome);
-            for answer in answers {
-                answer.job.refuse(&rejection);
+            for response in responses {
+                response.job.refuse(&rejection);
             }
             return if full { Ok(()) } else { Err(error.to_string()) };
         }
         Err(_) => return Err("the committer has stopped".to_owned()),
     }
-    (carried.ids, carried.checkpoints) = (applied.ids, applied.checkpoints);
+    (writer_state.ids, writer_state.checkpoints) = (applied.ids, applied.checkpoints);
     let counters = &shared.core.counters;
     for (namespace, state) in &states {
         // Conflicts dropped by the size limit still count as detected.
-        let all = |state: &EventualState| state.conflicts + state.conflicts_dropped;
-        let before = all(&shared.state(*namespace));
-        if applied.conflicts > 0 && all(state) > before {
-            counters.conflicts(*namespace, all(state) - before);
+        let total_conflicts = |state: &EventualState| state.conflicts + state.conflicts_dropped;
+        let before = total_conflicts(&shared.state(*namespace));
+        if applied.conflicts > 0 && total_conflicts(state) > before {
+            counters.conflicts(*namespace, total_conflicts(state) - before);
         }
     }
-    let seen = states.iter().map(|(of, state)| (*of, &**state));
-    history.written(seen, applied.changes);
+    let written_states = states.iter().map(|(id, state)| (*id, &**state));
+    history.written(written_states, applied.changes);
     shared.written.write().extend(states);
     shared.batches.send_if_modified(|batches| {
         *batches += 1;
@@ -354,10 +361,10 @@ async fn do_batch(
         counters.converged(namespace, &after);
     }
     let (early, late): (Vec<_>, Vec<_>) =
-        answers.into_iter().partition(|answer| answer.is_early(shared));
-    for answer in early {
-        answer.send(shared);
+        responses.into_iter().partition(|response| response.is_early(shared));
+    for response in early {
+        response.send(shared);
     }
-    at_sync.wait(shared, late);
+    sync_waiters.wait(shared, late);
     Ok(())
 }

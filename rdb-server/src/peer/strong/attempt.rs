@@ -2,7 +2,7 @@
 //!
 //! Invariant: an attempt returns all unanswered work to the queue, and marks each item that may be in a log.
 
-use super::{Attempt, OLD_LEADER_GRACE, Proposer, StrongCore, TRANSFER_GRACE, Waiting, Work};
+use super::{Attempt, OLD_LEADER_GRACE, Proposer, QueuedWork, StrongCore, TRANSFER_GRACE, Work};
 use prost::Message;
 use rdb_proto::raft::{
     self, WriteOp, WriteResult, command, command_outcome, peer_request, peer_response, write_result,
@@ -17,63 +17,64 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl StrongCore {
-    pub(super) async fn propose(self: Arc<Self>, mut batch: Vec<Waiting>) -> Attempt {
+    pub(super) async fn propose(self: Arc<Self>, mut batch: Vec<QueuedWork>) -> Attempt {
         let command = match self.command_of(&mut batch).await {
             Ok(command) => command,
             Err(error) => {
                 reject_all(batch, &error);
-                return Attempt { again: Vec::new(), pause: false };
+                return Attempt { to_retry: Vec::new(), pause: false };
             }
         };
         let write = self.raft.propose(command);
-        let Some(written) = self.until_lost(write).await else {
+        let Some(written) = self.until_quorum_lost(write).await else {
             for waiting in batch {
-                waiting.refuse_lost(&self.quorum, Outcome::Unknown);
+                waiting.reject_no_quorum(&self.quorum, Outcome::Unknown);
             }
-            return Attempt { again: Vec::new(), pause: false };
+            return Attempt { to_retry: Vec::new(), pause: false };
         };
         match written {
             Ok(response) => {
-                answer(batch, response.0.outcome);
-                Attempt { again: Vec::new(), pause: false }
+                respond(batch, response.0.outcome);
+                Attempt { to_retry: Vec::new(), pause: false }
             }
             // Rejected before the entry was appended, so it is in no log.
-            Err(ProposeError::NotLeader) => Attempt { again: batch, pause: true },
+            Err(ProposeError::NotLeader) => Attempt { to_retry: batch, pause: true },
             // Appended and then overwritten here; another replica may still hold it.
-            Err(ProposeError::Discarded) => {
-                self.after_unknown(batch, "the leader was deposed while the write was in flight")
-            }
+            Err(ProposeError::Discarded) => self.handle_unknown_outcome(
+                batch,
+                "the leader was deposed while the write was in flight",
+            ),
             Err(ProposeError::Stopped(error)) => {
                 reject_all(batch, &error.outcome(Outcome::Unknown));
-                Attempt { again: Vec::new(), pause: false }
+                Attempt { to_retry: Vec::new(), pause: false }
             }
         }
     }
 
     /// Handles work that may be in a log: retries it if that is safe, and otherwise reports an unknown outcome.
-    fn after_unknown(&self, batch: Vec<Waiting>, why: &str) -> Attempt {
-        let mut again = Vec::new();
+    fn handle_unknown_outcome(&self, batch: Vec<QueuedWork>, why: &str) -> Attempt {
+        let mut to_retry = Vec::new();
         for mut waiting in batch {
             waiting.maybe_applied = true;
             if waiting.repeatable() && waiting.proposer != Proposer::Here {
-                again.push(waiting);
+                to_retry.push(waiting);
             } else {
                 let clause = Outcome::Unknown.clause("it");
-                let said = why.contains(&clause);
-                let clause = if said { String::new() } else { format!(": {clause}") };
+                let has_clause = why.contains(&clause);
+                let clause = if has_clause { String::new() } else { format!(": {clause}") };
                 let error = Error::new(
                     Reason::OutcomeUnknown,
                     format!("{why}{clause}; repeat it only with its request id, or read first"),
                 );
-                waiting.refuse(error.with("region", self.region).outcome(Outcome::Unknown));
+                waiting.reject(error.with("region", self.region).outcome(Outcome::Unknown));
             }
         }
-        Attempt { again, pause: true }
+        Attempt { to_retry, pause: true }
     }
 
     /// Builds the log entry for a batch, reserving a timestamp for each operation.
-    async fn command_of(&self, batch: &mut [Waiting]) -> Result<Command, Error> {
-        if let [Waiting { work: Work::Command { command, .. }, .. }] = batch {
+    async fn command_of(&self, batch: &mut [QueuedWork]) -> Result<Command, Error> {
+        if let [QueuedWork { work: Work::Command { command, .. }, .. }] = batch {
             return Ok(Command(command.clone()));
         }
         let ops: Vec<WriteOp> = batch
@@ -98,12 +99,16 @@ impl StrongCore {
         Ok(Command::encode(&raft::Command { kind: Some(command::Kind::Writes(writes)) }))
     }
 
-    pub(super) async fn forward(self: Arc<Self>, leader: StoreId, batch: Vec<Waiting>) -> Attempt {
+    pub(super) async fn forward(
+        self: Arc<Self>,
+        leader: StoreId,
+        batch: Vec<QueuedWork>,
+    ) -> Attempt {
         let latest =
             batch.iter().map(|waiting| waiting.deadline).max().unwrap_or_else(Instant::now);
         let timeout = latest.saturating_duration_since(Instant::now());
         let request = match batch.as_slice() {
-            [Waiting { work: Work::Command { command, .. }, .. }] => {
+            [QueuedWork { work: Work::Command { command, .. }, .. }] => {
                 peer_request::Body::Propose(raft::Propose { command: command.clone() })
             }
             _ => {
@@ -115,28 +120,28 @@ impl StrongCore {
             }
         };
         let call = self.transport.call(leader, Lane::Forward, self.region, request, timeout);
-        let repeatable = batch.iter().all(Waiting::repeatable);
+        let repeatable = batch.iter().all(QueuedWork::repeatable);
         let call = async {
             tokio::select! {
                 biased;
-                answered = call => answered,
+                result = call => result,
                 // A partitioned or stalled former leader would keep the callers waiting in vain.
-                () = self.deposed(leader, repeatable) => Err(TransportError::NoAnswer { to: leader, why: "another store leads now".to_owned() }),
+                () = self.wait_until_deposed(leader, repeatable) => Err(TransportError::NoAnswer { to: leader, why: "another store leads now".to_owned() }),
             }
         };
-        let Some(answered) = self.until_lost(call).await else {
+        let Some(result) = self.until_quorum_lost(call).await else {
             for waiting in batch {
-                waiting.refuse_lost(&self.quorum, Outcome::Unknown);
+                waiting.reject_no_quorum(&self.quorum, Outcome::Unknown);
             }
-            return Attempt { again: Vec::new(), pause: false };
+            return Attempt { to_retry: Vec::new(), pause: false };
         };
-        match answered {
+        match result {
             Ok(peer_response::Body::Write(reply)) => {
-                answer(batch, Some(command_outcome::Outcome::Writes(reply)))
+                respond(batch, Some(command_outcome::Outcome::Writes(reply)))
             }
             Ok(peer_response::Body::Propose(reply)) => {
                 match raft::CommandOutcome::decode(reply.outcome) {
-                    Ok(outcome) => answer(batch, outcome.outcome),
+                    Ok(outcome) => respond(batch, outcome.outcome),
                     Err(error) => reject_all(
                         batch,
                         &Error::new(Reason::NotReady, error.to_string()).outcome(Outcome::Unknown),
@@ -150,12 +155,12 @@ impl StrongCore {
             ),
             Err(TransportError::Unreachable { .. }) => {
                 return Attempt {
-                    again: batch,
+                    to_retry: batch,
                     pause: true,
                 };
             }
             Err(TransportError::NoAnswer { why, .. }) => {
-                return self.after_unknown(batch, &format!("the leader did not answer ({why})"));
+                return self.handle_unknown_outcome(batch, &format!("the leader did not answer ({why})"));
             }
             // Rejected before it reached a region, or by a replica that does not lead, so it is in no log.
             Err(TransportError::Refused(error))
@@ -163,7 +168,7 @@ impl StrongCore {
                     && !error.is_unknown() =>
             {
                 return Attempt {
-                    again: batch,
+                    to_retry: batch,
                     pause: true,
                 };
             }
@@ -172,7 +177,7 @@ impl StrongCore {
                 if error.is_unknown()
                     && !matches!(error.reason, Reason::NoQuorum | Reason::InvalidArgument) =>
             {
-                return self.after_unknown(batch, &error.message);
+                return self.handle_unknown_outcome(batch, &error.message);
             }
             Err(TransportError::Refused(error)) if error.outcome.is_some() => {
                 reject_all(batch, &error)
@@ -182,12 +187,12 @@ impl StrongCore {
                 reject_all(batch, &error.outcome(Outcome::NotApplied))
             }
         }
-        Attempt { again: Vec::new(), pause: false }
+        Attempt { to_retry: Vec::new(), pause: false }
     }
 
     /// Resolves a grace period after another store replaces `leader`. After an orderly transfer, the response may still
     /// be in flight.
-    async fn deposed(&self, leader: StoreId, repeatable: bool) {
+    async fn wait_until_deposed(&self, leader: StoreId, repeatable: bool) {
         loop {
             tokio::time::sleep(Duration::from_millis(25)).await;
             if self.quorum.leader().is_some_and(|now| now != leader) {
@@ -202,7 +207,7 @@ impl StrongCore {
 
     /// Waits for an attempt until the quorum is lost, and then returns `None`. It waits even if all callers have gone,
     /// because an uncommitted entry still counts against the in-flight limit.
-    async fn until_lost<T>(&self, attempt: impl Future<Output = T>) -> Option<T> {
+    async fn until_quorum_lost<T>(&self, attempt: impl Future<Output = T>) -> Option<T> {
         tokio::pin!(attempt);
         loop {
             tokio::select! {
@@ -218,14 +223,14 @@ impl StrongCore {
     }
 }
 
-fn reject_all(batch: Vec<Waiting>, error: &Error) {
+fn reject_all(batch: Vec<QueuedWork>, error: &Error) {
     for waiting in batch {
         let error = if waiting.maybe_applied {
             error.clone().outcome(Outcome::Unknown)
         } else {
             error.clone()
         };
-        waiting.refuse(error);
+        waiting.reject(error);
     }
 }
 
@@ -254,7 +259,7 @@ fn mark_outcome_unknown(result: &mut WriteResult) {
 }
 
 /// Distributes the result of applying an entry to the callers.
-fn answer(batch: Vec<Waiting>, outcome: Option<command_outcome::Outcome>) {
+fn respond(batch: Vec<QueuedWork>, outcome: Option<command_outcome::Outcome>) {
     let unknown = || {
         Error::new(
             Reason::OutcomeUnknown,
@@ -268,12 +273,17 @@ fn answer(batch: Vec<Waiting>, outcome: Option<command_outcome::Outcome>) {
             for waiting in batch {
                 match waiting.work {
                     Work::Writes { ops, reply } => {
-                        let mut mine: Vec<WriteResult> = results.by_ref().take(ops.len()).collect();
+                        let mut item_results: Vec<WriteResult> =
+                            results.by_ref().take(ops.len()).collect();
                         if waiting.maybe_applied {
-                            mine.iter_mut().for_each(mark_outcome_unknown);
+                            item_results.iter_mut().for_each(mark_outcome_unknown);
                         }
-                        let whole = mine.len() == ops.len();
-                        drop(reply.send(if whole { Ok(mine) } else { Err(unknown()) }));
+                        let is_complete = item_results.len() == ops.len();
+                        drop(reply.send(if is_complete {
+                            Ok(item_results)
+                        } else {
+                            Err(unknown())
+                        }));
                     }
                     Work::Command { reply, .. } => drop(reply.send(Err(unknown()))),
                 }

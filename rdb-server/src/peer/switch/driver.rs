@@ -5,7 +5,7 @@
 //!
 //! Invariant: no state outlives leadership. A new leader starts from the committed state.
 
-use super::{Effect, Facts, Held, SwitchMachine};
+use super::{Effect, Facts, ReplicaReport, SwitchMachine};
 use crate::config::LiveConfig;
 use crate::peer::Peer;
 use crate::peer::desired_state::{DesiredMode, DesiredState};
@@ -73,15 +73,15 @@ pub struct DriverCore {
     pub stop: CancellationToken,
 }
 
-struct Driven {
-    drive: SwitchMachine,
-    order: DesiredMode,
+struct ActiveSwitch {
+    machine: SwitchMachine,
+    desired: DesiredMode,
     /// The machine is not stepped before this time.
-    rest_until: Instant,
+    next_step_at: Instant,
     /// The end of the backoff after an aborted seal.
     backoff_until: Instant,
     /// The backoff after the next aborted seal.
-    after_abort: Duration,
+    next_backoff: Duration,
     /// The latency of the slowest response in a round.
     slowest: Duration,
 }
@@ -93,7 +93,7 @@ enum Completion {
         from: StoreId,
         round: u64,
         took: Duration,
-        answer: Result<Held, String>,
+        answer: Result<ReplicaReport, String>,
     },
     Proposed {
         namespace: NamespaceId,
@@ -105,53 +105,53 @@ enum Completion {
 /// Runs the driver until the region stops.
 pub async fn run(core: DriverCore) {
     let mut desired_state = core.desired_state.subscribe();
-    let mut driver = Driver { core, driven: BTreeMap::new(), in_flight: FuturesUnordered::new() };
+    let mut driver = Driver { core, active: BTreeMap::new(), in_flight: FuturesUnordered::new() };
     loop {
-        let rest = if driver.driven.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+        let delay = if driver.active.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
         tokio::select! {
             biased;
             () = driver.core.stop.cancelled() => return,
             Some(completion) = driver.in_flight.next(), if !driver.in_flight.is_empty() => {
                 let Some(peer) = driver.core.peer.upgrade() else { return };
-                driver.take(&peer, completion);
+                driver.on_completion(&peer, completion);
             }
             changed = desired_state.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(rest) => {}
+            () = tokio::time::sleep(delay) => {}
         }
         let Some(peer) = driver.core.peer.upgrade() else {
             return;
         };
-        driver.look(&peer);
+        driver.step_all(&peer);
     }
 }
 
 struct Driver {
     core: DriverCore,
-    driven: BTreeMap<NamespaceId, Driven>,
+    active: BTreeMap<NamespaceId, ActiveSwitch>,
     in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
 }
 
 /// A namespace's committed state and the region's members.
-struct Seen {
+struct CommittedState {
     state: NamespaceState,
     members: Members,
     /// When the seal began to reject writes.
     sealing_since: Option<Instant>,
 }
 
-impl Seen {
-    fn facts<'f>(&'f self, namespace: NamespaceId, order: &'f DesiredMode) -> Facts<'f> {
-        Facts { namespace, state: &self.state, order, members: &self.members }
+impl CommittedState {
+    fn facts<'f>(&'f self, namespace: NamespaceId, desired: &'f DesiredMode) -> Facts<'f> {
+        Facts { namespace, state: &self.state, desired, members: &self.members }
     }
 }
 
-fn see(peer: &Peer, namespace: NamespaceId) -> Option<Seen> {
+fn committed_state(peer: &Peer, namespace: NamespaceId) -> Option<CommittedState> {
     let (state, sealing_since) = peer.cell().with(|summary| {
         let state = summary.namespaces.get(&namespace)?.clone();
         let pause = summary.pauses.get(&namespace);
         Some((state, pause.and_then(|pause| pause.since)))
     })?;
-    Some(Seen {
+    Some(CommittedState {
         state,
         members: Members {
             voters: peer.quorum().voters().into_iter().collect(),
@@ -163,91 +163,97 @@ fn see(peer: &Peer, namespace: NamespaceId) -> Option<Seen> {
 
 impl Driver {
     /// Steps every namespace that has not reached its desired mode.
-    fn look(&mut self, peer: &Arc<Peer>) {
+    fn step_all(&mut self, peer: &Arc<Peer>) {
         if !peer.quorum().is_leader() {
-            if !self.driven.is_empty() {
-                self.driven.clear();
+            if !self.active.is_empty() {
+                self.active.clear();
                 self.core.progress.0.lock().clear();
             }
             return;
         }
         let desired_state = self.core.desired_state.all();
-        self.driven.retain(|namespace, _| desired_state.contains_key(namespace));
+        self.active.retain(|namespace, _| desired_state.contains_key(namespace));
         let mut fences = 0;
-        for (namespace, order) in desired_state {
-            let Some(seen) = see(peer, namespace) else {
+        for (namespace, desired) in desired_state {
+            let Some(committed) = committed_state(peer, namespace) else {
                 continue;
             };
-            if seen.facts(namespace, &order).followed() {
-                if self.driven.remove(&namespace).is_some() {
+            if committed.facts(namespace, &desired).is_complete() {
+                if self.active.remove(&namespace).is_some() {
                     self.core.progress.0.lock().remove(&namespace);
                 }
                 continue;
             }
-            let is_fence = order.target == Mode::Eventual && seen.state.fence_due.is_some();
-            let is_new = !self.driven.contains_key(&namespace) && seen.state.sealing.is_none();
+            let is_fence = desired.target == Mode::Eventual && committed.state.fence_due.is_some();
+            let is_new = !self.active.contains_key(&namespace) && committed.state.sealing.is_none();
             fences += usize::from(is_fence);
             if is_fence && is_new && fences > CONCURRENT_FENCES {
                 continue;
             }
-            self.step(peer, namespace, order, &seen);
+            self.step(peer, namespace, desired, &committed);
         }
     }
 
-    fn step(&mut self, peer: &Arc<Peer>, namespace: NamespaceId, order: DesiredMode, seen: &Seen) {
+    fn step(
+        &mut self,
+        peer: &Arc<Peer>,
+        namespace: NamespaceId,
+        desired: DesiredMode,
+        committed: &CommittedState,
+    ) {
         let now = Instant::now();
-        let driven = self.driven.entry(namespace).or_insert_with(|| Driven {
-            drive: SwitchMachine::default(),
-            order: order.clone(),
-            rest_until: now,
+        let active = self.active.entry(namespace).or_insert_with(|| ActiveSwitch {
+            machine: SwitchMachine::default(),
+            desired: desired.clone(),
+            next_step_at: now,
             backoff_until: now,
-            after_abort: ABORT_BACKOFF.0,
+            next_backoff: ABORT_BACKOFF.0,
             slowest: Duration::ZERO,
         });
-        if driven.order.attempt != order.attempt {
-            driven.after_abort = ABORT_BACKOFF.0;
+        if active.desired.attempt != desired.attempt {
+            active.next_backoff = ABORT_BACKOFF.0;
         }
-        driven.order = order;
-        let facts = seen.facts(namespace, &driven.order);
+        active.desired = desired;
+        let facts = committed.facts(namespace, &active.desired);
         let time_limit = self.core.config.load().consistency.seal_timeout;
         let mut effects = Vec::new();
-        if now >= driven.rest_until {
-            let since = seen.sealing_since;
+        if now >= active.next_step_at {
+            let since = committed.sealing_since;
             if since.is_some_and(|since| now.saturating_duration_since(since) >= time_limit) {
-                effects = driven.drive.on_seal_timeout(facts);
+                effects = active.machine.on_seal_timeout(facts);
             }
-            effects.extend(driven.drive.look(facts));
-            driven.rest_until = now + BUSY_INTERVAL;
+            effects.extend(active.machine.advance(facts));
+            active.next_step_at = now + BUSY_INTERVAL;
         }
-        self.publish(namespace, seen);
+        self.publish(namespace, committed);
         self.perform(peer, namespace, effects);
     }
 
-    fn publish(&self, namespace: NamespaceId, seen: &Seen) {
-        if let Some(driven) = self.driven.get(&namespace) {
-            let mut progress = driven.drive.progress(seen.facts(namespace, &driven.order));
+    fn publish(&self, namespace: NamespaceId, committed: &CommittedState) {
+        if let Some(active) = self.active.get(&namespace) {
+            let mut progress = active.machine.progress(committed.facts(namespace, &active.desired));
             // A seal takes two polling rounds and two log entries, each of which is also a round trip.
-            progress.estimated_write_pause_us = driven.slowest.as_micros() as u64 * 4;
+            progress.estimated_write_pause_us = active.slowest.as_micros() as u64 * 4;
             self.core.progress.0.lock().insert(namespace, progress);
         }
     }
 
-    fn take(&mut self, peer: &Arc<Peer>, completion: Completion) {
+    fn on_completion(&mut self, peer: &Arc<Peer>, completion: Completion) {
         match completion {
             Completion::Answer { namespace, from, round, took, answer } => {
-                let (Some(seen), Some(driven)) =
-                    (see(peer, namespace), self.driven.get_mut(&namespace))
+                let (Some(committed), Some(active)) =
+                    (committed_state(peer, namespace), self.active.get_mut(&namespace))
                 else {
                     return;
                 };
-                driven.slowest = took.max(driven.slowest / 2);
+                active.slowest = took.max(active.slowest / 2);
                 // A late response for an aborted seal must not shorten the backoff.
-                if Instant::now() < driven.backoff_until && !driven.drive.awaits(round) {
+                if Instant::now() < active.backoff_until && !active.machine.awaits(round) {
                     return;
                 }
-                let facts = seen.facts(namespace, &driven.order);
-                let effects = driven.drive.heard(facts, from, round, answer);
-                self.publish(namespace, &seen);
+                let facts = committed.facts(namespace, &active.desired);
+                let effects = active.machine.on_response(facts, from, round, answer);
+                self.publish(namespace, &committed);
                 self.perform(peer, namespace, effects);
             }
             Completion::Proposed { namespace, result, was_abort } => {
@@ -259,20 +265,20 @@ impl Driver {
                         "could not commit a mode switch step"
                     );
                 }
-                if let Some(driven) = self.driven.get_mut(&namespace) {
-                    driven.drive.proposed();
+                if let Some(active) = self.active.get_mut(&namespace) {
+                    active.machine.proposed();
                     // A step that was just rejected would be rejected again if retried immediately.
-                    let rest = match result {
+                    let delay = match result {
                         Ok(()) if was_abort => {
-                            let rest = driven.after_abort;
-                            driven.backoff_until = Instant::now() + rest;
-                            driven.after_abort = (rest * 2).min(ABORT_BACKOFF.1);
-                            rest
+                            let delay = active.next_backoff;
+                            active.backoff_until = Instant::now() + delay;
+                            active.next_backoff = (delay * 2).min(ABORT_BACKOFF.1);
+                            delay
                         }
                         Ok(()) => Duration::ZERO,
                         Err(_) => BUSY_INTERVAL,
                     };
-                    driven.rest_until = Instant::now() + rest;
+                    active.next_step_at = Instant::now() + delay;
                 }
             }
         }
@@ -296,7 +302,7 @@ impl Driver {
         ask: AskSealing,
         round: u64,
     ) -> BoxFuture<'static, Completion> {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let request = peer_request::Body::AskSealing(ask);
         let answer: BoxFuture<'static, Result<peer_response::Body, String>> = if to == self.core.me
         {
@@ -309,26 +315,26 @@ impl Driver {
         };
         Box::pin(async move {
             let answer = match tokio::time::timeout(POLL_TIMEOUT, answer).await {
-                Ok(Ok(peer_response::Body::Sealing(reply))) => held(&reply),
+                Ok(Ok(peer_response::Body::Sealing(reply))) => decode_reply(&reply),
                 Ok(Ok(_)) => Err("unexpected response".to_owned()),
                 Ok(Err(why)) => Err(why),
                 Err(_) => Err(format!("no answer within {} ms", POLL_TIMEOUT.as_millis())),
             };
-            Completion::Answer { namespace, from: to, round, took: asked.elapsed(), answer }
+            Completion::Answer { namespace, from: to, round, took: sent_at.elapsed(), answer }
         })
     }
 }
 
-fn held(reply: &SealingReply) -> Result<Held, String> {
-    let broken = || "invalid response".to_owned();
-    Ok(Held {
+fn decode_reply(reply: &SealingReply) -> Result<ReplicaReport, String> {
+    let invalid = || "invalid response".to_owned();
+    Ok(ReplicaReport {
         epoch: Epoch(reply.epoch),
-        vector: vector(&reply.vector).ok_or_else(broken)?,
-        digest: Digest::from_bytes(&reply.digest).ok_or_else(broken)?,
+        vector: vector(&reply.vector).ok_or_else(invalid)?,
+        digest: Digest::from_bytes(&reply.digest).ok_or_else(invalid)?,
         expired_through_ms: reply.expired_through_ms,
         partial: reply.partial,
         last_timestamp: Timestamp(reply.last_timestamp),
-        truncated: vector(&reply.truncated).ok_or_else(broken)?,
+        truncated: vector(&reply.truncated).ok_or_else(invalid)?,
         entry_bytes: reply.entry_bytes,
     })
 }

@@ -13,17 +13,17 @@ fn vector(parts: &[(u64, u64)]) -> VersionVector {
     parts.iter().map(|(id, last)| (store(*id), *last)).collect()
 }
 
-fn held(parts: &[(u64, u64)], digest: u128) -> Result<Held, String> {
-    Ok(Held { vector: vector(parts), digest: Digest(digest), ..Held::default() })
+fn held(parts: &[(u64, u64)], digest: u128) -> Result<ReplicaReport, String> {
+    Ok(ReplicaReport { vector: vector(parts), digest: Digest(digest), ..ReplicaReport::default() })
 }
 
 /// A region of three replicas, its log, and its leader.
 struct Region {
     state: NamespaceState,
-    order: DesiredMode,
+    desired: DesiredMode,
     members: Members,
-    drive: SwitchMachine,
-    asked: Vec<(StoreId, u64)>,
+    machine: SwitchMachine,
+    polls: Vec<(StoreId, u64)>,
     transcript: String,
 }
 
@@ -32,10 +32,10 @@ impl Region {
         let three: BTreeSet<StoreId> = [1, 2, 3].map(store).into();
         Region {
             state: NamespaceState::new(mode),
-            order: DesiredMode { target, attempt: 1, accept_missing: BTreeSet::new() },
+            desired: DesiredMode { target, attempt: 1, accept_missing: BTreeSet::new() },
             members: Members { voters: three.clone(), all: three },
-            drive: SwitchMachine::default(),
-            asked: Vec::new(),
+            machine: SwitchMachine::default(),
+            polls: Vec::new(),
             transcript: String::new(),
         }
     }
@@ -43,21 +43,21 @@ impl Region {
     fn run(
         &mut self,
         event: &str,
-        what: impl FnOnce(&mut SwitchMachine, Facts<'_>) -> Vec<Effect>,
+        action: impl FnOnce(&mut SwitchMachine, Facts<'_>) -> Vec<Effect>,
     ) {
         writeln!(self.transcript, "< {event}").unwrap();
         let facts = Facts {
             namespace: NamespaceId(7),
             state: &self.state,
-            order: &self.order,
+            desired: &self.desired,
             members: &self.members,
         };
-        let effects = what(&mut self.drive, facts);
+        let effects = action(&mut self.machine, facts);
         let mut asks = BTreeSet::new();
         for effect in effects {
             match effect {
                 Effect::Ask { to, ask, round } => {
-                    self.asked.push((to, round));
+                    self.polls.push((to, round));
                     let fence = rdb_proto::convert::vector(&ask.fence).unwrap();
                     asks.insert(if ask.promise {
                         format!("promise {fence} in epoch {}", ask.epoch)
@@ -82,7 +82,7 @@ impl Region {
             Step::AbortSeal(abort) => format!("AbortSeal {:?}", abort.why),
         };
         switching::take(&mut self.state, &self.members, &step).unwrap();
-        self.drive.proposed();
+        self.machine.proposed();
         let state = &self.state;
         writeln!(
             self.transcript,
@@ -94,31 +94,31 @@ impl Region {
         .unwrap();
     }
 
-    fn look(&mut self) {
-        self.run("look", |drive, facts| drive.look(facts));
+    fn advance(&mut self) {
+        self.run("look", |machine, facts| machine.advance(facts));
     }
 
     fn on_seal_timeout(&mut self) {
-        self.run("seal timeout", |drive, facts| drive.on_seal_timeout(facts));
+        self.run("seal timeout", |machine, facts| machine.on_seal_timeout(facts));
     }
 
-    fn answer(&mut self, from: u64, answer: Result<Held, String>) {
-        let at = self.asked.iter().rposition(|(to, _)| *to == store(from));
-        let (_, round) = self.asked[at.unwrap()];
-        self.answer_of(from, round, answer);
+    fn answer(&mut self, from: u64, answer: Result<ReplicaReport, String>) {
+        let at = self.polls.iter().rposition(|(to, _)| *to == store(from));
+        let (_, round) = self.polls[at.unwrap()];
+        self.answer_in_round(from, round, answer);
     }
 
     /// Delivers a response, in the current epoch unless it names another.
-    fn answer_of(&mut self, from: u64, round: u64, answer: Result<Held, String>) {
+    fn answer_in_round(&mut self, from: u64, round: u64, answer: Result<ReplicaReport, String>) {
         let answer = answer.map(|held| match held.epoch {
-            Epoch(0) => Held { epoch: self.state.epoch, ..held },
+            Epoch(0) => ReplicaReport { epoch: self.state.epoch, ..held },
             _ => held,
         });
         let event = match &answer {
             Ok(held) => format!("{from} holds {}", held.vector),
             Err(why) => format!("{from}: {why}"),
         };
-        self.run(&event, |drive, facts| drive.heard(facts, store(from), round, answer));
+        self.run(&event, |machine, facts| machine.on_response(facts, store(from), round, answer));
     }
 
     fn transcript(&self) -> Vec<&str> {
@@ -129,26 +129,26 @@ impl Region {
 #[test]
 fn strong_to_eventual_is_one_step() {
     let mut region = Region::new(Mode::Strong, Mode::Eventual);
-    region.look();
-    region.look();
+    region.advance();
+    region.advance();
     assert_eq!(region.transcript(), ["< look", "> SetEventual: eventual in epoch 2", "< look"]);
 }
 
 #[test]
 fn eventual_to_strong_drains_reports_promises_and_seals() {
     let mut region = Region::new(Mode::Eventual, Mode::Strong);
-    region.look();
+    region.advance();
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 9), (2, id)], 0));
     }
-    region.look();
+    region.advance();
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 10), (2, id + 1)], 0));
     }
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 10), (2, 4)], 5));
     }
-    region.look();
+    region.advance();
     assert_eq!(
         region.transcript(),
         [
@@ -176,11 +176,11 @@ fn eventual_to_strong_drains_reports_promises_and_seals() {
 #[test]
 fn writes_go_on_while_a_replica_is_missing_or_far_behind() {
     let mut region = Region::new(Mode::Eventual, Mode::Strong);
-    region.look();
+    region.advance();
     region.answer(1, held(&[(1, 9000)], 0));
     region.answer(2, held(&[(1, 9000)], 0));
     region.answer(3, Err("no answer within 500 ms".into()));
-    region.look();
+    region.advance();
     region.answer(1, held(&[(1, 9000)], 0));
     region.answer(2, held(&[(1, 9000)], 0));
     region.answer(3, held(&[(1, 10)], 0));
@@ -188,10 +188,10 @@ fn writes_go_on_while_a_replica_is_missing_or_far_behind() {
     let facts = Facts {
         namespace: NamespaceId(7),
         state: &region.state,
-        order: &region.order,
+        desired: &region.desired,
         members: &region.members,
     };
-    let progress = region.drive.progress(facts);
+    let progress = region.machine.progress(facts);
     assert_eq!(progress.step, "draining");
     assert_eq!(progress.why, "store 3: 8990 writes are missing there");
     assert_eq!((progress.remaining_writes, progress.waiting_for), (8990, vec![3]));
@@ -201,8 +201,8 @@ fn writes_go_on_while_a_replica_is_missing_or_far_behind() {
 fn fewer_writes_may_be_missing_where_they_are_large() {
     for (entry_bytes, begins) in [(100, true), (500_000, false)] {
         let mut region = Region::new(Mode::Eventual, Mode::Strong);
-        region.look();
-        let large = Held { entry_bytes, ..held(&[(1, 100)], 0).unwrap() };
+        region.advance();
+        let large = ReplicaReport { entry_bytes, ..held(&[(1, 100)], 0).unwrap() };
         region.answer(1, Ok(large));
         region.answer(2, held(&[(1, 100)], 0));
         region.answer(3, held(&[(1, 60)], 0));
@@ -214,8 +214,8 @@ fn fewer_writes_may_be_missing_where_they_are_large() {
 fn a_store_that_may_be_missing_takes_part_if_it_can() {
     for (answer, without) in [(held(&[(1, 9)], 0), "[]"), (Err("no answer".into()), "[3]")] {
         let mut region = Region::new(Mode::Eventual, Mode::Strong);
-        region.order.accept_missing = [store(3)].into();
-        region.look();
+        region.desired.accept_missing = [store(3)].into();
+        region.advance();
         region.answer(1, held(&[(1, 9)], 0));
         region.answer(2, held(&[(1, 9)], 0));
         region.answer(3, answer);
@@ -234,15 +234,15 @@ fn store_that_needs_anti_entropy_does_not_join_a_seal() {
     ] {
         let mut region = Region::new(Mode::Eventual, Mode::Strong);
         if accepted {
-            region.order.accept_missing = [store(3)].into();
+            region.desired.accept_missing = [store(3)].into();
         }
-        region.look();
-        let gone = |through| {
+        region.advance();
+        let truncated_through = |through| {
             let held = held(&[(1, 9)], 0).unwrap();
-            Ok(Held { truncated: vector(&[(1, through)]), ..held })
+            Ok(ReplicaReport { truncated: vector(&[(1, through)]), ..held })
         };
-        region.answer(1, gone(7));
-        region.answer(2, gone(6));
+        region.answer(1, truncated_through(7));
+        region.answer(2, truncated_through(6));
         region.answer(3, held(&[(1, 5)], 0));
         assert_eq!(region.transcript().pop().unwrap(), last);
     }
@@ -251,27 +251,27 @@ fn store_that_needs_anti_entropy_does_not_join_a_seal() {
 #[test]
 fn a_store_whose_missing_writes_one_log_still_has_takes_part() {
     let mut region = Region::new(Mode::Eventual, Mode::Strong);
-    region.look();
-    let gone = |through| {
+    region.advance();
+    let truncated_through = |through| {
         let held = held(&[(1, 9)], 0).unwrap();
-        Ok(Held { truncated: vector(&[(1, through)]), ..held })
+        Ok(ReplicaReport { truncated: vector(&[(1, through)]), ..held })
     };
-    region.answer(1, gone(7));
-    region.answer(2, gone(5));
+    region.answer(1, truncated_through(7));
+    region.answer(2, truncated_through(5));
     region.answer(3, held(&[(1, 5)], 0));
-    region.look();
-    region.answer(1, gone(7));
-    region.answer(2, gone(5));
+    region.advance();
+    region.answer(1, truncated_through(7));
+    region.answer(2, truncated_through(5));
     let (to, ask) = {
         let facts = Facts {
             namespace: NamespaceId(7),
             state: &region.state,
-            order: &region.order,
+            desired: &region.desired,
             members: &region.members,
         };
-        let (_, round) = *region.asked.last().unwrap();
-        let answer = Held { epoch: region.state.epoch, ..held(&[(1, 5)], 0).unwrap() };
-        let mut effects = region.drive.heard(facts, store(3), round, Ok(answer));
+        let (_, round) = *region.polls.last().unwrap();
+        let answer = ReplicaReport { epoch: region.state.epoch, ..held(&[(1, 5)], 0).unwrap() };
+        let mut effects = region.machine.on_response(facts, store(3), round, Ok(answer));
         match effects.pop() {
             Some(Effect::Ask { to, ask, .. }) => (to, ask),
             other => panic!("{other:?}"),
@@ -288,11 +288,11 @@ fn a_store_whose_missing_writes_one_log_still_has_takes_part() {
 #[test]
 fn optional_store_that_failed_is_left_out_of_the_next_seal() {
     let mut region = sealing();
-    region.order.accept_missing = [store(3)].into();
+    region.desired.accept_missing = [store(3)].into();
     region.answer(1, held(&[(1, 9)], 0));
     region.answer(2, held(&[(1, 9)], 0));
     region.on_seal_timeout();
-    region.look();
+    region.advance();
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 9)], 0));
     }
@@ -305,11 +305,11 @@ fn optional_store_that_failed_is_left_out_of_the_next_seal() {
 /// A region that is being sealed, whose participants have been asked.
 fn sealing() -> Region {
     let mut region = Region::new(Mode::Eventual, Mode::Strong);
-    region.look();
+    region.advance();
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 9)], 0));
     }
-    region.look();
+    region.advance();
     region.transcript.clear();
     region
 }
@@ -332,9 +332,9 @@ fn a_participant_that_dies_ends_the_seal_and_is_named() {
 #[test]
 fn answers_that_come_late_do_not_count() {
     let mut region = sealing();
-    let (_, old) = region.asked[0];
+    let (_, old) = region.polls[0];
     for id in [1, 2, 3] {
-        region.answer_of(id, old, held(&[(1, 9)], 0));
+        region.answer_in_round(id, old, held(&[(1, 9)], 0));
     }
     assert!(region.transcript().iter().all(|line| line.starts_with('<')), "of an earlier round");
     region.state.epoch = Epoch(9);
@@ -352,12 +352,12 @@ fn answers_that_come_late_do_not_count() {
 #[test]
 fn answers_of_an_earlier_epoch_do_not_count_whatever_round_they_name() {
     let mut region = sealing();
-    region.drive = SwitchMachine::default();
-    region.look();
+    region.machine = SwitchMachine::default();
+    region.advance();
     region.transcript.clear();
     let before_the_seal = || {
         let held = held(&[(1, 9)], 0).unwrap();
-        Ok(Held { epoch: Epoch(1), ..held })
+        Ok(ReplicaReport { epoch: Epoch(1), ..held })
     };
     region.answer(1, held(&[(1, 9)], 0));
     region.answer(2, before_the_seal());
@@ -411,19 +411,19 @@ fn new_leader_resumes_from_the_committed_state() {
     for id in [1, 2, 3] {
         region.answer(id, held(&[(1, 9)], 0));
     }
-    region.drive = SwitchMachine::default();
+    region.machine = SwitchMachine::default();
     region.transcript.clear();
-    region.look();
+    region.advance();
     assert_eq!(region.transcript(), ["< look", "> ask all: what do you hold in epoch 2"]);
 }
 
 #[test]
 fn cancel_aborts_the_seal_and_is_recorded_in_every_region() {
     let mut region = sealing();
-    region.order =
+    region.desired =
         DesiredMode { target: Mode::Eventual, attempt: 2, accept_missing: BTreeSet::new() };
-    region.look();
-    region.look();
+    region.advance();
+    region.advance();
     assert_eq!(
         region.transcript(),
         [
@@ -435,7 +435,7 @@ fn cancel_aborts_the_seal_and_is_recorded_in_every_region() {
     assert_eq!(region.state.attempt, 2);
     // A region that was not sealing also records the attempt, so that an older one cannot return.
     let mut region = Region::new(Mode::Eventual, Mode::Eventual);
-    region.look();
+    region.advance();
     assert_eq!(region.transcript().pop().unwrap(), "> AbortSeal \"\": eventual in epoch 1");
     assert_eq!(region.state.attempt, 1);
 }
@@ -444,6 +444,6 @@ fn cancel_aborts_the_seal_and_is_recorded_in_every_region() {
 fn outdated_attempt_is_ignored() {
     let mut region = Region::new(Mode::Eventual, Mode::Strong);
     region.state.attempt = 5;
-    region.look();
+    region.advance();
     assert_eq!(region.transcript(), ["< look"]);
 }

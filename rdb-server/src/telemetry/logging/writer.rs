@@ -7,7 +7,7 @@
 //! - Logging never waits for the log's reader.
 //! - At most [`MAX_QUEUED_LINES`] lines are queued. Further lines are dropped, and their count is logged once output
 //!   resumes.
-//! - Flushing the log delays process exit by at most [`END`].
+//! - Flushing the log delays process exit by at most [`EXIT_FLUSH_TIMEOUT`].
 
 use crate::config::LogFormat;
 use parking_lot::Mutex;
@@ -25,7 +25,7 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 const MAX_QUEUED_LINES: usize = 16_384;
 
 /// How long an exiting process waits for its log to be read. The queue's guard itself waits 1.1 s.
-const END: Duration = Duration::from_secs(2);
+const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a panicking thread waits for its message to be written.
 const PANIC_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ pub(super) struct LogWriter {
 }
 
 /// The writer thread's handle to standard error.
-struct Drain {
+struct StderrSink {
     out: io::Stderr,
     dropped: Arc<OnceLock<ErrorCounter>>,
     /// Lines that could not be written, for example to a file on a full disk.
@@ -56,7 +56,7 @@ struct Drain {
     reported_drops: usize,
 }
 
-impl Write for Drain {
+impl Write for StderrSink {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.out.write(line)
     }
@@ -96,7 +96,7 @@ impl LogWriter {
     pub(super) fn open(format: LogFormat) -> LogWriter {
         let counter = Arc::new(OnceLock::new());
         let unwritten = Arc::<AtomicUsize>::default();
-        let drain = Drain {
+        let sink = StderrSink {
             out: io::stderr(),
             dropped: counter.clone(),
             unwritten: unwritten.clone(),
@@ -107,7 +107,7 @@ impl LogWriter {
             .buffered_lines_limit(MAX_QUEUED_LINES)
             .lossy(true)
             .thread_name("log")
-            .finish(drain);
+            .finish(sink);
         let dropped = lines.error_counter();
         // Nothing was logged yet.
         let _ = counter.set(dropped.clone());
@@ -132,38 +132,38 @@ impl LogWriter {
     }
 
     /// Flushes the queue and then writes a final message. Gives up if nobody reads.
-    pub(super) fn end(&self, word: Option<&str>) {
+    pub(super) fn end(&self, message: Option<&str>) {
         let guard = self.guard.lock().take();
-        let word = word.map(|word| self.line(word));
-        if guard.is_none() && word.is_none() {
+        let message = message.map(|message| self.line(message));
+        if guard.is_none() && message.is_none() {
             return;
         }
-        run_with_time_limit(END, move || {
+        run_with_time_limit(EXIT_FLUSH_TIMEOUT, move || {
             drop(guard);
-            if let Some(word) = word {
+            if let Some(message) = message {
                 // There is nowhere to report an error.
-                let _ = io::stderr().write_all(word.as_bytes());
+                let _ = io::stderr().write_all(message.as_bytes());
             }
         });
     }
 
     /// Writes a message directly, bypassing the queue, which may be full.
-    pub(super) fn at_once(&self, word: &str) {
+    pub(super) fn write_unqueued(&self, message: &str) {
         if self.waiting.fetch_add(1, Ordering::AcqRel) >= MAX_PANIC_MESSAGES {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
             return;
         }
-        let (word, waiting) = (self.line(word), self.waiting.clone());
+        let (message, waiting) = (self.line(message), self.waiting.clone());
         run_with_time_limit(PANIC_FLUSH_TIMEOUT, move || {
-            let _ = io::stderr().write_all(word.as_bytes());
+            let _ = io::stderr().write_all(message.as_bytes());
             waiting.fetch_sub(1, Ordering::AcqRel);
         });
     }
 
     /// Formats a final message as a plain line or as JSON, according to the log format. It is not filtered by level.
-    fn line(&self, word: &str) -> String {
+    fn line(&self, message: &str) -> String {
         match self.format {
-            LogFormat::Text => format!("{word}\n"),
+            LogFormat::Text => format!("{message}\n"),
             LogFormat::Json => {
                 let mut now = String::new();
                 // An error leaves the time empty.
@@ -171,7 +171,7 @@ impl LogWriter {
                 let line = serde_json::json!({
                     "timestamp": now,
                     "level": "ERROR",
-                    "message": word,
+                    "message": message,
                     "target": module_path!(),
                 });
                 format!("{line}\n")

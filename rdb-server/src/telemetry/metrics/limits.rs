@@ -51,15 +51,15 @@ impl Collector for Limits {
             let help = format!("The namespace's {quota}; absent if unset");
             gauges(&mut encoder, name, &help, limits)?;
         }
-        let of_tokens = |ms: fn(&TokenRow) -> u64| {
+        let token_series = |ms: fn(&TokenRow) -> u64| {
             let rows = tables.auth.tokens().map(|token| &token.row);
             rows.filter(|row| row.expires_at_ms > 0)
                 .map(move |row| (vec![("token", row.name.clone())], Duration::from_millis(ms(row))))
         };
         let (help, expiries) =
-            ("Unix time at which a token expires", of_tokens(|row| row.expires_at_ms));
+            ("Unix time at which a token expires", token_series(|row| row.expires_at_ms));
         seconds(&mut encoder, "token_expiry_timestamp", help, expiries)?;
         let help = "Time to live of a token, from its creation or last rotation";
-        seconds(&mut encoder, "token_ttl", help, of_tokens(|row| row.ttl_ms))
+        seconds(&mut encoder, "token_ttl", help, token_series(|row| row.ttl_ms))
     }
 }

@@ -44,7 +44,7 @@ impl Collector for Machine {
         let Some(manager) = self.manager.upgrade() else {
             return Ok(());
         };
-        of_store(&mut encoder, &manager)?;
+        encode_store(&mut encoder, &manager)?;
         let kinds = [
             ("client", Kind::Client),
             ("probation", Kind::Probation),
@@ -69,7 +69,7 @@ impl Collector for Machine {
     }
 }
 
-fn of_store(encoder: &mut DescriptorEncoder<'_>, manager: &Arc<PeerManager>) -> fmt::Result {
+fn encode_store(encoder: &mut DescriptorEncoder<'_>, manager: &Arc<PeerManager>) -> fmt::Result {
     let info =
         Info::new([("version", crate::version::VERSION), ("commit", crate::version::COMMIT)]);
     let help = "Build information";
@@ -91,7 +91,7 @@ fn of_store(encoder: &mut DescriptorEncoder<'_>, manager: &Arc<PeerManager>) -> 
 
 fn encode_clock(encoder: &mut DescriptorEncoder<'_>, manager: &PeerManager) -> fmt::Result {
     let clock = &manager.context().clock;
-    let most = manager.context().config.load().consistency.max_clock_skew;
+    let max_skew = manager.context().config.load().consistency.max_clock_skew;
     gauges(
         encoder,
         "clock_off",
@@ -108,7 +108,7 @@ fn encode_clock(encoder: &mut DescriptorEncoder<'_>, manager: &PeerManager) -> f
         encoder,
         "clock_max_skew_ms",
         "Configured max_clock_skew",
-        std::iter::once((Vec::new(), number(most.as_millis() as u64))),
+        std::iter::once((Vec::new(), number(max_skew.as_millis() as u64))),
     )
 }
 

@@ -12,7 +12,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 use rdb_proto::raft::{NamespaceReport, NamespaceRow};
 use rdb_region::meta::MetaState;
-use rdb_region::meta::modes::being_undone;
+use rdb_region::meta::modes::is_rolling_back;
 use rdb_types::{Epoch, Mode, NamespaceId};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -170,50 +170,52 @@ fn encode_namespaces(
     let labelled = |name: &str| vec![("namespace", name.to_owned())];
     type Field = fn(&Totals) -> u64;
     let fields: [(&str, &str, Field); 3] = [
-        ("namespace_keys", "Records on this store", |of| of.keys),
-        ("namespace_bytes", "Bytes of keys and values on this store", |of| of.bytes),
-        ("namespace_epoch", "Mode epoch, which increases with every step of a mode switch", |of| {
-            of.epoch
-        }),
+        ("namespace_keys", "Records on this store", |total| total.keys),
+        ("namespace_bytes", "Bytes of keys and values on this store", |total| total.bytes),
+        (
+            "namespace_epoch",
+            "Mode epoch, which increases with every step of a mode switch",
+            |total| total.epoch,
+        ),
     ];
     for (name, help, field) in fields {
-        let rows = totals.iter().map(|(name, of)| (labelled(name), number(field(of))));
+        let rows = totals.iter().map(|(name, total)| (labelled(name), number(field(total))));
         gauges(encoder, name, help, rows)?;
     }
-    let modes = totals.iter().map(|(name, of)| {
+    let modes = totals.iter().map(|(name, total)| {
         let mut labels = labelled(name);
-        labels.push(("mode", mode_label(of.mode).to_owned()));
+        labels.push(("mode", mode_label(total.mode).to_owned()));
         (labels, 1)
     });
     gauges(encoder, "namespace_mode", "1 for the active mode", modes)?;
 
-    let eventual = || totals.iter().filter(|(_, of)| of.is_eventual());
-    let of_store = |name: &str, store: &u32| {
+    let eventual = || totals.iter().filter(|(_, total)| total.is_eventual());
+    let store_labels = |name: &str, store: &u32| {
         let mut labels = labelled(name);
         labels.push(("store", store.to_string()));
         labels
     };
-    let listing = || totals.iter().filter(|(_, of)| of.may_list_conflicts());
-    let listed = listing().map(|(name, of)| (labelled(name), number(of.conflicts)));
+    let listing = || totals.iter().filter(|(_, total)| total.may_list_conflicts());
+    let listed = listing().map(|(name, total)| (labelled(name), number(total.conflicts)));
     let help = "Writes in the conflict log of this store";
     gauges(encoder, "conflicts_listed", help, listed)?;
-    let writes = totals.iter().flat_map(|(name, of)| {
-        let lags = of.lags.iter();
-        lags.map(|(store, (writes, _))| (of_store(name, store), number(*writes)))
+    let writes = totals.iter().flat_map(|(name, total)| {
+        let lags = total.lags.iter();
+        lags.map(|(store, (writes, _))| (store_labels(name, store), number(*writes)))
     });
     let help = "Writes that another replica has not acknowledged to this store; for strong namespaces, Raft log entries as seen by the leader";
     gauges(encoder, "replication_lag_writes", help, writes)?;
-    let held = eventual().flat_map(|(name, of)| {
-        let held = of.held.iter();
-        held.map(|(origin, streams)| (of_store(name, origin), number(*streams)))
+    let held = eventual().flat_map(|(name, total)| {
+        let held = total.held.iter();
+        held.map(|(origin, streams)| (store_labels(name, origin), number(*streams)))
     });
     let help = "Regions in which replication from that store is paused by a timestamp beyond the clock skew limit";
     gauges(encoder, "held_streams", help, held)?;
 
-    let oldest = totals.iter().flat_map(|(name, of)| {
-        let lags = of.lags.iter();
+    let oldest = totals.iter().flat_map(|(name, total)| {
+        let lags = total.lags.iter();
         lags.map(|(store, (_, oldest_ms))| {
-            (of_store(name, store), Duration::from_millis(*oldest_ms))
+            (store_labels(name, store), Duration::from_millis(*oldest_ms))
         })
     });
     let help = "Age of the oldest write that another replica has not acknowledged to this store";
@@ -222,8 +224,8 @@ fn encode_namespaces(
         ("conflicts_dropped", "Writes evicted from this store's conflict log by its size limit");
     let counter = ConstCounter::new(0u64);
     let mut descriptor = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
-    for (name, of) in listing() {
-        let dropped = ConstCounter::new(of.conflicts_dropped);
+    for (name, total) in listing() {
+        let dropped = ConstCounter::new(total.conflicts_dropped);
         dropped.encode(descriptor.encode_family(&labelled(name))?)?;
     }
     Ok(())
@@ -340,11 +342,11 @@ impl Collector for Regions {
                 (labels, i64::from(mismatched.contains(id)))
             }),
         )?;
-        let policies = rows_of(&tables).filter_map(|row| {
+        let policies = live_namespaces(&tables).filter_map(|row| {
             let max_lag_ms = row.policies.as_ref()?.max_lag_ms;
-            totals.get(&*row.name).filter(|of| of.is_eventual())?;
+            totals.get(&*row.name).filter(|total| total.is_eventual())?;
             let objective = u64::try_from(max_lag_ms).ok().filter(|ms| *ms > 0)?;
-            Some((named(&row.name), Duration::from_millis(objective)))
+            Some((namespace_labels(&row.name), Duration::from_millis(objective)))
         });
         seconds(
             &mut encoder,
@@ -353,11 +355,11 @@ impl Collector for Regions {
             policies,
         )?;
         let in_flight = manager.switches().in_flight(Instant::now());
-        let switches = rows_of(&tables).filter_map(|row| {
+        let switches = live_namespaces(&tables).filter_map(|row| {
             let since = in_flight.get(&NamespaceId(row.id))?;
-            let mut labels = named(&row.name);
+            let mut labels = namespace_labels(&row.name);
             // During a rollback the target is the original mode, so report the target of the aborted switch.
-            let end = row.last_switch.as_ref().filter(|_| being_undone(row));
+            let end = row.last_switch.as_ref().filter(|_| is_rolling_back(row));
             let to = end.map_or(row.target, |end| end.to);
             labels.push(("from", mode_label(row.mode).to_owned()));
             labels.push(("to", mode_label(to).to_owned()));
@@ -372,10 +374,10 @@ impl Collector for Regions {
     }
 }
 
-fn named(name: &str) -> Labels {
+fn namespace_labels(name: &str) -> Labels {
     vec![("namespace", name.to_owned())]
 }
 
-fn rows_of(tables: &MetaState) -> impl Iterator<Item = &NamespaceRow> {
+fn live_namespaces(tables: &MetaState) -> impl Iterator<Item = &NamespaceRow> {
     tables.namespaces.values().filter(|row| !row.deleted)
 }

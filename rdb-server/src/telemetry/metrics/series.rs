@@ -35,7 +35,7 @@ impl<L: Eq + Hash, M: Clone> Series<L, M> {
     }
 
     /// The series with these labels, created on first use.
-    pub(super) fn of(&self, labels: L) -> M {
+    pub(super) fn get_or_create(&self, labels: L) -> M {
         if let Some(metric) = self.all.read().get(&labels) {
             return metric.clone();
         }
@@ -47,11 +47,11 @@ impl<L: Eq + Hash, M: Clone> Series<L, M> {
         self.all.read().values().cloned().collect()
     }
 
-    /// Removes the series for which `stays` is false.
-    pub(super) fn keep(&self, stays: impl Fn(&L) -> bool) {
+    /// Removes the series for which `should_keep` is false.
+    pub(super) fn retain(&self, should_keep: impl Fn(&L) -> bool) {
         // Usually nothing is removed, so avoid the write lock, which would block updates.
-        if !self.all.read().keys().all(&stays) {
-            self.all.write().retain(|labels, _| stays(labels));
+        if !self.all.read().keys().all(&should_keep) {
+            self.all.write().retain(|labels, _| should_keep(labels));
         }
     }
 }

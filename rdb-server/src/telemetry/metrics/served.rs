@@ -43,23 +43,23 @@ impl Served {
         change(self.0.write().entry(namespace.to_owned()).or_default());
     }
 
-    /// Removes the namespaces for which `stays` is false.
-    pub(super) fn keep(&self, stays: impl Fn(&str) -> bool) {
-        if !self.0.read().keys().all(|name| stays(name)) {
-            self.0.write().retain(|name, _| stays(name));
+    /// Removes the namespaces for which `should_keep` is false.
+    pub(super) fn retain(&self, should_keep: impl Fn(&str) -> bool) {
+        if !self.0.read().keys().all(|name| should_keep(name)) {
+            self.0.write().retain(|name, _| should_keep(name));
         }
     }
 
     /// The counts, ordered by namespace name.
     pub(super) fn all(&self) -> Vec<ServedRequests> {
         let all = self.0.read();
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         all.iter()
             .map(|(namespace, counts)| ServedRequests {
                 namespace: namespace.clone(),
-                reads: of(&counts.reads),
-                writes: of(&counts.writes),
-                refused: of(&counts.refused),
+                reads: load(&counts.reads),
+                writes: load(&counts.writes),
+                refused: load(&counts.refused),
                 throttled_ago_ms: counts
                     .throttled_at
                     .lock()
@@ -123,7 +123,9 @@ mod tests {
         served.count("cart", "Get", 3, 1);
         served.count("cart", "CompareAndSwap", 2, 2);
         served.count("bank", "Scan", 1, 0);
-        let line = |of: &ServedRequests| (of.namespace.clone(), of.reads, of.writes, of.refused);
+        let line = |requests: &ServedRequests| {
+            (requests.namespace.clone(), requests.reads, requests.writes, requests.refused)
+        };
         let all: Vec<_> = served.all().iter().map(line).collect();
         assert_eq!(all, [("bank".into(), 1, 0, 0), ("cart".into(), 3, 2, 3)]);
     }

@@ -127,7 +127,7 @@ impl World {
                 own.vector.join(&report.vector);
             }
             let index = u64::from(heard.applied);
-            reports.heard(NAMESPACE, store(from), report, index, *NOW);
+            reports.record_report(NAMESPACE, store(from), report, index, *NOW);
         }
         reports.causally_stable(NAMESPACE, &own, u64::from(mine.applied), &others)
     }

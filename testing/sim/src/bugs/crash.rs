@@ -58,8 +58,8 @@ pub(super) fn corrupt(bug: Bug, store: StoreId, disk: &MemoryEngine, next: Optio
         Bug::VectorLostOnRestart => super::eventual::roll_back_vectors(disk, &mut batch),
         Bug::StaleMembership => {
             let rows = disk.scan(Family::Region, &KeyRange::all(), false);
-            let of_regions = |(key, _): &(Bytes, Bytes)| layout::namespace_of(key).is_none();
-            for (key, value) in rows.flatten().filter(of_regions) {
+            let is_region_row = |(key, _): &(Bytes, Bytes)| layout::namespace_of(key).is_none();
+            for (key, value) in rows.flatten().filter(is_region_row) {
                 let Ok(mut row) = RegionRow::decode(value) else {
                     continue;
                 };

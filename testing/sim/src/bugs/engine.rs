@@ -115,14 +115,15 @@ impl Engine for FaultyEngine {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        let left_out = self.real.unsynced_batches() - self.real.syncing_batches();
+        let written_after_sync_began = self.real.unsynced_batches() - self.real.syncing_batches();
         let skips = {
             let unsynced = self.unsynced.lock();
-            let of_store = unsynced.get(&self.store).map(Vec::as_slice);
-            let of_store = of_store.unwrap_or_default();
-            let of_store = &of_store[..of_store.len().saturating_sub(left_out)];
-            super::eventual::skips_sync(self.bug, of_store)
-                || super::switching::skips_sync(self.bug, of_store)
+            let store_batches = unsynced.get(&self.store).map(Vec::as_slice);
+            let store_batches = store_batches.unwrap_or_default();
+            let store_batches =
+                &store_batches[..store_batches.len().saturating_sub(written_after_sync_began)];
+            super::eventual::skips_sync(self.bug, store_batches)
+                || super::switching::skips_sync(self.bug, store_batches)
         };
         if self.bug == Bug::AcknowledgeBeforeSync || skips {
             return Ok(());
@@ -135,12 +136,12 @@ impl Engine for FaultyEngine {
     }
 
     fn snapshot(&self) -> Arc<dyn View> {
-        let whole = self.real.snapshot();
+        let complete = self.real.snapshot();
         match self.bug {
             Bug::RequestIdsNotInSnapshot | Bug::SnapshotIncomplete => {
-                Arc::new(IncompleteSnapshot { bug: self.bug, whole })
+                Arc::new(IncompleteSnapshot { bug: self.bug, complete })
             }
-            _ => whole,
+            _ => complete,
         }
     }
 
@@ -152,22 +153,22 @@ impl Engine for FaultyEngine {
 /// A snapshot that omits some rows.
 struct IncompleteSnapshot {
     bug: Bug,
-    whole: Arc<dyn View>,
+    complete: Arc<dyn View>,
 }
 
 impl View for IncompleteSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.whole.get(family, key)
+        self.complete.get(family, key)
     }
 
     fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
-        let all = self.whole.scan(family, range, reverse);
+        let all = self.complete.scan(family, range, reverse);
         match (self.bug, family) {
             (Bug::RequestIdsNotInSnapshot, Family::RequestIds) => Box::new(std::iter::empty()),
             (Bug::SnapshotIncomplete, Family::Data) => {
-                let kept =
+                let filtered =
                     all.filter(|item| !matches!(item, Ok((key, _)) if key.last() == Some(&b'7')));
-                Box::new(kept)
+                Box::new(filtered)
             }
             _ => all,
         }

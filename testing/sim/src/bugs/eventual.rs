@@ -12,7 +12,7 @@ use rdb_types::{NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector
 use std::collections::BTreeMap;
 
 /// One in this many sequence numbers gets a far-future timestamp.
-const FAR_AHEAD: u64 = 50;
+const FAR_AHEAD_ONE_IN: u64 = 50;
 /// One hour in HLC timestamp units.
 const HOUR: u64 = 3_600_000 << 22;
 
@@ -83,8 +83,9 @@ fn without_tombstone(op: Op<'_>) -> Op<'_> {
 /// Returns the row with its timestamp moved an hour ahead, or `None` to leave it unchanged.
 fn far_ahead(store: StoreId, family: Family, value: &[u8]) -> Option<Bytes> {
     let moved = |sequence: u64, timestamp: u64| {
-        let of_another = Timestamp(timestamp).store().is_some_and(|origin| origin != store);
-        (of_another && sequence > 0 && sequence.is_multiple_of(FAR_AHEAD)).then(|| timestamp + HOUR)
+        let is_foreign = Timestamp(timestamp).store().is_some_and(|origin| origin != store);
+        (is_foreign && sequence > 0 && sequence.is_multiple_of(FAR_AHEAD_ONE_IN))
+            .then(|| timestamp + HOUR)
     };
     match family {
         Family::OriginLog => {
@@ -127,8 +128,8 @@ pub(super) fn roll_back_vectors(disk: &MemoryEngine, batch: &mut WriteBatch) {
     }
 }
 
-/// Alters pushed entries in flight. `now_and_then` selects the messages for bugs that strike only occasionally.
-pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, now_and_then: bool) {
+/// Alters pushed entries in flight. `is_selected` selects the messages for bugs that strike only occasionally.
+pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, is_selected: bool) {
     for run in &mut push.runs {
         let relayed = u64::from(run.origin) != u64::from(from.get());
         for entry in &mut run.entries {
@@ -140,7 +141,7 @@ pub(super) fn forge_push(bug: Bug, from: StoreId, push: &mut PushOrigins, now_an
                     decoded.timestamp = Timestamp(decoded.timestamp).next().0;
                 }
                 // With a filler in its place, the receiver applies the later entries as if nothing were missing.
-                Bug::GapAccepted if now_and_then && decoded.filler_from == 0 => {
+                Bug::GapAccepted if is_selected && decoded.filler_from == 0 => {
                     decoded = OriginEntry {
                         sequence: decoded.sequence,
                         filler_from: decoded.sequence,
@@ -177,11 +178,11 @@ impl LastReported {
         let mut last = self.0.lock();
         last.insert((reporter, region, namespace), reported.clone());
         let own = last.get(&(requester, region, namespace));
-        let less = reported.meet(own.unwrap_or(&VersionVector::new()));
-        if less != reported {
+        let capped = reported.meet(own.unwrap_or(&VersionVector::new()));
+        if capped != reported {
             // The digest no longer matches the capped vector, so prevent it from being compared.
             report.expired_through_ms = u64::MAX;
         }
-        report.vector = vector_to_wire(&less);
+        report.vector = vector_to_wire(&capped);
     }
 }

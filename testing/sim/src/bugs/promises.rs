@@ -37,55 +37,56 @@ struct Intercepted {
     /// The version vector that each replica last reported.
     reported: BTreeMap<(Seal, StoreId), Vec<VectorPart>>,
     /// The fence that each replica was asked to promise.
-    asked: BTreeMap<(Seal, StoreId), Vec<VectorPart>>,
+    requested_fences: BTreeMap<(Seal, StoreId), Vec<VectorPart>>,
     /// The number of responses withheld so far.
     held_back: BTreeMap<Seal, u32>,
 }
 
 /// Intercepted seal messages, used to forge promises.
 pub(super) struct Promises {
-    heard: Mutex<Intercepted>,
+    intercepted: Mutex<Intercepted>,
     disks: Disks,
 }
 
 impl Promises {
     pub(super) fn new(disks: Disks) -> Promises {
-        Promises { heard: Mutex::default(), disks }
+        Promises { intercepted: Mutex::default(), disks }
     }
 
     /// Alters a request, or answers it in place of the receiver.
     pub(super) fn request(&self, bug: Bug, envelope: &mut Envelope) -> Option<Answer> {
         let (region, from, to) = (envelope.region, envelope.from, envelope.to);
-        let mut heard = self.heard.lock();
+        let mut intercepted = self.intercepted.lock();
         match &mut envelope.body {
             peer_request::Body::AskSealing(ask) if ask.promise => {
                 let seal = (region, ask.namespace_id, ask.epoch);
-                heard.asked.insert((seal, to), ask.fence.clone());
-                let first = *heard.first.entry(seal).or_insert(to);
+                intercepted.requested_fences.insert((seal, to), ask.fence.clone());
+                let first = *intercepted.first.entry(seal).or_insert(to);
                 match bug {
                     // Ask the replica to promise only what it already holds.
                     Bug::FenceSkipped if first != to => {
-                        ask.fence = heard.reported.get(&(seal, to))?.clone();
+                        ask.fence = intercepted.reported.get(&(seal, to))?.clone();
                         ask.holders.clear();
                     }
                     // Emulate a merge after the promise by merging now: the replica promises the fence but holds more.
-                    Bug::PromiseNotBinding if heard.digests.contains_key(&seal) => {
+                    Bug::PromiseNotBinding if intercepted.digests.contains_key(&seal) => {
                         self.extend_fence(region, ask, from);
                     }
                     _ => return None,
                 }
-                heard.altered.insert((seal, to));
+                intercepted.altered.insert((seal, to));
                 None
             }
             peer_request::Body::FetchOrigins(fetch) if bug == Bug::PromiseNotBinding => {
                 let seal = (region, fetch.namespace_id, fetch.epoch);
-                let promised = vector(heard.asked.get(&(seal, from))?)?;
+                let promised = vector(intercepted.requested_fences.get(&(seal, from))?)?;
                 let origin = StoreId::new(u64::from(fetch.origin))?;
                 if fetch.first <= promised.get(origin) {
                     return None;
                 }
-                let of = (region, NamespaceId(fetch.namespace_id));
-                let mut entries = self.beyond(of, origin, fetch.first - 1, fetch.epoch - 1);
+                let scope = (region, NamespaceId(fetch.namespace_id));
+                let mut entries =
+                    self.entries_after(scope, origin, fetch.first - 1, fetch.epoch - 1);
                 entries.truncate(usize::try_from(fetch.last - fetch.first + 1).ok()?);
                 let reply = FetchOriginsReply { entries };
                 Some(Ok(peer_response::Body::FetchOrigins(reply)))
@@ -103,21 +104,21 @@ impl Promises {
             return;
         };
         let (seal, to) = ((envelope.region, ask.namespace_id, ask.epoch), envelope.to);
-        let mut heard = self.heard.lock();
+        let mut intercepted = self.intercepted.lock();
         if !ask.promise {
-            heard.reported.insert((seal, to), reply.vector.clone());
+            intercepted.reported.insert((seal, to), reply.vector.clone());
             return;
         }
-        let is_altered = heard.altered.contains(&(seal, to));
+        let is_altered = intercepted.altered.contains(&(seal, to));
         if !is_altered {
-            heard.digests.insert(seal, reply.digest.clone());
+            intercepted.digests.insert(seal, reply.digest.clone());
             if bug == Bug::FenceSkipped {
                 return;
             }
         }
-        let digest = heard.digests.get(&seal).cloned();
+        let digest = intercepted.digests.get(&seal).cloned();
         if let (true, Some(digest), Some(fence)) =
-            (is_altered, digest, heard.asked.get(&(seal, to)))
+            (is_altered, digest, intercepted.requested_fences.get(&(seal, to)))
         {
             reply.vector.clone_from(fence);
             reply.digest = digest;
@@ -125,7 +126,7 @@ impl Promises {
         }
         // Withhold the response. The leader retries, and by then a genuine promise is known, unless no replica gives
         // one.
-        let held_back = heard.held_back.entry(seal).or_default();
+        let held_back = intercepted.held_back.entry(seal).or_default();
         if *held_back < MAX_WITHHELD {
             *held_back += 1;
             *answer =
@@ -141,12 +142,12 @@ impl Promises {
         let origins: Vec<StoreId> = self.disks.lock().keys().copied().collect();
         for origin in origins {
             let (id, last) = (u32::from(origin.get()), fence.get(origin));
-            let of = (region, NamespaceId(ask.namespace_id));
-            let more = self.beyond(of, origin, last, ask.epoch - 1).len() as u64;
-            if more == 0 {
+            let scope = (region, NamespaceId(ask.namespace_id));
+            let extra_entries = self.entries_after(scope, origin, last, ask.epoch - 1).len() as u64;
+            if extra_entries == 0 {
                 continue;
             }
-            fence.raise(origin, last + more);
+            fence.raise(origin, last + extra_entries);
             if !ask.holders.iter().any(|holder| holder.origin == id) {
                 ask.holders.push(OriginHolder { origin: id, store_id: u32::from(holder.get()) });
             }
@@ -155,7 +156,7 @@ impl Promises {
     }
 
     /// Returns the entries of `epoch` after sequence number `last` from the origin's own disk.
-    fn beyond(
+    fn entries_after(
         &self,
         (region, namespace): (RegionId, NamespaceId),
         origin: StoreId,
@@ -167,10 +168,10 @@ impl Promises {
         };
         let range = layout::entries(region, namespace, origin, last + 1, u64::MAX);
         let rows = disk.scan(Family::OriginLog, &range, false).flatten();
-        let of_epoch = rows.map(|(_, entry)| entry).take_while(|entry| {
+        let epoch_entries = rows.map(|(_, entry)| entry).take_while(|entry| {
             let entry = OriginEntry::decode(entry.clone());
             entry.is_ok_and(|entry| entry.epoch == epoch && entry.filler_from == 0)
         });
-        of_epoch.collect()
+        epoch_entries.collect()
     }
 }

@@ -58,7 +58,7 @@ pub(super) fn rewrite(bug: Bug, batch: &WriteBatch) -> Option<WriteBatch> {
             for (region, namespace, _) in sealed {
                 for generation in 0..4 {
                     // Eventual request ids are stored under this variant of the region id.
-                    let region = layout::beside(region);
+                    let region = layout::with_top_bit(region);
                     let range =
                         KeyRange::prefix(&rows::request_id(region, generation, namespace, &[]));
                     if let Some(end) = range.end {

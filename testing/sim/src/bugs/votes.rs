@@ -33,20 +33,20 @@ impl Reported {
     pub(super) fn request(&self, envelope: &mut Envelope) -> Option<()> {
         let register = registration(envelope)?;
         let id = register.member.as_ref()?.store_id;
-        let mut heard = self.0.lock();
-        let heard = &mut *heard;
-        let before = heard.registrations.insert(id, register.clone())?;
+        let mut intercepted = self.0.lock();
+        let intercepted = &mut *intercepted;
+        let before = intercepted.registrations.insert(id, register.clone())?;
         if before.declared == register.declared {
             return None;
         }
-        let mut others = heard.registrations.values();
+        let mut others = intercepted.registrations.values();
         let other = others.find(|other| other.declared != register.declared)?;
         let forged = RegisterStore { declared: register.declared, ..other.clone() };
         let command = Command { kind: Some(command::Kind::RegisterStore(forged)) };
         if let peer_request::Body::Propose(propose) = &mut envelope.body {
             propose.command = command.encode_to_vec().into();
         }
-        heard.forged.insert(u32::from(envelope.from.get()));
+        intercepted.forged.insert(u32::from(envelope.from.get()));
         Some(())
     }
 

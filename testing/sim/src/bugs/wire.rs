@@ -15,7 +15,7 @@ const FORGE_ONE_IN: u64 = 40;
 /// Forges messages.
 pub(super) struct Forger {
     bug: Bug,
-    seen: AtomicU64,
+    message_count: AtomicU64,
     /// The newest leader's vote of each region.
     newest: Mutex<BTreeMap<RegionId, raft::Vote>>,
     reported: super::eventual::LastReported,
@@ -28,7 +28,7 @@ impl Forger {
     pub(super) fn new(bug: Bug, disks: super::promises::Disks) -> Forger {
         Forger {
             bug,
-            seen: AtomicU64::new(0),
+            message_count: AtomicU64::new(0),
             newest: Mutex::default(),
             reported: super::eventual::LastReported::default(),
             seals: super::switching::Reported::default(),
@@ -44,14 +44,14 @@ impl Forger {
         match self.bug {
             Bug::TxnAppliedTwice => op.request_id.clear(),
             Bug::TxnComparesDropped => txn.compare.clear(),
-            _ if self.now_and_then() => drop(txn.success.pop()),
+            _ if self.is_selected() => drop(txn.success.pop()),
             _ => {}
         }
         op.value = prost::Message::encode_to_vec(&txn).into();
     }
 
-    fn now_and_then(&self) -> bool {
-        (self.seen.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(FORGE_ONE_IN)
+    fn is_selected(&self) -> bool {
+        (self.message_count.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(FORGE_ONE_IN)
     }
 }
 
@@ -67,7 +67,7 @@ impl Tap for Forger {
                 Some(Ok(peer_response::Body::ReadIndex(reply)))
             }
             (Bug::AcknowledgeWithoutStoring, peer_request::Body::Append(append))
-                if !append.entries.is_empty() && self.now_and_then() =>
+                if !append.entries.is_empty() && self.is_selected() =>
             {
                 let reply = raft::AppendReply {
                     result: append_reply::Result::Success as i32,
@@ -103,8 +103,8 @@ impl Tap for Forger {
                 None
             }
             (Bug::RestampOnRelay | Bug::GapAccepted, peer_request::Body::PushOrigins(push)) => {
-                let now = self.now_and_then();
-                super::eventual::forge_push(self.bug, envelope.from, push, now);
+                let should_forge = self.is_selected();
+                super::eventual::forge_push(self.bug, envelope.from, push, should_forge);
                 None
             }
             (Bug::EpochUnchecked, peer_request::Body::PushOrigins(push)) => {
@@ -116,8 +116,8 @@ impl Tap for Forger {
                 None
             }
             (Bug::DrainOneShort | Bug::PromiseCountedTwice, _) => {
-                let counts = self.seals.earlier_reply(self.bug, envelope)?;
-                Some(Ok(peer_response::Body::Sealing(counts)))
+                let reply = self.seals.earlier_reply(self.bug, envelope)?;
+                Some(Ok(peer_response::Body::Sealing(reply)))
             }
             _ => None,
         }
@@ -161,7 +161,7 @@ impl Tap for Forger {
                 }
             }
             (Bug::SentReportedAsUnsent, answer @ Ok(peer_response::Body::Write(_)))
-                if self.now_and_then() =>
+                if self.is_selected() =>
             {
                 *answer = Err(TransportError::Unreachable {
                     to: envelope.to,

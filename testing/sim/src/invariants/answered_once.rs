@@ -14,7 +14,7 @@ impl Answers {
     ///
     /// # Errors
     /// An earlier response was different.
-    pub fn seen(&mut self, request_id: &[u8], answer: String) -> Result<(), String> {
+    pub fn record(&mut self, request_id: &[u8], answer: String) -> Result<(), String> {
         let known = self.0.entry(request_id.to_vec()).or_insert_with(|| answer.clone());
         if *known == answer {
             return Ok(());
@@ -33,9 +33,9 @@ mod tests {
     #[test]
     fn detects_different_responses() {
         let mut answers = Answers::default();
-        answers.seen(b"a", "version 4".into()).unwrap();
-        answers.seen(b"a", "version 4".into()).unwrap();
-        answers.seen(b"b", "version 5".into()).unwrap();
-        assert!(answers.seen(b"a", "version 5".into()).is_err());
+        answers.record(b"a", "version 4".into()).unwrap();
+        answers.record(b"a", "version 4".into()).unwrap();
+        answers.record(b"b", "version 5".into()).unwrap();
+        assert!(answers.record(b"a", "version 5".into()).is_err());
     }
 }

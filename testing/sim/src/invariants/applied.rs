@@ -15,7 +15,7 @@ impl Applied {
     ///
     /// # Errors
     /// The index exceeds the commit index, or has decreased.
-    pub fn seen(
+    pub fn record(
         &mut self,
         store: StoreId,
         region: RegionId,
@@ -38,7 +38,7 @@ impl Applied {
 
     /// Resets a restarted store, which applies its unsynced entries again.
     pub fn restarted(&mut self, store: StoreId) {
-        self.0.retain(|(of, _), _| *of != store);
+        self.0.retain(|(owner, _), _| *owner != store);
     }
 }
 
@@ -50,10 +50,10 @@ mod tests {
     fn detects_an_uncommitted_or_decreasing_applied_index() {
         let (store, region) = (StoreId::new(1).unwrap(), RegionId(2));
         let mut applied = Applied::default();
-        applied.seen(store, region, 5, 5).unwrap();
-        assert!(applied.seen(store, region, 7, 6).is_err());
-        assert!(applied.seen(store, region, 6, 9).is_err());
+        applied.record(store, region, 5, 5).unwrap();
+        assert!(applied.record(store, region, 7, 6).is_err());
+        assert!(applied.record(store, region, 6, 9).is_err());
         applied.restarted(store);
-        applied.seen(store, region, 3, 9).unwrap();
+        applied.record(store, region, 3, 9).unwrap();
     }
 }

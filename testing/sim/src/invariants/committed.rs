@@ -16,7 +16,7 @@ impl Committed {
     ///
     /// # Errors
     /// A different entry was committed at this index.
-    pub fn seen(
+    pub fn record(
         &mut self,
         region: RegionId,
         index: u64,
@@ -36,8 +36,8 @@ impl Committed {
 
     /// The highest index seen in a region.
     pub fn last(&self, region: RegionId) -> Option<u64> {
-        let of_region = self.0.range((region, 0)..=(region, u64::MAX));
-        of_region.last().map(|((_, index), _)| *index)
+        let region_entries = self.0.range((region, 0)..=(region, u64::MAX));
+        region_entries.last().map(|((_, index), _)| *index)
     }
 
     /// The number of entries recorded.
@@ -54,10 +54,10 @@ mod tests {
     fn detects_a_changed_entry() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let mut committed = Committed::default();
-        committed.seen(RegionId(1), 7, 2, 99, one).unwrap();
-        committed.seen(RegionId(1), 7, 2, 99, two).unwrap();
-        assert!(committed.seen(RegionId(1), 7, 3, 99, two).is_err());
-        assert!(committed.seen(RegionId(1), 7, 2, 98, two).is_err());
+        committed.record(RegionId(1), 7, 2, 99, one).unwrap();
+        committed.record(RegionId(1), 7, 2, 99, two).unwrap();
+        assert!(committed.record(RegionId(1), 7, 3, 99, two).is_err());
+        assert!(committed.record(RegionId(1), 7, 2, 98, two).is_err());
         assert_eq!(committed.last(RegionId(1)), Some(7));
         assert_eq!(committed.last(RegionId(2)), None);
     }

@@ -24,7 +24,7 @@ impl Reported {
     ///
     /// # Errors
     /// A different digest was reported for the same state.
-    pub fn seen(
+    pub fn record(
         &mut self,
         scope: (RegionId, NamespaceId, u64),
         vector: &VersionVector,
@@ -70,9 +70,9 @@ mod tests {
         let scope = (RegionId(2), NamespaceId(1), 1);
         let vector: VersionVector = [(one, 4)].into_iter().collect();
         let mut reported = Reported::default();
-        reported.seen(scope, &vector, 5, Digest(1), one).unwrap();
-        reported.seen(scope, &vector, 6, Digest(2), two).unwrap();
-        assert!(reported.seen(scope, &vector, 5, Digest(2), two).is_err());
+        reported.record(scope, &vector, 5, Digest(1), one).unwrap();
+        reported.record(scope, &vector, 6, Digest(2), two).unwrap();
+        assert!(reported.record(scope, &vector, 5, Digest(2), two).is_err());
         assert!(in_time(None, "").is_err() && in_time(Some(3), "").is_ok());
     }
 }

@@ -15,7 +15,7 @@ impl Digests {
     ///
     /// # Errors
     /// A different digest was recorded at that index.
-    pub fn seen(
+    pub fn record(
         &mut self,
         region: RegionId,
         index: u64,
@@ -46,10 +46,10 @@ pub fn agree(
     store: StoreId,
     region: RegionId,
     namespace: NamespaceId,
-    kept: Digest,
+    maintained: Digest,
     computed: Digest,
 ) -> Result<(), String> {
-    if kept == computed {
+    if maintained == computed {
         return Ok(());
     }
     Err(format!(
@@ -70,9 +70,9 @@ mod tests {
         let mut other = Digest::default();
         other.add(b"key", &record);
         let mut digests = Digests::default();
-        digests.seen(region, 4, namespace, Digest::default(), one).unwrap();
-        digests.seen(region, 5, namespace, other, two).unwrap();
-        assert!(digests.seen(region, 4, namespace, other, two).is_err());
+        digests.record(region, 4, namespace, Digest::default(), one).unwrap();
+        digests.record(region, 5, namespace, other, two).unwrap();
+        assert!(digests.record(region, 4, namespace, other, two).is_err());
         assert!(agree(one, region, namespace, other, Digest::default()).is_err());
     }
 }

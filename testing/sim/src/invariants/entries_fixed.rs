@@ -24,7 +24,7 @@ impl Entries {
     ///
     /// # Errors
     /// Different content was seen at that sequence number.
-    pub fn seen(
+    pub fn record(
         &mut self,
         log: Log,
         sequence: u64,
@@ -48,17 +48,17 @@ impl Entries {
     }
 }
 
-/// Checks that a log's next entry, which starts at `first`, follows sequence number `have`.
+/// Checks that a log's next entry, which starts at `first`, follows sequence number `previous`.
 ///
 /// # Errors
 /// There is a gap.
-pub fn follows(store: StoreId, log: Log, have: u64, first: u64) -> Result<(), String> {
-    if first <= have + 1 {
+pub fn follows(store: StoreId, log: Log, previous: u64, first: u64) -> Result<(), String> {
+    if first <= previous + 1 {
         return Ok(());
     }
     let (region, namespace, origin, _) = log;
     Err(format!(
-        "store {store} has entry {first} of store {origin} in namespace {namespace} of region {region}, but a gap after {have}"
+        "store {store} has entry {first} of store {origin} in namespace {namespace} of region {region}, but a gap after {previous}"
     ))
 }
 
@@ -71,9 +71,9 @@ mod tests {
         let one = StoreId::new(1).unwrap();
         let log = (RegionId(2), NamespaceId(1), one, 0);
         let mut entries = Entries::default();
-        entries.seen(log, 1, 7, "here").unwrap();
-        entries.seen(log, 1, 7, "there").unwrap();
-        assert!(entries.seen(log, 1, 8, "there").is_err());
+        entries.record(log, 1, 7, "here").unwrap();
+        entries.record(log, 1, 7, "there").unwrap();
+        assert!(entries.record(log, 1, 8, "there").is_err());
         assert!(follows(one, log, 4, 5).is_ok());
         assert!(follows(one, log, 4, 6).is_err());
     }

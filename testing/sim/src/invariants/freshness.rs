@@ -34,7 +34,7 @@ impl Freshness {
             .map_or(0, |(_, revision)| *revision)
     }
 
-    /// Checks a read that started at `asked_ms` and claims to be at most `bound_ms` stale. `session` is the revision
+    /// Checks a read that started at `started_ms` and claims to be at most `bound_ms` stale. `session` is the revision
     /// that its session had seen.
     ///
     /// # Errors
@@ -43,14 +43,14 @@ impl Freshness {
         &self,
         region: RegionId,
         revision: u64,
-        asked_ms: u64,
+        started_ms: u64,
         bound_ms: u64,
         session: u64,
     ) -> Result<(), String> {
-        let newest = self.before(region, asked_ms.saturating_sub(bound_ms));
+        let newest = self.before(region, started_ms.saturating_sub(bound_ms));
         if revision < newest {
             return Err(format!(
-                "a read started at {asked_ms} ms with a bound of {bound_ms} ms saw revision {revision} of region {region}, but {newest} was already acknowledged"
+                "a read started at {started_ms} ms with a bound of {bound_ms} ms saw revision {revision} of region {region}, but {newest} was already acknowledged"
             ));
         }
         if revision < session {

@@ -23,11 +23,11 @@ const WRONG_CLOCKS_MS: u64 = 15_000;
 const RIGHT_CLOCKS_MS: u64 = 1_000;
 
 /// A namespace and a key.
-pub type At = (&'static str, Bytes);
+pub type NamespacedKey = (&'static str, Bytes);
 
 /// The outcome of a write, as seen by its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum WriteOutcome {
     /// In flight or unanswered, so it may have been applied.
     Unknown,
     /// Acknowledged.
@@ -51,7 +51,7 @@ pub struct Write {
     /// Whether it is acknowledged before it is synced.
     pub relaxed: bool,
     /// The outcome.
-    pub ended: Ended,
+    pub ended: WriteOutcome,
     /// The time of the first attempt, in simulated milliseconds.
     pub began_ms: u64,
 }
@@ -59,7 +59,7 @@ pub struct Write {
 impl Write {
     fn timestamp(&self) -> Option<Timestamp> {
         match self.ended {
-            Ended::Acknowledged { timestamp, .. } => Some(timestamp),
+            WriteOutcome::Acknowledged { timestamp, .. } => Some(timestamp),
             _ => None,
         }
     }
@@ -75,7 +75,11 @@ impl Write {
 ///
 /// # Errors
 /// The operator never allowed a store to be left out.
-pub fn may_be_left_out(at: &At, timestamp: Timestamp, accepted: bool) -> Result<(), String> {
+pub fn may_be_left_out(
+    at: &NamespacedKey,
+    timestamp: Timestamp,
+    accepted: bool,
+) -> Result<(), String> {
     match accepted {
         true => Ok(()),
         false => Err(format!(
@@ -89,30 +93,30 @@ pub fn may_be_left_out(at: &At, timestamp: Timestamp, accepted: bool) -> Result<
 /// The write history of all clients.
 #[derive(Default)]
 pub struct Writes {
-    of: BTreeMap<At, Vec<Write>>,
+    by_key: BTreeMap<NamespacedKey, Vec<Write>>,
     /// Quarantined writes, which do not count as lost.
-    quarantined: BTreeSet<(At, Timestamp)>,
+    quarantined: BTreeSet<(NamespacedKey, Timestamp)>,
     crashes: BTreeMap<StoreId, Vec<u64>>,
     wrong_clocks: bool,
 }
 
 impl Writes {
     /// Records a new write, and returns its index among the key's writes.
-    pub fn began(&mut self, at: At, write: Write) -> usize {
-        let all = self.of.entry(at).or_default();
+    pub fn began(&mut self, at: NamespacedKey, write: Write) -> usize {
+        let all = self.by_key.entry(at).or_default();
         all.push(write);
         all.len() - 1
     }
 
     /// Records the outcome of a write.
-    pub fn ended(&mut self, at: &At, number: usize, ended: Ended) {
-        if let Some(write) = self.of.get_mut(at).and_then(|all| all.get_mut(number)) {
+    pub fn ended(&mut self, at: &NamespacedKey, number: usize, ended: WriteOutcome) {
+        if let Some(write) = self.by_key.get_mut(at).and_then(|all| all.get_mut(number)) {
             write.ended = ended;
         }
     }
 
     /// Records that a store's clock jumped or drifted.
-    pub fn clock_goes_wrong(&mut self) {
+    pub fn record_clock_fault(&mut self) {
         self.wrong_clocks = true;
     }
 
@@ -131,14 +135,14 @@ impl Writes {
     }
 
     /// Records that a write is quarantined, which the requester of the switch accepted.
-    pub fn quarantine(&mut self, at: At, timestamp: Timestamp) {
+    pub fn quarantine(&mut self, at: NamespacedKey, timestamp: Timestamp) {
         self.quarantined.insert((at, timestamp));
     }
 
     /// Records that a write is quarantined or only on a removed store. Only a key's last such write may be listed, so the
     /// older ones that it replaced may be gone too.
-    pub fn left_out(&mut self, at: &At, timestamp: Timestamp) {
-        let older = self.of.get(at).into_iter().flatten().filter_map(Write::timestamp);
+    pub fn left_out(&mut self, at: &NamespacedKey, timestamp: Timestamp) {
+        let older = self.by_key.get(at).into_iter().flatten().filter_map(Write::timestamp);
         let older = older.filter(|older| *older <= timestamp);
         self.quarantined.extend(older.map(|timestamp| (at.clone(), timestamp)));
     }
@@ -154,18 +158,18 @@ impl Writes {
     }
 
     /// The keys that were written to.
-    pub fn keys(&self) -> Vec<At> {
-        self.of.keys().cloned().collect()
+    pub fn keys(&self) -> Vec<NamespacedKey> {
+        self.by_key.keys().cloned().collect()
     }
 
     /// Acknowledged writes.
     pub fn acknowledged(&self) -> usize {
-        let all = self.of.values().flatten();
+        let all = self.by_key.values().flatten();
         all.filter(|write| write.timestamp().is_some()).count()
     }
 
     fn may_be_lost(&self, write: &Write) -> bool {
-        let Ended::Acknowledged { timestamp, at_ms } = write.ended else {
+        let WriteOutcome::Acknowledged { timestamp, at_ms } = write.ended else {
             return true;
         };
         let crashes = timestamp.store().and_then(|store| self.crashes.get(&store));
@@ -177,24 +181,35 @@ impl Writes {
 
     /// Whether a delete or expiry can explain the key's absence.
     ///
-    /// The write must have begun by simulated time `upto_ms`, and must not be known to be older than `than`.
-    pub fn hidden_after(&self, at: &At, than: Timestamp, now_ms: u64, upto_ms: u64) -> bool {
-        self.of.get(at).is_some_and(|all| {
+    /// The write must have begun by simulated time `upto_ms`, and must not be known to be older than `not_before`.
+    pub fn hidden_after(
+        &self,
+        at: &NamespacedKey,
+        not_before: Timestamp,
+        now_ms: u64,
+        upto_ms: u64,
+    ) -> bool {
+        self.by_key.get(at).is_some_and(|all| {
             all.iter().any(|write| {
-                write.ended != Ended::Refused
+                write.ended != WriteOutcome::Refused
                     && write.began_ms <= upto_ms
-                    && write.timestamp().is_none_or(|timestamp| timestamp >= than)
+                    && write.timestamp().is_none_or(|timestamp| timestamp >= not_before)
                     && write.hides(now_ms + self.slack_ms())
             })
         })
     }
 
-    /// Whether a crash may have lost the write with timestamp `seen`, which a client observed at `seen_ms`.
-    pub fn may_have_gone(&self, at: &At, seen: Timestamp, seen_ms: u64) -> bool {
-        let relaxed = self.of.get(at).is_some_and(|all| all.iter().any(|write| write.relaxed));
+    /// Whether a crash may have lost the write with timestamp `observed`, which a client observed at `observed_ms`.
+    pub fn may_be_lost_in_crash(
+        &self,
+        at: &NamespacedKey,
+        observed: Timestamp,
+        observed_ms: u64,
+    ) -> bool {
+        let relaxed = self.by_key.get(at).is_some_and(|all| all.iter().any(|write| write.relaxed));
         relaxed
-            && seen.store().is_some_and(|store| {
-                let before = seen_ms.saturating_sub(RELAXED_MS);
+            && observed.store().is_some_and(|store| {
+                let before = observed_ms.saturating_sub(RELAXED_MS);
                 self.crashed_since(store, before)
             })
     }
@@ -205,12 +220,12 @@ impl Writes {
     /// A write was lost, a key was resurrected, or the value was never written. The error names the invariant.
     pub fn check(
         &self,
-        at: &At,
+        at: &NamespacedKey,
         found: Option<(&Record, u64)>,
         now_ms: u64,
     ) -> Result<(), (&'static str, String)> {
         let shown = format!("key {} of {}", at.1.escape_ascii(), at.0);
-        let Some(all) = self.of.get(at) else {
+        let Some(all) = self.by_key.get(at) else {
             return match found {
                 Some((_, value)) => {
                     Err((NAME, format!("{shown} holds {value}, which nobody wrote")))
@@ -232,16 +247,16 @@ impl Writes {
             if written.peek().is_none() {
                 return Err((NAME, format!("{shown} holds {value}, which nobody wrote")));
             }
-            let is_over = record.expires_at_ms + RIGHT_CLOCKS_MS < now_ms;
-            if is_over && !self.wrong_clocks && written.clone().all(|write| write.ttl_ms > 0) {
+            let is_expired = record.expires_at_ms + RIGHT_CLOCKS_MS < now_ms;
+            if is_expired && !self.wrong_clocks && written.clone().all(|write| write.ttl_ms > 0) {
                 let why = format!("{shown} holds {value} beyond its time to live");
                 return Err((RESURRECTED, why));
             }
             // A retry of a quarantined write is a separate write.
             let explains = |write: &Write| match write.ended {
-                Ended::Refused => false,
-                Ended::Unknown => true,
-                Ended::Acknowledged { timestamp, .. } => timestamp == record.timestamp,
+                WriteOutcome::Refused => false,
+                WriteOutcome::Unknown => true,
+                WriteOutcome::Acknowledged { timestamp, .. } => timestamp == record.timestamp,
             };
             if !written.clone().any(explains) {
                 let acknowledged = written.find_map(Write::timestamp);
@@ -298,7 +313,7 @@ mod tests {
             value,
             ttl_ms: 0,
             relaxed: false,
-            ended: Ended::Acknowledged { timestamp, at_ms: 5 },
+            ended: WriteOutcome::Acknowledged { timestamp, at_ms: 5 },
             began_ms: 0,
         }
     }
@@ -309,9 +324,9 @@ mod tests {
 
     #[test]
     fn detects_losses_and_resurrections() {
-        let at: At = ("open", Bytes::from_static(b"k"));
+        let at: NamespacedKey = ("open", Bytes::from_static(b"k"));
         let (first, second) = (acknowledged(Some(1), 10), acknowledged(Some(2), 20));
-        let gone = acknowledged(None, 30);
+        let deletion = acknowledged(None, 30);
         let mut writes = Writes::default();
         writes.began(at.clone(), first.clone());
         writes.began(at.clone(), second.clone());
@@ -324,14 +339,14 @@ mod tests {
         assert_eq!(check(&writes, Some(&first)), Err(NAME));
         assert_eq!(check(&writes, None), Err(NAME));
         assert_eq!(check(&writes, Some(&acknowledged(Some(3), 40))), Err(NAME));
-        writes.began(at.clone(), gone);
+        writes.began(at.clone(), deletion);
         assert_eq!(check(&writes, None), Ok(()));
         assert_eq!(check(&writes, Some(&second)), Err(RESURRECTED));
     }
 
     #[test]
     fn detects_early_or_missed_expiry_without_clock_faults() {
-        let at: At = ("open", Bytes::from_static(b"k"));
+        let at: NamespacedKey = ("open", Bytes::from_static(b"k"));
         let write = Write { ttl_ms: 5_000, ..acknowledged(Some(1), 0) };
         let expires_at_ms = write.timestamp().unwrap().unix_ms() + write.ttl_ms;
         let record = Record { expires_at_ms, ..record(&write) };
@@ -342,13 +357,13 @@ mod tests {
         };
         assert_eq!(passes(&writes, expires_at_ms - 2_000), [true, false]);
         assert_eq!(passes(&writes, expires_at_ms + 2_000), [false, true]);
-        writes.clock_goes_wrong();
+        writes.record_clock_fault();
         assert_eq!(passes(&writes, expires_at_ms - 2_000), [true, true]);
     }
 
     #[test]
     fn a_relaxed_write_may_be_lost_with_its_store_only() {
-        let at: At = ("loose", Bytes::from_static(b"k"));
+        let at: NamespacedKey = ("loose", Bytes::from_static(b"k"));
         let mut writes = Writes::default();
         let write = Write { relaxed: true, ..acknowledged(Some(1), 10) };
         writes.began(at.clone(), write);

@@ -108,12 +108,12 @@ pub struct Findings(Arc<Mutex<Vec<Violation>>>);
 
 impl Findings {
     /// Maximum number of violations to keep. The first ones show the cause.
-    const KEPT: usize = 20;
+    const MAX_VIOLATIONS: usize = 20;
 
     /// Reports a violation.
     pub fn report(&self, invariant: &'static str, what: String) {
         let mut found = self.0.lock();
-        if found.len() < Self::KEPT {
+        if found.len() < Self::MAX_VIOLATIONS {
             found.push(Violation { invariant, what });
         }
     }

@@ -19,17 +19,17 @@ static HOOK: Once = Once::new();
 /// Starts recording this thread's panics. Panics on other threads still go to the previous hook.
 pub fn listen() {
     HOOK.call_once(|| {
-        let announce = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            let heard = PANICS.with_borrow_mut(|heard| match heard {
-                Some(heard) => {
-                    heard.push(panic.to_string());
+            let is_recorded = PANICS.with_borrow_mut(|panics| match panics {
+                Some(panics) => {
+                    panics.push(panic.to_string());
                     true
                 }
                 None => false,
             });
-            if !heard {
-                announce(panic);
+            if !is_recorded {
+                previous_hook(panic);
             }
         }));
     });
@@ -37,7 +37,7 @@ pub fn listen() {
 }
 
 /// Stops recording, and returns the panic messages.
-pub fn heard() -> Vec<String> {
+pub fn take_panics() -> Vec<String> {
     PANICS.take().unwrap_or_default()
 }
 
@@ -50,8 +50,8 @@ mod tests {
         listen();
         let caught = std::panic::catch_unwind(|| panic!("a task ends"));
         assert!(caught.is_err());
-        let heard = heard();
-        assert_eq!(heard.len(), 1);
-        assert!(heard[0].contains("a task ends"));
+        let panics = take_panics();
+        assert_eq!(panics.len(), 1);
+        assert!(panics[0].contains("a task ends"));
     }
 }

@@ -15,7 +15,7 @@ impl Leaders {
     ///
     /// # Errors
     /// Another store led the same term.
-    pub fn seen(&mut self, region: RegionId, term: u64, store: StoreId) -> Result<(), String> {
+    pub fn record(&mut self, region: RegionId, term: u64, store: StoreId) -> Result<(), String> {
         let known = *self.0.entry((region, term)).or_insert(store);
         if known == store {
             return Ok(());
@@ -37,10 +37,10 @@ mod tests {
     fn detects_a_second_leader() {
         let (one, two) = (StoreId::new(1).unwrap(), StoreId::new(2).unwrap());
         let mut leaders = Leaders::default();
-        leaders.seen(RegionId(1), 5, one).unwrap();
-        leaders.seen(RegionId(1), 5, one).unwrap();
-        leaders.seen(RegionId(2), 5, two).unwrap();
-        leaders.seen(RegionId(1), 6, two).unwrap();
-        assert!(leaders.seen(RegionId(1), 5, two).is_err());
+        leaders.record(RegionId(1), 5, one).unwrap();
+        leaders.record(RegionId(1), 5, one).unwrap();
+        leaders.record(RegionId(2), 5, two).unwrap();
+        leaders.record(RegionId(1), 6, two).unwrap();
+        assert!(leaders.record(RegionId(1), 5, two).is_err());
     }
 }

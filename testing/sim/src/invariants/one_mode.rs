@@ -27,7 +27,7 @@ impl Modes {
     ///
     /// # Errors
     /// Another replica had a different mode in that epoch.
-    pub fn seen(
+    pub fn record(
         &mut self,
         scope: EpochKey,
         epoch_mode: EpochMode,
@@ -84,9 +84,9 @@ mod tests {
         let scope = (RegionId(2), NamespaceId(5), 3);
         let epoch_mode = |mode, sealing| EpochMode { mode, sealing };
         let mut modes = Modes::default();
-        assert_eq!(modes.seen(scope, epoch_mode(Mode::Eventual, true), one), Ok(true));
-        assert_eq!(modes.seen(scope, epoch_mode(Mode::Eventual, true), two), Ok(false));
-        assert!(modes.seen(scope, epoch_mode(Mode::Strong, false), two).is_err());
+        assert_eq!(modes.record(scope, epoch_mode(Mode::Eventual, true), one), Ok(true));
+        assert_eq!(modes.record(scope, epoch_mode(Mode::Eventual, true), two), Ok(false));
+        assert!(modes.record(scope, epoch_mode(Mode::Strong, false), two).is_err());
         modes.served(scope, Mode::Eventual, false, one).unwrap();
         assert!(modes.served(scope, Mode::Eventual, true, one).is_err());
         assert!(modes.served(scope, Mode::Strong, false, one).is_err());

@@ -16,7 +16,7 @@ const SLACK_MS: u64 = 10_000;
 #[derive(Default)]
 pub struct ClockReadings {
     /// Each store's last clock reading, and the simulated time at which it was taken.
-    shown: BTreeMap<StoreId, (u64, u64)>,
+    last_readings: BTreeMap<StoreId, (u64, u64)>,
     /// The highest median clock reading so far, projected back to the start of the simulation. Once stores agree on a
     /// time they continue from it, even if their clocks are set back.
     began_unix_ms: u64,
@@ -25,12 +25,12 @@ pub struct ClockReadings {
 
 impl ClockReadings {
     /// Records that the clock of `store` reads `unix_ms` at simulated time `now_ms`.
-    pub fn shows(&mut self, store: StoreId, unix_ms: u64, now_ms: u64) {
-        self.shown.insert(store, (unix_ms, now_ms));
+    pub fn record(&mut self, store: StoreId, unix_ms: u64, now_ms: u64) {
+        self.last_readings.insert(store, (unix_ms, now_ms));
         // Extrapolate from the last reading of a store that is down.
-        let shown = self.shown.values();
+        let last_readings = self.last_readings.values();
         let mut clocks: Vec<u64> =
-            shown.map(|(unix_ms, at_ms)| unix_ms + now_ms.saturating_sub(*at_ms)).collect();
+            last_readings.map(|(unix_ms, at_ms)| unix_ms + now_ms.saturating_sub(*at_ms)).collect();
         clocks.sort_unstable();
         if let Some(median_ms) = clocks.get(clocks.len() / 2) {
             self.now_ms = now_ms;
@@ -62,20 +62,20 @@ mod tests {
     fn detects_one_skewed_clock_but_accepts_a_majority() {
         let store = |id| StoreId::new(id).unwrap();
         let (now, hour) = (2_000_000_000_000, 3_600_000);
-        let mut present = ClockReadings::default();
+        let mut readings = ClockReadings::default();
         for (id, clock) in [(1, now), (2, now + 300), (3, now + hour)] {
-            present.shows(store(id), clock, 0);
+            readings.record(store(id), clock, 0);
         }
-        let applied = |present: &ClockReadings, at| {
-            present.applied(store(1), RegionId(2), Timestamp::pack(at, 0, store(3)))
+        let applied = |readings: &ClockReadings, at| {
+            readings.applied(store(1), RegionId(2), Timestamp::pack(at, 0, store(3)))
         };
-        assert!(applied(&present, now + 300).is_ok());
-        assert!(applied(&present, now + hour).is_err());
-        present.shows(store(2), now + hour, 10);
-        assert!(applied(&present, now + hour).is_ok());
+        assert!(applied(&readings, now + 300).is_ok());
+        assert!(applied(&readings, now + hour).is_err());
+        readings.record(store(2), now + hour, 10);
+        assert!(applied(&readings, now + hour).is_ok());
         // A time that a majority has once shown stays valid.
-        present.shows(store(2), now, 20);
-        present.shows(store(3), now, 20);
-        assert!(applied(&present, now + hour).is_ok());
+        readings.record(store(2), now, 20);
+        readings.record(store(3), now, 20);
+        assert!(applied(&readings, now + hour).is_ok());
     }
 }

@@ -34,22 +34,22 @@ pub fn check(
     let mut keys: BTreeMap<&Bytes, (u64, Vec<Call>)> = BTreeMap::new();
     for served in calls.iter().filter(|served| served.scope == Some((region, epoch))) {
         let number = keys.len() as u64;
-        let (number, of_key) = keys.entry(&served.key).or_insert((number, Vec::new()));
-        of_key.push(Call { key: *number, ..served.call.clone() });
+        let (number, key_calls) = keys.entry(&served.key).or_insert((number, Vec::new()));
+        key_calls.push(Call { key: *number, ..served.call.clone() });
     }
     let checked = keys.values().map(|(_, calls)| calls.len()).sum();
-    for (key, (number, of_key)) in &mut keys {
-        let until = of_key.iter().filter_map(|call| call.returned_ns).max();
-        let may_be = calls.iter().filter(|served| {
+    for (key, (number, key_calls)) in &mut keys {
+        let until = key_calls.iter().filter_map(|call| call.returned_ns).max();
+        let possibly_applied = calls.iter().filter(|served| {
             served.scope.is_none() && served.key == **key && Some(served.call.invoked_ns) < until
         });
-        of_key.extend(may_be.map(|served| Call {
+        key_calls.extend(possibly_applied.map(|served| Call {
             key: *number,
             outcome: Outcome::Unknown,
             ..served.call.clone()
         }));
         if let Some(value) = initial(key) {
-            of_key.push(Call {
+            key_calls.push(Call {
                 process: u64::MAX,
                 key: *number,
                 op: Op::Write(value),
@@ -58,7 +58,7 @@ pub fn check(
                 outcome: Outcome::Done,
             });
         }
-        match check_linearizable(of_key) {
+        match check_linearizable(key_calls) {
             Verdict::Linearizable => {}
             verdict => {
                 return Err(format!(

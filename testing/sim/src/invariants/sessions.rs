@@ -4,7 +4,7 @@
 //! everything it has seen. Reads that found no value are checked at the end of the run, when the timestamps of all
 //! deletes are known.
 
-use super::kept::{At, Writes};
+use super::kept::{NamespacedKey, Writes};
 use rdb_types::Timestamp;
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ pub const NAME: &str = "sessions never go back";
 
 /// The newest version of each key that one session has seen.
 #[derive(Default)]
-pub struct Session(BTreeMap<At, Known>);
+pub struct Session(BTreeMap<NamespacedKey, Known>);
 
 #[derive(Clone, Copy)]
 struct Known {
     timestamp: Timestamp,
     /// The session has since seen the key absent.
-    gone: bool,
+    seen_absent: bool,
     at_ms: u64,
 }
 
@@ -27,7 +27,7 @@ struct Known {
 #[derive(Clone, Debug)]
 pub struct Absence {
     /// The key.
-    pub at: At,
+    pub at: NamespacedKey,
     /// The timestamp that the session had seen.
     pub known: Timestamp,
     /// The time at which it saw that timestamp, in simulated milliseconds.
@@ -53,8 +53,14 @@ pub fn wrote(timestamp: Timestamp, after: Timestamp) -> Result<(), String> {
 
 impl Session {
     /// Records a version that the session wrote or read.
-    pub fn knows(&mut self, at: At, timestamp: Timestamp, is_deletion: bool, at_ms: u64) {
-        let known = Known { timestamp, gone: is_deletion, at_ms };
+    pub fn record_version(
+        &mut self,
+        at: NamespacedKey,
+        timestamp: Timestamp,
+        is_deletion: bool,
+        at_ms: u64,
+    ) {
+        let known = Known { timestamp, seen_absent: is_deletion, at_ms };
         let old = self.0.entry(at).or_insert(known);
         if timestamp > old.timestamp {
             *old = known;
@@ -67,7 +73,7 @@ impl Session {
     /// The read is older than what the session has seen.
     pub fn read(
         &mut self,
-        at: &At,
+        at: &NamespacedKey,
         found: Option<Timestamp>,
         times: (u64, u64),
         by: &str,
@@ -76,11 +82,11 @@ impl Session {
         let (at_ms, now_ms) = times;
         let Some(known) = self.0.get_mut(at) else {
             if let Some(timestamp) = found {
-                self.knows(at.clone(), timestamp, false, at_ms);
+                self.record_version(at.clone(), timestamp, false, at_ms);
             }
             return Ok(None);
         };
-        let excused = writes.may_have_gone(at, known.timestamp, known.at_ms);
+        let excused = writes.may_be_lost_in_crash(at, known.timestamp, known.at_ms);
         match found {
             Some(timestamp) if timestamp < known.timestamp && !excused => Err(format!(
                 "{by} returned {timestamp:?} for key {} of {}, but the session had seen {:?}",
@@ -88,7 +94,7 @@ impl Session {
                 at.0,
                 known.timestamp
             )),
-            Some(timestamp) if timestamp == known.timestamp && known.gone && !excused => {
+            Some(timestamp) if timestamp == known.timestamp && known.seen_absent && !excused => {
                 Err(format!(
                     "{by} returned {timestamp:?} for key {} of {}, but the session had seen it removed",
                     at.1.escape_ascii(),
@@ -96,15 +102,15 @@ impl Session {
                 ))
             }
             Some(timestamp) => {
-                *known = Known { timestamp, gone: false, at_ms };
+                *known = Known { timestamp, seen_absent: false, at_ms };
                 Ok(None)
             }
-            None if known.gone || excused => {
-                known.gone = true;
+            None if known.seen_absent || excused => {
+                known.seen_absent = true;
                 Ok(None)
             }
             None => {
-                known.gone = true;
+                known.seen_absent = true;
                 Ok(Some(Absence {
                     at: at.clone(),
                     known: known.timestamp,
@@ -125,7 +131,7 @@ impl Session {
 pub fn explained(absence: &Absence, writes: &Writes) -> Result<(), String> {
     let Absence { at, known, now_ms, .. } = absence;
     if writes.hidden_after(at, *known, *now_ms, absence.at_ms)
-        || writes.may_have_gone(at, *known, absence.known_ms)
+        || writes.may_be_lost_in_crash(at, *known, absence.known_ms)
     {
         return Ok(());
     }
@@ -144,9 +150,9 @@ mod tests {
 
     #[test]
     fn detects_a_non_monotonic_read() {
-        let at: At = ("open", Bytes::from_static(b"k"));
+        let at: NamespacedKey = ("open", Bytes::from_static(b"k"));
         let (mut session, writes) = (Session::default(), Writes::default());
-        session.knows(at.clone(), Timestamp(20), false, 0);
+        session.record_version(at.clone(), Timestamp(20), false, 0);
         let mut read = |found| session.read(&at, found, (1, 1), "store 1", &writes);
         assert!(read(Some(Timestamp(20))).unwrap().is_none());
         assert!(read(Some(Timestamp(10))).is_err());

@@ -3,7 +3,7 @@
 //! If a store acknowledges a write and then participates in a seal, the sealed data contains that write or a newer
 //! one. Every seal is checked, because a later write could hide the loss in the final state.
 
-use super::kept::{At, Writes};
+use super::kept::{NamespacedKey, Writes};
 use super::sealed_alike::Sealed;
 use bytes::Bytes;
 use rdb_types::{Mode, RegionId, StoreId, Timestamp};
@@ -41,7 +41,7 @@ pub fn check(
     writes: &Writes,
     now_ms: u64,
 ) -> Result<(), String> {
-    let counts = |write: &&Acked| {
+    let must_be_included = |write: &&Acked| {
         write.region == region
             && write.epoch < epoch
             && match write.mode {
@@ -52,14 +52,14 @@ pub fn check(
                 }
             }
     };
-    for write in acked.iter().filter(counts) {
-        let at: At = (namespace, write.key.clone());
+    for write in acked.iter().filter(must_be_included) {
+        let at: NamespacedKey = (namespace, write.key.clone());
         let found = sealed.records.get(&write.key);
-        let there = match found {
+        let is_included = match found {
             Some(record) => record.timestamp >= write.timestamp,
             None => writes.hidden_after(&at, write.timestamp, now_ms, sealed.at_ms),
         };
-        if !there {
+        if !is_included {
             return Err(format!(
                 "{:?} of key {} was acknowledged by store {} as {} in epoch {} of region {region}, and the seal of epoch {epoch} holds {:?}",
                 write.timestamp,

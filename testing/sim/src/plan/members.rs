@@ -3,7 +3,7 @@
 //! Which stores exist is not known in advance. A store id in such a plan is therefore a position among the stores that
 //! exist when the fault is injected ([`Fault::for_stores`]).
 
-use super::{Driving, Fault, Keep, Planned, Shape, Step, cuts, plan};
+use super::{Fault, Keep, Planned, Shape, Step, SwitchDriver, cuts, plan};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -54,7 +54,7 @@ pub fn plan_with_changes(seed: u64, stores: u64, from_ms: u64, until_ms: u64) ->
     let may_abandon = rng.random_bool(0.5);
     let mut at_ms = from_ms;
     while at_ms < until_ms {
-        let [asked, store] = [(); 2].map(|()| positions[rng.random_range(0..positions.len())]);
+        let [receiver, store] = [(); 2].map(|()| positions[rng.random_range(0..positions.len())]);
         let change = match rng.random_range(0..100) {
             0..25 if may_abandon => Change::Replace { store, isolated: rng.random_bool(0.6) },
             0..55 => Change::Join { non_voting: rng.random_bool(0.2) },
@@ -69,7 +69,7 @@ pub fn plan_with_changes(seed: u64, stores: u64, from_ms: u64, until_ms: u64) ->
             add(at_ms.saturating_sub(400), Fault::Clog(store, rng.random_range(100..=900)));
             add(at_ms + 1_500, Fault::Clog(store, 0));
         }
-        add(at_ms, Fault::Members(asked, change));
+        add(at_ms, Fault::Members(receiver, change));
         // A change takes about a second. A replacement begins once the old store has been silent for a while.
         let begins_ms = if matches!(change, Change::Replace { .. }) { 1_500 } else { 0 };
         let during_ms = at_ms + begins_ms + rng.random_range(0..800);
@@ -77,7 +77,7 @@ pub fn plan_with_changes(seed: u64, stores: u64, from_ms: u64, until_ms: u64) ->
             0..35 => {
                 let steps = [Step::MembersChanged, Step::MembersChanged, Step::Begun, Step::Sealed];
                 let step = *steps.choose(&mut rng).unwrap_or(&Step::Begun);
-                let whom = *Driving::ALL.choose(&mut rng).unwrap_or(&Driving::Region);
+                let whom = *SwitchDriver::ALL.choose(&mut rng).unwrap_or(&SwitchDriver::Region);
                 add(during_ms, Fault::CrashAtStep { step, whom, down_ms: 300 });
             }
             35..55 => {
@@ -109,14 +109,14 @@ impl Fault {
                 *cut = cut.iter().map(|(from, to)| (at(*from), at(*to))).collect()
             }
             Fault::Crash { stores: crashed, .. } => stores.extend(crashed),
-            Fault::Switch(asked, super::Ask::StrongWithout(store))
+            Fault::Switch(receiver, super::SwitchRequest::StrongWithout(store))
             | Fault::Members(
-                asked,
+                receiver,
                 Change::Remove { store, .. }
                 | Change::Replace { store, .. }
                 | Change::OtherRole(store),
             ) => {
-                stores.extend([asked, store]);
+                stores.extend([receiver, store]);
             }
             Fault::CrashAtSync { store, .. }
             | Fault::CrashAfterVote { store, .. }

@@ -29,7 +29,7 @@ pub enum Bug {
 }
 
 /// Wraps a store's transport to feed the observer and inject the selected bug.
-pub struct Watched {
+pub struct ObservedTransport {
     me: StoreId,
     inner: SharedTransport,
     observer: Observer,
@@ -43,19 +43,19 @@ struct Held {
     owner: oneshot::Sender<peer_response::Body>,
 }
 
-impl Watched {
+impl ObservedTransport {
     /// Wraps the transport of store `me`.
     pub fn new(
         me: StoreId,
         inner: SharedTransport,
         observer: Observer,
         bug: Option<Bug>,
-    ) -> Arc<Watched> {
-        Arc::new(Watched { me, inner, observer, bug, held: Arc::default() })
+    ) -> Arc<ObservedTransport> {
+        Arc::new(ObservedTransport { me, inner, observer, bug, held: Arc::default() })
     }
 }
 
-impl Transport for Watched {
+impl Transport for ObservedTransport {
     fn call(
         &self,
         to: StoreId,

@@ -3,7 +3,7 @@
 //! This module starts the `rdb-server` store with its real gRPC front ends, and inspects it while it runs. A crash
 //! drops the host's runtime with all its tasks and sockets.
 
-use super::bugs::{Bug, Watched};
+use super::bugs::{Bug, ObservedTransport};
 use super::net::{Dialer, Port};
 use crate::bugs::Bugs;
 use crate::clock::EPOCH_MS;
@@ -103,11 +103,11 @@ impl Host {
         }];
         config.raft.snapshot_after = 300;
         let disk = Disk::new(seed ^ 0xd15c);
-        let lie = (common.bug == Some(Bug::SyncIsALie))
+        let engine_bug = (common.bug == Some(Bug::SyncIsALie))
             .then_some(crate::bugs::Bug::AcknowledgeBeforeSync);
         Arc::new(Host {
             id,
-            engine: Bugs::new(lie).engine(id, disk.engine.clone()),
+            engine: Bugs::new(engine_bug).engine(id, disk.engine.clone()),
             disk,
             common,
             spool: Arc::default(),
@@ -138,7 +138,7 @@ impl Host {
     pub async fn run(self: Arc<Host>) {
         if let Err(error) = self.serve().await {
             let what = format!("store {} does not start: {error}", self.id);
-            self.common.trace.note(format_args!("{what}"));
+            self.common.trace.record(format_args!("{what}"));
             self.common.findings.report(liveness::NAME, what);
         }
         self.failed.store(true, Ordering::Relaxed);
@@ -176,16 +176,16 @@ impl Host {
             http_address: format!("{}:80", name_of(self.id)),
         };
         let dialer = Arc::new(Dialer { trace: trace.clone() });
-        let (seen, bug) = (observer.clone(), self.common.bug);
+        let (transport_observer, bug) = (observer.clone(), self.common.bug);
         let wrap: rdb_server::server::WrapTransport =
-            Box::new(move |me, inner| Watched::new(me, inner, seen, bug));
+            Box::new(move |me, inner| ObservedTransport::new(me, inner, transport_observer, bug));
         let front_ends = tasks.within(|| FrontEnds::open(setup, dialer, Some(wrap)))?;
         let port = Port::bind(PORT, trace.clone())
             .await
             .map_err(|error| store::StartError::Disk(format!("port {PORT}: {error}")))?;
         let (mut served, stop) = (JoinSet::new(), CancellationToken::new());
         front_ends.serve(&mut served, port, &stop);
-        trace.note(format_args!("store {}: start", self.id));
+        trace.record(format_args!("store {}: start", self.id));
         let core = front_ends.core();
         let failure = core.failure();
         core.start();
@@ -198,7 +198,7 @@ impl Host {
                 observer.recount(self.id, core, disk);
             }
         }
-        trace.note(format_args!("store {}: may not go on", self.id));
+        trace.record(format_args!("store {}: may not go on", self.id));
         if let Some(ending) = failure.borrow().as_ref() {
             // TCP runs never corrupt a disk.
             let verdict = stays_up::check(self.id, &ending.why, false);

@@ -26,15 +26,15 @@ pub struct TracedStream {
     stream: TcpStream,
     /// The local and remote addresses, for the trace.
     ends: String,
-    notes_lengths: bool,
+    traces_lengths: bool,
     trace: Trace,
 }
 
 impl TracedStream {
-    fn new(stream: TcpStream, notes_lengths: bool, trace: &Trace) -> io::Result<TracedStream> {
+    fn new(stream: TcpStream, traces_lengths: bool, trace: &Trace) -> io::Result<TracedStream> {
         let ends = format!("{} > {}", stream.local_addr()?, stream.peer_addr()?);
-        trace.note(format_args!("tcp {ends} open"));
-        Ok(TracedStream { stream, ends, notes_lengths, trace: trace.clone() })
+        trace.record(format_args!("tcp {ends} open"));
+        Ok(TracedStream { stream, ends, traces_lengths, trace: trace.clone() })
     }
 }
 
@@ -55,8 +55,8 @@ impl AsyncWrite for TracedStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes))?;
-        let noted_bytes = if self.notes_lengths { written } else { 0 };
-        self.trace.note(format_args!("tcp {} {noted_bytes} B", self.ends));
+        let traced_bytes = if self.traces_lengths { written } else { 0 };
+        self.trace.record(format_args!("tcp {} {traced_bytes} B", self.ends));
         Poll::Ready(Ok(written))
     }
 

@@ -133,10 +133,10 @@ mod tests {
     fn a_seed_has_one_plan_and_every_kind_of_fault_is_planned() {
         let names = |what: &str, count| (1..=count).map(|n| format!("{what}-{n}")).collect();
         let (stores, clients): (Vec<_>, Vec<_>) = (names("store", 3), names("client", 2));
-        let of = |seed| plan(seed, &stores, &clients, 0, 60_000);
-        assert_eq!(of(4), of(4));
-        assert_ne!(of(4), of(5));
-        let all = (0..100).flat_map(of).map(|planned| {
+        let plan_for = |seed| plan(seed, &stores, &clients, 0, 60_000);
+        assert_eq!(plan_for(4), plan_for(4));
+        assert_ne!(plan_for(4), plan_for(5));
+        let all = (0..100).flat_map(plan_for).map(|planned| {
             let name = format!("{:?}", planned.fault);
             name.split(['(', ' ']).next().unwrap_or_default().to_owned()
         });

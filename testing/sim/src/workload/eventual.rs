@@ -10,7 +10,7 @@ use super::requests::{delete, get, key, number, put, scan};
 use crate::client::{Client, Profile, Target, Workload};
 use crate::client_network::{CallError, Operation};
 use crate::clock::{ANY_TIME_MS, EPOCH_MS};
-use crate::invariants::kept::{self, At, Ended, Write, Writes};
+use crate::invariants::kept::{self, NamespacedKey, Write, WriteOutcome, Writes};
 use crate::invariants::{Findings, accepted, answered_once, sessions};
 use crate::trace::Trace;
 use bytes::Bytes;
@@ -73,8 +73,8 @@ impl EventualLedger {
     }
 
     /// Records that a store's clock jumped or drifted.
-    pub fn clock_goes_wrong(&self) {
-        self.shared.lock().writes.clock_goes_wrong();
+    pub fn record_clock_fault(&self) {
+        self.shared.lock().writes.record_clock_fault();
     }
 
     /// Records that a store crashed and lost unsynced writes.
@@ -94,7 +94,7 @@ impl EventualLedger {
     }
 
     /// Records that a write is quarantined, or that only a removed store holds it.
-    pub fn left_out(&self, at: At, timestamp: Timestamp) {
+    pub fn left_out(&self, at: NamespacedKey, timestamp: Timestamp) {
         let mut shared = self.shared.lock();
         let verdict = kept::may_be_left_out(&at, timestamp, shared.may_leave_out);
         self.findings.check(kept::NAME, verdict);
@@ -110,7 +110,7 @@ impl EventualLedger {
     }
 
     /// Checks that a store had a valid reason to fail a write that was sent at `sent_ms`.
-    fn check_rejection(&self, store: StoreId, at: &At, error: &CallError, sent_ms: u64) {
+    fn check_rejection(&self, store: StoreId, at: &NamespacedKey, error: &CallError, sent_ms: u64) {
         let shared = self.shared.lock();
         let served = shared.served.contains(&(store, at.0, at.1[0]));
         let was_full = shared.full_until_ms.get(&store) > Some(&sent_ms);
@@ -127,12 +127,12 @@ impl EventualLedger {
 
     /// Checks the keys that sessions did not find against the complete history.
     ///
-    /// `sane` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
-    pub fn check_absences(&self, sane: bool) {
+    /// `most_clocks_correct` means that a majority of the clocks was never wrong. Otherwise any record with a TTL may have expired.
+    pub fn check_absences(&self, most_clocks_correct: bool) {
         let shared = self.shared.lock();
         for absence in &shared.absences {
             let mut absence = absence.clone();
-            if !sane {
+            if !most_clocks_correct {
                 absence.now_ms = ANY_TIME_MS;
             }
             let verdict = sessions::explained(&absence, &shared.writes);
@@ -213,7 +213,7 @@ impl Eventual {
     async fn send_write<T: Send + 'static>(
         &mut self,
         client: &mut Client,
-        (at, write): (&At, Write),
+        (at, write): (&NamespacedKey, Write),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
         version_and_receipt: impl Fn(T) -> (u64, Option<kv::Receipt>),
@@ -230,7 +230,7 @@ impl Eventual {
         let written = client.write(Target::Store(store), what, id, &operation, on_error).await;
         let Some(answer) = written.response else {
             if !written.maybe_applied {
-                self.ledger.shared.lock().writes.ended(at, number, Ended::Refused);
+                self.ledger.shared.lock().writes.ended(at, number, WriteOutcome::Refused);
             }
             return;
         };
@@ -243,12 +243,12 @@ impl Eventual {
         self.newest = self.newest.max(version);
         {
             let mut shared = self.ledger.shared.lock();
-            let ended = Ended::Acknowledged { timestamp, at_ms: sent_ms };
+            let ended = WriteOutcome::Acknowledged { timestamp, at_ms: sent_ms };
             shared.writes.ended(at, number, ended);
             shared.served.insert((store, at.0, at.1[0]));
             *shared.by_second.entry((store, at_ms / 1_000)).or_default() += 1;
         }
-        self.session.knows(at.clone(), timestamp, is_deletion, at_ms);
+        self.session.record_version(at.clone(), timestamp, is_deletion, at_ms);
         self.merge_token(at, receipt);
         if client.should_repeat(id) {
             self.repeat(
@@ -267,7 +267,7 @@ impl Eventual {
     async fn repeat<T: Send + 'static>(
         &mut self,
         client: &mut Client,
-        (at, write): (&At, Write),
+        (at, write): (&NamespacedKey, Write),
         (store, at_ms, version): (StoreId, u64, u64),
         id: &Bytes,
         operation: impl Fn() -> Operation<T>,
@@ -284,7 +284,7 @@ impl Eventual {
         }
         let Ok(again) = again else { return };
         for version in [version, version_and_receipt(again).0] {
-            let verdict = shared.answers.seen(id, format!("version {version}"));
+            let verdict = shared.answers.record(id, format!("version {version}"));
             self.ledger.findings.check(answered_once::NAME, verdict);
         }
     }
@@ -309,7 +309,7 @@ impl Eventual {
             value: Some(value),
             ttl_ms,
             relaxed: at.0 == RELAXED,
-            ended: Ended::Unknown,
+            ended: WriteOutcome::Unknown,
             began_ms: client.now_ms(),
         };
         self.send_write(
@@ -335,7 +335,7 @@ impl Eventual {
             value: None,
             ttl_ms: 0,
             relaxed: at.0 == RELAXED,
-            ended: Ended::Unknown,
+            ended: WriteOutcome::Unknown,
             began_ms: client.now_ms(),
         };
         self.send_write(
@@ -353,7 +353,7 @@ impl Eventual {
         if self.has_session { self.newest } else { 0 }
     }
 
-    fn options(&self, at: &At) -> kv::ReadOptions {
+    fn options(&self, at: &NamespacedKey) -> kv::ReadOptions {
         let token = self.tokens.get(&(at.0, at.1[0]));
         let token = token.filter(|_| self.has_session);
         kv::ReadOptions {
@@ -403,7 +403,13 @@ impl Eventual {
         }
     }
 
-    fn check_read(&mut self, client: &Client, at: &At, found: Option<Timestamp>, store: StoreId) {
+    fn check_read(
+        &mut self,
+        client: &Client,
+        at: &NamespacedKey,
+        found: Option<Timestamp>,
+        store: StoreId,
+    ) {
         if !self.has_session {
             return;
         }
@@ -419,22 +425,22 @@ impl Eventual {
     }
 
     /// Merges a response's token into the session's. A write's token does not include what the session saw before.
-    fn merge_token(&mut self, at: &At, receipt: Option<kv::Receipt>) {
+    fn merge_token(&mut self, at: &NamespacedKey, receipt: Option<kv::Receipt>) {
         let Some(receipt) = receipt else { return };
         let Some(token) = SessionToken::decode(&receipt.session) else {
             return;
         };
         match self.tokens.entry((at.0, at.1[0])) {
             Entry::Occupied(mut known) => {
-                let of_one_region = known.get_mut().join(&token);
-                debug_assert!(of_one_region);
+                let is_same_region = known.get_mut().join(&token);
+                debug_assert!(is_same_region);
             }
             Entry::Vacant(entry) => drop(entry.insert(token)),
         }
     }
 }
 
-fn pick_key(client: &mut Client) -> At {
+fn pick_key(client: &mut Client) -> NamespacedKey {
     let namespace = if client.rng.random_bool(0.5) { SYNCED } else { RELAXED };
     (namespace, key(client.pick_key()))
 }

@@ -71,8 +71,8 @@ impl Ledger {
     /// Checks a linearizable scan of the write-once keys.
     pub fn check_puts(&self, found: &BTreeSet<u64>) {
         let shared = self.shared.lock();
-        let honest = truthful_errors::check(&shared.refused_puts, found);
-        self.findings.check(truthful_errors::NAME, honest);
+        let verdict = truthful_errors::check(&shared.refused_puts, found);
+        self.findings.check(truthful_errors::NAME, verdict);
         self.findings.check(nothing_lost::NAME, shared.puts.check(found));
     }
 
@@ -105,8 +105,8 @@ impl Ledger {
         }
     }
 
-    /// Checks the freshness of a read that started at `asked_ms` with this session.
-    pub(crate) fn answered(&self, receipt: Option<&kv::Receipt>, asked_ms: u64, session: &Bytes) {
+    /// Checks the freshness of a read that started at `started_ms` with this session.
+    pub(crate) fn answered(&self, receipt: Option<&kv::Receipt>, started_ms: u64, session: &Bytes) {
         let mut shared = self.shared.lock();
         shared.tally.read += 1;
         let Some(receipt) = receipt else { return };
@@ -117,7 +117,7 @@ impl Ledger {
         let verdict = shared.freshness.answered(
             region,
             receipt.revision,
-            asked_ms,
+            started_ms,
             receipt.staleness_bound_ms,
             known,
         );
@@ -149,7 +149,7 @@ impl Ledger {
     /// Checks that a write and its repeat got the same response.
     pub(crate) fn answered_once(&self, id: &Bytes, responses: [String; 2]) {
         for response in responses {
-            let verdict = self.shared.lock().answers.seen(id, response);
+            let verdict = self.shared.lock().answers.record(id, response);
             self.findings.check(answered_once::NAME, verdict);
         }
     }

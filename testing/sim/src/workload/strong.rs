@@ -250,13 +250,14 @@ fn nothing_missing(
     let entries = pages.iter().flat_map(|page| &page.entries);
     let found: BTreeSet<Bytes> = entries.map(|entry| entry.key.clone()).collect();
     let is_whole = found.len() < request.limit as usize;
-    let seen = |key: &Bytes| match (is_whole, request.reverse) {
+    let is_covered = |key: &Bytes| match (is_whole, request.reverse) {
         (true, _) => true,
         (false, false) => found.last().is_some_and(|last| key <= last),
         (false, true) => found.first().is_some_and(|last| key >= last),
     };
     let keys = acknowledged.iter().map(|number| key(*number));
-    let mut missing = keys.filter(|key| *key >= request.start && seen(key) && !found.contains(key));
+    let mut missing =
+        keys.filter(|key| *key >= request.start && is_covered(key) && !found.contains(key));
     match missing.next() {
         None => Ok(()),
         Some(key) => Err(format!(

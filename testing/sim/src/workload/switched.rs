@@ -9,7 +9,7 @@
 use super::requests::{delete, get, number, put, swap, value_of};
 use crate::client::{Client, Profile, Target, Workload};
 use crate::client_network::{CallError, Operation};
-use crate::invariants::kept::{At, Ended, Write, Writes};
+use crate::invariants::kept::{NamespacedKey, Write, WriteOutcome, Writes};
 use crate::invariants::sealed_linearizable::Served;
 use crate::invariants::survives_seals::Acked;
 use crate::invariants::{Findings, answered_once};
@@ -80,7 +80,7 @@ impl Shared {
     }
 
     /// Records the repeat of a write that may have been quarantined, and so may be applied again.
-    fn again(
+    fn record_repeat(
         &mut self,
         (key, op): (&Bytes, Op),
         (process, invoked_ns, returned_ns): (u64, u64, Option<u64>),
@@ -130,11 +130,11 @@ impl SwitchedLedger {
             new += 1;
             // If its log was truncated, a store lists only the last write of a key, and not the writes that it
             // replaced.
-            let acked = shared.acked.iter().filter(|of| {
-                of.key == key && of.epoch == epoch && of.timestamp.store() == timestamp.store()
+            let acked = shared.acked.iter().filter(|ack| {
+                ack.key == key && ack.epoch == epoch && ack.timestamp.store() == timestamp.store()
             });
             let before: Vec<Timestamp> =
-                acked.map(|of| of.timestamp).filter(|of| *of < timestamp).collect();
+                acked.map(|ack| ack.timestamp).filter(|older| *older < timestamp).collect();
             for timestamp in before.into_iter().chain([timestamp]) {
                 shared.writes.quarantine((SWITCHED, key.clone()), timestamp);
             }
@@ -151,8 +151,8 @@ impl SwitchedLedger {
     }
 
     /// Records that a store's clock jumped or drifted.
-    pub fn clock_goes_wrong(&self) {
-        self.shared.lock().writes.clock_goes_wrong();
+    pub fn record_clock_fault(&self) {
+        self.shared.lock().writes.record_clock_fault();
     }
 
     /// Runs a check against the history of all clients.
@@ -183,7 +183,7 @@ impl SwitchedLedger {
     /// Counts the acknowledged writes: (strong, eventual).
     pub fn acknowledged(&self) -> (usize, usize) {
         let shared = self.shared.lock();
-        let strong = shared.acked.iter().filter(|of| of.mode == Mode::Strong);
+        let strong = shared.acked.iter().filter(|ack| ack.mode == Mode::Strong);
         let strong = strong.count();
         (strong, shared.acked.len() - strong)
     }
@@ -197,7 +197,7 @@ pub(crate) struct Switched {
     /// The last known version and value of each key.
     known: BTreeMap<Bytes, (u64, Option<u64>)>,
     /// The highest epoch seen for each key prefix.
-    seen: BTreeMap<u8, u64>,
+    seen_epochs: BTreeMap<u8, u64>,
 }
 
 /// A store's response to a write.
@@ -247,7 +247,7 @@ impl Workload for Switched {
 impl Switched {
     pub(crate) fn new(client: &Client, ledger: SwitchedLedger) -> Switched {
         let sends_epoch = client.number.is_multiple_of(2);
-        Switched { ledger, sends_epoch, known: BTreeMap::new(), seen: BTreeMap::new() }
+        Switched { ledger, sends_epoch, known: BTreeMap::new(), seen_epochs: BTreeMap::new() }
     }
 
     fn value(&self) -> u64 {
@@ -261,7 +261,7 @@ impl Switched {
     }
 
     fn seen_epoch(&self, key: &Bytes) -> u64 {
-        if self.sends_epoch { self.seen.get(&key[0]).copied().unwrap_or(0) } else { 0 }
+        if self.sends_epoch { self.seen_epochs.get(&key[0]).copied().unwrap_or(0) } else { 0 }
     }
 
     /// Records a receipt, and returns its region, epoch and mode.
@@ -273,8 +273,8 @@ impl Switched {
     ) -> ((RegionId, u64), Mode) {
         let region = RegionId(receipt.region_id);
         let mode = convert::mode(receipt.mode).unwrap_or_default();
-        let seen = self.seen.entry(key[0]).or_default();
-        *seen = receipt.epoch.max(*seen);
+        let seen_epochs = self.seen_epochs.entry(key[0]).or_default();
+        *seen_epochs = receipt.epoch.max(*seen_epochs);
         if let Some(store) = StoreId::new(u64::from(receipt.store_id)) {
             let strong = mode == Mode::Strong;
             let entry = (region.0, receipt.epoch, strong, wrote, store);
@@ -388,7 +388,7 @@ impl Switched {
             Op::Delete => "delete",
             Op::Cas { .. } => "swap",
         };
-        let (at, expires): (At, bool) = ((SWITCHED, key.clone()), write.ttl_ms > 0);
+        let (at, expires): (NamespacedKey, bool) = ((SWITCHED, key.clone()), write.ttl_ms > 0);
         let invoked_ns = self.now_ns();
         let write = Write { began_ms: invoked_ns / 1_000_000, ..write };
         let writes = self.ledger.shared.lock().writes.began(at.clone(), write);
@@ -410,7 +410,7 @@ impl Switched {
         let Some(answer) = answer else {
             let mut shared = self.ledger.shared.lock();
             if !maybe_applied {
-                shared.writes.ended(&at, writes, Ended::Refused);
+                shared.writes.ended(&at, writes, WriteOutcome::Refused);
             } else if !expires {
                 let (key, call) = (key.clone(), call(Outcome::Unknown));
                 shared.calls.push(Served { key, call, scope: None });
@@ -424,8 +424,11 @@ impl Switched {
         {
             let mut shared = self.ledger.shared.lock();
             let timestamp = Timestamp(answer.version);
-            let ended =
-                if answer.lost { Ended::Refused } else { Ended::Acknowledged { timestamp, at_ms } };
+            let ended = if answer.lost {
+                WriteOutcome::Refused
+            } else {
+                WriteOutcome::Acknowledged { timestamp, at_ms }
+            };
             shared.writes.ended(&at, writes, ended);
             if !answer.lost && !maybe_applied && answer.version > 0 {
                 shared.acked.push(Acked {
@@ -472,7 +475,7 @@ impl Switched {
         {
             let mut shared = self.ledger.shared.lock();
             if shared.left_out {
-                shared.again((key, op), (client.number, invoked_ns, returned_ns));
+                shared.record_repeat((key, op), (client.number, invoked_ns, returned_ns));
                 return;
             }
         }
@@ -480,14 +483,14 @@ impl Switched {
         let again = again.into().version;
         let mut shared = self.ledger.shared.lock();
         for version in [version, again] {
-            let verdict = shared.answers.seen(id, format!("version {version}"));
+            let verdict = shared.answers.record(id, format!("version {version}"));
             self.ledger.findings.check(answered_once::NAME, verdict);
         }
     }
 }
 
 fn write(value: Option<u64>, ttl_ms: u64) -> Write {
-    Write { value, ttl_ms, relaxed: false, ended: Ended::Unknown, began_ms: 0 }
+    Write { value, ttl_ms, relaxed: false, ended: WriteOutcome::Unknown, began_ms: 0 }
 }
 
 /// Picks a key. Writes with a TTL use separate keys, because only keys without one are checked for linearizability.

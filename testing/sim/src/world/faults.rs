@@ -3,7 +3,7 @@
 use super::World;
 use crate::disk::DiskSettings;
 use crate::network::Weather;
-use crate::plan::{Ask, CorruptionSite, Fault, Keep, Step};
+use crate::plan::{CorruptionSite, Fault, Keep, Step, SwitchRequest};
 use crate::store::SimStore;
 use crate::workload::switched::SWITCHED;
 use rdb_proto::convert;
@@ -19,8 +19,8 @@ use tokio::time::Instant;
 impl World {
     pub(super) async fn inject(&mut self, fault: &Fault) {
         if matches!(fault, Fault::ClockJump(..) | Fault::ClockDrift(..)) {
-            self.eventual_ledger.clock_goes_wrong();
-            self.switched_ledger.clock_goes_wrong();
+            self.eventual_ledger.record_clock_fault();
+            self.switched_ledger.record_clock_fault();
         }
         match fault {
             Fault::Cuts(_, cut) => self.network.set_cuts(cut.clone()),
@@ -36,9 +36,9 @@ impl World {
             }
             Fault::CrashAfterVote { store, after, down_ms } => {
                 self.down.insert(*store, Duration::from_millis(*down_ms));
-                self.crash_trigger.at(*store, *after);
+                self.crash_trigger.after_votes(*store, *after);
                 // Votes are rare, so crash the leader to force an election.
-                self.depose().await;
+                self.crash_leader().await;
             }
             Fault::CrashAtStep { step, whom, down_ms } => {
                 self.at_step_ms = *down_ms;
@@ -90,7 +90,7 @@ impl World {
             Fault::Switch(id, ask) => self.switch(*id, *ask),
             Fault::Members(id, change) => self.change_members(*id, *change).await,
             Fault::Declare(id, mode) => {
-                self.vote_observer.declares(*id, *mode);
+                self.vote_observer.record_declaration(*id, *mode);
                 if let Some(store) = self.stores.get(id) {
                     store.declare(SWITCHED, *mode);
                 }
@@ -105,7 +105,7 @@ impl World {
 
     /// Asks a store to switch the namespace, as its service does. Does not wait: the request may or may not reach the
     /// cluster tables.
-    fn switch(&self, id: StoreId, ask: Ask) {
+    fn switch(&self, id: StoreId, ask: SwitchRequest) {
         let Some(process) = self.stores.get(&id).and_then(SimStore::process) else {
             return;
         };
@@ -118,29 +118,32 @@ impl World {
         let wire = convert::mode_to_wire;
         let mut set = SetTarget { name, ..SetTarget::default() };
         match ask {
-            Ask::Other if row.mode == wire(Mode::Strong) => set.mode = wire(Mode::Eventual),
-            Ask::Other | Ask::Strong => set.mode = wire(Mode::Strong),
-            Ask::Eventual => set.mode = wire(Mode::Eventual),
-            Ask::StrongWithout(missing) => {
+            SwitchRequest::Other if row.mode == wire(Mode::Strong) => {
+                set.mode = wire(Mode::Eventual)
+            }
+            SwitchRequest::Other | SwitchRequest::Strong => set.mode = wire(Mode::Strong),
+            SwitchRequest::Eventual => set.mode = wire(Mode::Eventual),
+            SwitchRequest::StrongWithout(missing) => {
                 set.mode = wire(Mode::Strong);
                 set.accept_missing = vec![u32::from(missing.get())];
                 self.switched_ledger.may_leave_out();
             }
-            Ask::Cancel => set.cancel = true,
+            SwitchRequest::Cancel => set.cancel = true,
         }
         // The planted bug allows an exclusion that the ledger does not record.
         if set.mode == wire(Mode::Strong) && self.bugs.leaves_out_unasked() {
             let other = self.ids.iter().find(|other| **other != id);
             set.accept_missing.extend(other.map(|other| u32::from(other.get())));
         }
-        let asking = self.vote_observer.asks(convert::mode(set.mode).filter(|_| !set.cancel));
+        let pending =
+            self.vote_observer.record_request(convert::mode(set.mode).filter(|_| !set.cancel));
         let (trace, crash_trigger) = (self.trace.clone(), self.crash_trigger.clone());
         process.tasks.spawn(async move {
             let deadline = Instant::now() + Duration::from_secs(3);
             match core.namespaces().set_target(set, deadline).await {
                 Ok(row) => {
-                    asking.answered(row.attempt);
-                    trace.note(format_args!(
+                    pending.answered(row.attempt);
+                    trace.record(format_args!(
                         "switch at store {id}: attempt {} to {}",
                         row.attempt, row.target
                     ));
@@ -148,16 +151,16 @@ impl World {
                 }
                 Err(error) => {
                     if error.outcome == Some(Outcome::NotApplied) {
-                        asking.refused();
+                        pending.refused();
                     }
-                    trace.note(format_args!("switch at store {id}: {}", error.reason));
+                    trace.record(format_args!("switch at store {id}: {}", error.reason));
                 }
             }
         });
     }
 
     /// Crashes the store that leads the first data region.
-    async fn depose(&mut self) {
+    async fn crash_leader(&mut self) {
         let leader = self.stores.iter().find(|(_, store)| {
             store.process().is_some_and(|process| {
                 let peers = process.core.manager().data_peers();
@@ -188,7 +191,7 @@ impl World {
 
     /// Heals all faults, and starts the stores that are down.
     pub(super) async fn heal(&mut self) {
-        self.trace.note(format_args!("healing"));
+        self.trace.record(format_args!("healing"));
         self.network.set_cuts(BTreeSet::new());
         self.network.set_weather(Weather::HEALTHY);
         self.network.unclog();

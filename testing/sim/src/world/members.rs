@@ -26,7 +26,7 @@ pub(super) const SPARES: u64 = 8;
 /// No store joins while this many exist.
 const MAX_STORES: usize = 6;
 /// Downtime of a replaced store, unless it is removed sooner.
-const AWAY: Duration = Duration::from_secs(6);
+const REPLACED_DOWNTIME: Duration = Duration::from_secs(6);
 
 /// The stores that the simulated operator manages.
 #[derive(Default)]
@@ -47,7 +47,7 @@ impl Operator {
 }
 
 impl World {
-    pub(super) async fn change_members(&mut self, asked: StoreId, change: Change) {
+    pub(super) async fn change_members(&mut self, receiver: StoreId, change: Change) {
         let (mut removal, mut role) = (None, None);
         match change {
             Change::Join { non_voting } => self.join(non_voting, None).await,
@@ -55,9 +55,9 @@ impl World {
                 self.may_leave_out();
                 self.eventual_ledger.may_fence();
                 if isolated {
-                    self.operator.isolated.push((store, Instant::now() + AWAY));
+                    self.operator.isolated.push((store, Instant::now() + REPLACED_DOWNTIME));
                 } else {
-                    self.crash(store, Keep::Some, AWAY).await;
+                    self.crash(store, Keep::Some, REPLACED_DOWNTIME).await;
                 }
                 self.join(false, Some(store)).await;
             }
@@ -75,7 +75,7 @@ impl World {
                 role = Some(SetMemberRoleRequest { store_id: u32::from(store.get()), non_voting });
             }
         }
-        let Some(process) = self.stores.get(&asked).and_then(SimStore::process) else {
+        let Some(process) = self.stores.get(&receiver).and_then(SimStore::process) else {
             return;
         };
         let (api, trace) = (process.api.clone(), self.trace.clone());
@@ -87,7 +87,7 @@ impl World {
                 (None, None) => return,
             };
             let result = result.map_err(|failed| failed.error.message);
-            trace.note(format_args!("{change:?} at store {asked}: {result:?}"));
+            trace.record(format_args!("{change:?} at store {receiver}: {result:?}"));
         });
     }
 

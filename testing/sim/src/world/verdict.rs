@@ -48,16 +48,11 @@ impl World {
             self.account_for_left_out_writes();
         }
         self.compare_data(eventual.held == 0).await;
-        let (running, sane) = (self.client_net.running(), self.far_ahead.len() < 2);
+        let (running, most_clocks_correct) = (self.client_net.running(), self.far_ahead.len() < 2);
         let disks = self.stores.iter();
         let disks = disks.map(|(id, store)| (*id, store.disk.clone()));
-        let checked_calls = (sane, eventual.held == 0);
-        self.switches.check_history(
-            &running,
-            &disks.collect(),
-            &self.switched_ledger,
-            checked_calls,
-        );
+        let assumptions = (most_clocks_correct, eventual.held == 0);
+        self.switches.check_history(&running, &disks.collect(), &self.switched_ledger, assumptions);
         let coverage = self.eventual.coverage();
         eventual.entries = coverage.entries;
         eventual.digests = coverage.digests;
@@ -217,8 +212,12 @@ impl World {
             }
         }
         if converged {
-            let sane = self.far_ahead.len() < 2;
-            self.eventual.compare(&self.client_net.running(), &self.eventual_ledger, sane);
+            let most_clocks_correct = self.far_ahead.len() < 2;
+            self.eventual.compare(
+                &self.client_net.running(),
+                &self.eventual_ledger,
+                most_clocks_correct,
+            );
         }
     }
 }

@@ -80,16 +80,16 @@ pub struct Incoming<L = TcpListener> {
     listener: L,
     tls: Option<Arc<Tls>>,
     permits: Arc<Permits>,
-    rest: Option<Pin<Box<Sleep>>>,
-    said: Option<Instant>,
+    accept_backoff: Option<Pin<Box<Sleep>>>,
+    last_limit_warning: Option<Instant>,
     last_protocol_warning: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Rate-limits a log message: returns whether it is due, and if so records the time.
-fn is_due(said: &mut Option<Instant>) -> bool {
-    let due = said.is_none_or(|said| said.elapsed() >= WARNING_INTERVAL);
+fn is_due(last_logged: &mut Option<Instant>) -> bool {
+    let due = last_logged.is_none_or(|last_logged| last_logged.elapsed() >= WARNING_INTERVAL);
     if due {
-        *said = Some(Instant::now());
+        *last_logged = Some(Instant::now());
     }
     due
 }
@@ -101,8 +101,8 @@ impl<L: Listen> Incoming<L> {
             listener,
             tls: None,
             permits,
-            rest: None,
-            said: None,
+            accept_backoff: None,
+            last_limit_warning: None,
             last_protocol_warning: Arc::default(),
         }
     }
@@ -115,7 +115,7 @@ impl<L: Listen> Incoming<L> {
 
     /// Logs a rate-limited warning that the client limit is reached.
     fn warn_limit_reached(&mut self, from: SocketAddr) {
-        if !is_due(&mut self.said) {
+        if !is_due(&mut self.last_limit_warning) {
             return;
         }
         tracing::warn!(
@@ -133,15 +133,15 @@ impl<L: Listen> Stream for Incoming<L> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(rest) = &mut self.rest {
-                ready!(rest.as_mut().poll(context));
-                self.rest = None;
+            if let Some(accept_backoff) = &mut self.accept_backoff {
+                ready!(accept_backoff.as_mut().poll(context));
+                self.accept_backoff = None;
             }
             let (stream, from) = match ready!(self.listener.poll_accept(context)) {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
-                    self.rest = Some(Box::pin(sleep(ACCEPT_BACKOFF)));
+                    self.accept_backoff = Some(Box::pin(sleep(ACCEPT_BACKOFF)));
                     continue;
                 }
             };
@@ -217,11 +217,11 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Accepted<I> {
         // One write suffices unless the caller is not reading.
         let _ = Pin::new(&mut self.stream).poll_write(context, OTHER_PROTOCOL);
         // Closing a socket with unread bytes resets it, which would discard the reply.
-        let mut rest = [0; 4096];
+        let mut unread = [0; 4096];
         for _ in 0..16 {
-            let mut rest = ReadBuf::new(&mut rest);
-            let read = Pin::new(&mut self.stream).poll_read(context, &mut rest);
-            if !matches!(read, Poll::Ready(Ok(()))) || rest.filled().is_empty() {
+            let mut unread = ReadBuf::new(&mut unread);
+            let read = Pin::new(&mut self.stream).poll_read(context, &mut unread);
+            if !matches!(read, Poll::Ready(Ok(()))) || unread.filled().is_empty() {
                 break;
             }
         }

@@ -5,7 +5,7 @@
 //! - Requests are taken in FIFO order, once each.
 //! - `queue` is sorted by id and contains the ids in `waiting` that are not `taken`.
 //! - A taken request may have been sent. Any other has not been, and never will be after
-//!   [`Calls::give_up`] or [`Calls::drain`].
+//!   [`Calls::cancel`] or [`Calls::drain`].
 
 use crate::transport::TransportError;
 use rdb_proto::raft::{PeerRequest, peer_response};
@@ -13,7 +13,7 @@ use std::collections::{HashMap, VecDeque};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-pub(super) type Answer = Result<peer_response::Body, TransportError>;
+pub(super) type CallResult = Result<peer_response::Body, TransportError>;
 
 /// The calls in flight.
 pub(super) struct Calls {
@@ -31,7 +31,7 @@ struct Queued {
 /// A call that has no answer yet.
 pub(super) struct Waiting {
     /// `None` if the caller stopped waiting before the request was taken.
-    pub(super) answer: Option<oneshot::Sender<Answer>>,
+    pub(super) answer: Option<oneshot::Sender<CallResult>>,
     /// Whether the request may have been sent.
     pub(super) taken: bool,
 }
@@ -47,11 +47,11 @@ impl Calls {
     }
 
     /// Queues a request under a new id.
-    pub(super) fn enter(
+    pub(super) fn enqueue(
         &mut self,
         mut request: PeerRequest,
         deadline: Instant,
-    ) -> (u64, oneshot::Receiver<Answer>) {
+    ) -> (u64, oneshot::Receiver<CallResult>) {
         let (sender, receiver) = oneshot::channel();
         let id = self.next_id;
         self.next_id += 1;
@@ -76,7 +76,7 @@ impl Calls {
 
     /// Removes a call and returns its response channel. `None` if the caller stopped waiting, or if the request was
     /// never sent, which is a bug in the remote store.
-    pub(super) fn answered(&mut self, id: u64) -> Option<oneshot::Sender<Answer>> {
+    pub(super) fn take_responder(&mut self, id: u64) -> Option<oneshot::Sender<CallResult>> {
         if !self.waiting.get(&id)?.taken {
             return None;
         }
@@ -84,7 +84,7 @@ impl Calls {
     }
 
     /// Cancels a call, and its request if still queued. Returns whether it may have been sent.
-    pub(super) fn give_up(&mut self, id: u64) -> bool {
+    pub(super) fn cancel(&mut self, id: u64) -> bool {
         self.waiting.remove(&id);
         match self.queue.binary_search_by_key(&id, |queued| queued.id) {
             Ok(at) => {
@@ -121,8 +121,8 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn enter(calls: &mut Calls, now: Instant) -> (u64, oneshot::Receiver<Answer>) {
-        calls.enter(PeerRequest::default(), now + Duration::from_millis(100))
+    fn enqueue(calls: &mut Calls, now: Instant) -> (u64, oneshot::Receiver<CallResult>) {
+        calls.enqueue(PeerRequest::default(), now + Duration::from_millis(100))
     }
 
     fn ids(calls: &mut Calls, now: Instant) -> Vec<u64> {
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn requests_are_taken_once_and_in_order() {
         let (mut calls, now) = (Calls::new(), Instant::now());
-        let entered: Vec<_> = (0..4).map(|_| enter(&mut calls, now)).collect();
+        let entered: Vec<_> = (0..4).map(|_| enqueue(&mut calls, now)).collect();
         assert_eq!(ids(&mut calls, now), entered.iter().map(|(id, _)| *id).collect::<Vec<_>>());
         assert_eq!((ids(&mut calls, now), calls.len()), (vec![], 4));
     }
@@ -141,7 +141,7 @@ mod tests {
     fn a_request_carries_the_remaining_timeout() {
         let (mut calls, now) = (Calls::new(), Instant::now());
         for _ in 0..2 {
-            let _ = enter(&mut calls, now);
+            let _ = enqueue(&mut calls, now);
         }
         let later = now + Duration::from_millis(70);
         assert_eq!(calls.take(later).unwrap().timeout_ms, 30);
@@ -155,12 +155,12 @@ mod tests {
     #[test]
     fn only_a_sent_and_pending_call_accepts_a_response() {
         let (mut calls, now) = (Calls::new(), Instant::now());
-        let (id, _receiver) = enter(&mut calls, now);
-        assert!(calls.answered(id).is_none(), "it has not left");
+        let (id, _receiver) = enqueue(&mut calls, now);
+        assert!(calls.take_responder(id).is_none(), "it has not left");
         calls.take(now);
-        assert!(calls.answered(id + 1).is_none());
-        assert!(calls.answered(id).is_some());
-        assert!(calls.answered(id).is_none(), "answered twice");
+        assert!(calls.take_responder(id + 1).is_none());
+        assert!(calls.take_responder(id).is_some());
+        assert!(calls.take_responder(id).is_none(), "answered twice");
         assert_eq!(calls.len(), 0);
     }
 
@@ -168,17 +168,17 @@ mod tests {
     fn a_call_cancelled_while_queued_is_not_sent() {
         let (mut calls, now) = (Calls::new(), Instant::now());
         let [(first, _a), (second, _b), (third, _c)] =
-            std::array::from_fn(|_| enter(&mut calls, now));
+            std::array::from_fn(|_| enqueue(&mut calls, now));
         calls.take(now);
-        assert!(calls.give_up(first), "it was taken");
-        assert!(!calls.give_up(second));
+        assert!(calls.cancel(first), "it was taken");
+        assert!(!calls.cancel(second));
         assert_eq!((ids(&mut calls, now), calls.len()), (vec![third], 1));
     }
 
     #[test]
     fn an_abandoned_call_is_sent_and_then_untracked() {
         let (mut calls, now) = (Calls::new(), Instant::now());
-        let [(first, _a), (second, _b)] = std::array::from_fn(|_| enter(&mut calls, now));
+        let [(first, _a), (second, _b)] = std::array::from_fn(|_| enqueue(&mut calls, now));
         calls.abandon(first);
         assert_eq!(calls.len(), 2, "until it is sent it takes up room");
         assert_eq!((ids(&mut calls, now), calls.len()), (vec![first, second], 1));
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn drain_reports_which_requests_may_have_been_sent() {
         let (mut calls, now) = (Calls::new(), Instant::now());
-        let _receivers: Vec<_> = (0..3).map(|_| enter(&mut calls, now)).collect();
+        let _receivers: Vec<_> = (0..3).map(|_| enqueue(&mut calls, now)).collect();
         calls.take(now);
         let taken = calls.drain().iter().filter(|waiting| waiting.taken).count();
         assert_eq!((taken, calls.len(), ids(&mut calls, now)), (1, 0, vec![]));

@@ -16,7 +16,7 @@
 //! - Calls and the task exist only in the `Opening` and `Open` phases.
 
 use super::MAX_WAIT;
-use super::calls::{Answer, Calls, Waiting};
+use super::calls::{CallResult, Calls, Waiting};
 use super::link::{Link, NoStream, explain};
 use crate::transport::{Lane, TransportError};
 use futures::Stream;
@@ -36,8 +36,8 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
-const BACK_OFF_MIN: Duration = Duration::from_millis(20);
-const BACK_OFF_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// One lane to one store.
 pub(super) struct LaneClient {
@@ -70,7 +70,7 @@ enum Phase {
     /// The stream ended. Calls fail immediately until `until`, and the next one reconnects.
     Backoff { until: Instant },
     /// Shut down permanently.
-    Shut,
+    ShutDown,
 }
 
 impl LaneClient {
@@ -93,34 +93,34 @@ impl LaneClient {
         region: RegionId,
         body: peer_request::Body,
         timeout: Duration,
-    ) -> BoxFuture<'static, Answer> {
+    ) -> BoxFuture<'static, CallResult> {
         let timeout = timeout.min(MAX_WAIT);
         let deadline = Instant::now() + timeout;
-        let (id, answer) = match self.enter(region, body, deadline) {
-            Ok(entered) => entered,
+        let (id, answer) = match self.enqueue(region, body, deadline) {
+            Ok(enqueued) => enqueued,
             Err(error) => return Box::pin(std::future::ready(Err(error))),
         };
         // Created outside the future, so that its `Drop` runs even if the future is never polled.
-        let mut call = Call { line: self, id, open: true };
+        let mut call = Call { client: self, id, is_pending: true };
         Box::pin(async move {
             let outcome = timeout_at(deadline, answer).await;
-            call.open = false;
+            call.is_pending = false;
             match outcome {
                 Ok(Ok(answer)) => answer,
                 // Senders are never dropped unanswered. If one were, the request may have been sent.
-                Ok(Err(_dropped)) => Err(call.line.no_answer("the call was dropped")),
-                Err(_elapsed) => Err(call.line.time_out(call.id, timeout)),
+                Ok(Err(_dropped)) => Err(call.client.no_answer("the call was dropped")),
+                Err(_elapsed) => Err(call.client.time_out(call.id, timeout)),
             }
         })
     }
 
     /// Queues a request, and opens a stream if needed.
-    fn enter(
+    fn enqueue(
         self: &Arc<LaneClient>,
         region: RegionId,
         body: peer_request::Body,
         deadline: Instant,
-    ) -> Result<(u64, oneshot::Receiver<Answer>), TransportError> {
+    ) -> Result<(u64, oneshot::Receiver<CallResult>), TransportError> {
         let request =
             PeerRequest { region_id: region.0, body: Some(body), ..PeerRequest::default() };
         let (size_bytes, limit_bytes) =
@@ -135,7 +135,7 @@ impl LaneClient {
 
         let mut state = self.state.lock();
         match state.phase {
-            Phase::Shut => return Err(self.unreachable("this store is shutting down")),
+            Phase::ShutDown => return Err(self.unreachable("this store is shutting down")),
             Phase::Backoff { until } if Instant::now() < until => {
                 return Err(self.unreachable(&state.why));
             }
@@ -148,7 +148,7 @@ impl LaneClient {
                 self.lane
             )));
         }
-        let entered = state.calls.enter(request, deadline);
+        let enqueued = state.calls.enqueue(request, deadline);
         if matches!(state.phase, Phase::Idle | Phase::Backoff { .. }) {
             state.attempt += 1;
             state.phase = Phase::Opening;
@@ -160,29 +160,29 @@ impl LaneClient {
                 waker.wake();
             }
         }
-        Ok(entered)
+        Ok(enqueued)
     }
 
     /// Runs one stream until it ends.
     async fn run(self: Arc<LaneClient>, attempt: u64) {
-        let outbound = Outbound { line: Arc::clone(&self), attempt };
-        let mut answers = match self.link.open(outbound).await {
-            Ok(answers) => answers,
-            Err(why) => return self.broken(attempt, &why),
+        let outbound = Outbound { client: Arc::clone(&self), attempt };
+        let mut responses = match self.link.open(outbound).await {
+            Ok(responses) => responses,
+            Err(why) => return self.on_stream_ended(attempt, &why),
         };
-        self.opened(attempt);
+        self.on_opened(attempt);
         let why = loop {
-            match answers.message().await {
-                Ok(Some(answer)) => self.answered(attempt, answer),
+            match responses.message().await {
+                Ok(Some(response)) => self.on_response(attempt, response),
                 Ok(None) => break "it closed the stream".to_owned(),
                 Err(status) => break format!("the stream broke: {}", explain(&status)),
             }
         };
-        self.broken(attempt, &NoStream::Broken(why));
+        self.on_stream_ended(attempt, &NoStream::Broken(why));
     }
 
     /// Starts sending requests after the handshake.
-    fn opened(&self, attempt: u64) {
+    fn on_opened(&self, attempt: u64) {
         let outbound = {
             let mut state = self.state.lock();
             if state.attempt != attempt || state.phase != Phase::Opening {
@@ -217,17 +217,17 @@ impl LaneClient {
     }
 
     /// Routes a response to its caller, or drops it if the caller is gone.
-    fn answered(&self, attempt: u64, answer: PeerResponse) {
+    fn on_response(&self, attempt: u64, response: PeerResponse) {
         let sender = {
             let mut state = self.state.lock();
             if state.attempt != attempt {
                 return;
             }
-            state.calls.answered(answer.id)
+            state.calls.take_responder(response.id)
         };
         let Some(sender) = sender else { return };
         // The caller may just have stopped waiting.
-        let _ = sender.send(match answer.body {
+        let _ = sender.send(match response.body {
             Some(peer_response::Body::Error(error)) => {
                 Err(TransportError::Refused(Error::from_wire(error)))
             }
@@ -237,11 +237,11 @@ impl LaneClient {
     }
 
     /// Fails all pending calls and starts the backoff.
-    fn broken(&self, attempt: u64, no_stream: &NoStream) {
+    fn on_stream_ended(&self, attempt: u64, no_stream: &NoStream) {
         let why = no_stream.why();
         let (waiting, outbound, was_open, failures) = {
             let mut state = self.state.lock();
-            if state.attempt != attempt || state.phase == Phase::Shut {
+            if state.attempt != attempt || state.phase == Phase::ShutDown {
                 return;
             }
             let was_open = state.phase == Phase::Open;
@@ -251,7 +251,7 @@ impl LaneClient {
                 _ if was_open => {}
                 _ => state.failures = state.failures.saturating_add(1),
             }
-            state.phase = Phase::Backoff { until: Instant::now() + back_off(state.failures) };
+            state.phase = Phase::Backoff { until: Instant::now() + backoff(state.failures) };
             state.why = why.to_owned();
             let (waiting, outbound, _this_task) = state.end();
             (waiting, outbound, was_open, state.failures)
@@ -271,25 +271,25 @@ impl LaneClient {
                 tracing::info!(store = %self.link.to, lane = ?self.lane, why, "disconnected");
             }
         }
-        self.settle(waiting, outbound, why);
+        self.fail_calls(waiting, outbound, why);
     }
 
     /// Permanently closes the stream and aborts its task.
-    pub(super) fn shut(&self) {
+    pub(super) fn shut_down(&self) {
         let (waiting, outbound, task) = {
             let mut state = self.state.lock();
-            state.phase = Phase::Shut;
+            state.phase = Phase::ShutDown;
             state.end()
         };
         if let Some(task) = task {
             task.abort();
         }
-        self.link.hang_up();
-        self.settle(waiting, outbound, "this store is shutting down");
+        self.link.disconnect();
+        self.fail_calls(waiting, outbound, "this store is shutting down");
     }
 
     /// Fails every call, and wakes the outbound half so that it ends.
-    fn settle(&self, waiting: Vec<Waiting>, outbound: Option<Waker>, why: &str) {
+    fn fail_calls(&self, waiting: Vec<Waiting>, outbound: Option<Waker>, why: &str) {
         for Waiting { answer, taken } in waiting {
             if let Some(sender) = answer {
                 let error = if taken { self.no_answer(why) } else { self.unreachable(why) };
@@ -303,7 +303,7 @@ impl LaneClient {
 
     fn time_out(&self, id: u64, after: Duration) -> TransportError {
         let after_ms = after.as_millis();
-        if self.state.lock().calls.give_up(id) {
+        if self.state.lock().calls.cancel(id) {
             self.no_answer(&format!("timed out after {after_ms} ms"))
         } else {
             self.unreachable(&format!("the request could not be sent within {after_ms} ms"))
@@ -330,19 +330,19 @@ impl State {
 /// A call in flight. Dropping it discards the response, but the request is still sent. Queued appends are the
 /// exception: Raft resends from the follower's position, so duplicates would saturate a slow link.
 struct Call {
-    line: Arc<LaneClient>,
+    client: Arc<LaneClient>,
     id: u64,
-    open: bool,
+    is_pending: bool,
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
-        if !self.open {
+        if !self.is_pending {
             return;
         }
-        let calls = &mut self.line.state.lock().calls;
-        match self.line.lane {
-            Lane::Append => drop(calls.give_up(self.id)),
+        let calls = &mut self.client.state.lock().calls;
+        match self.client.lane {
+            Lane::Append => drop(calls.cancel(self.id)),
             _ => calls.abandon(self.id),
         }
     }
@@ -350,7 +350,7 @@ impl Drop for Call {
 
 /// The sending half of one stream. Tonic polls it whenever HTTP/2 has capacity.
 struct Outbound {
-    line: Arc<LaneClient>,
+    client: Arc<LaneClient>,
     attempt: u64,
 }
 
@@ -358,13 +358,13 @@ impl Stream for Outbound {
     type Item = PeerRequest;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PeerRequest>> {
-        self.line.next(self.attempt, context)
+        self.client.next(self.attempt, context)
     }
 }
 
 /// Exponential backoff from 20 ms to 500 ms, jittered over the upper half so that stores do not reconnect
 /// simultaneously.
-fn back_off(failures: u32) -> Duration {
-    let full = BACK_OFF_MIN.saturating_mul(1 << failures.min(8)).min(BACK_OFF_MAX);
+fn backoff(failures: u32) -> Duration {
+    let full = BACKOFF_MIN.saturating_mul(1 << failures.min(8)).min(BACKOFF_MAX);
     full / 2 + (full / 2).mul_f64(tasks::random().random())
 }

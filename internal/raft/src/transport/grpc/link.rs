@@ -36,8 +36,8 @@ impl NoStream {
     }
 
     /// Classifies a handshake error. A transient one is not a rejection.
-    fn from_error(by: &str, error: &Error) -> NoStream {
-        let why = format!("{by}: {error}");
+    fn from_error(context: &str, error: &Error) -> NoStream {
+        let why = format!("{context}: {error}");
         if error.is_transient() { NoStream::NotYet(why) } else { NoStream::Refused(why) }
     }
 
@@ -99,16 +99,16 @@ impl Link {
             ..PeerRequest::default()
         };
         let outbound = futures::stream::iter([hello]).chain(requests);
-        let mut answers = client
+        let mut responses = client
             .exchange(outbound)
             .await
             .map_err(|status| NoStream::status(&status))?
             .into_inner();
-        let first = answers.message().await.map_err(|status| NoStream::status(&status))?;
+        let first = responses.message().await.map_err(|status| NoStream::status(&status))?;
         match first.and_then(|first| first.body) {
             Some(peer_response::Body::Hello(reply)) => {
                 match self.handshake.check_reply(self.to, &reply) {
-                    Ok(()) => Ok(answers),
+                    Ok(()) => Ok(responses),
                     Err(error) => {
                         Err(NoStream::from_error("this store rejected its handshake", &error))
                     }
@@ -161,7 +161,7 @@ impl Link {
     }
 
     /// Releases the connection, which closes with its last stream.
-    pub(super) fn hang_up(&self) {
+    pub(super) fn disconnect(&self) {
         *self.channel.lock() = None;
     }
 }

@@ -74,8 +74,8 @@ impl Replica {
         }));
     }
 
-    /// Whether restoring the quarantined write `left_out` would undo a later write or deletion.
-    fn is_touched_since(&self, left_out: (Epoch, Timestamp), key: &[u8]) -> bool {
+    /// Whether restoring the quarantined write `quarantined_write` would undo a later write or deletion.
+    fn is_touched_since(&self, quarantined_write: (Epoch, Timestamp), key: &[u8]) -> bool {
         let (state, own) = (self.namespace(), self.own());
         let existing = self.region.get(key);
         let existing =
@@ -84,7 +84,12 @@ impl Replica {
             let (view, region) = (&self.region.engine, rdb_types::RegionId(2));
             removals::removed_in(view, region, state, &GlobalKey::new(ONE, key)).unwrap()
         });
-        state.is_touched_since(left_out, existing.as_ref(), removed.flatten(), &own.gc_watermark)
+        state.is_touched_since(
+            quarantined_write,
+            existing.as_ref(),
+            removed.flatten(),
+            &own.gc_watermark,
+        )
     }
 
     /// Runs `work` as one batch of the eventual applier.
@@ -93,7 +98,7 @@ impl Replica {
         let ids = load_ids(region, &self.region.engine).unwrap();
         let mut applier =
             EventualApplier::new(StoreId::new(1).unwrap(), region, &self.region.engine, ids);
-        applier.knowing(self.region.state.ids);
+        applier.use_log_ids(self.region.state.ids);
         let own = self.own();
         applier.with(ONE, || own);
         work(&mut applier);
@@ -244,7 +249,7 @@ fn a_retry_is_deduplicated_across_a_switch() {
     assert!(again.replayed && again.version == first.version);
 }
 
-fn lost(key: &'static [u8], timestamp: u64) -> raft::ConflictRow {
+fn conflict_row(key: &'static [u8], timestamp: u64) -> raft::ConflictRow {
     raft::ConflictRow {
         key: Bytes::from_static(key),
         timestamp,
@@ -290,19 +295,19 @@ fn the_quarantine_list_is_identical_on_all_replicas_in_any_mode() {
     replicas.iter_mut().for_each(Replica::open);
     replicas[0].write_here(5, put(b"k", b"here alone"));
     let before = replicas.each_ref().map(Replica::own);
-    assert_eq!(quarantine(&mut replicas, vec![lost(b"k", 77), lost(b"k", 77)]), 1);
-    assert_eq!(quarantine(&mut replicas, vec![lost(b"k", 77), lost(b"l", 78)]), 2);
+    assert_eq!(quarantine(&mut replicas, vec![conflict_row(b"k", 77), conflict_row(b"k", 77)]), 1);
+    assert_eq!(quarantine(&mut replicas, vec![conflict_row(b"k", 77), conflict_row(b"l", 78)]), 2);
     assert_eq!(replicas.each_ref().map(Replica::own), before);
 
     replicas[1].write_here(5, put(b"k", b"here alone"));
     for replica in &mut replicas {
         replica.begin();
     }
-    assert_eq!(quarantine(&mut replicas, vec![lost(b"m", 79)]), 3);
+    assert_eq!(quarantine(&mut replicas, vec![conflict_row(b"m", 79)]), 3);
     for replica in &mut replicas {
         replica.seal(0);
     }
-    assert_eq!(quarantine(&mut replicas, vec![lost(b"n", 80)]), 4);
+    assert_eq!(quarantine(&mut replicas, vec![conflict_row(b"n", 80)]), 4);
 
     replicas.iter_mut().for_each(Replica::open);
     let position = raft::ConflictPosition { timestamp: 77, key: Bytes::from_static(b"k") };
@@ -320,7 +325,7 @@ fn the_quarantine_list_is_identical_on_all_replicas_in_any_mode() {
 fn the_log_removes_conflicts_only_in_strong_mode() {
     let mut replica = Replica::strong();
     replica.open();
-    replica.with_applier(|applier| applier.add_conflict(ONE, lost(b"k", 77)).unwrap());
+    replica.with_applier(|applier| applier.add_conflict(ONE, conflict_row(b"k", 77)).unwrap());
     let remove = command::Kind::RemoveQuarantined(raft::RemoveQuarantined {
         namespace_id: 1,
         rows: vec![raft::ConflictPosition { timestamp: 77, key: Bytes::from_static(b"k") }],
@@ -369,11 +374,11 @@ fn a_quarantine_report_evicts_the_oldest_rows_immediately() {
 #[test]
 fn a_retry_of_an_applied_write_succeeds_after_a_switch() {
     let mut replica = Replica::strong();
-    let asked = replica.in_epoch(with_id(put(b"k", b"1"), b"an id"));
-    let first = replica.region.write(1, asked.clone()).unwrap();
+    let write = replica.in_epoch(with_id(put(b"k", b"1"), b"an id"));
+    let first = replica.region.write(1, write.clone()).unwrap();
     replica.open();
     let again = Applied { replayed: true, ..first };
-    assert_eq!(replica.region.write(2, asked).unwrap(), again);
+    assert_eq!(replica.region.write(2, write).unwrap(), again);
     let new = replica.region.write(3, with_id(put(b"k", b"2"), b"another"));
     assert_eq!(new.unwrap_err().reason, Reason::ModeChanged);
 }
@@ -386,8 +391,8 @@ fn writes_and_removals_since_a_seal_are_detected() {
     for (at_ms, key) in [(1, b"kept"), (2, b"over"), (3, b"gone")] {
         replica.write_here(at_ms, put(key, b"in the eventual time"));
     }
-    let left_out = (eventual, timestamp(500));
-    let touched = |replica: &Replica, key: &[u8]| replica.is_touched_since(left_out, key);
+    let quarantined_write = (eventual, timestamp(500));
+    let touched = |replica: &Replica, key: &[u8]| replica.is_touched_since(quarantined_write, key);
     replica.begin();
     replica.seal(0);
     for key in [&b"kept"[..], b"over", b"gone", b"never there"] {
@@ -404,9 +409,14 @@ fn writes_and_removals_since_a_seal_are_detected() {
     let mut dropped = replica.own();
     dropped.vector.raise(StoreId::new(1).unwrap(), 4);
     dropped.raise_gc_watermark(&dropped.vector.clone());
-    assert!(state.is_touched_since(left_out, None, None, &dropped.gc_watermark));
+    assert!(state.is_touched_since(quarantined_write, None, None, &dropped.gc_watermark));
     let existing = replica.region.get(b"kept");
-    assert!(!state.is_touched_since(left_out, existing.as_ref(), None, &dropped.gc_watermark));
+    assert!(!state.is_touched_since(
+        quarantined_write,
+        existing.as_ref(),
+        None,
+        &dropped.gc_watermark
+    ));
 
     let mut replica = Replica::strong();
     replica.open();
@@ -438,8 +448,8 @@ fn removals_are_tracked_per_key_while_a_store_is_missing() {
     }
     replica.begin();
     replica.seal(0);
-    let left_out = (eventual, timestamp(500));
-    let touched = |replica: &Replica, key: &[u8]| replica.is_touched_since(left_out, key);
+    let quarantined_write = (eventual, timestamp(500));
+    let touched = |replica: &Replica, key: &[u8]| replica.is_touched_since(quarantined_write, key);
     replica.write(1000, op(Kind::Delete, b"gone", b""));
     assert!(touched(&replica, b"gone") && !touched(&replica, b"never there"));
     // A second eventual period replaces a record with a tombstone, and is sealed.
@@ -494,17 +504,17 @@ fn a_removal_before_the_sweep_stays_recorded() {
     replica.open();
     let eventual = replica.namespace().epoch;
     for key in 0..600u32 {
-        let gone = op(Kind::Delete, &key.to_be_bytes(), b"");
-        replica.write_here(1 + u64::from(key), gone);
+        let delete = op(Kind::Delete, &key.to_be_bytes(), b"");
+        replica.write_here(1 + u64::from(key), delete);
     }
     replica.begin();
     replica.seal(0);
     // Pick a key that is swept last.
-    let (left_out, key) = ((eventual, timestamp(5_000)), 599u32.to_be_bytes());
-    assert!(!replica.is_touched_since(left_out, &key));
+    let (quarantined_write, key) = ((eventual, timestamp(5_000)), 599u32.to_be_bytes());
+    assert!(!replica.is_touched_since(quarantined_write, &key));
     replica.write(6_000, op(Kind::Delete, &key, b""));
     for batch in 0..4u64 {
-        assert!(replica.is_touched_since(left_out, &key), "batch {batch}");
+        assert!(replica.is_touched_since(quarantined_write, &key), "batch {batch}");
         replica.write(6_100 + batch, put(b"another", b"v"));
     }
     assert!(!replica.region.state.unswept.contains(&ONE));
@@ -553,21 +563,21 @@ fn dropping_a_namespace_removes_exactly_its_rows() {
         })
     };
     replica.region.run(install(OTHER));
-    let of = |namespace: NamespaceId, op: WriteOp| WriteOp {
+    let expiring_in = |namespace: NamespaceId, op: WriteOp| WriteOp {
         namespace_id: namespace.0,
         ttl_ms: 60_000,
         ..op
     };
-    let other = with_id(of(OTHER, put(b"k", b"other's")), b"id-0");
+    let other = with_id(expiring_in(OTHER, put(b"k", b"other's")), b"id-0");
     replica.region.writes(1, vec![other]);
     let before = rows(&replica);
 
     // Create records, expiry rows, request ids, origin log entries, tombstones and conflicts.
-    let strong = with_id(of(ONE, put(b"k", b"strong")), b"id-1");
+    let strong = with_id(expiring_in(ONE, put(b"k", b"strong")), b"id-1");
     replica.region.writes(2, vec![strong]);
     replica.open();
     let epoch = replica.namespace().epoch.0;
-    replica.write_here(3, with_id(of(ONE, put(b"l", b"eventual")), b"id-2"));
+    replica.write_here(3, with_id(expiring_in(ONE, put(b"l", b"eventual")), b"id-2"));
     replica.write_here(4, op(Kind::Delete, b"l", b""));
     let mut own = replica.own();
     let mut batch = rdb_storage::WriteBatch::new();
@@ -579,8 +589,11 @@ fn dropping_a_namespace_removes_exactly_its_rows() {
         .unwrap();
     own.write_row(region, ONE, &mut batch);
     replica.region.engine.write(&batch).unwrap();
-    let report =
-        raft::QuarantineWrites { namespace_id: 1, rows: vec![lost(b"k", 8)], bound_bytes: 0 };
+    let report = raft::QuarantineWrites {
+        namespace_id: 1,
+        rows: vec![conflict_row(b"k", 8)],
+        bound_bytes: 0,
+    };
     assert_eq!(replica.region.run(command::Kind::QuarantineWrites(report)), done());
     let families: BTreeSet<_> = rows(&replica).into_iter().map(|row| row.0.name()).collect();
     for family in
@@ -609,7 +622,7 @@ fn dropping_a_namespace_removes_exactly_its_rows() {
         panic!("it was installed again")
     };
     assert_eq!(refused.reason, "NAMESPACE_NOT_FOUND");
-    let late = replica.region.writes(9, vec![of(ONE, put(b"k", b"late"))]);
+    let late = replica.region.writes(9, vec![expiring_in(ONE, put(b"k", b"late"))]);
     assert_eq!(late[0].as_ref().unwrap_err().reason, Reason::NamespaceNotFound);
     assert_eq!(rows(&replica), before);
 }

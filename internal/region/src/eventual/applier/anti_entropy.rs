@@ -12,8 +12,8 @@ use rdb_storage::{Family, StorageError};
 use rdb_types::{GlobalKey, NamespaceId, Record, RequestId, StoreId, Timestamp, VersionVector};
 
 impl EventualApplier<'_> {
-    /// Merges synced records. `of` is the source's vector, and `beyond` bounds any further writes among them. Returns
-    /// `false` and merges nothing if `of` is behind the GC watermark. That is checked here and not on arrival, because
+    /// Merges synced records. `source_vector` is the source's vector, and `source_partial` bounds any further writes among them. Returns
+    /// `false` and merges nothing if `source_vector` is behind the GC watermark. That is checked here and not on arrival, because
     /// a tombstone may be garbage-collected in between.
     ///
     /// # Errors
@@ -22,11 +22,11 @@ impl EventualApplier<'_> {
         &mut self,
         namespace: NamespaceId,
         records: impl IntoIterator<Item = (Bytes, Record)>,
-        of: &VersionVector,
-        beyond: &VersionVector,
+        source_vector: &VersionVector,
+        source_partial: &VersionVector,
     ) -> Result<bool, StorageError> {
         let state = self.states.get(&namespace);
-        if state.is_none_or(|state| !state.may_merge(of)) {
+        if state.is_none_or(|state| !state.may_merge(source_vector)) {
             return Ok(false);
         }
         self.checkpoints.close();
@@ -34,19 +34,19 @@ impl EventualApplier<'_> {
             self.largest = self.largest.max(record.timestamp);
             if let Some(state) = self.change(namespace) {
                 state.last_timestamp = state.last_timestamp.max(record.timestamp);
-                state.partial.join(of);
-                state.partial.join(beyond);
+                state.partial.join(source_vector);
+                state.partial.join(source_partial);
                 state.clear_partial_if_covered();
             }
             let global = GlobalKey::new(namespace, &key);
             let current = self.record(&global)?;
-            self.merge_record((global, current), &key, record, Source::Sync { of })?;
+            self.merge_record((global, current), &key, record, Source::Sync { source_vector })?;
         }
         Ok(true)
     }
 
     /// Remembers the responses to writes that a sync brought. `unknown_through_ms` comes with the last of them, and replaces
-    /// the bound that [`EventualApplier::copied`] set.
+    /// the bound that [`EventualApplier::finish_sync`] set.
     ///
     /// # Errors
     /// Reading failed.
@@ -60,13 +60,13 @@ impl EventualApplier<'_> {
         let Some(now) = self.states.get(&namespace).map(|state| state.last_timestamp) else {
             return Ok(());
         };
-        let region = layout::beside(self.region);
+        let region = layout::with_top_bit(self.region);
         for row in rows {
             let (Some(id), Some(response)) = (RequestId::new(row.id.clone()), row.response.clone())
             else {
                 continue;
             };
-            if self.ids.knows(self.view, &self.fresh_ids, (region, namespace), &row.id)? {
+            if self.ids.contains(self.view, &self.fresh_ids, (region, namespace), &row.id)? {
                 continue;
             }
             self.rotate_ids(now, retention_ms);
@@ -78,7 +78,7 @@ impl EventualApplier<'_> {
                 now: Timestamp(response.timestamp),
             };
             let applied = response.applied.unwrap_or_default();
-            self.ids.remember(&mut self.batch, &mut self.fresh_ids, write, applied);
+            self.ids.record_result(&mut self.batch, &mut self.fresh_ids, write, applied);
         }
         if let Some(through_ms) = unknown_through_ms
             && let Some(state) = self.change(namespace)
@@ -88,16 +88,18 @@ impl EventualApplier<'_> {
         Ok(())
     }
 
-    /// Completes a sync that has merged everything up to `of`.
-    pub fn finish_sync(&mut self, namespace: NamespaceId, of: &VersionVector) {
+    /// Completes a sync that has merged everything up to `source_vector`.
+    pub fn finish_sync(&mut self, namespace: NamespaceId, source_vector: &VersionVector) {
         let region = self.region;
         let Some(state) = self.states.get(&namespace) else {
             return;
         };
         self.checkpoints.close();
         let entries = state.log_entries();
-        let ahead: Vec<(StoreId, u64)> =
-            of.iter().filter(|(origin, sequence)| *sequence > state.vector.get(*origin)).collect();
+        let ahead: Vec<(StoreId, u64)> = source_vector
+            .iter()
+            .filter(|(origin, sequence)| *sequence > state.vector.get(*origin))
+            .collect();
         if let Some(state) = self.change(namespace).filter(|_| !ahead.is_empty()) {
             // The responses to these writes are unknown until they are synced too.
             let last_ms = state.last_timestamp.unix_ms();
@@ -105,9 +107,9 @@ impl EventualApplier<'_> {
         }
         for (origin, sequence) in ahead {
             // An origin log must be contiguous up to its end, and synced writes have no entries.
-            let gone = layout::entries(region, namespace, origin, 0, sequence);
-            if let Some(end) = gone.end {
-                self.batch.delete_range(Family::OriginLog, gone.start, end);
+            let obsolete_entries = layout::entries(region, namespace, origin, 0, sequence);
+            if let Some(end) = obsolete_entries.end {
+                self.batch.delete_range(Family::OriginLog, obsolete_entries.start, end);
             }
             if let Some(state) = self.change(namespace) {
                 state.truncated.raise(origin, sequence);

@@ -16,7 +16,7 @@ use rdb_types::{Dot, GlobalKey, NamespaceId, Record, Timestamp, VersionVector};
 
 impl EventualApplier<'_> {
     /// Whether the writer of `incoming` had seen `current`, which is older.
-    pub(super) fn incoming_saw(
+    pub(super) fn incoming_had_seen(
         &self,
         current: &Record,
         incoming: &Record,
@@ -32,7 +32,7 @@ impl EventualApplier<'_> {
         match source {
             Source::Entry { seen } => seen.has(dot),
             // A source that had both writes has already compared them, and sends its conflicts too.
-            Source::Sync { of } => of.has(dot),
+            Source::Sync { source_vector } => source_vector.has(dot),
         }
     }
 
@@ -43,14 +43,14 @@ impl EventualApplier<'_> {
         incoming: &Record,
         source: &Source<'_>,
     ) -> bool {
-        let here = self.states.get(&namespace).zip(conflicts::dot(incoming));
+        let state_and_dot = self.states.get(&namespace).zip(conflicts::dot(incoming));
         matches!(source, Source::Sync { .. })
-            && here.is_some_and(|(state, dot)| state.vector.has(dot))
+            && state_and_dot.is_some_and(|(state, dot)| state.vector.has(dot))
     }
 
     /// Adopts the conflicts found by a sync's source, because records do not show what lost to them. Skips a conflict
-    /// if this replica already `had` both writes, since it may have restored or evicted it. Also skips those beyond
-    /// `brought`, which this replica will detect itself.
+    /// if `vector_before` covers both writes, since this replica may have restored or evicted it. Also skips those beyond
+    /// `synced_vector`, which this replica will detect itself.
     ///
     /// # Errors
     /// A read failed.
@@ -58,35 +58,37 @@ impl EventualApplier<'_> {
         &mut self,
         namespace: NamespaceId,
         rows: &[ConflictRow],
-        had: &VersionVector,
-        brought: &VersionVector,
+        vector_before: &VersionVector,
+        synced_vector: &VersionVector,
     ) -> Result<(), StorageError> {
         // Quarantined writes arrive through the Raft log.
         for row in rows.iter().filter(|row| !row.quarantined) {
-            let Some((loser, victor)) = conflicts::loser(row).zip(conflicts::victor(row)) else {
+            let Some((loser, winning_dot)) = conflicts::loser(row).zip(conflicts::winning_dot(row))
+            else {
                 continue;
             };
-            if conflicts::is_within(row, had) || !conflicts::is_within(row, brought) {
+            if conflicts::is_within(row, vector_before) || !conflicts::is_within(row, synced_vector)
+            {
                 continue;
             }
             // The source removes this conflict when it receives the record stored here
             // ([`EventualApplier::supersede`]).
             let existing = self.record(&GlobalKey::new(namespace, &row.key))?;
             if let Some(existing) = existing.as_ref().and_then(conflicts::dot)
-                && !brought.has(existing)
-                && self.dot_saw(namespace, existing, loser)? == Some(true)
-                && self.dot_saw(namespace, existing, victor)? == Some(false)
+                && !synced_vector.has(existing)
+                && self.dot_had_seen(namespace, existing, loser)? == Some(true)
+                && self.dot_had_seen(namespace, existing, winning_dot)? == Some(false)
             {
                 continue;
             }
-            self.list(namespace, row.clone())?;
+            self.list_conflict(namespace, row.clone())?;
         }
         Ok(())
     }
 
     /// Whether the writer of `stored`, a local record or conflict, had seen `other`. `None` if its entry is no longer
     /// in the log.
-    pub(super) fn stored_saw(
+    pub(super) fn stored_had_seen(
         &self,
         namespace: NamespaceId,
         stored: &Record,
@@ -95,10 +97,10 @@ impl EventualApplier<'_> {
         let (Some(stored), Some(other)) = (conflicts::dot(stored), conflicts::dot(other)) else {
             return Ok(Some(true));
         };
-        self.dot_saw(namespace, stored, other)
+        self.dot_had_seen(namespace, stored, other)
     }
 
-    fn dot_saw(
+    fn dot_had_seen(
         &self,
         namespace: NamespaceId,
         stored: Dot,
@@ -156,7 +158,7 @@ impl EventualApplier<'_> {
         let Source::Entry { seen } = source else {
             return Ok(());
         };
-        let saw = |dot: Dot| {
+        let had_seen = |dot: Dot| {
             seen.has(dot)
                 || (incoming.timestamp.store() == Some(dot.origin)
                     && incoming.origin_sequence > dot.sequence)
@@ -164,11 +166,12 @@ impl EventualApplier<'_> {
         let rows = self.conflicts.of_key(self.view, self.region, namespace, key)?;
         // Earlier builds also stored quarantined writes here.
         for row in rows.into_iter().filter(|row| !row.quarantined) {
-            let (Some(loser), Some(victor)) = (conflicts::loser(&row), conflicts::victor(&row))
+            let (Some(loser), Some(winning_dot)) =
+                (conflicts::loser(&row), conflicts::winning_dot(&row))
             else {
                 continue;
             };
-            if saw(loser) && !saw(victor) {
+            if had_seen(loser) && !had_seen(winning_dot) {
                 self.touched.insert(namespace);
                 if let Some(state) = self.states.get_mut(&namespace) {
                     self.conflicts.remove(self.region, namespace, &row, state, &mut self.batch);
@@ -186,25 +189,29 @@ impl EventualApplier<'_> {
         winner: &Record,
         reason: &str,
     ) -> Result<(), StorageError> {
-        self.list(namespace, conflicts::row(key, loser, winner, reason))
+        self.list_conflict(namespace, conflicts::row(key, loser, winner, reason))
     }
 
     /// Adds a losing write to the conflict log, unless it was restored or causally overwritten.
-    fn list(&mut self, namespace: NamespaceId, row: ConflictRow) -> Result<(), StorageError> {
+    fn list_conflict(
+        &mut self,
+        namespace: NamespaceId,
+        row: ConflictRow,
+    ) -> Result<(), StorageError> {
         let (position, id) = (
-            (layout::beside(self.region), namespace),
+            (layout::with_top_bit(self.region), namespace),
             conflicts::restore_id(Timestamp(row.timestamp)),
         );
-        if self.ids.knows(self.view, &self.fresh_ids, position, id.as_bytes())? {
+        if self.ids.contains(self.view, &self.fresh_ids, position, id.as_bytes())? {
             // The write was already restored on the replica that found the conflict first.
             return Ok(());
         }
-        let there = self.conflicts.of_key(self.view, self.region, namespace, &row.key)?;
+        let listed = self.conflicts.of_key(self.view, self.region, namespace, &row.key)?;
         // A listed write may have causally overwritten this one.
         if let Some(dot) = conflicts::loser(&row) {
-            for later in there.iter().filter(|later| later.timestamp > row.timestamp) {
+            for later in listed.iter().filter(|later| later.timestamp > row.timestamp) {
                 if let Some(later) = conflicts::loser(later)
-                    && self.dot_saw(namespace, later, dot)? == Some(true)
+                    && self.dot_had_seen(namespace, later, dot)? == Some(true)
                 {
                     return Ok(());
                 }
@@ -212,7 +219,8 @@ impl EventualApplier<'_> {
         }
         self.add_conflict(namespace, row.clone())?;
         // Evict the oldest, even if that is the new row, so that all replicas keep the same ones.
-        let mut rows: Vec<ConflictRow> = there.into_iter().filter(|row| !row.quarantined).collect();
+        let mut rows: Vec<ConflictRow> =
+            listed.into_iter().filter(|row| !row.quarantined).collect();
         rows.push(row);
         rows.sort_by_key(|row| row.timestamp);
         rows.dedup_by_key(|row| row.timestamp);
@@ -236,7 +244,7 @@ impl EventualApplier<'_> {
         row: ConflictRow,
     ) -> Result<(), StorageError> {
         self.touched.insert(namespace);
-        self.found += 1;
+        self.conflicts_found += 1;
         let Some(state) = self.states.get_mut(&namespace) else {
             return Ok(());
         };

@@ -53,7 +53,7 @@ impl EventualApplier<'_> {
         for (key, row) in slice.rows {
             self.replace(key, Some(row), None);
         }
-        Ok((slice.cost, slice.rest.map(|rest| self.mark(rest, due_ms)).transpose()?))
+        Ok((slice.cost, slice.remaining.map(|rest| self.mark(rest, due_ms)).transpose()?))
     }
 
     fn mark(&mut self, sweep: Sweep, after_ms: u64) -> Result<(u64, GlobalKey), StorageError> {

@@ -38,11 +38,11 @@ impl EventualApplier<'_> {
         namespace: NamespaceId,
         through_ms: u64,
     ) -> Result<bool, StorageError> {
-        let all = self.expire_due(namespace, through_ms)?;
-        if all && self.checkpoints.expired_records(namespace, through_ms) {
+        let is_complete = self.expire_due(namespace, through_ms)?;
+        if is_complete && self.checkpoints.expired_records(namespace, through_ms) {
             self.touched.insert(namespace);
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     fn expire_due(
@@ -58,7 +58,7 @@ impl EventualApplier<'_> {
         }
         let range = rows::expiring_through(self.region, namespace, through_ms);
         let mut due: BTreeSet<(u64, GlobalKey)> = BTreeSet::new();
-        let (mut all, mut limit_ms) = (true, through_ms);
+        let (mut is_complete, mut limit_ms) = (true, through_ms);
         for item in self.view.scan(Family::Expiry, &range, false) {
             let (key, _) = item?;
             let (at_ms, global) = rows::parse_expiring(&key)
@@ -66,7 +66,7 @@ impl EventualApplier<'_> {
             // Stop only between milliseconds, because the state records the last one fully expired.
             if due.len() >= COLLECTED_PER_BATCH && due.last().is_some_and(|(last, _)| *last < at_ms)
             {
-                all = false;
+                is_complete = false;
                 limit_ms = at_ms - 1;
                 break;
             }
@@ -86,7 +86,7 @@ impl EventualApplier<'_> {
         let (mut reached, mut swept) = (0, 0);
         while let Some((at_ms, global)) = due.pop_first() {
             if swept >= sweep::SLICE && at_ms > reached {
-                all = false;
+                is_complete = false;
                 break;
             }
             reached = at_ms;
@@ -112,7 +112,7 @@ impl EventualApplier<'_> {
         if let Some(state) = self.change(namespace) {
             state.expired_through_ms = reached;
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     /// Adopts another replica's expiry watermark. Call it after [`EventualApplier::expire`] has reached `through_ms`.
@@ -150,7 +150,7 @@ impl EventualApplier<'_> {
             // seal need the note, so skip it if there was no seal.
             let state = self.states.get(&namespace);
             if let Some(state) = state.filter(|state| state.last_seal > Epoch(0)) {
-                let note = removals::note((state.epoch, record.timestamp));
+                let note = removals::encode_marker((state.epoch, record.timestamp));
                 self.batch.put(Family::Expiry, rows::removed(region, global), note);
             }
         }
@@ -158,7 +158,7 @@ impl EventualApplier<'_> {
             return;
         };
         state.uncount(&key, record);
-        let at = At::Own { dot: conflicts::dot(record), expired_ms: record.expires_at_ms };
+        let at = At::Eventual { dot: conflicts::dot(record), expired_ms: record.expires_at_ms };
         let change = Change {
             epoch: state.epoch.max(record.epoch),
             revision: 0,
@@ -178,18 +178,18 @@ impl EventualApplier<'_> {
         causally_stable: &VersionVector,
     ) -> Result<bool, StorageError> {
         let mut expired_records = Vec::new();
-        let mut all = true;
+        let mut is_complete = true;
         for (origin, last) in causally_stable.iter() {
             let range = rows::dead_through(self.region, namespace, origin, last);
             for item in self.view.scan(Family::Expiry, &range, false) {
-                if expired_records.len() >= COLLECTED_PER_BATCH {
-                    all = false;
+                if dead_rows.len() >= COLLECTED_PER_BATCH {
+                    is_complete = false;
                     break;
                 }
-                expired_records.push(item?);
+                dead_rows.push(item?);
             }
         }
-        for (row, global) in expired_records {
+        for (row, global) in dead_rows {
             let global = GlobalKey::from_bytes(global)
                 .ok_or_else(|| corrupt(self.region, "a dead record", "its key is too short"))?;
             let current = self.record(&global)?;
@@ -197,12 +197,12 @@ impl EventualApplier<'_> {
                 return Ok(true);
             };
             // The row refers to one write, and the key may have been rewritten since.
-            let named = |record: &Record| {
+            let matches_row = |record: &Record| {
                 conflicts::dot(record)
                     .is_some_and(|dot| rows::dead(self.region, namespace, dot) == row)
             };
             if let Some(record) =
-                current.as_ref().filter(|record| named(record) && !state.is_live(record))
+                current.as_ref().filter(|record| matches_row(record) && !state.is_live(record))
             {
                 let record = record.clone();
                 // Collecting a record from before the seal may not raise the GC watermark past the seal, so record the
@@ -212,7 +212,7 @@ impl EventualApplier<'_> {
                         true => Epoch(state.last_seal.0 - 1),
                         false => state.epoch,
                     };
-                    let note = removals::note((removed_in, record.timestamp));
+                    let note = removals::encode_marker((removed_in, record.timestamp));
                     self.batch.put(Family::Expiry, rows::removed(self.region, &global), note);
                 }
                 self.replace(global, Some(record), None);
@@ -223,7 +223,7 @@ impl EventualApplier<'_> {
                 self.batch.delete(Family::Expiry, row);
             }
         }
-        if all {
+        if is_complete {
             self.truncate(namespace, causally_stable);
             let state = self.states.get(&namespace);
             if state.is_some_and(|state| !state.causally_stable.covers(causally_stable))
@@ -235,7 +235,7 @@ impl EventualApplier<'_> {
                 state.skipped.prune(causally_stable);
             }
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     /// Truncates all origin logs up to `through`. The bytes freed are estimated from the share of entries removed.
@@ -256,13 +256,13 @@ impl EventualApplier<'_> {
         let Some(state) = self.states.get(&namespace) else {
             return false;
         };
-        let gone: Vec<(StoreId, u64, u64)> = through
+        let spans: Vec<(StoreId, u64, u64)> = through
             .iter()
             .map(|(origin, last)| (origin, state.truncated.get(origin), last))
             .filter(|(origin, first, last)| last > first && *last <= state.vector.get(*origin))
             .collect();
         let entry_bytes = state.log_bytes / state.log_entries().max(1);
-        for (origin, first, last) in &gone {
+        for (origin, first, last) in &spans {
             if last - first <= MAX_POINT_DELETES {
                 // The engine measures only deleted ranges.
                 self.batch.note_replaced(Family::OriginLog, entry_bytes * (last - first));
@@ -281,7 +281,7 @@ impl EventualApplier<'_> {
                 state.truncated.raise(*origin, *last);
             }
         }
-        !gone.is_empty()
+        !spans.is_empty()
     }
 
     /// Truncates one batch of entries from the longest log, and returns whether the logs now fit `bound_bytes`. A
@@ -301,8 +301,8 @@ impl EventualApplier<'_> {
         let excess = state.log_bytes.saturating_sub(bound_bytes);
         let length = |(origin, last): &(StoreId, u64)| {
             let at = |number| [(*origin, number)].into_iter().collect();
-            let gone = state.truncated.get(*origin);
-            state.skipped.writes(&at(gone), &at(*last))
+            let truncated = state.truncated.get(*origin);
+            state.skipped.writes(&at(truncated), &at(*last))
         };
         let longest = state.vector.iter().max_by_key(length);
         let Some((origin, last)) = longest.filter(|_| excess > 0) else {

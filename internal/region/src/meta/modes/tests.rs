@@ -9,7 +9,7 @@ const STRONG: i32 = 1;
 const EVENTUAL: i32 = 2;
 
 /// Three registered stores and the strong namespace `logs`.
-fn three() -> MetaState {
+fn three_stores() -> MetaState {
     let mut state = MetaState::default();
     state.init_cluster(&BootstrapConfig {
         cluster_id: "c".into(),
@@ -46,12 +46,12 @@ fn row(state: &MetaState) -> NamespaceRow {
     state.namespace("logs").cloned().unwrap()
 }
 
-fn ask(mode: i32, accept_missing: &[u32]) -> SetTarget {
+fn request_mode(mode: i32, accept_missing: &[u32]) -> SetTarget {
     SetTarget { name: "logs".into(), mode, accept_missing: accept_missing.to_vec(), cancel: false }
 }
 
 fn cancel() -> SetTarget {
-    SetTarget { cancel: true, ..ask(0, &[]) }
+    SetTarget { cancel: true, ..request_mode(0, &[]) }
 }
 
 fn settle(state: &MetaState, attempt: u64, why: &str) -> SettleTarget {
@@ -70,7 +70,7 @@ fn switch_state(row: &NamespaceRow) -> (i32, i32, u64, u64) {
 
 #[test]
 fn a_new_namespace_is_settled_in_its_mode() {
-    let state = three();
+    let state = three_stores();
     assert_eq!(switch_state(&row(&state)), (STRONG, STRONG, 0, 0));
     let mut state = state;
     let create =
@@ -81,10 +81,10 @@ fn a_new_namespace_is_settled_in_its_mode() {
 
 #[test]
 fn a_requested_switch_completes() {
-    let mut state = three();
-    let (asked, rows) = state.set_target(&ask(EVENTUAL, &[])).unwrap();
-    assert_eq!(switch_state(&asked), (STRONG, EVENTUAL, 1, 0));
-    assert_eq!((rows.len(), row(&state)), (1, asked));
+    let mut state = three_stores();
+    let (requested, rows) = state.set_target(&request_mode(EVENTUAL, &[])).unwrap();
+    assert_eq!(switch_state(&requested), (STRONG, EVENTUAL, 1, 0));
+    assert_eq!((rows.len(), row(&state)), (1, requested));
     let command = settle(&state, 1, "");
     let (done, rows) = state.settle_target(&command).unwrap();
     assert_eq!(switch_state(&done), (EVENTUAL, EVENTUAL, 1, 1));
@@ -100,9 +100,9 @@ fn a_requested_switch_completes() {
 
 #[test]
 fn requesting_the_current_mode_changes_nothing() {
-    let mut state = three();
+    let mut state = three_stores();
     let before = row(&state);
-    for command in [ask(STRONG, &[]), ask(STRONG, &[3]), cancel()] {
+    for command in [request_mode(STRONG, &[]), request_mode(STRONG, &[3]), cancel()] {
         let (after, rows) = state.set_target(&command).unwrap();
         assert_eq!((after, rows.len()), (before.clone(), 0), "{command:?}");
     }
@@ -110,13 +110,13 @@ fn requesting_the_current_mode_changes_nothing() {
 
 #[test]
 fn unknown_modes_and_namespaces_are_rejected() {
-    let mut state = three();
+    let mut state = three_stores();
     for mode in [0, 3] {
-        let error = state.set_target(&ask(mode, &[])).unwrap_err();
+        let error = state.set_target(&request_mode(mode, &[])).unwrap_err();
         assert_eq!(error.reason, Reason::InvalidArgument);
         assert_eq!(error.metadata["field"], "mode");
     }
-    let nobody = SetTarget { name: "nobody".into(), ..ask(EVENTUAL, &[]) };
+    let nobody = SetTarget { name: "nobody".into(), ..request_mode(EVENTUAL, &[]) };
     let error = state.set_target(&nobody).unwrap_err();
     assert_eq!(error.reason, Reason::NamespaceNotFound);
     let nobody = SettleTarget { namespace_id: 99, ..settle(&state, 1, "") };
@@ -126,23 +126,23 @@ fn unknown_modes_and_namespaces_are_rejected() {
 
 #[test]
 fn the_same_request_joins_and_the_opposite_one_is_refused() {
-    let mut state = three();
-    let (asked, _) = state.set_target(&ask(EVENTUAL, &[])).unwrap();
-    let (again, rows) = state.set_target(&ask(EVENTUAL, &[])).unwrap();
-    assert_eq!((again, rows.len()), (asked.clone(), 0));
-    let error = state.set_target(&ask(STRONG, &[])).unwrap_err();
+    let mut state = three_stores();
+    let (requested, _) = state.set_target(&request_mode(EVENTUAL, &[])).unwrap();
+    let (again, rows) = state.set_target(&request_mode(EVENTUAL, &[])).unwrap();
+    assert_eq!((again, rows.len()), (requested.clone(), 0));
+    let error = state.set_target(&request_mode(STRONG, &[])).unwrap_err();
     assert_eq!(error.reason, Reason::SwitchInProgress);
     let from_to = (&error.metadata["from"], &error.metadata["to"]);
     assert_eq!(from_to, (&"strong".to_owned(), &"eventual".to_owned()));
     assert_eq!(error.released_metadata()["outcome"], "not_applied");
     assert!(error.message.contains("--cancel"), "{error}");
-    assert_eq!(row(&state), asked);
+    assert_eq!(row(&state), requested);
 }
 
 /// An eventual `logs`.
 fn eventual() -> MetaState {
-    let mut state = three();
-    state.set_target(&ask(EVENTUAL, &[])).unwrap();
+    let mut state = three_stores();
+    state.set_target(&request_mode(EVENTUAL, &[])).unwrap();
     let command = settle(&state, 1, "");
     state.settle_target(&command).unwrap();
     state
@@ -151,17 +151,17 @@ fn eventual() -> MetaState {
 #[test]
 fn a_larger_set_of_missing_stores_is_a_new_attempt_and_a_smaller_one_joins() {
     let mut state = eventual();
-    let (asked, _) = state.set_target(&ask(STRONG, &[])).unwrap();
-    assert_eq!(switch_state(&asked), (EVENTUAL, STRONG, 2, 1));
-    let (without, _) = state.set_target(&ask(STRONG, &[3, 3])).unwrap();
+    let (requested, _) = state.set_target(&request_mode(STRONG, &[])).unwrap();
+    assert_eq!(switch_state(&requested), (EVENTUAL, STRONG, 2, 1));
+    let (without, _) = state.set_target(&request_mode(STRONG, &[3, 3])).unwrap();
     assert_eq!(switch_state(&without), (EVENTUAL, STRONG, 3, 1));
     assert_eq!(without.accept_missing, [3]);
     for missing in [&[][..], &[3]] {
-        let (again, rows) = state.set_target(&ask(STRONG, missing)).unwrap();
+        let (again, rows) = state.set_target(&request_mode(STRONG, missing)).unwrap();
         assert_eq!((again, rows.len()), (without.clone(), 0));
     }
     // Combined with the stores already missing, this would leave no majority.
-    let error = state.set_target(&ask(STRONG, &[2])).unwrap_err();
+    let error = state.set_target(&request_mode(STRONG, &[2])).unwrap_err();
     assert_eq!(error.reason, Reason::InvalidArgument);
     // Settling an outdated attempt does nothing.
     let command = settle(&state, 2, "");
@@ -179,67 +179,67 @@ fn accept_missing_needs_members_a_majority_and_a_strong_target() {
     for (mode, missing) in
         [(STRONG, &[9][..]), (STRONG, &[0]), (STRONG, &[5000]), (STRONG, &[1, 2]), (EVENTUAL, &[3])]
     {
-        let error = state.set_target(&ask(mode, missing)).unwrap_err();
+        let error = state.set_target(&request_mode(mode, missing)).unwrap_err();
         assert_eq!(error.reason, Reason::InvalidArgument, "{missing:?}");
         assert_eq!(error.metadata["field"], "accept_missing");
         assert_eq!(error.released_metadata()["outcome"], "not_applied");
     }
     assert_eq!(row(&state), before);
-    assert!(state.set_target(&ask(STRONG, &[2])).is_ok());
+    assert!(state.set_target(&request_mode(STRONG, &[2])).is_ok());
 }
 
 #[test]
 fn a_cancelled_switch_is_undone_by_an_attempt_of_its_own() {
     let mut state = eventual();
-    state.set_target(&ask(STRONG, &[3])).unwrap();
-    let (back, _) = state.set_target(&cancel()).unwrap();
-    assert_eq!(switch_state(&back), (EVENTUAL, EVENTUAL, 3, 1));
-    assert!(back.accept_missing.is_empty());
-    let end = back.last_switch.clone().unwrap();
+    state.set_target(&request_mode(STRONG, &[3])).unwrap();
+    let (rolling_back, _) = state.set_target(&cancel()).unwrap();
+    assert_eq!(switch_state(&rolling_back), (EVENTUAL, EVENTUAL, 3, 1));
+    assert!(rolling_back.accept_missing.is_empty());
+    let end = rolling_back.last_switch.clone().unwrap();
     assert_eq!((end.attempt, end.done, end.why.as_str()), (2, false, CANCELLED));
     // During the rollback, only requests for its target are accepted.
-    for command in [cancel(), ask(EVENTUAL, &[])] {
+    for command in [cancel(), request_mode(EVENTUAL, &[])] {
         let (again, rows) = state.set_target(&command).unwrap();
-        assert_eq!((again, rows.len()), (back.clone(), 0));
+        assert_eq!((again, rows.len()), (rolling_back.clone(), 0));
     }
-    let error = state.set_target(&ask(STRONG, &[])).unwrap_err();
+    let error = state.set_target(&request_mode(STRONG, &[])).unwrap_err();
     assert_eq!(error.reason, Reason::SwitchInProgress);
     assert!(error.message.contains("being undone"), "{error}");
     assert_eq!(error.metadata["to"], "strong");
     let command = settle(&state, 3, "");
     let (completed, _) = state.settle_target(&command).unwrap();
     assert_eq!(switch_state(&completed), (EVENTUAL, EVENTUAL, 3, 3));
-    assert_eq!(completed.last_switch, back.last_switch);
+    assert_eq!(completed.last_switch, rolling_back.last_switch);
     // The switch can now be requested again, as a new attempt.
-    let (asked, _) = state.set_target(&ask(STRONG, &[])).unwrap();
-    assert_eq!(switch_state(&asked), (EVENTUAL, STRONG, 4, 3));
+    let (requested, _) = state.set_target(&request_mode(STRONG, &[])).unwrap();
+    assert_eq!(switch_state(&requested), (EVENTUAL, STRONG, 4, 3));
 }
 
 #[test]
 fn an_abort_rolls_back_and_the_rollback_cannot_be_aborted() {
     let mut state = eventual();
-    state.set_target(&ask(STRONG, &[])).unwrap();
+    state.set_target(&request_mode(STRONG, &[])).unwrap();
     let command = settle(&state, 2, "store 3 does not answer");
-    let (back, _) = state.settle_target(&command).unwrap();
-    assert_eq!(switch_state(&back), (EVENTUAL, EVENTUAL, 3, 1));
-    let end = back.last_switch.clone().unwrap();
+    let (rolling_back, _) = state.settle_target(&command).unwrap();
+    assert_eq!(switch_state(&rolling_back), (EVENTUAL, EVENTUAL, 3, 1));
+    let end = rolling_back.last_switch.clone().unwrap();
     assert_eq!((end.attempt, end.from, end.to), (2, EVENTUAL, STRONG));
     assert_eq!((end.done, end.waiting_for), (false, vec![3]));
     assert_eq!(end.why, "store 3 does not answer");
     for command in [settle(&state, 2, "again"), settle(&state, 3, "this, too")] {
         assert!(state.settle_target(&command).unwrap().1.is_empty());
     }
-    assert_eq!(row(&state), back);
+    assert_eq!(row(&state), rolling_back);
 }
 
 #[test]
 fn a_rollback_to_strong_may_leave_out_a_store() {
-    let mut state = three();
-    state.set_target(&ask(EVENTUAL, &[])).unwrap();
+    let mut state = three_stores();
+    state.set_target(&request_mode(EVENTUAL, &[])).unwrap();
     state.set_target(&cancel()).unwrap();
-    let (without, _) = state.set_target(&ask(STRONG, &[3])).unwrap();
+    let (without, _) = state.set_target(&request_mode(STRONG, &[3])).unwrap();
     assert_eq!(switch_state(&without), (STRONG, STRONG, 3, 0));
-    assert!(being_undone(&without));
+    assert!(is_rolling_back(&without));
 }
 
 fn vote(store_id: u32) -> ModeVote {
@@ -266,7 +266,7 @@ fn a_first_declaration_is_not_a_vote() {
 
 #[test]
 fn the_last_vote_starts_the_switch() {
-    let mut state = three();
+    let mut state = three_stores();
     assert_eq!(register(&mut state, 1, Some(EVENTUAL)).votes, [vote(1)]);
     // A repeated declaration does not vote twice.
     assert_eq!(register(&mut state, 1, Some(EVENTUAL)).votes, [vote(1)]);
@@ -280,7 +280,7 @@ fn the_last_vote_starts_the_switch() {
 
 #[test]
 fn a_removed_or_agreeing_declaration_withdraws_the_vote() {
-    let mut state = three();
+    let mut state = three_stores();
     register(&mut state, 1, None);
     assert_eq!(register(&mut state, 1, Some(EVENTUAL)).votes, [vote(1)]);
     assert!(register(&mut state, 1, None).votes.is_empty());
@@ -295,15 +295,15 @@ fn a_removed_or_agreeing_declaration_withdraws_the_vote() {
 
 #[test]
 fn a_switch_clears_the_votes_and_accepts_none_while_it_runs() {
-    let mut state = three();
+    let mut state = three_stores();
     register(&mut state, 1, Some(EVENTUAL));
     register(&mut state, 2, Some(EVENTUAL));
-    let (asked, _) = state.set_target(&ask(EVENTUAL, &[])).unwrap();
-    assert!(asked.votes.is_empty());
+    let (requested, _) = state.set_target(&request_mode(EVENTUAL, &[])).unwrap();
+    assert!(requested.votes.is_empty());
     // The last configuration to be edited agrees with the switch.
-    assert_eq!(register(&mut state, 3, Some(EVENTUAL)), asked);
+    assert_eq!(register(&mut state, 3, Some(EVENTUAL)), requested);
     // A disagreeing one changes nothing either, so a late change is never counted on its own.
-    assert_eq!(register(&mut state, 2, Some(STRONG)), asked);
+    assert_eq!(register(&mut state, 2, Some(STRONG)), requested);
     let command = settle(&state, 1, "");
     let (done, _) = state.settle_target(&command).unwrap();
     assert!(done.votes.is_empty());
@@ -327,9 +327,9 @@ fn a_store_alone_switches_with_its_own_vote() {
 /// Reading the written rows back reproduces the in-memory state.
 #[test]
 fn written_rows_match_the_state() {
-    let mut state = three();
+    let mut state = three_stores();
     let mut read = state.clone();
-    let commands = [ask(EVENTUAL, &[]), cancel()];
+    let commands = [request_mode(EVENTUAL, &[]), cancel()];
     for command in &commands {
         let (_, rows) = state.set_target(command).unwrap();
         for (key, value) in rows {

@@ -37,7 +37,7 @@ pub(crate) struct Meter {
 struct Unread {
     bytes: usize,
     /// The number of request bodies that may have unread data.
-    behind: usize,
+    pending_bodies: usize,
     charge: Charge,
 }
 
@@ -45,7 +45,7 @@ impl Meter {
     fn update(&self, change: impl FnOnce(&mut Unread)) {
         let mut unread = self.unread.lock();
         change(&mut unread);
-        let windows = unread.behind.saturating_mul(STREAM_WINDOW_BYTES as usize);
+        let windows = unread.pending_bodies.saturating_mul(STREAM_WINDOW_BYTES as usize);
         unread.bytes = unread.bytes.min(CONNECTION_WINDOW_BYTES as usize);
         let bytes = unread.bytes.min(windows);
         unread.charge.resize(bytes);
@@ -53,7 +53,7 @@ impl Meter {
 
     /// Meters the messages of a call.
     pub(super) fn request(self: &Arc<Self>, body: Body) -> Body {
-        self.update(|unread| unread.behind += 1);
+        self.update(|unread| unread.pending_bodies += 1);
         let reader = Arc::new(Reader {
             meter: self.clone(),
             waiting: AtomicBool::new(false),
@@ -78,7 +78,7 @@ impl Meter {
 /// Observes the wakeups of one request body. A wakeup means that data has arrived for it.
 struct Reader {
     meter: Arc<Meter>,
-    /// Whether the body is left out of [`Unread::behind`]. Changed only under that lock.
+    /// Whether the body is left out of [`Unread::pending_bodies`]. Changed only under that lock.
     waiting: AtomicBool,
     /// Whether the body was woken since the start of the last poll.
     woken: AtomicBool,
@@ -86,13 +86,13 @@ struct Reader {
 }
 
 impl Reader {
-    fn set_behind(&self, unread: &mut Unread) {
-        unread.behind += usize::from(self.waiting.swap(false, Ordering::SeqCst));
+    fn set_pending(&self, unread: &mut Unread) {
+        unread.pending_bodies += usize::from(self.waiting.swap(false, Ordering::SeqCst));
     }
 
     fn set_waiting(&self, unread: &mut Unread) {
-        unread.behind -= usize::from(!self.waiting.swap(true, Ordering::SeqCst));
-        if unread.behind == 0 {
+        unread.pending_bodies -= usize::from(!self.waiting.swap(true, Ordering::SeqCst));
+        if unread.pending_bodies == 0 {
             unread.bytes = 0;
         }
     }
@@ -101,7 +101,7 @@ impl Reader {
 impl Wake for Reader {
     fn wake(self: Arc<Self>) {
         self.woken.store(true, Ordering::SeqCst);
-        self.meter.update(|unread| self.set_behind(unread));
+        self.meter.update(|unread| self.set_pending(unread));
         self.task.wake();
     }
 }
@@ -135,7 +135,7 @@ impl http_body::Body for RequestBody {
             Poll::Ready(Some(Ok(frame))) => {
                 let taken = frame.data_ref().map_or(0, Bytes::len);
                 unread.bytes = unread.bytes.saturating_sub(taken);
-                reader.set_behind(unread);
+                reader.set_pending(unread);
             }
             Poll::Pending if reader.woken.load(Ordering::SeqCst) => {}
             Poll::Pending | Poll::Ready(_) => reader.set_waiting(unread),
@@ -200,7 +200,7 @@ pub(crate) struct Metered<I> {
 
 impl<I: Connected<ConnectInfo = Arc<Permit>>> Metered<I> {
     pub(super) fn new(io: I, account: Arc<Account>) -> Metered<I> {
-        let unread = Mutex::new(Unread { bytes: 0, behind: 0, charge: account.charge(0) });
+        let unread = Mutex::new(Unread { bytes: 0, pending_bodies: 0, charge: account.charge(0) });
         Metered {
             evicted: Box::pin(account.evicted()),
             meter: Arc::new(Meter { permit: io.connect_info(), account, unread }),

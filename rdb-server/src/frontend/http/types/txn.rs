@@ -468,15 +468,17 @@ impl TxnResult {
         let entries = |keys_only| {
             Some(result.entries.iter().map(|entry| Entry::of(entry, keys_only)).collect())
         };
-        let of_key = TxnResult { existed: Some(result.existed), ..TxnResult::default() };
-        let of_range = TxnResult { more: Some(result.more), ..TxnResult::default() };
+        let key_result = TxnResult { existed: Some(result.existed), ..TxnResult::default() };
+        let range_result = TxnResult { more: Some(result.more), ..TxnResult::default() };
         match op {
-            Op::Get(_) => TxnResult { entries: entries(false), ..of_key },
-            Op::Range(range) => TxnResult { entries: entries(range.keys_only), ..of_range },
-            Op::DeleteRange(_) => TxnResult { deleted: Some(result.deleted.into()), ..of_range },
-            Op::Increment(_) => TxnResult { value: Some(result.value.into()), ..of_key },
-            Op::Append(_) => TxnResult { length: Some(result.length.into()), ..of_key },
-            Op::Put(_) | Op::Delete(_) | Op::SetExpiry(_) => of_key,
+            Op::Get(_) => TxnResult { entries: entries(false), ..key_result },
+            Op::Range(range) => TxnResult { entries: entries(range.keys_only), ..range_result },
+            Op::DeleteRange(_) => {
+                TxnResult { deleted: Some(result.deleted.into()), ..range_result }
+            }
+            Op::Increment(_) => TxnResult { value: Some(result.value.into()), ..key_result },
+            Op::Append(_) => TxnResult { length: Some(result.length.into()), ..key_result },
+            Op::Put(_) | Op::Delete(_) | Op::SetExpiry(_) => key_result,
         }
     }
 }

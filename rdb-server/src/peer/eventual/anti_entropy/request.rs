@@ -21,34 +21,34 @@ const PROBE_AFTER: Duration = Duration::from_secs(3);
 /// Longer than a reconnect takes.
 const BACKOFF: Duration = Duration::from_millis(500);
 
-type Answer = Result<peer_response::Body, TransportError>;
+type CallResult = Result<peer_response::Body, TransportError>;
 
-/// Returns the first response to `question`. `call` sends a request to one store on one lane, with the given timeout.
+/// Returns the first response to `request`. `call` sends a request to one store on one lane, with the given timeout.
 ///
 /// # Errors
 /// The store rejects the request, is unreachable, or does not respond within [`TIMEOUT`].
-pub(super) async fn ask<F: Future<Output = Answer>>(
-    question: peer_request::Body,
+pub(super) async fn send<F: Future<Output = CallResult>>(
+    request: peer_request::Body,
     call: impl Fn(peer_request::Body, Duration) -> F,
-) -> Answer {
+) -> CallResult {
     let until = Instant::now() + TIMEOUT;
-    let mut asked = FuturesUnordered::new();
-    let mut may_break = true;
+    let mut attempts = FuturesUnordered::new();
+    let mut may_reconnect = true;
     loop {
         // Earlier attempts stay in flight, because the other store may just be reading slowly.
-        let left = until.saturating_duration_since(Instant::now());
-        asked.push(call(question.clone(), left));
+        let remaining = until.saturating_duration_since(Instant::now());
+        attempts.push(call(request.clone(), remaining));
         let probe_answered = async {
             loop {
                 sleep(PROBE_AFTER).await;
-                let small = peer_request::Body::Reports(ReportsRequest {});
-                if let Ok(_) | Err(TransportError::Refused(_)) = call(small, PROBE_AFTER).await {
+                let probe = peer_request::Body::Reports(ReportsRequest {});
+                if let Ok(_) | Err(TransportError::Refused(_)) = call(probe, PROBE_AFTER).await {
                     return;
                 }
             }
         };
         let answered = async {
-            while let Some(answer) = asked.next().await {
+            while let Some(answer) = attempts.next().await {
                 if !is_busy(&answer) || Instant::now() >= until {
                     return Some(answer);
                 }
@@ -62,9 +62,11 @@ pub(super) async fn ask<F: Future<Output = Answer>>(
         };
         match answer {
             // The connection broke. Retry once rather than restart the whole sync.
-            Some(Err(TransportError::NoAnswer { .. })) if may_break && Instant::now() < until => {
-                may_break = false;
-                asked.clear();
+            Some(Err(TransportError::NoAnswer { .. }))
+                if may_reconnect && Instant::now() < until =>
+            {
+                may_reconnect = false;
+                attempts.clear();
             }
             Some(answer) => return answer,
             // The store is still serving an abandoned attempt.
@@ -74,7 +76,7 @@ pub(super) async fn ask<F: Future<Output = Answer>>(
     }
 }
 
-fn is_busy(answer: &Answer) -> bool {
+fn is_busy(answer: &CallResult) -> bool {
     matches!(answer, Err(TransportError::Refused(error)) if error.reason == Reason::Overloaded)
 }
 
@@ -89,21 +91,21 @@ mod tests {
     /// Sends a request over a link that loses everything sent before `lost_s` and delivers no response before `busy_s`.
     /// Returns whether a response came, the elapsed seconds, and the number of attempts.
     async fn over_link(lost_s: u64, busy_s: u64) -> (bool, u64, u32) {
-        let (began, large) = (Instant::now(), Cell::new(0));
+        let (began, attempt_count) = (Instant::now(), Cell::new(0));
         let call = |request, time_limit| {
             let is_large = matches!(request, peer_request::Body::CompareRange(_));
-            large.set(large.get() + u32::from(is_large));
+            attempt_count.set(attempt_count.get() + u32::from(is_large));
             let is_lost = began.elapsed().as_secs() < lost_s;
-            let comes = began + Duration::from_secs(if is_lost { 3600 } else { busy_s });
+            let arrives_at = began + Duration::from_secs(if is_lost { 3600 } else { busy_s });
             async move {
                 let (to, why) = (StoreId::new(2).unwrap(), String::new());
-                let answer = timeout(time_limit, sleep_until(comes)).await;
+                let answer = timeout(time_limit, sleep_until(arrives_at)).await;
                 answer.map_err(|_| TransportError::NoAnswer { to, why })?;
                 Ok(peer_response::Body::CompareRange(Default::default()))
             }
         };
-        let answer = ask(peer_request::Body::CompareRange(Default::default()), call).await;
-        (answer.is_ok(), began.elapsed().as_secs(), large.get())
+        let answer = send(peer_request::Body::CompareRange(Default::default()), call).await;
+        (answer.is_ok(), began.elapsed().as_secs(), attempt_count.get())
     }
 
     /// Regression, found by the simulator: a request and its retry were lost, and the retry was awaited for a minute as
@@ -124,7 +126,7 @@ mod tests {
 
     /// Sends a request to a store that answers probes at once. `answer` maps the time since the first attempt to the
     /// delay in seconds and the error of a large response.
-    async fn against_store(answer: fn(Duration) -> (u64, Option<TransportError>)) -> Answer {
+    async fn against_store(answer: fn(Duration) -> (u64, Option<TransportError>)) -> CallResult {
         let began = Instant::now();
         let call = |request, _| async move {
             let (after_s, error) = match request {
@@ -134,7 +136,7 @@ mod tests {
             sleep(Duration::from_secs(after_s)).await;
             error.map_or(Ok(peer_response::Body::CompareRange(Default::default())), Err)
         };
-        ask(peer_request::Body::CompareRange(Default::default()), call).await
+        send(peer_request::Body::CompareRange(Default::default()), call).await
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@
 //! Invariant: until the last page is merged, the replica treats the outcome of older request ids as unknown.
 
 use super::super::Shared;
-use super::super::writer::Piece;
+use super::super::writer::SyncPiece;
 use super::{REPLY_BYTES, SyncSession, unexpected_response};
 use bytes::Bytes;
 use prost::Message;
@@ -14,7 +14,7 @@ use rdb_proto::raft::{
     ReadRequestIds, ReadRequestIdsReply, RequestIdRow, peer_request, peer_response,
 };
 use rdb_region::eventual::state::load_ids;
-use rdb_region::layout::{self, eventual::beside};
+use rdb_region::layout::{self, eventual::with_top_bit};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_storage::{Durability, Family, KeyRange, StorageError, WriteBatch};
@@ -30,7 +30,7 @@ pub(in crate::peer::eventual) async fn serve(
 ) -> Result<ReadRequestIdsReply, Error> {
     let through = vector(&read.through)
         .ok_or_else(|| Error::invalid("through", "it contains an invalid store id"))?;
-    shared.serves_sync(NamespaceId(read.namespace_id), from);
+    shared.record_sync_request(NamespaceId(read.namespace_id), from);
     let source = shared.clone();
     let page = tasks::blocking(move || page(&source, &read, &through)).await;
     let page = page.map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
@@ -58,7 +58,7 @@ fn page(
     };
     let mut bytes = 0;
     for generation in ids.generation.saturating_sub(1)..=ids.generation {
-        let prefix = layout::request_id(beside(shared.region), generation, namespace, &[]);
+        let prefix = layout::request_id(with_top_bit(shared.region), generation, namespace, &[]);
         let mut range = KeyRange::prefix(&prefix);
         range.start = range.start.max(read.start.clone());
         for row in view.scan(Family::RequestIds, &range, false) {
@@ -97,7 +97,7 @@ impl SyncSession<'_> {
                 start,
                 through: vector_to_wire(through),
             });
-            let page = match self.ask(request).await {
+            let page = match self.send(request).await {
                 Ok(peer_response::Body::RequestIds(page)) => page,
                 Ok(_) => return Err(unexpected_response()),
                 // The source runs release 0.1.0.
@@ -105,7 +105,7 @@ impl SyncSession<'_> {
                 Err(error) => return Err(error),
             };
             let is_last = page.next.is_empty();
-            self.merge(Piece::RequestIds {
+            self.merge(SyncPiece::RequestIds {
                 rows: page.rows,
                 unknown_through_ms: is_last
                     .then_some(unknown_before_ms.max(page.unknown_through_ms)),

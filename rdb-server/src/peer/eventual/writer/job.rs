@@ -3,7 +3,7 @@
 //! Invariant: a relaxed write is acknowledged before its sync only if its sequence number is below the synced
 //! reservation, so the number cannot be reused after a crash.
 
-use super::super::{Shared, leaving};
+use super::super::{Shared, shutting_down};
 use crate::peer::admission::AdmissionPermit;
 use bytes::Bytes;
 use prost::Message;
@@ -22,24 +22,24 @@ type Reply<T> = oneshot::Sender<Result<T, Error>>;
 /// A request to the writer.
 pub(in crate::peer::eventual) enum Job {
     /// Client writes.
-    Writes { ops: Vec<WriteOp>, reply: Reply<Vec<WriteResult>>, _slots: AdmissionPermit },
+    Writes { ops: Vec<WriteOp>, reply: Reply<Vec<WriteResult>>, _permit: AdmissionPermit },
     /// Entries pushed by another store.
     Push {
         from: StoreId,
         runs: Vec<OriginRun>,
         reply: Reply<PushOriginsReply>,
-        _slots: AdmissionPermit,
+        _permit: AdmissionPermit,
     },
     /// One piece of an anti-entropy sync.
     SyncedRange {
         namespace: NamespaceId,
         /// The epoch of the request. A piece that was in flight across a switch is not merged.
         epoch: Epoch,
-        piece: Piece,
+        piece: SyncPiece,
         reply: Reply<()>,
     },
     /// Periodic maintenance: expires records, collects causally stable garbage and truncates the origin logs.
-    Keep {
+    Maintain {
         namespace: NamespaceId,
         expired_through_ms: u64,
         /// The time up to which other replicas have expired records. At most `expired_through_ms`.
@@ -69,14 +69,14 @@ pub(in crate::peer::eventual) enum Job {
 }
 
 /// The pieces of an anti-entropy sync, in the order that they arrive.
-pub(in crate::peer::eventual) enum Piece {
-    /// Records. `of` is the source's version vector, and `beyond` bounds any later writes among them.
-    Records { records: Vec<StoredRecord>, of: VersionVector, beyond: VersionVector },
-    /// The source's conflicts. `had` is the local vector before the sync, and `brought` bounds the writes among the
+pub(in crate::peer::eventual) enum SyncPiece {
+    /// Records. `source_vector` is the source's version vector, and `beyond` bounds any later writes among them.
+    Records { records: Vec<StoredRecord>, source_vector: VersionVector, beyond: VersionVector },
+    /// The source's conflicts. `vector_before` is the local vector before the sync, and `synced_bound` bounds the writes among the
     /// synced records.
-    Conflicts { rows: Vec<ConflictRow>, had: VersionVector, brought: VersionVector },
+    Conflicts { rows: Vec<ConflictRow>, vector_before: VersionVector, synced_bound: VersionVector },
     /// Marks all writes in the vector as present.
-    Whole(VersionVector),
+    Complete(VersionVector),
     /// Responses to the synced writes. The last page says which older request ids remain unknown.
     RequestIds { rows: Vec<read_request_ids_reply::Row>, unknown_through_ms: Option<u64> },
 }
@@ -84,9 +84,9 @@ pub(in crate::peer::eventual) enum Piece {
 /// Work for a seal.
 pub(in crate::peer::eventual) enum SealWork {
     /// A barrier: when it is answered, all earlier jobs are done.
-    Look,
+    Barrier,
     /// Merges an origin's entries up to the fence.
-    Gather { origin: StoreId, entries: Vec<Bytes>, fence: VersionVector },
+    MergeEntries { origin: StoreId, entries: Vec<Bytes>, fence: VersionVector },
     /// Expires records up to this time.
     Expire { cutoff_ms: u64 },
 }
@@ -97,7 +97,7 @@ impl Job {
         let (ops, runs, records, synced): (&[_], &[_], &[_], _) = match self {
             Job::Writes { ops, .. } => (ops, &[], &[], 0),
             Job::Push { runs, .. } => (&[], runs, &[], 0),
-            Job::SyncedRange { namespace, piece: Piece::Records { records, .. }, .. } => {
+            Job::SyncedRange { namespace, piece: SyncPiece::Records { records, .. }, .. } => {
                 (&[], &[], records, namespace.0)
             }
             _ => (&[], &[], &[], 0),
@@ -119,15 +119,17 @@ impl Job {
                 runs.iter().flat_map(|run| run.entries.iter().map(Bytes::len)).sum()
             }
             Job::SyncedRange { piece, .. } => match piece {
-                Piece::Records { records, .. } => records.iter().map(|it| it.record.len()).sum(),
-                Piece::Conflicts { rows, .. } => rows.iter().map(|row| row.value.len()).sum(),
-                Piece::Whole(_) => 0,
-                Piece::RequestIds { rows, .. } => rows.iter().map(|row| row.id.len()).sum(),
+                SyncPiece::Records { records, .. } => {
+                    records.iter().map(|it| it.record.len()).sum()
+                }
+                SyncPiece::Conflicts { rows, .. } => rows.iter().map(|row| row.value.len()).sum(),
+                SyncPiece::Complete(_) => 0,
+                SyncPiece::RequestIds { rows, .. } => rows.iter().map(|row| row.id.len()).sum(),
             },
-            Job::Seal { work: SealWork::Gather { entries, .. }, .. } => {
+            Job::Seal { work: SealWork::MergeEntries { entries, .. }, .. } => {
                 entries.iter().map(Bytes::len).sum()
             }
-            Job::Keep { .. }
+            Job::Maintain { .. }
             | Job::Reserve { .. }
             | Job::Seal { .. }
             | Job::RemoveConflicts { .. } => 0,
@@ -139,7 +141,7 @@ impl Job {
         match self {
             Job::Writes { ops, .. } => ops.len(),
             Job::Push { runs, .. } => runs.iter().map(|run| run.entries.len()).sum(),
-            Job::SyncedRange { piece: Piece::Records { records, .. }, .. } => records.len(),
+            Job::SyncedRange { piece: SyncPiece::Records { records, .. }, .. } => records.len(),
             _ => 0,
         }
     }
@@ -179,7 +181,7 @@ impl Job {
             Job::SyncedRange { reply, .. } | Job::RemoveConflicts { reply, .. } => {
                 drop(reply.send(Err(error)));
             }
-            Job::Keep { reply, .. } | Job::Reserve { reply, .. } | Job::Seal { reply, .. } => {
+            Job::Maintain { reply, .. } | Job::Reserve { reply, .. } | Job::Seal { reply, .. } => {
                 drop(reply.send(Err(error)));
             }
         }
@@ -195,20 +197,21 @@ pub(super) enum JobOutcome {
     },
     Push(BTreeSet<NamespaceId>),
     Done,
-    Kept(bool),
+    /// Whether the work is complete. If not, the requester sends the job again.
+    Complete(bool),
 }
 
 /// A job whose outcome waits for its stage.
-pub(super) struct Answer {
+pub(super) struct PendingResponse {
     pub(super) job: Job,
-    pub(super) came: JobOutcome,
+    pub(super) outcome: JobOutcome,
 }
 
-impl Answer {
+impl PendingResponse {
     /// Sends the outcome to the requester.
     pub(super) fn send(self, shared: &Shared) {
         // The requester may have gone.
-        match (self.job, self.came) {
+        match (self.job, self.outcome) {
             (Job::Writes { reply, .. }, JobOutcome::Writes { results, .. }) => {
                 drop(reply.send(Ok(results)));
             }
@@ -217,11 +220,11 @@ impl Answer {
                     .into_iter()
                     .map(|namespace| {
                         // The rows of a namespace that is not served may come from a snapshot and be unsynced.
-                        let known = shared.serves(namespace).map(|served| {
+                        let epoch_and_vector = shared.serving_state(namespace).map(|served| {
                             let vector = vector_to_wire(&shared.durable_state(namespace).vector);
                             (served.epoch.0, vector)
                         });
-                        let (epoch, vector) = known.unwrap_or_default();
+                        let (epoch, vector) = epoch_and_vector.unwrap_or_default();
                         NamespaceVector { namespace_id: namespace.0, epoch, vector }
                     })
                     .collect();
@@ -231,26 +234,27 @@ impl Answer {
                 drop(reply.send(Ok(())));
             }
             (
-                Job::Keep { reply, .. } | Job::Reserve { reply, .. } | Job::Seal { reply, .. },
-                came,
+                Job::Maintain { reply, .. } | Job::Reserve { reply, .. } | Job::Seal { reply, .. },
+                outcome,
             ) => {
-                drop(reply.send(Ok(matches!(came, JobOutcome::Kept(true)))));
+                drop(reply.send(Ok(matches!(outcome, JobOutcome::Complete(true)))));
             }
-            (job, _) => job.refuse(&leaving()),
+            (job, _) => job.refuse(&shutting_down()),
         }
     }
 
     /// Whether a push that changed nothing must still wait for a sync. Another store has just delivered the same
     /// entries, and the synced vector would tell the sender that they were lost.
     pub(super) fn needs_earlier_sync(&self, shared: &Shared) -> bool {
-        let is_unsynced =
-            |of: &NamespaceId| shared.state(*of).vector != shared.durable_state(*of).vector;
-        matches!(&self.came, JobOutcome::Push(namespaces) if namespaces.iter().any(is_unsynced))
+        let is_unsynced = |namespace: &NamespaceId| {
+            shared.state(*namespace).vector != shared.durable_state(*namespace).vector
+        };
+        matches!(&self.outcome, JobOutcome::Push(namespaces) if namespaces.iter().any(is_unsynced))
     }
 
     /// Whether the response may be sent before the sync.
     pub(super) fn is_early(&self, shared: &Shared) -> bool {
-        match &self.came {
+        match &self.outcome {
             JobOutcome::Writes { early: Some((namespace, last)), .. } => {
                 *last < shared.durable_state(*namespace).sequence_bound
             }

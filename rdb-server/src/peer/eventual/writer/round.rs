@@ -8,8 +8,8 @@
 //! - A rejected job adds nothing to the batch, except for the entries before the rejected one.
 //! - An entry with a skewed timestamp pauses its origin's stream and affects neither the clock nor the disk.
 
-use super::super::{Hold, Served, Shared, leaving};
-use super::job::{Job, JobOutcome, Piece, SealWork};
+use super::super::{Hold, ServingState, Shared, shutting_down};
+use super::job::{Job, JobOutcome, SealWork, SyncPiece};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{OriginEntry, OriginRun, StoredRecord, WriteOp, WriteResult, write_result};
@@ -36,8 +36,8 @@ pub(super) struct Round<'r, 'v> {
 
 impl Round<'_, '_> {
     /// Loads a namespace into the batch. Returns `None` if it is not served here.
-    pub(super) fn enter(&mut self, namespace: NamespaceId) -> Option<Served> {
-        let served = self.shared.serves(namespace)?;
+    pub(super) fn enter(&mut self, namespace: NamespaceId) -> Option<ServingState> {
+        let served = self.shared.serving_state(namespace)?;
         if self.applier.state(namespace).is_none() {
             let state = self.shared.state(namespace);
             // Caches the durable state before this batch is written, so that it is never loaded from an unsynced one.
@@ -56,7 +56,7 @@ impl Round<'_, '_> {
     }
 
     /// Like [`Round::enter`], but only if the namespace accepts writes.
-    fn enter_open(&mut self, namespace: NamespaceId) -> Option<Served> {
+    fn enter_open(&mut self, namespace: NamespaceId) -> Option<ServingState> {
         self.enter(namespace).filter(|served| served.open)
     }
 
@@ -68,17 +68,19 @@ impl Round<'_, '_> {
             Job::SyncedRange { namespace, epoch, piece, .. } => {
                 let served = self.enter_open(*namespace);
                 if served.is_none_or(|served| served.epoch != *epoch) {
-                    return Ok(Err(self.switching(*namespace)));
+                    return Ok(Err(self.switching_error(*namespace)));
                 }
                 let merged = match piece {
-                    Piece::Records { records, of, beyond } => {
-                        self.merge_synced_page(*namespace, records, (of, beyond))?
+                    SyncPiece::Records { records, source_vector, beyond } => {
+                        self.merge_synced_page(*namespace, records, (source_vector, beyond))?
                     }
-                    Piece::Conflicts { rows, had, brought } => {
-                        Ok(self.applier.adopt_conflicts(*namespace, rows, had, brought)?)
+                    SyncPiece::Conflicts { rows, vector_before, synced_bound } => Ok(self
+                        .applier
+                        .adopt_conflicts(*namespace, rows, vector_before, synced_bound)?),
+                    SyncPiece::Complete(complete_vector) => {
+                        self.finish_sync(*namespace, complete_vector)
                     }
-                    Piece::Whole(whole) => self.finish_sync(*namespace, whole),
-                    Piece::RequestIds { rows, unknown_through_ms } => {
+                    SyncPiece::RequestIds { rows, unknown_through_ms } => {
                         let retention_ms = self.retention_ms();
                         Ok(self.applier.adopt_request_ids(
                             *namespace,
@@ -91,7 +93,7 @@ impl Round<'_, '_> {
                 self.bound_conflicts(*namespace)?;
                 Ok(merged.map(|()| JobOutcome::Done))
             }
-            Job::Keep {
+            Job::Maintain {
                 namespace,
                 expired_through_ms,
                 expired_elsewhere_ms,
@@ -100,28 +102,28 @@ impl Round<'_, '_> {
                 ..
             } => {
                 if self.enter_open(*namespace).is_none() {
-                    return Ok(Ok(JobOutcome::Kept(true)));
+                    return Ok(Ok(JobOutcome::Complete(true)));
                 }
-                let mut all = self.applier.expire(*namespace, *expired_through_ms)?;
-                if all {
+                let mut is_complete = self.applier.expire(*namespace, *expired_through_ms)?;
+                if is_complete {
                     self.applier.expired_elsewhere(*namespace, *expired_elsewhere_ms);
                 }
                 if let Some(causally_stable) = causally_stable {
-                    all &= self.applier.collect_garbage(*namespace, causally_stable)?;
+                    is_complete &= self.applier.collect_garbage(*namespace, causally_stable)?;
                 }
-                all &= self.applier.shorten(*namespace, *log_bytes)?;
+                is_complete &= self.applier.shorten(*namespace, *log_bytes)?;
                 self.bound_conflicts(*namespace)?;
-                Ok(Ok(JobOutcome::Kept(all)))
+                Ok(Ok(JobOutcome::Complete(is_complete)))
             }
             Job::Reserve { namespace, count, .. } => {
                 if self.enter_open(*namespace).is_some() {
                     self.applier.reserve(*namespace, *count);
                 }
-                Ok(Ok(JobOutcome::Kept(true)))
+                Ok(Ok(JobOutcome::Complete(true)))
             }
             Job::RemoveConflicts { namespace, rows, .. } => {
                 if self.enter_open(*namespace).is_none() {
-                    return Ok(Err(self.switching(*namespace)));
+                    return Ok(Err(self.switching_error(*namespace)));
                 }
                 for (key, timestamp) in rows {
                     self.applier.remove_conflict(*namespace, key, *timestamp)?;
@@ -152,15 +154,16 @@ impl Round<'_, '_> {
         };
         let namespace = NamespaceId(first.namespace_id);
         let served = self.enter(namespace);
-        // After `enter`: a period that began after the retirement is never seen without it.
+        // This check must follow `enter`. If `enter` sees an eventual period that began after this store was
+        // retired, the check sees the retirement too.
         let me = self.shared.core.me;
         if self.shared.core.cell.with(|summary| summary.retired.contains(&me)) {
             return Ok(Err(Error::leaving(me)));
         }
-        let seen = self.applier.state(namespace).map(|state| state.last_timestamp);
+        let last_timestamp = self.applier.state(namespace).map(|state| state.last_timestamp);
         debug_assert!(
-            seen.is_none_or(|seen| timestamp > seen),
-            "{timestamp:?} is not beyond {seen:?}, which was seen here"
+            last_timestamp.is_none_or(|last_timestamp| timestamp > last_timestamp),
+            "{timestamp:?} is not beyond {last_timestamp:?}, which was seen here"
         );
         let relaxed = self.shared.core.policies.of(namespace).durability == Durability::Relaxed;
         let retention_ms = self.retention_ms();
@@ -210,9 +213,9 @@ impl Round<'_, '_> {
         &self,
         op: &WriteOp,
         namespace: NamespaceId,
-        served: Option<Served>,
-    ) -> Result<Served, Error> {
-        let changed = || {
+        served: Option<ServingState>,
+    ) -> Result<ServingState, Error> {
+        let mode_changed = || {
             Error::new(
                 Reason::ModeChanged,
                 "the namespace was switched while this write was in flight; retry it",
@@ -222,16 +225,16 @@ impl Round<'_, '_> {
             .outcome(Outcome::NotApplied)
         };
         // The namespace has become strong.
-        let served = served.ok_or_else(|| self.with_state(changed(), namespace))?;
+        let served = served.ok_or_else(|| self.with_epoch_and_mode(mode_changed(), namespace))?;
         if !served.open {
             let quorum = &self.shared.core.quorum;
             if !quorum.available() {
                 return Err(quorum.lost(Some((Some("the write"), Outcome::NotApplied))));
             }
-            return Err(self.switching(namespace));
+            return Err(self.switching_error(namespace));
         }
         if op.epoch != served.epoch.0 || op.namespace_id != namespace.0 {
-            return Err(self.with_state(changed(), namespace));
+            return Err(self.with_epoch_and_mode(mode_changed(), namespace));
         }
         let global = GlobalKey::new(namespace, &op.key);
         if !covers(self.shared.core.cell.descriptor(), global.as_bytes()) {
@@ -245,7 +248,7 @@ impl Round<'_, '_> {
     }
 
     /// Adds the namespace's current epoch and mode to an error.
-    fn with_state(&self, error: Error, namespace: NamespaceId) -> Error {
+    fn with_epoch_and_mode(&self, error: Error, namespace: NamespaceId) -> Error {
         let state = self.shared.core.cell.with(|summary| {
             let state = summary.namespaces.get(&namespace)?;
             Some((state.epoch, state.mode))
@@ -257,7 +260,7 @@ impl Round<'_, '_> {
     }
 
     /// The error for a job that arrives while the namespace is being sealed.
-    fn switching(&self, namespace: NamespaceId) -> Error {
+    fn switching_error(&self, namespace: NamespaceId) -> Error {
         let error = Error::new(
             Reason::ModeSwitching,
             "the namespace is being switched to strong, or fenced because a store is leaving; retry shortly",
@@ -265,7 +268,7 @@ impl Round<'_, '_> {
         .with("namespace", namespace)
         .with("region", self.shared.region)
         .outcome(Outcome::NotApplied);
-        self.with_state(error, namespace).with("state", "sealing")
+        self.with_epoch_and_mode(error, namespace).with("state", "sealing")
     }
 
     fn push(
@@ -280,7 +283,7 @@ impl Round<'_, '_> {
             // A run for an unknown namespace or another epoch is ignored. The response reports what this replica has.
             if let Some(served) = self.enter_open(namespace)
                 && served.epoch.0 == run.epoch
-                && let Err(error) = self.run(from, namespace, run)?
+                && let Err(error) = self.merge_run(from, namespace, run)?
             {
                 return Ok(Err(error));
             }
@@ -289,7 +292,7 @@ impl Round<'_, '_> {
     }
 
     /// Merges a run up to the first entry that cannot be accepted.
-    fn run(
+    fn merge_run(
         &mut self,
         from: StoreId,
         namespace: NamespaceId,
@@ -299,12 +302,12 @@ impl Round<'_, '_> {
             return Ok(Err(Error::invalid("origin", "invalid store id")));
         };
         let state = self.applier.state(namespace);
-        let have = state.map_or(0, |state| state.vector.get(origin));
+        let local_last = state.map_or(0, |state| state.vector.get(origin));
         let mut entries = Vec::with_capacity(run.entries.len());
         for encoded in &run.entries {
             match OriginEntry::decode(encoded.clone()) {
                 // Another store already delivered this entry, so it needs no read.
-                Ok(entry) if entry.sequence <= have => {}
+                Ok(entry) if entry.sequence <= local_last => {}
                 Ok(entry) => entries.push((entry, encoded)),
                 Err(error) => return Ok(Err(Error::invalid("entries", error.to_string()))),
             }
@@ -312,15 +315,15 @@ impl Round<'_, '_> {
         let retention_ms = self.retention_ms();
         for (entry, encoded) in &entries {
             if origin == self.shared.core.me {
-                self.fail_on_lost_writes(from, namespace, entry.sequence, have);
+                self.fail_on_lost_writes(from, namespace, entry.sequence, local_last);
                 break;
             }
             let timestamp = Timestamp(entry.timestamp);
             if entry.filler_from == 0 {
                 let global = GlobalKey::new(namespace, &entry.key);
-                let sound = timestamp.store() == Some(origin)
+                let is_valid = timestamp.store() == Some(origin)
                     && covers(self.shared.core.cell.descriptor(), global.as_bytes());
-                if !sound {
+                if !is_valid {
                     return Ok(Err(Error::invalid(
                         "entries",
                         "an entry has a timestamp from another origin, or is outside the region",
@@ -356,8 +359,8 @@ impl Round<'_, '_> {
         work: &SealWork,
     ) -> Result<Result<JobOutcome, Error>, StorageError> {
         let served = self.enter(namespace);
-        if matches!(work, SealWork::Look) && served.is_some_and(|served| served.open) {
-            return Ok(Ok(JobOutcome::Kept(true)));
+        if matches!(work, SealWork::Barrier) && served.is_some_and(|served| served.open) {
+            return Ok(Ok(JobOutcome::Complete(true)));
         }
         if served.is_none_or(|served| served.open || served.epoch != epoch) {
             return Ok(Err(Error::new(
@@ -366,18 +369,18 @@ impl Round<'_, '_> {
             )));
         }
         match work {
-            SealWork::Look => Ok(Ok(JobOutcome::Kept(true))),
+            SealWork::Barrier => Ok(Ok(JobOutcome::Complete(true))),
             SealWork::Expire { cutoff_ms } => {
-                let all = self.applier.expire(namespace, *cutoff_ms)?;
-                Ok(Ok(JobOutcome::Kept(all)))
+                let is_complete = self.applier.expire(namespace, *cutoff_ms)?;
+                Ok(Ok(JobOutcome::Complete(is_complete)))
             }
-            SealWork::Gather { origin, entries, fence } => {
-                self.gather(namespace, *origin, entries, fence)
+            SealWork::MergeEntries { origin, entries, fence } => {
+                self.merge_for_seal(namespace, *origin, entries, fence)
             }
         }
     }
 
-    fn gather(
+    fn merge_for_seal(
         &mut self,
         namespace: NamespaceId,
         origin: StoreId,
@@ -409,14 +412,20 @@ impl Round<'_, '_> {
             }
         }
         self.bound_conflicts(namespace)?;
-        Ok(Ok(JobOutcome::Kept(true)))
+        Ok(Ok(JobOutcome::Complete(true)))
     }
 
     /// Stops the store because another one holds writes from it that are missing here. Its disk is an old copy, and it
     /// must not reuse those sequence numbers.
-    fn fail_on_lost_writes(&self, from: StoreId, namespace: NamespaceId, theirs: u64, own: u64) {
+    fn fail_on_lost_writes(
+        &self,
+        from: StoreId,
+        namespace: NamespaceId,
+        remote_last: u64,
+        own_last: u64,
+    ) {
         let why = format!(
-            "store {from} holds write {theirs} of this store in namespace {namespace}, and this disk ends at {own}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or replace this store: start one with a new --store-id, --join and --replace"
+            "store {from} holds write {remote_last} of this store in namespace {namespace}, and this disk ends at {own_last}: it is older than what the cluster has seen. Was it restored from an older copy? Bring back the directory that was used last, or replace this store: start one with a new --store-id, --join and --replace"
         );
         tracing::error!(region = self.shared.region.0, why, "this store cannot continue");
         let _ = self.shared.core.fatal.send(Some(why.into()));
@@ -437,7 +446,7 @@ impl Round<'_, '_> {
             }
             return false;
         };
-        let (now, served) = (Instant::now(), self.shared.serves(namespace));
+        let (now, served) = (Instant::now(), self.shared.serving_state(namespace));
         let hold = held.entry((namespace, origin)).or_insert_with(|| {
             tracing::error!(
                 region = self.shared.region.0,
@@ -462,7 +471,7 @@ impl Round<'_, '_> {
         &mut self,
         namespace: NamespaceId,
         records: &[StoredRecord],
-        (of, beyond): (&VersionVector, &VersionVector),
+        (source_vector, beyond): (&VersionVector, &VersionVector),
     ) -> Result<Result<(), Error>, StorageError> {
         let mut decoded = Vec::with_capacity(records.len());
         for stored in records {
@@ -486,7 +495,7 @@ impl Round<'_, '_> {
             }
             decoded.push((stored.key.clone(), record));
         }
-        if !self.applier.merge_synced(namespace, decoded, of, beyond)? {
+        if !self.applier.merge_synced(namespace, decoded, source_vector, beyond)? {
             return Ok(Err(Error::new(
                 Reason::StaleReplica,
                 "the anti-entropy sync predates the GC watermark: requesting a newer one",
@@ -495,15 +504,19 @@ impl Round<'_, '_> {
         Ok(Ok(()))
     }
 
-    fn finish_sync(&mut self, namespace: NamespaceId, whole: &VersionVector) -> Result<(), Error> {
+    fn finish_sync(
+        &mut self,
+        namespace: NamespaceId,
+        complete_vector: &VersionVector,
+    ) -> Result<(), Error> {
         let me = self.shared.core.me;
         let state = self.applier.state(namespace);
-        let own = state.map_or(0, |state| state.vector.get(me));
-        if whole.get(me) > own {
-            self.fail_on_lost_writes(me, namespace, whole.get(me), own);
-            return Err(leaving());
+        let own_last = state.map_or(0, |state| state.vector.get(me));
+        if complete_vector.get(me) > own_last {
+            self.fail_on_lost_writes(me, namespace, complete_vector.get(me), own_last);
+            return Err(shutting_down());
         }
-        self.applier.finish_sync(namespace, whole);
+        self.applier.finish_sync(namespace, complete_vector);
         Ok(())
     }
 }
