@@ -189,7 +189,7 @@ impl CollectionWrite {
         self.r#type() != crate::kv::ValueType::String
     }
 
-    /// Whether it may add data, judged without the stored rows. A removal may rewrite a few small rows, as `XACK` does
+    /// Whether it may add data, estimated without the stored rows. A removal may rewrite a few small rows, as `XACK` does
     /// those of the group and the consumer.
     pub fn may_grow(&self) -> bool {
         const REWRITTEN_BYTES_PER_REMOVAL: usize = 256;
