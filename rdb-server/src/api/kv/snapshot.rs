@@ -172,6 +172,13 @@ impl Snapshot {
         })
     }
 
+    /// The first key that is at least `from`.
+    pub(crate) fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Error> {
+        let keys = KeyRange::from(Bytes::copy_from_slice(from));
+        let first = self.check(Operation::Scan, &[])?.and_then(|it| it.scan(&keys).next());
+        Ok(first.transpose()?.map(|(key, _)| key))
+    }
+
     /// The number of keys now, including expired ones that are about to be removed.
     pub(crate) fn count(&self) -> Result<u64, Error> {
         self.check(Operation::Scan, &[])?;

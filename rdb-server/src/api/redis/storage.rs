@@ -55,6 +55,10 @@ impl Storage for Snapshot {
         Ok(Box::new(self.scan(prefix).map_err(to_abort)?.map(|found| found.map_err(to_abort))))
     }
 
+    fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {
+        self.seek(from).map_err(to_abort)
+    }
+
     fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort> {
         self.row(owner, subkey).map_err(to_abort)
     }
