@@ -67,7 +67,7 @@ impl Client {
         key: impl Into<Bytes>,
         options: PageOptions,
     ) -> Result<ReadResponse, ClientError> {
-        let mut asked = self.in_session(namespace, &options.read, None);
+        let mut asked = self.read_options_with_session(namespace, &options.read, None);
         asked.seen_epoch = asked.seen_epoch.max(self.cache().seen_epoch(namespace));
         let request = ReadRequest {
             namespace: namespace.to_owned(),
@@ -81,8 +81,8 @@ impl Client {
             client.read(request).await
         });
         let page = self.handle_session_lost(namespace, &asked, page.await)?;
-        self.note_read(namespace, page.receipt.as_ref(), &asked);
-        self.saw(namespace, page.version);
+        self.record_read_receipt(namespace, page.receipt.as_ref(), &asked);
+        self.record_version(namespace, page.version);
         Ok(page)
     }
 
@@ -99,7 +99,7 @@ impl Client {
         let request = ExportRequest {
             namespace: namespace.to_owned(),
             prefix: prefix.into(),
-            read: Some(self.in_session(namespace, &read, None)),
+            read: Some(self.read_options_with_session(namespace, &read, None)),
         };
         let call = Call::read(EXPORT, namespace, read.timeout);
         let pages = self.call_service(call, connect, request, |mut client, request| async move {

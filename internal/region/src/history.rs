@@ -107,7 +107,7 @@ fn all_evicted(state: &NamespaceState, own: Option<&EventualState>, head: Head) 
         time: period_of(state),
         next: state.changed.unwrap_or((head.next_index, 0)),
         revision: head.revision,
-        own: own.map(applied).unwrap_or_default(),
+        own: own.map(progress_of).unwrap_or_default(),
     };
     if let Some(own) = own {
         // Numbers skipped by a restart are never delivered, so tokens do not cover them.

@@ -119,7 +119,7 @@ impl ChangedKeys {
     /// Visits the keys that have changed since the last call. Returns false if it lost track, or the mode has changed.
     pub(crate) fn read(&mut self, visit: impl Fn(&[u8])) -> bool {
         let (history, all) = (self.region.peer.cell().history(), Keys::Prefix(Bytes::new()));
-        while let Ok(batch) = history.look(self.namespace, &mut self.cursor, &all) {
+        while let Ok(batch) = history.read_changes(self.namespace, &mut self.cursor, &all) {
             batch.changes.iter().for_each(|change| visit(change.pair.key()));
             if !batch.more {
                 return self.region.mode(self.namespace) == self.mode;

@@ -41,7 +41,7 @@ impl Snapshot {
 
     /// Takes one snapshot of several namespaces.
     pub(crate) fn take_all(mut all: Vec<(NamespaceId, Vec<Part>)>) -> Result<Vec<Snapshot>, Error> {
-        let view = freeze(all.iter_mut().flat_map(|(_, parts)| parts))?;
+        let view = take_view(all.iter_mut().flat_map(|(_, parts)| parts))?;
         let snapshot = |(namespace, parts)| Snapshot { namespace, view: view.clone(), parts };
         Ok(all.into_iter().map(snapshot).collect())
     }

@@ -20,7 +20,7 @@ impl Applier<'_> {
     ) -> Result<Result<Applied, Error>, StorageError> {
         let (region, namespace) = (self.state.id(), NamespaceId(op.namespace_id));
         for job in &op.jobs {
-            if self.state.ids.knows(self.view, &self.fresh_ids, (region, namespace), &job.id)? {
+            if self.state.ids.contains(self.view, &self.fresh_ids, (region, namespace), &job.id)? {
                 let revision = self.state.revision;
                 return Ok(Ok(Applied { revision, epoch: op.epoch, ..Applied::default() }));
             }
@@ -34,7 +34,7 @@ impl Applier<'_> {
             let fingerprint = fingerprint(&job_write(namespace, &job.id));
             let asked = IdentifiedWrite { region, namespace, fingerprint, id: &id, now: timestamp };
             let result = Applied { txn: job.result.clone(), ..Applied::default() };
-            self.state.ids.remember(&mut self.batch, &mut self.fresh_ids, asked, result);
+            self.state.ids.record_result(&mut self.batch, &mut self.fresh_ids, asked, result);
         }
         Ok(applied)
     }

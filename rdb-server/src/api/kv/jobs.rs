@@ -3,7 +3,7 @@
 //! Each job was admitted and counted by the store that received it, and its grants were checked as it ran. Only the size
 //! quota is left to check.
 
-use super::group::{Done, Validated};
+use super::group::{OpOutput, Validated};
 use super::retrying::Write;
 use super::txn::response_of;
 use crate::api::{Api, Principal, RequestContext};
@@ -34,7 +34,7 @@ impl Api {
         // A caller without grants cannot create the namespace again if it has just been deleted.
         let caller = Principal::of(TokenRow::default());
         match self.attempt_all(&context, &caller, namespace, vec![write], deadline).await.pop() {
-            Some(Ok(Done::Written(_, written))) => response_of(written),
+            Some(Ok(OpOutput::Written(_, written))) => response_of(written),
             Some(Err(error)) => Err(error),
             _ => unreachable!("a write has a write's result"),
         }

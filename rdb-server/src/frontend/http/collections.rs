@@ -56,7 +56,7 @@ fn parse(call: &mut HttpRequest) -> Result<(RequestContext, ReadRequest), Error>
     let consistency = query.consistency()?;
     let limit = query.number("limit", 1..=10_000)?;
     let cursor = CollectionPage::parse_cursor(&query.bytes("cursor").unwrap_or_default());
-    query.done()?;
+    query.reject_unknown()?;
     let message = ReadRequest {
         namespace: call.namespace.clone(),
         key: call.key.clone(),

@@ -177,7 +177,7 @@ impl EventualApplier<'_> {
         namespace: NamespaceId,
         causally_stable: &VersionVector,
     ) -> Result<bool, StorageError> {
-        let mut expired_records = Vec::new();
+        let mut dead_rows = Vec::new();
         let mut is_complete = true;
         for (origin, last) in causally_stable.iter() {
             let range = rows::dead_through(self.region, namespace, origin, last);
