@@ -32,7 +32,7 @@ impl Floor {
         Floor { name, value, unit, bound, is_met }
     }
 
-    /// Judges the throughput of the workload's first system over that of `system`. Without samples, it is missed.
+    /// Evaluates the throughput of the workload's first system over that of `system`. Without samples, it is missed.
     pub(crate) fn of_ratio(
         name: String,
         samples: &[Sample],
