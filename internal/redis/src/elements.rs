@@ -3,7 +3,7 @@
 //! A [`Decoder`] turns stored rows into [`Element`]s, and [`read_page`] does so a page at a time.
 //! [`load`] writes them back. Loading a collection's elements in order, in batches of any size, rebuilds it exactly.
 //!
-//! Lists are in list order. Hashes, sets and sorted sets are in the order of their members' hashes. A stream has its
+//! Lists and sorted sets are in their own order, and hashes and sets in that of their members' hashes. A stream has its
 //! state, then its entries, groups, consumers and pending entries.
 
 mod decode;

@@ -3,7 +3,7 @@
 use super::Element;
 use crate::collection::{Collection, corrupt, tag};
 use crate::commands::lists::list::List;
-use crate::commands::sorted_sets::format::decode_score;
+use crate::commands::sorted_sets::format::{Bounds, entry_of};
 use crate::commands::streams::format::{
     self, ConsumerRow, GroupRow, PendingRow, State, WHOLE_GROUP,
 };
@@ -40,7 +40,9 @@ impl Decoder {
                 List::of(Collection::of(&Bytes::new(), value)?)?.subkeys(0..header.count)
             }
             Kind::Set => tag::all(tag::SET_MEMBER),
-            Kind::SortedSet => tag::all(tag::SORTED_MEMBER),
+            Kind::SortedSet => {
+                Bounds::decode(&header.fields).ok_or_else(|| corrupt("header"))?.range()
+            }
             Kind::Stream => {
                 state.insert(State::decode(header.fields.clone())?).entry_keys(StreamId::ALL)
             }
@@ -58,7 +60,7 @@ impl Decoder {
         })
     }
 
-    /// Decodes the next row in subkey order, of those that are newer than the header's `cleared_at`. An index row or a
+    /// Decodes the next row in subkey order, of those that are newer than the header's `cleared_at`. A redundant or
     /// discarded row gives `None`.
     pub fn decode(&mut self, subkey: Bytes, value: Bytes) -> Result<Option<Element>, Abort> {
         if !self.bounds.contains(&subkey) {
@@ -76,8 +78,8 @@ impl Decoder {
             Kind::List => Element::Item(value),
             Kind::Set => Element::Member(member_of((subkey, value)).0),
             Kind::SortedSet => {
-                let (member, score) = member_of((subkey, value));
-                Element::Scored { member, score: decode_score(&score)? }
+                let (member, score) = entry_of(&subkey)?;
+                Element::Scored { member, score }
             }
             _ => {
                 let parts = format::decode_entry(value)?;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// Read a collection
 ///
-/// Returns the type, the size and a page of the elements of a hash, list, set, sorted set or stream. A list and a
+/// Returns the type, the size and a page of the elements of a hash, list, set, sorted set or stream. A list, a sorted set and a
 /// stream are in order. Use the Redis protocol to change a collection.
 #[utoipa::path(
     get,

@@ -20,14 +20,14 @@ const MEMBER_AT: usize = 1 + size_of::<u64>();
 const MAX_BOUND_BYTES: usize = MEMBER_AT + 128;
 
 /// A member and its score.
-pub(super) type Entry = (Bytes, f64);
+pub(crate) type Entry = (Bytes, f64);
 
 pub(super) fn encode_score(score: f64) -> [u8; 8] {
     let bits = (score + 0.0).to_bits();
     if bits & SIGN == 0 { bits | SIGN } else { !bits }.to_be_bytes()
 }
 
-pub(crate) fn decode_score(bytes: &[u8]) -> Result<f64, Abort> {
+pub(super) fn decode_score(bytes: &[u8]) -> Result<f64, Abort> {
     let bits = u64::from_be_bytes(bytes.try_into().map_err(|_| corrupt("score"))?);
     Ok(f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN }))
 }
@@ -36,7 +36,7 @@ pub(super) fn index_key(score: f64, member: &[u8]) -> Bytes {
     [&[SORTED_BY_SCORE][..], &encode_score(score), member].concat().into()
 }
 
-pub(super) fn entry_of(index_key: &Bytes) -> Result<Entry, Abort> {
+pub(crate) fn entry_of(index_key: &Bytes) -> Result<Entry, Abort> {
     let score = decode_score(index_key.get(1..MEMBER_AT).unwrap_or_default())?;
     Ok((index_key.slice(MEMBER_AT..), score))
 }
@@ -59,7 +59,7 @@ pub(super) fn bound(index_key: &Bytes) -> Bytes {
 
 /// The header's fields.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Bounds {
+pub(crate) struct Bounds {
     pub(super) first: Bytes,
     pub(super) last: Bytes,
 }
@@ -69,7 +69,7 @@ impl Bounds {
         [&[self.first.len() as u8][..], &self.first, &self.last].concat().into()
     }
 
-    pub(super) fn decode(fields: &Bytes) -> Option<Bounds> {
+    pub(crate) fn decode(fields: &Bytes) -> Option<Bounds> {
         let (len, rest) = fields.split_first()?;
         let (first, last) = rest.split_at_checked(usize::from(*len))?;
         let is_valid = |it: &[u8]| {
@@ -80,7 +80,7 @@ impl Bounds {
     }
 
     /// A range that has every index row.
-    pub(super) fn range(&self) -> Range<Bytes> {
+    pub(crate) fn range(&self) -> Range<Bytes> {
         let is_cut = self.last.len() == MAX_BOUND_BYTES;
         self.first.clone()..if is_cut { after_prefix(&self.last) } else { after(&self.last) }
     }
