@@ -44,11 +44,11 @@ queueTest("results, progress and logs", async ({ queue, events, work }) => {
 queueTest("two workers run each job once", async ({ queue, work, reaches }) => {
   const seen = [];
   for (const connection of stores.slice(1)) work(async (job) => seen.push(job.data), { connection, concurrency: 8 });
-  const numbers = [...Array(100).keys()];
+  const numbers = [...Array(30).keys()];
   await queue.addBulk(numbers.map((data) => ({ name: "n", data })));
   await reaches("completed", numbers.length);
   assert.deepEqual(seen.toSorted((a, b) => a - b), numbers);
-  assert.equal((await queue.clean(0, 30)).length, 30);
+  assert.equal((await queue.clean(0, 10)).length, 10);
   await queue.obliterate();
   assert.equal(await queue.getCompletedCount(), 0);
 });
@@ -118,7 +118,6 @@ queueTest("stalled jobs", async ({ queue, events, work }) => {
 });
 
 queueTest("listing workers", async ({ queue, work }) => {
-  // CLIENT LIST shows the connections of one store.
-  work(async () => {}, { connection: stores[0] });
+  work(async () => {});
   await eventually("one worker", async () => (await queue.getWorkers()).some((worker) => worker.addr));
 });

@@ -62,7 +62,7 @@ def start_worker(url: str, *args: str) -> None:
 class RqApp(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
-        cls.redis = Redis.from_url(sys.argv[1])
+        cls.redis = Redis.from_url(sys.argv[1], socket_timeout=TIMEOUT)
         cls.queue = Queue(connection=cls.redis)
         for url in sys.argv[2:]:
             start_worker(url, "--with-scheduler")
