@@ -69,6 +69,8 @@ pub(super) struct Jobs {
     turns: turns::Turns,
     /// The scripts of jobs that came without a connection to this store.
     scripts: Scripts,
+    /// Cloned by each request to the leader, to count those in flight.
+    requests: Arc<()>,
     /// Limits the jobs on blocking threads.
     threads: Semaphore,
 }
@@ -82,6 +84,7 @@ impl Default for Jobs {
             executor: Default::default(),
             turns: Default::default(),
             scripts: Default::default(),
+            requests: Arc::default(),
             threads: Semaphore::new(THREADS),
         }
     }
@@ -198,8 +201,10 @@ impl Api {
         timeout: Duration,
     ) -> Result<peer_response::Body, Error> {
         let region = self.job_region()?;
+        let in_flight = self.jobs.requests.clone();
+        let interval = limits::recheck_interval(Arc::strong_count(&in_flight));
         let here = |request| self.handle_peer(self.store_id, request);
-        region.ask_leader(&self.regions.context().transport, request, timeout, here).await
+        region.ask_leader(&self.regions.context().transport, request, timeout, interval, here).await
     }
 
     /// Handles a request of [`Api::ask_leader`].

@@ -16,8 +16,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How often a request in flight checks for a new leader or a lost quorum.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How long to keep waiting for a response from a leader that has been replaced.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
 
@@ -38,11 +36,13 @@ impl Region {
     }
 
     /// Sends a request to the leader once, or passes it to `here` if this replica leads. An error has an outcome.
+    /// While it waits, it checks for a new leader or a lost quorum at `recheck_interval`.
     pub(crate) async fn ask_leader<F: Future<Output = Result<peer_response::Body, Error>>>(
         &self,
         transport: &SharedTransport,
         request: peer_request::Body,
         timeout: Duration,
+        recheck_interval: Duration,
         here: impl FnOnce(peer_request::Body) -> F,
     ) -> Result<peer_response::Body, Error> {
         let quorum = self.peer.quorum();
@@ -69,14 +69,19 @@ impl Region {
         tokio::select! {
             biased;
             answer = call => answer,
-            error = self.until_replaced(leader, Instant::now() + timeout) => Err(error),
+            error = self.until_replaced(leader, Instant::now() + timeout, recheck_interval) => Err(error),
         }
     }
 
-    async fn until_replaced(&self, leader: StoreId, deadline: Instant) -> Error {
+    async fn until_replaced(
+        &self,
+        leader: StoreId,
+        deadline: Instant,
+        interval: Duration,
+    ) -> Error {
         let quorum = self.peer.quorum();
         while Instant::now() < deadline {
-            sleep(RECHECK_INTERVAL).await;
+            sleep(interval).await;
             if !quorum.available() {
                 return quorum.lost(Some((Some("the write"), Outcome::Unknown)));
             }

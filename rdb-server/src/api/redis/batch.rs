@@ -11,7 +11,7 @@
 use super::evaluation::{Evaluation, Verdict};
 use super::executor::{Queued, failed, moved};
 use super::job::too_late;
-use super::limits::{BATCH_CONFLICTS, BATCH_TIME};
+use super::limits::{BATCH_CONFLICTS, JOB_TIME};
 use super::local::{commit_succeeded, panicked, too_contended};
 use super::storage::{compares_of, writes_of};
 use super::{Host, Reservation};
@@ -150,7 +150,7 @@ impl Batch {
             }
             false => None,
         };
-        let script_timeout = if is_alone { Duration::MAX } else { BATCH_TIME };
+        let script_timeout = if is_alone { Duration::MAX } else { JOB_TIME };
         let evaluation = Evaluation {
             host: Host { api: self.api.clone(), script_timeout },
             snapshot,

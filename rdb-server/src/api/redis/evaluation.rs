@@ -2,7 +2,7 @@
 
 use super::executor::{Work, failed, moved};
 use super::job::{self, Setting, too_late};
-use super::limits::{BATCH_TIME, is_full, placement_for};
+use super::limits::{JOB_TIME, is_full, placement_for};
 use super::storage::to_abort;
 use super::{Done, Host, Reservation};
 use crate::api::Snapshot;
@@ -92,7 +92,7 @@ impl Evaluation {
     }
 
     fn evaluate(&mut self, work: &Work) -> Result<Done, Error> {
-        let until = (!self.is_alone).then(|| Instant::now() + BATCH_TIME);
+        let until = (!self.is_alone).then(|| Instant::now() + JOB_TIME);
         let setting = Setting {
             server: &self.host,
             snapshot: &self.snapshot,

@@ -16,8 +16,10 @@ pub(super) const BATCH_JOBS: usize = 1024;
 /// A batch ends once its writes and results have this size. A job with more of its own runs alone.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_KEYS: usize = 4096;
-/// A batch ends once it has run for this long. A job that takes longer by itself runs alone.
-pub(super) const BATCH_TIME: Duration = Duration::from_millis(25);
+/// A batch ends once it has run for this long.
+const BATCH_TIME: Duration = Duration::from_millis(25);
+/// A job that takes longer than this runs alone.
+pub(super) const JOB_TIME: Duration = Duration::from_millis(50);
 /// After this many conflicts, the jobs of a batch run alone, so that only the contended ones keep failing.
 pub(super) const BATCH_CONFLICTS: u32 = 4;
 
@@ -33,6 +35,11 @@ pub(super) fn prefix_within(
         *at == 0 || bytes <= max_bytes
     };
     sizes.take(max_items).enumerate().take_while(fits).count()
+}
+
+/// How often a request checks for a new leader. It grows with the requests in flight, so that their checks cost little.
+pub(super) fn recheck_interval(in_flight: usize) -> Duration {
+    Duration::from_millis(in_flight.clamp(25, 1000) as u64)
 }
 
 /// Whether the next job must wait for another batch.
