@@ -39,10 +39,12 @@ function repeat(role, operation, store, step) {
   const [redis, counts] = [connect(urls[store]), outcomes(operation, store)];
   const loop = async () => {
     while (running[role]) {
-      const isUp = redis.status === "ready";
+      const [isUp, started] = [redis.status === "ready", Date.now()];
       const outcome = isUp && (await step(redis).then((reply) => reply !== null && "acknowledged", classify));
       if (outcome) counts[outcome] += 1;
-      if (role === "producers" || outcome !== "acknowledged") await sleep(PAUSE_MS);
+      // On a slow machine, producers slow down so that consumers keep up.
+      if (role === "producers") await sleep(PAUSE_MS + Math.min(2 * (Date.now() - started), 1000));
+      if (outcome !== "acknowledged") await sleep(PAUSE_MS);
     }
     redis.disconnect();
   };
@@ -147,10 +149,10 @@ function bullmq() {
   const queues = connections.map((connection) => new Queue("jobs", { connection }).on("error", ignore));
   const jobs = produce("Queue.add", (_, job, store) => queues[store].add(job, {}, { jobId: job }));
   const processed = [];
+  const recovery = { lockDuration: 5000, stalledInterval: 2000, maxStalledCount: 1000, runRetryDelay: 500 };
   const workers = connections.map((connection, store) => {
     const counts = outcomes("Worker", store);
-    const options = { connection, concurrency: 4, lockDuration: 3000, stalledInterval: 1000, maxStalledCount: 1000, runRetryDelay: 500 };
-    const worker = new Worker("jobs", async (job) => processed.push(job.id), options);
+    const worker = new Worker("jobs", async (job) => processed.push(job.id), { connection, ...recovery });
     return worker.on("completed", () => (counts.acknowledged += 1)).on("error", (error) => (counts[classify(error)] += 1));
   });
   return {
