@@ -160,6 +160,9 @@ struct RunArgs {
     /// Also make bank transfers in transactions.
     #[arg(long)]
     bank: bool,
+    /// Also run Redis commands on collections.
+    #[arg(long)]
+    collections: bool,
 }
 
 impl RunArgs {
@@ -173,6 +176,7 @@ impl RunArgs {
             stores: self.stores,
             members: self.members || self.bug.is_some_and(Bug::is_about_members),
             bank: self.bank || self.bug.is_some_and(Bug::is_about_transactions),
+            collections: self.collections || self.bug.is_some_and(Bug::is_about_collections),
             fault_s: self.seconds,
             rate: self.rate,
             ..defaults
@@ -463,8 +467,12 @@ fn name(bug: Bug) -> String {
 /// Plants one bug, and tries seed `first` and then seeds from 1 until it is caught. That seed must pass without the
 /// bug.
 fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &RunArgs) -> std::io::Result<ExitCode> {
-    let size =
-        &RunArgs { members: bug.is_about_members(), bank: bug.is_about_transactions(), ..*size };
+    let size = &RunArgs {
+        members: bug.is_about_members(),
+        bank: bug.is_about_transactions(),
+        collections: bug.is_about_collections(),
+        ..*size
+    };
     let base = RunOptions { bug: Some(bug), ..size.options(1) };
     let first_failure = |from, seeds| {
         let limits = Limits { seeds, time: Duration::from_secs(3600) };
@@ -499,6 +507,8 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &RunArgs) -> std::io:
                     " --members"
                 } else if size.bank {
                     " --bank"
+                } else if size.collections {
+                    " --collections"
                 } else {
                     ""
                 }
@@ -539,6 +549,9 @@ fn replay_command(seed: u64, without: &BTreeSet<usize>, size: &RunArgs) -> Strin
     if size.bank {
         command.push_str(" --bank");
     }
+    if size.collections {
+        command.push_str(" --collections");
+    }
     if size.strong {
         command.push_str(" --strong");
     }
@@ -574,6 +587,12 @@ fn print(report: &Report, took: Duration) {
         "checked: {} leader terms, {} committed entries, {} digests",
         report.coverage.leaders, report.coverage.entries, report.coverage.digests
     );
+    for (namespace, counts) in &report.collections {
+        println!(
+            "collections in {namespace}: {} pushes, {} moves, {} increments, {} large sets, {} audits",
+            counts.pushes, counts.moves, counts.increments, counts.large_sets, counts.audits
+        );
+    }
     let eventual = &report.eventual;
     println!(
         "eventual: {} acknowledged, {} entries, {} digests; converged after {} ms{}",

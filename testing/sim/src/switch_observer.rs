@@ -30,6 +30,7 @@ use rdb_server::peer::Peer;
 use rdb_storage::{
     Engine, EngineStats, Family, KeyRange, Op, Scan, StorageError, View, WriteBatch,
 };
+use rdb_types::collection::Kind;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -429,7 +430,8 @@ impl SwitchObserver {
                         continue;
                     }
                 };
-                held.extend(rows.clone());
+                // Collections have their own history.
+                held.extend(rows.clone().into_iter().filter(|(_, row)| row.kind == Kind::String));
                 if state.mode != Mode::Strong {
                     continue;
                 }
@@ -530,7 +532,7 @@ fn in_range(
     Ok(records)
 }
 
-fn live_records(
+pub(crate) fn live_records(
     peer: &Peer,
     namespace: NamespaceId,
     state: &NamespaceState,

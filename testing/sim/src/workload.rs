@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`strong`] | registers and write-once keys in strong namespaces |
 //! | [`bank`] | transfers in transactions |
+//! | [`collections`] | Redis commands on lists, hashes and sets |
 //! | [`eventual`] | sessions in eventual namespaces |
 //! | [`switched`] | a namespace that switches modes |
 //! | [`ledger`], [`registers`] | the history of strong clients, which TCP runs also use |
@@ -16,6 +17,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod bank;
+pub mod collections;
 pub mod eventual;
 pub mod ledger;
 pub(crate) mod registers;

@@ -3,6 +3,7 @@
 //! [`RunOptions`] alone determines the result. Fault injection is in `world/faults.rs`, the final checks are in
 //! `world/verdict.rs`, and store configuration is in `world/setup.rs`.
 
+mod collections;
 mod faults;
 mod members;
 mod setup;
@@ -27,10 +28,11 @@ use crate::switch_observer::{SwitchObserver, Switches};
 use crate::trace::Trace;
 use crate::vote_observer::VoteObserver;
 use crate::workload::bank::Bank;
+use crate::workload::collections::{self as jobs, Collections, Counts, History, LostResults};
 use crate::workload::eventual::{self, Eventual, EventualLedger};
 use crate::workload::ledger::{Ledger, Tally};
 use crate::workload::strong::{self, SteadyWrites, Strong};
-use crate::workload::switched::{self, Switched, SwitchedLedger};
+use crate::workload::switched::{self, SWITCHED, Switched, SwitchedLedger};
 use futures::FutureExt;
 use rdb_server::config::Config;
 use rdb_server::store::StartError;
@@ -50,6 +52,8 @@ const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 /// Clients that make bank transfers.
 const BANK_CLIENTS: u64 = 4;
+/// Clients that send Redis commands to each namespace, and their total jobs per second.
+const REDIS_CLIENTS: (u64, u64) = (5, 80);
 /// Faults begin when the cluster has had time to form.
 const FIRST_FAULT_MS: u64 = 2_000;
 
@@ -70,6 +74,8 @@ pub struct RunOptions {
     pub members: bool,
     /// Whether clients also make bank transfers in transactions.
     pub bank: bool,
+    /// Whether clients also run Redis commands on collections.
+    pub collections: bool,
     /// The number of strong clients.
     pub clients: u64,
     /// Total operations per second of the strong clients, assuming zero latency.
@@ -97,6 +103,7 @@ impl RunOptions {
             stores: 3,
             members: false,
             bank: false,
+            collections: false,
             clients: 8,
             rate: 200,
             only_writes: false,
@@ -139,6 +146,8 @@ pub struct Report {
     pub members: (u64, u64),
     /// Counts of client outcomes.
     pub tally: Tally,
+    /// Counts of Redis jobs, by namespace.
+    pub collections: BTreeMap<&'static str, Counts>,
     /// Counts of the Raft state that was checked.
     pub coverage: Coverage,
     /// Counts of what was checked in eventual namespaces.
@@ -193,6 +202,8 @@ struct World {
     ledger: Ledger,
     eventual_ledger: EventualLedger,
     switched_ledger: SwitchedLedger,
+    /// One for each namespace that has collections.
+    histories: Vec<History>,
     /// Stores whose clock ever jumped by more than a second, and those of them whose clock jumped forward.
     skewed: BTreeSet<StoreId>,
     far_ahead: BTreeSet<StoreId>,
@@ -243,12 +254,22 @@ impl World {
             vec![Arc::new(observer.clone()), Arc::new(eventual.clone())];
         taps.extend(bugs.taps());
         taps.push(crash_trigger.clone());
+        let mut histories = Vec::new();
+        if options.collections {
+            taps.push(Arc::new(LostResults::default()));
+            histories.push(History::new(jobs::WORK, findings.clone()));
+            // A collection and its rows must be in one region.
+            if options.switched.0 > 0 && Layout::of_run(options.seed, true) == Layout::OneRegion {
+                histories.push(History::new(SWITCHED, findings.clone()));
+            }
+        }
         let network = Network::new(seed ^ 0x2e7, trace.clone(), taps);
         let mut operator = members::Operator::default();
         operator.spares.extend(all[ids.len()..].iter().rev().filter_map(|id| stores.remove(id)));
         client_net.set_stores(ids.clone());
         World {
             operator,
+            histories,
             options: options.clone(),
             stores,
             network,
@@ -334,6 +355,7 @@ impl World {
             restarts: self.restarts,
             members: (self.ids.len() as u64 + departed - self.options.stores, departed),
             tally: self.ledger.tally(),
+            collections: self.histories.iter().map(|it| (it.namespace, it.counts())).collect(),
             coverage: self.observer.coverage(),
             eventual,
             switches: self.switches.switches(),
@@ -370,6 +392,11 @@ impl World {
             let mut client = env.client(&strong::PROFILE, number, Duration::ZERO);
             let workload = Bank::new(&mut client, self.ledger.clone());
             tasks.spawn(client.run(workload));
+        }
+        let namespaces = self.histories.len() as u64;
+        let all = (REDIS_CLIENTS.0 * namespaces, REDIS_CLIENTS.1 * namespaces);
+        for (client, history) in clients(&jobs::PROFILE, all).zip(self.histories.iter().cycle()) {
+            tasks.spawn(client.run(Collections::new(history.clone())));
         }
         for client in clients(&eventual::PROFILE, self.options.eventual) {
             let workload = Eventual::new(&client, self.eventual_ledger.clone());

@@ -78,6 +78,19 @@ fn the_bank_balances_under_faults() {
     assert!(report.tally.transfers > 100, "{:?}", report.tally);
 }
 
+/// In seed 1 the leader runs the jobs. Seed 2 has several regions, so each store runs its own.
+#[test]
+fn collections_are_consistent_and_deterministic_under_faults() {
+    for seed in [1, 2] {
+        let options = RunOptions { collections: true, fault_s: 8, ..RunOptions::new(seed) };
+        let (first, second) = (run(&options).unwrap(), run(&options).unwrap());
+        assert!(first.violations.is_empty(), "seed {seed}: {:#?}", first.violations);
+        let counts = &first.collections["work"];
+        assert!(counts.moves > 10 && counts.increments > 10 && counts.large_sets > 0, "{counts:?}");
+        assert_eq!((first.trace, first.collections), (second.trace, second.collections));
+    }
+}
+
 #[test]
 fn the_speed_run_writes_at_its_stated_rate() {
     let options = RunOptions { fault_s: 8, ..RunOptions::steady() };

@@ -2,10 +2,11 @@
 //!
 //! Adapters inject the bugs into the storage engine (`engine`), the network (`wire`) and crashed disks (`crash`).
 //! Bugs in eventual namespaces are in `eventual`. Bugs in mode switches are in `switching`, `promises` and `votes`.
-//! Bugs in membership changes are in `members`. The server has no hooks for them.
+//! Bugs in membership changes are in `members`, and those in Redis jobs in `collections`. The server has no hooks for them.
 //!
 //! Invariant: if no bug is selected, every adapter passes its input through unchanged.
 
+mod collections;
 mod crash;
 mod engine;
 mod eventual;
@@ -109,6 +110,16 @@ pub enum Bug {
     TxnTorn,
     /// A forwarded transaction loses its request id, so a retry applies it again.
     TxnAppliedTwice,
+    /// A Redis job that is sent again is not recognized by its id.
+    JobRunTwice,
+    /// The forwarded commit of a Redis job loses its compares.
+    JobComparesDropped,
+    /// A new collection's `cleared_at` does not hide the rows of the one that it replaces.
+    OldRowsVisible,
+    /// A sweep also removes rows that are newer than its cutoff.
+    SweepIgnoresCutoff,
+    /// A sweep ends without removing its rows.
+    SweepSkipsRows,
     /// A store that is still fetching its first snapshot counts as caught up.
     PromotedEarly,
     /// A new store's snapshot lacks the records of eventual namespaces.
@@ -127,6 +138,11 @@ impl Bug {
     /// Whether the bug needs a run with bank transfers.
     pub fn is_about_transactions(self) -> bool {
         (Bug::TxnComparesDropped..=Bug::TxnAppliedTwice).contains(&self)
+    }
+
+    /// Whether the bug needs a run with Redis commands on collections.
+    pub fn is_about_collections(self) -> bool {
+        (Bug::JobRunTwice..=Bug::SweepSkipsRows).contains(&self)
     }
 
     /// Whether the bug needs a run with membership changes.
@@ -173,6 +189,7 @@ impl Bugs {
             Some(bug) if bug.is_about_members() => {
                 vec![Arc::new(members::Forger::new(bug, self.disks.clone()))]
             }
+            Some(bug) if bug.is_about_collections() => vec![Arc::new(collections::Forger(bug))],
             Some(bug) => vec![Arc::new(wire::Forger::new(bug, self.disks.clone()))],
         }
     }

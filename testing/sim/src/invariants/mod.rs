@@ -49,11 +49,13 @@
 //! | [`voted_by_all`] | all config files declare the target of an unrequested switch |
 //!
 //! [`members`] covers membership changes. The bank's audits (`workload/bank.rs`) cover transactions.
+//! [`collections`] and [`no_leaked_rows`] cover Redis jobs.
 
 pub mod accepted;
 pub mod answered_once;
 pub mod applied;
 pub mod clocks_bounded;
+pub mod collections;
 pub mod committed;
 pub mod convergence;
 pub mod digests;
@@ -66,6 +68,7 @@ pub mod linearizable;
 pub mod listed_by_all;
 pub mod liveness;
 pub mod members;
+pub mod no_leaked_rows;
 pub mod no_panic;
 pub mod nothing_lost;
 pub mod nothing_to_repair;

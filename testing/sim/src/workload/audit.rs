@@ -44,7 +44,7 @@ pub(crate) async fn read_all(
 }
 
 /// Retries a call until it succeeds or `give_up` has passed.
-async fn call_with_retries<T: Send + 'static>(
+pub(crate) async fn call_with_retries<T: Send + 'static>(
     client_net: &ClientNetwork,
     store: StoreId,
     give_up: Instant,

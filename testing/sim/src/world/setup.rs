@@ -4,6 +4,7 @@
 
 use super::RunOptions;
 use crate::client::CALL_TIMEOUT;
+use crate::workload::collections::{SCRIPT_TIMEOUT, WORK};
 use crate::workload::eventual::{RELAXED, SYNCED};
 use crate::workload::registers::{PUTS_NAMESPACE, REGISTER_NAMESPACE};
 use crate::workload::switched::SWITCHED;
@@ -25,6 +26,14 @@ impl Layout {
     /// Returns the layout for a seed.
     pub fn of(seed: u64) -> Layout {
         [Layout::OneRegion, Layout::TwoRegions, Layout::FourRegions][(seed % 3) as usize]
+    }
+
+    /// Returns the layout of a run. Runs with collections favour one region, where the leader runs the jobs.
+    pub fn of_run(seed: u64, has_collections: bool) -> Layout {
+        match Layout::of(seed) {
+            Layout::TwoRegions if has_collections => Layout::OneRegion,
+            layout => layout,
+        }
     }
 
     /// The number of data regions. A switch covers all of them, including those with no key of its namespace.
@@ -52,6 +61,7 @@ pub(super) fn tune(config: &mut Config, options: &RunOptions) {
     if options.seed.is_multiple_of(4) {
         config.limits.origin_log = ByteSize::from_bytes(2 << 10);
     }
+    config.resp.script_timeout = SCRIPT_TIMEOUT;
     let mut declare = |name: &str, mode, durability| {
         let namespace =
             NamespaceConfig { mode: Some(mode), durability, ..NamespaceConfig::default() };
@@ -59,13 +69,16 @@ pub(super) fn tune(config: &mut Config, options: &RunOptions) {
     };
     declare(PUTS_NAMESPACE, Mode::Strong, Durability::Sync);
     declare(REGISTER_NAMESPACE, Mode::Strong, Durability::Sync);
+    if options.collections {
+        declare(WORK, Mode::Strong, Durability::Sync);
+    }
     if options.eventual.0 + options.switched.0 == 0 {
         return;
     }
     declare(RELAXED, Mode::Eventual, Durability::Relaxed);
     declare(SYNCED, Mode::Eventual, Durability::Sync);
     declare(SWITCHED, Mode::Strong, Durability::Sync);
-    let layout = Layout::of(options.seed);
+    let layout = Layout::of_run(options.seed, options.collections);
     // Ids are assigned in name order, after that of `default`. Keys begin with `b` or `y`.
     config.cluster.bootstrap_split = (NamespaceId::DEFAULT.0 + 1..)
         .zip(config.namespaces.keys())

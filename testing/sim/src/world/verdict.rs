@@ -47,6 +47,7 @@ impl World {
         if self.options.members {
             self.account_for_left_out_writes();
         }
+        self.check_collections().await;
         self.compare_data(eventual.held == 0).await;
         let (running, most_clocks_correct) = (self.client_net.running(), self.far_ahead.len() < 2);
         let disks = self.stores.iter();
