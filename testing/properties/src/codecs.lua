@@ -28,8 +28,18 @@ local function assert_same(a, b, depth, digits)
   end
 end
 
+-- As in Redis, a table below 16 levels packs as nil, which cannot be unpacked as a key.
+local function has_deep_key(value, depth)
+  for key, item in pairs(type(value) == "table" and value or {}) do
+    if (depth >= 16 and type(key) == "table") or has_deep_key(key, depth + 1) or has_deep_key(item, depth + 1) then
+      return true
+    end
+  end
+  return false
+end
+
 local ok, values = accepted(pcall(cmsgpack.unpack_one, input))
-if ok then
+if ok and not has_deep_key(values[2], 1) then
   local offset, value = cmsgpack.unpack_one(cmsgpack.pack(values[2]))
   assert(offset == -1, "cmsgpack left bytes over")
   assert_same(values[2], value, 16, "%.17g")
