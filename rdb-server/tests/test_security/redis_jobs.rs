@@ -33,13 +33,14 @@ async fn forwarded_jobs_are_denied_and_audited_where_they_arrived() {
             ("LMOVE secret app:q LEFT LEFT", "-NOPERM"),
             ("EVAL redis.call('lpop','app:q');redis.pcall('lpop','secret') 0", "-NOPERM"),
             ("BLPOP app:q 0", r#"["app:q", "1"]"#),
+            ("BLMOVE app:q secret LEFT LEFT 0", "-NOPERM"),
         ];
         app.expect(&steps).await;
         root.expect(&[("LLEN secret", &format!(":{}", store + 1))]).await;
         let audit = secure.audit(store);
         let denials: Vec<_> = audit.iter().filter(|record| record["token"] == "app").collect();
         assert!(
-            denials.len() == 2 && denials.iter().all(|it| it["protocol"] == "resp"),
+            denials.len() == 3 && denials.iter().all(|it| it["protocol"] == "resp"),
             "{denials:?}"
         );
         app.write(b"BLPOP app:none 0\r\n").await;

@@ -1,7 +1,7 @@
 //! A job, its evaluation on a snapshot, and its result.
 
 use super::storage::from_abort;
-use crate::api::{KeyMark, Snapshot};
+use crate::api::{KeyMark, Snapshot, Write};
 use bytes::Bytes;
 use prost::Message as _;
 use rdb_proto::raft::{self, JobResult, job_result::Published};
@@ -101,6 +101,10 @@ impl Job {
         });
         let replies = Some(replies.collect::<Result<_, _>>()?);
         let wait = db.wait.take().filter(|_| self.may_block);
+        // A missing grant must show now, and not when the first element arrives.
+        if wait.is_some() && self.commands.iter().any(|(command, _)| command.writes) {
+            self.keys().into_iter().try_for_each(|key| snapshot.check_write(Write::Delete(key)))?;
+        }
         // Otherwise the waiters of a consumer group would wake each other forever.
         if wait.is_some() && self.waiter != 0 {
             changes.roll_back();
