@@ -193,3 +193,29 @@ async fn elements_count_as_bytes_and_a_full_namespace_can_shrink() {
     resp.expect(&steps).await;
     redis.holds(0, |bytes| bytes == 0).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_namespace_accepts_moves_and_removals_that_rewrite_elements() {
+    let redis = Redis::start(1, &[]).await;
+    let mut resp = redis.connect(0).await;
+    let numbers: String = (0..LARGE).map(|number| format!(" {number} {number}")).collect();
+    assert_eq!(resp.run(&format!("ZADD z{numbers}")).await, format!(":{LARGE}"));
+    assert_eq!(resp.run(&format!("RPUSH l{numbers}")).await, format!(":{}", 2 * LARGE));
+    resp.expect(&[("RPUSH jobs a", ":1"), ("SADD s a b", ":2")]).await;
+    let (max_keys, max_bytes) = (Some(4), Some(1));
+    let quota = SetQuota { namespace: "default".to_owned(), max_keys, max_bytes, max_rate: None };
+    redis.cluster.client().set_quota(quota).await.unwrap();
+    let steps = [
+        ("ZREMRANGEBYRANK z 0 1499", ":1500"),
+        ("LREM l 1 1250", ":1"),
+        ("LMOVE jobs work LEFT LEFT", "\"a\""),
+        ("RENAME s t", "+OK"),
+        ("RENAME t longer", "-QUOTAEXCEEDED"),
+        ("COPY t u", "-QUOTAEXCEEDED"),
+        ("SMOVE t u a", "-QUOTAEXCEEDED"),
+        ("ZUNIONSTORE t 1 z", "-QUOTAEXCEEDED"),
+        ("ZCARD z", ":1000"),
+        ("SCARD t", ":2"),
+    ];
+    resp.expect(&steps).await;
+}

@@ -4,19 +4,22 @@
 //! include those yet, so a put whose result depends on them waits for them. Replication never checks a quota, so puts
 //! through different stores can overshoot it.
 //!
-//! The elements of a collection count as bytes, and the collection as one key.
+//! The elements of a collection count as bytes, and the collection as one key. A write of collections is offset by what it removes.
 //!
 //! Invariant: a size quota rejects only a put that would make the namespace larger.
 
 use super::group::{Group, OpResult};
 use crate::api::rate::Bucket;
 use crate::api::{Api, ApiError};
-use crate::region::Read;
+use crate::region::{Read, Snapshot};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::txn_op::Op;
 use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, write_op::Kind};
+use rdb_region::txn::{Entries, Records};
 use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
+use rdb_storage::KeyRange;
 use rdb_types::Reason;
 use rdb_types::collection::row_key;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,9 +31,6 @@ const EXACT_CHECK_MARGIN: u64 = 32;
 
 /// The interval at which a put that waits for pending ones is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(2);
-
-/// The most rows of collections that are read to check one write exactly.
-const MAX_ROWS_READ: usize = 1024;
 
 /// A number of keys, and of bytes.
 type Size = [u64; 2];
@@ -123,18 +123,27 @@ impl Api {
         merged.collect()
     }
 
-    /// A lower bound on the present size of the rows that a write replaces or deletes.
-    async fn stored_bytes(
+    /// Reduces the growth of a write of collections by what it removes.
+    async fn offset_growth(
         &self,
         row: &NamespaceRow,
-        rows: &[(Bytes, u64)],
+        write: &WriteOp,
+        growth: Vec<&mut Size>,
         deadline: Instant,
-    ) -> u64 {
-        let reads = rows.iter().take(MAX_ROWS_READ);
-        let reads = reads.map(|(key, _)| Read { key: key.clone(), options: Default::default() });
-        let found = self.router.read(&row.name, reads.collect(), deadline).await;
-        let found = rows.iter().zip(found);
-        found.filter_map(|((key, _), found)| Some(found.ok()?.record?.size_bytes(key))).sum()
+    ) -> Result<(), Error> {
+        let total = growth.iter().map(|size| **size).fold([0; 2], plus);
+        if total == [0; 2] {
+            return Ok(());
+        }
+        let stored = self.router.snapshot(&row.name, KeyRange::all(), false, deadline).await?;
+        let write = write.clone();
+        let freed = tasks::blocking(move || freed_by(&write, &stored, total[1])).await;
+        let mut freed = freed.unwrap_or(Ok([0; 2]))?;
+        for size in growth {
+            let offset = [0, 1].map(|at| size[at].min(freed[at]));
+            (*size, freed) = (minus(*size, offset), minus(freed, offset));
+        }
+        Ok(())
     }
 
     /// Sets an error for each put that does not fit.
@@ -158,8 +167,8 @@ impl Api {
         if puts.is_empty() {
             return None;
         }
-        let rows = ops.iter().enumerate().map(|(at, (op, _))| (at, rows_of(op)));
-        let rows: Vec<_> = rows.filter(|(_, rows)| rows.iter().any(|row| row.1 > 0)).collect();
+        let collections = ops.iter().enumerate().filter(|(_, it)| it.0.kind() == Kind::Collections);
+        let rows: Vec<_> = collections.map(|(at, (op, _))| (at, [0, row_bytes(op)])).collect();
         let stored = || {
             let (keys, bytes, _) = self.count(row);
             [keys, bytes]
@@ -169,9 +178,7 @@ impl Api {
                 (*at, [1, (put.key.len() + put.value_bytes) as u64])
             };
             let mut growth: Vec<(usize, Size)> = puts.iter().map(as_new).collect();
-            growth.extend(
-                rows.iter().map(|(at, rows)| (*at, [0, rows.iter().map(|row| row.1).sum()])),
-            );
+            growth.extend_from_slice(&rows);
             let (admitted, finished) = {
                 let mut usages = self.quotas.0.lock();
                 let usage = usages.entry(row.id).or_default();
@@ -198,8 +205,12 @@ impl Api {
                         Err(error) => errors[*at] = Some(error.outcome(Outcome::NotApplied)),
                     }
                 }
-                for ((_, rows), (_, size)) in rows.iter().zip(&mut growth[puts.len()..]) {
-                    size[1] = size[1].saturating_sub(self.stored_bytes(row, rows, deadline).await);
+                for &(at, _) in &rows {
+                    let sizes = growth.iter_mut().filter(|it| it.0 == at).map(|it| &mut it.1);
+                    let sizes: Vec<_> = sizes.collect();
+                    if let Err(error) = self.offset_growth(row, &ops[at].0, sizes, deadline).await {
+                        errors[at] = Some(error.outcome(Outcome::NotApplied));
+                    }
                 }
             }
             growth.retain(|(at, _)| errors[*at].is_none());
@@ -251,17 +262,53 @@ struct PlannedPut {
     is_header: bool,
 }
 
-/// The keys of the rows of collections that a write changes, with their new sizes.
-fn rows_of(write: &WriteOp) -> Vec<(Bytes, u64)> {
-    let collections = write.collections().unwrap_or_default();
-    let rows = collections
-        .iter()
-        .flat_map(|it| it.rows.iter().map(|row| (row_key(&it.key, &row.subkey), &row.value)));
-    let with_size = |(key, value): (Bytes, &Option<Bytes>)| {
-        let bytes = value.as_ref().map_or(0, |value| key.len() + value.len());
-        (key, bytes as u64)
-    };
-    rows.map(with_size).collect()
+/// The size of the rows that a write stores.
+fn row_bytes(write: &WriteOp) -> u64 {
+    let mut bytes = 0;
+    for collection in write.collections().unwrap_or_default() {
+        let prefix = row_key(&collection.key, &[]).len();
+        let rows = collection.rows.iter();
+        let sizes = rows.filter_map(|it| Some(prefix + it.subkey.len() + it.value.as_ref()?.len()));
+        bytes += sizes.sum::<usize>();
+    }
+    bytes as u64
+}
+
+/// A lower bound on the keys that a write of collections deletes, and on the bytes of those keys and of the rows that it
+/// replaces or removes. It stops reading rows once it has found `enough_bytes`.
+fn freed_by(write: &WriteOp, stored: &Snapshot, enough_bytes: u64) -> Result<Size, Error> {
+    let collections = write.collections().unwrap_or_default().into_iter();
+    let edits = collections.filter(|it| it.is_emptied || (it.is_header() && !it.is_new));
+    let edits: BTreeMap<_, _> = edits.map(|it| (it.key, it.rows)).collect();
+    let (txn, mut freed) = (write.txn().unwrap_or_default(), [0; 2]);
+    for op in txn.ops() {
+        let key = match op {
+            Op::Put(put) => &put.key,
+            Op::Delete(delete) => &delete.key,
+            _ => continue,
+        };
+        let Some(old) = stored.get(key)? else { continue };
+        if matches!(op, Op::Delete(_)) {
+            freed = plus(freed, [1, old.size_bytes(key)]);
+        }
+        let Some(header) = old.header() else { continue };
+        let mut rows: Entries<'_, Error> = match edits.get(key) {
+            None => stored.rows(key, &KeyRange::all(), false),
+            Some(rows) => Box::new(rows.iter().filter_map(|row| {
+                let found = stored.get_stored(&row_key(key, &row.subkey)).transpose()?;
+                Some(found.map(|found| (row.subkey.clone(), found)))
+            })),
+        };
+        while freed[1] < enough_bytes
+            && let Some((subkey, row)) = rows.next().transpose()?
+        {
+            // An older row belongs to a value that is already removed, and may have offset that write.
+            if row.timestamp > header.cleared_at {
+                freed[1] += row.size_bytes(&row_key(key, &subkey));
+            }
+        }
+    }
+    Ok(freed)
 }
 
 /// For a transaction, counts both lists and ignores its deletes.
