@@ -143,6 +143,10 @@ fn command(args: &[Bytes]) -> Outcome {
 }
 
 async fn config(session: &Session, args: &[Bytes]) -> Outcome {
+    if word(&args[1]) == "set" && args.get(2).is_some_and(|it| word(it) == "notify-keyspace-events")
+    {
+        return err("FlareDB does not support keyspace notifications; use pub/sub, or a watch");
+    }
     if word(&args[1]) != "get" || args.len() < 3 {
         return err("only CONFIG GET is supported; configure FlareDB with its flags or file");
     }
