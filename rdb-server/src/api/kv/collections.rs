@@ -54,7 +54,7 @@ impl Api {
             context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
             Ok(page)
         };
-        let page = self.run_as(context, Operation::Get.on(name).prefix(key), |at| read(at)).await;
+        let page = self.run_as(context, Operation::Get.on(name).prefix(key), read).await;
         let page = page.and_then(|(caller, page)| {
             let allowed = self.access.recheck(context, Operation::Get, &caller);
             allowed.map(|()| page).map_err(ApiError::idempotent)
