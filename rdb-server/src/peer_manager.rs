@@ -214,7 +214,7 @@ impl PeerManager {
         let disk = disk.map(|disk| raft::DiskStatus {
             reserve_bytes: disk_space::kept_bytes(self.context.reserve_bytes, disk.total_bytes),
             held_bytes: self.context.reserve.held_bytes(),
-            room: self.context.disk_levels.own().to_wire(),
+            room: self.context.disk_levels.local().to_wire(),
             stalled: self.context.disk_levels.stalled(),
             ..disk
         });
@@ -343,12 +343,12 @@ impl PeerHandler for PeerManager {
         request: peer_request::Body,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
-        self.contacts.heard_from(from);
+        self.contacts.record_contact(from);
         // Also for a removed store, which learns of its removal from the roster.
         if let peer_request::Body::ClockReading(body) = request {
             let reading = peer_response::Body::ClockReading(raft::ClockReading {
                 unix_ms: self.context.clock.unix_ms(),
-                disk_level: self.context.disk_levels.own().to_wire(),
+                disk_level: self.context.disk_levels.local().to_wire(),
                 roster: self.cluster.roster_after(body.roster_revision),
                 moved: self.cluster.moved(),
             });

@@ -472,11 +472,11 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
     // Store 1 of the other cluster now believes that store 2 of the first is its peer.
     other.kill(0);
     let stranger = one.addr(1);
-    let own = other.addr(0);
+    let local = other.addr(0);
     let mut misled = other.node(0).args().to_vec();
     misled.extend([
         "--peer".to_owned(),
-        format!("1={own}"),
+        format!("1={local}"),
         "--peer".to_owned(),
         format!("2={stranger}"),
     ]);
@@ -488,7 +488,7 @@ async fn a_store_of_another_cluster_is_refused_and_both_go_on() {
     // Store 3 of the first cluster gets the other cluster's address for store 1.
     one.kill(2);
     let (second, third) = (one.addr(1), one.addr(2));
-    one.node_mut(2).set_flag("--peer", &format!("1={own}"));
+    one.node_mut(2).set_flag("--peer", &format!("1={local}"));
     one.node_mut(2).add_args(&[
         "--peer".to_owned(),
         format!("2={second}"),

@@ -178,9 +178,9 @@ impl WriteBatch {
         let mut rest = &self.buffer[..];
         self.headers.iter().map(move |header| {
             let (family, [first, second]) = (header.family, header.lengths);
-            let own;
-            (own, rest) = rest.split_at(first + second);
-            match (header.kind, own.split_at(first)) {
+            let local;
+            (local, rest) = rest.split_at(first + second);
+            match (header.kind, local.split_at(first)) {
                 (Kind::Put, (key, value)) => Op::Put { family, key, value },
                 (Kind::Delete, (key, _)) => Op::Delete { family, key },
                 (Kind::DeleteRange, (start, end)) => Op::DeleteRange { family, start, end },

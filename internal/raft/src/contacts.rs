@@ -57,7 +57,7 @@ impl Contacts {
     }
 
     /// Records a request or a response from `store`.
-    pub fn heard_from(&self, store: StoreId) {
+    pub fn record_contact(&self, store: StoreId) {
         let now = self.started.elapsed().as_millis() as u64 + 1;
         self.last_contact_ms[usize::from(store.get())].store(now, Ordering::Relaxed);
     }
@@ -104,7 +104,7 @@ impl Transport for ContactTracker {
         Box::pin(async move {
             let response = response.await;
             if matches!(response, Ok(_) | Err(TransportError::Refused(_))) {
-                contacts.heard_from(to);
+                contacts.record_contact(to);
             }
             response
         })

@@ -86,8 +86,8 @@ fn initial_progress(state: &NamespaceState) -> EventualProgress {
     }
 }
 
-fn progress_of(own: &EventualState) -> EventualProgress {
-    EventualProgress { vector: own.vector.clone(), expired_through_ms: own.expired_through_ms }
+fn progress_of(local: &EventualState) -> EventualProgress {
+    EventualProgress { vector: local.vector.clone(), expired_through_ms: local.expired_through_ms }
 }
 
 /// The starting point of a watch.
@@ -102,18 +102,18 @@ pub enum Begin {
 }
 
 /// Marks all of a namespace's changes so far as evicted.
-fn all_evicted(state: &NamespaceState, own: Option<&EventualState>, head: Head) -> Evicted {
+fn all_evicted(state: &NamespaceState, local: Option<&EventualState>, head: Head) -> Evicted {
     let mut evicted = Evicted {
         time: period_of(state),
         next: state.changed.unwrap_or((head.next_index, 0)),
         revision: head.revision,
-        own: own.map(progress_of).unwrap_or_default(),
+        local: local.map(progress_of).unwrap_or_default(),
     };
-    if let Some(own) = own {
+    if let Some(local) = local {
         // Numbers skipped by a restart are never delivered, so tokens do not cover them.
-        evicted.own.vector = own.skipped.trimmed(&own.vector);
+        evicted.local.vector = local.skipped.trimmed(&local.vector);
         // Synced records may be present before the vector covers them.
-        evicted.own.vector.join(&own.partial);
+        evicted.local.vector.join(&local.partial);
     }
     evicted
 }
@@ -254,9 +254,9 @@ impl History {
         {
             let inner = &mut *self.inner.write();
             inner.push(changes, self.changes.load(Ordering::Relaxed));
-            for (namespace, own) in states {
+            for (namespace, local) in states {
                 if let Some(ring) = inner.rings.get_mut(&namespace) {
-                    ring.mark(progress_of(own), own.epoch, changed.contains(&namespace));
+                    ring.mark(progress_of(local), local.epoch, changed.contains(&namespace));
                 }
             }
         }
@@ -292,9 +292,9 @@ impl History {
                 inner.drop_namespace(*namespace);
             }
             for (namespace, namespace_state) in &state.namespaces {
-                let own = local_states.get(namespace);
-                let evicted = all_evicted(namespace_state, own, inner.head);
-                let begin = own.map(progress_of).unwrap_or_default();
+                let local = local_states.get(namespace);
+                let evicted = all_evicted(namespace_state, local, inner.head);
+                let begin = local.map(progress_of).unwrap_or_default();
                 match inner.rings.get_mut(namespace) {
                     None => {
                         let ring = Ring::new(

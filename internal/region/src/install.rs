@@ -186,7 +186,7 @@ impl Installer {
                     continue;
                 }
                 let was_eventual = known.filter(|known| known.mode == Mode::Eventual);
-                let row = found.own.get(namespace).cloned();
+                let row = found.local.get(namespace).cloned();
                 if was_eventual.is_none() && row.is_none() {
                     continue;
                 }
@@ -238,7 +238,7 @@ impl Installer {
                 true => replaced.row.for_new_replica(),
                 false => local_state.replaced_by(self.me, replaced.row, replaced.took_part_in_seal),
             };
-            mark.own.insert(namespace.0, row.to_row());
+            mark.local.insert(namespace.0, row.to_row());
         }
         self.replace(mark).await
     }
@@ -271,7 +271,7 @@ impl Installer {
         batch.put(Family::Region, key.clone(), mark.encode_to_vec());
         batch.delete(Family::Region, store_keys::received(region));
         let (view, mut to_delete) = (self.engine.as_ref(), Vec::new());
-        for namespace in mark.own.keys() {
+        for namespace in mark.local.keys() {
             // The origin logs no longer describe the data, and stored responses may be for quarantined writes.
             let is_answered = mark.answered.contains(namespace);
             let namespace = NamespaceId(*namespace);
@@ -283,8 +283,8 @@ impl Installer {
             }
         }
         for namespace in &mark.dropped {
-            let own = dropping::local_namespace_ranges(view, region, NamespaceId(*namespace));
-            to_delete.extend(own.map_err(io::Error::other)?);
+            let local = dropping::local_namespace_ranges(view, region, NamespaceId(*namespace));
+            to_delete.extend(local.map_err(io::Error::other)?);
         }
         for (family, range) in ranges.iter().chain(&to_delete) {
             // All of these ranges are bounded.
@@ -304,13 +304,13 @@ impl Installer {
             let Some(batch) = batch else { break };
             self.commit(batch, Durability::Written).await?;
         }
-        for namespace in mark.own.keys() {
+        for namespace in mark.local.keys() {
             let mut snapshot_check = SnapshotCheck::new(region, NamespaceId(*namespace));
             self.commit_batches(Durability::Written, move |view| snapshot_check.next_batch(view))
                 .await?;
         }
         let mut batch = WriteBatch::new();
-        for (namespace, row) in &mark.own {
+        for (namespace, row) in &mark.local {
             let key = eventual_layout::state(region, NamespaceId(*namespace));
             batch.put(Family::Region, key, row.encode_to_vec());
         }
@@ -347,7 +347,7 @@ type Records = Box<dyn Iterator<Item = Result<SnapshotItem, StorageError>> + Sen
 struct SnapshotStates {
     namespaces: BTreeMap<NamespaceId, NamespaceState>,
     dropped: BTreeSet<NamespaceId>,
-    own: BTreeMap<NamespaceId, EventualState>,
+    local: BTreeMap<NamespaceId, EventualState>,
 }
 
 /// Verifies that the records are a complete snapshot of this region that ends at `last`. Changes nothing.
@@ -373,7 +373,7 @@ fn check(
             let namespace = eventual_layout::namespace_of(&item.key)
                 .ok_or_else(|| corruption("the key of a vector is too short".into()))?;
             let state = EventualState::decode(region, namespace, item.value)?;
-            found.own.insert(namespace, state);
+            found.local.insert(namespace, state);
             continue;
         }
         match layout::namespace_of(&item.key) {

@@ -137,9 +137,9 @@ impl RegionMachine {
         if switching::take(&mut state.clone(), &self.state.members(), step).is_err() {
             return Ok(None);
         }
-        let own = EventualState::load(self.state.id(), namespace, self.engine.as_ref())
+        let local = EventualState::load(self.state.id(), namespace, self.engine.as_ref())
             .map_err(io::Error::other)?;
-        Ok(switching::check_can_seal(state, self.me, seal, &own).err())
+        Ok(switching::check_can_seal(state, self.me, seal, &local).err())
     }
 
     /// Replaces the region with a snapshot from a replica that has applied at least `index`. Nothing is applied until
@@ -201,7 +201,7 @@ impl RegionMachine {
         };
         let replacing = plan.replacing();
         {
-            let _owner = self.cell.own().await;
+            let _owner = self.cell.lock_owner().await;
             self.cell.begin_installing(replacing.clone());
         }
         self.installer.fill(plan).await?;
@@ -217,7 +217,7 @@ impl RegionMachine {
     /// Resets the watch history after an install, except for eventual namespaces that kept their local data.
     async fn reset_history(&self, replaced: &BTreeSet<NamespaceId>) -> io::Result<()> {
         // Block eventual writes between reading a namespace's state and using it.
-        let _owner = self.cell.own().await;
+        let _owner = self.cell.lock_owner().await;
         let states = self.state.namespaces.keys();
         let kept = states.filter(|namespace| !replaced.contains(namespace));
         let load =
@@ -318,7 +318,7 @@ impl StateMachine for RegionMachine {
             let cell = self.cell.clone();
             let mut owner = None;
             if first.1.changes_owner() {
-                owner = Some(cell.own().await);
+                owner = Some(cell.lock_owner().await);
             }
             if let Some(step) = first.1.switch_step()
                 && let Some(why) = self.resync_reason(step)?

@@ -274,14 +274,14 @@ impl StoreClock {
         self.physical.unix_ms().saturating_add_signed(offset_ms)
     }
 
-    /// Monotonic time, in milliseconds from an arbitrary beginning: for [`StoreClock::heard`].
+    /// Monotonic time, in milliseconds from an arbitrary beginning: for [`StoreClock::record_reading`].
     pub fn monotonic_ms(&self) -> u64 {
         self.physical.unix_ms()
     }
 
     /// Records another store's time, `its_unix_ms`, from a response that has just arrived. `asked_ms` is the
     /// [`StoreClock::monotonic_ms`] at which the request was sent.
-    pub fn heard(&self, store: StoreId, asked_ms: u64, its_unix_ms: u64) {
+    pub fn record_reading(&self, store: StoreId, asked_ms: u64, its_unix_ms: u64) {
         let answered_ms = self.monotonic_ms();
         let readings = &mut self.compared.lock().readings;
         readings.note(store, asked_ms, answered_ms, its_unix_ms);

@@ -166,7 +166,7 @@ pub fn region_has_space(voters: &[Voter]) -> bool {
 /// The disk levels of this store and the other stores.
 #[derive(Debug)]
 pub struct DiskLevels {
-    own: AtomicU8,
+    local: AtomicU8,
     stalled: AtomicBool,
     others: Mutex<BTreeMap<StoreId, (Level, Instant)>>,
 }
@@ -174,7 +174,7 @@ pub struct DiskLevels {
 impl Default for DiskLevels {
     fn default() -> DiskLevels {
         DiskLevels {
-            own: AtomicU8::new(Level::Normal as u8),
+            local: AtomicU8::new(Level::Normal as u8),
             stalled: AtomicBool::new(false),
             others: Mutex::default(),
         }
@@ -183,8 +183,8 @@ impl Default for DiskLevels {
 
 impl DiskLevels {
     /// This store's own level.
-    pub fn own(&self) -> Level {
-        Level::from_wire(u32::from(self.own.load(Ordering::Relaxed)))
+    pub fn local(&self) -> Level {
+        Level::from_wire(u32::from(self.local.load(Ordering::Relaxed)))
     }
 
     /// Whether the local disk is too full even for deletes.
@@ -194,12 +194,12 @@ impl DiskLevels {
 
     /// Records the local disk's state.
     pub fn set_own(&self, level: Level, stalled: bool) {
-        self.own.store(level as u8, Ordering::Relaxed);
+        self.local.store(level as u8, Ordering::Relaxed);
         self.stalled.store(stalled, Ordering::Relaxed);
     }
 
     /// Records the level that another store reported.
-    pub fn heard(&self, store: StoreId, level: Level) {
+    pub fn record_remote(&self, store: StoreId, level: Level) {
         self.others.lock().insert(store, (level, Instant::now()));
     }
 

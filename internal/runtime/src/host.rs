@@ -140,18 +140,18 @@ mod tests {
         };
         let host = ("/proc/meminfo", "MemTotal:    8000 kB\nMemFree: 1 kB\n");
         let v2 = ("/proc/self/cgroup", "0::/system.slice/flaredb.service\n");
-        let own = ("/sys/fs/cgroup/system.slice/flaredb.service/memory.max", "max\n");
+        let local = ("/sys/fs/cgroup/system.slice/flaredb.service/memory.max", "max\n");
         assert_eq!(limit(&[]), None);
-        assert_eq!(limit(&[host, v2, own]), Some(8000 << 10));
-        assert_eq!(limit(&[host, v2, (own.0, "5000\n")]), Some(5000));
+        assert_eq!(limit(&[host, v2, local]), Some(8000 << 10));
+        assert_eq!(limit(&[host, v2, (local.0, "5000\n")]), Some(5000));
         assert_eq!(
-            limit(&[host, v2, own, ("/sys/fs/cgroup/system.slice/memory.max", "4000\n")]),
+            limit(&[host, v2, local, ("/sys/fs/cgroup/system.slice/memory.max", "4000\n")]),
             Some(4000)
         );
         let high = "/sys/fs/cgroup/system.slice/flaredb.service/memory.high";
         let parent_high = "/sys/fs/cgroup/system.slice/memory.high";
-        let max = (own.0, "5000\n");
-        assert_eq!(limit(&[host, v2, own, (high, "6000\n")]), Some(6000));
+        let max = (local.0, "5000\n");
+        assert_eq!(limit(&[host, v2, local, (high, "6000\n")]), Some(6000));
         assert_eq!(limit(&[host, v2, max, (high, "max\n")]), Some(5000));
         assert_eq!(limit(&[host, v2, max, (parent_high, "4500\n")]), Some(4500));
         let v1 = ("/proc/self/cgroup", "5:cpu:/docker/a\n4:memory:/docker/a\n");

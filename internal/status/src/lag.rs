@@ -67,7 +67,7 @@ fn replicas(answer: &ClusterStatusResponse, namespace: u32) -> Vec<Replica> {
             let seen = reports.values().flat_map(|report| &report.lags);
             let seen = seen.filter(|lag| lag.store_id == replica.store);
             let writes = match vectors.get(&replica.store) {
-                Some(own) => Some(skipped.writes(own, &known)),
+                Some(local) => Some(skipped.writes(local, &known)),
                 // A replica never loses writes, so the smallest reported lag is the most recent.
                 None => seen.clone().map(|lag| lag.writes).min(),
             };

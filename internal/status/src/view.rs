@@ -84,8 +84,8 @@ pub fn name(store: &StoreSummary) -> (u32, &str) {
 /// The Unix time at the store that answered; 0 if it reports none.
 pub(crate) fn now_ms(answer: &ClusterStatusResponse) -> u64 {
     let mut stores = answer.stores.iter();
-    let own = stores.find(|store| name(store).0 == answer.answered_by);
-    let clock = own.and_then(|store| store.status.as_ref()?.clock);
+    let local = stores.find(|store| name(store).0 == answer.answered_by);
+    let clock = local.and_then(|store| store.status.as_ref()?.clock);
     clock.map_or(0, |clock| clock.hybrid_unix_ms)
 }
 

@@ -83,16 +83,16 @@ impl Material {
         )]
         let provider = Arc::new(ring::default_provider());
         let trust = Trust::parse(&files.ca, &pem.ca, provider.clone())?;
-        let own = files.identity.as_ref().zip(pem.identity.as_ref());
-        let own = own.map(|(paths, pem)| certified_key(paths, pem, &provider)).transpose()?;
+        let local = files.identity.as_ref().zip(pem.identity.as_ref());
+        let local = local.map(|(paths, pem)| certified_key(paths, pem, &provider)).transpose()?;
 
         let unsupported = |error: rustls::Error| Error(error.to_string());
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions();
         let client = client.map_err(unsupported)?.with_root_certificates(trust.roots.clone());
-        let mut client = match &own {
-            Some(own) => {
-                client.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())))
+        let mut client = match &local {
+            Some(local) => {
+                client.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(local.clone())))
             }
             None => client.with_no_client_auth(),
         };
@@ -103,16 +103,16 @@ impl Material {
             client: Arc::new(client),
             servers: None,
             trust,
-            chain: own.as_ref().map_or(Vec::new(), |own| own.cert.clone()),
+            chain: local.as_ref().map_or(Vec::new(), |local| local.cert.clone()),
             expiry: Expiry::default(),
         };
         let Some(store_id) = store_id else {
             return Ok(material);
         };
-        let (Some(own), Some((path, _))) = (own, &files.identity) else {
+        let (Some(local), Some((path, _))) = (local, &files.identity) else {
             return Err(Error("a store needs a certificate and a key".to_owned()));
         };
-        let leaf = &own.cert[0];
+        let leaf = &local.cert[0];
         let expected = Identity::Store(store_id);
         if Identity::of(leaf).as_ref() != Some(&expected) {
             let found = Identity::of(leaf)
@@ -125,16 +125,16 @@ impl Material {
         let trust = &material.trust;
         for role in [Role::Server, Role::Client] {
             trust
-                .verify(&own.cert, role, UnixTime::now())
+                .verify(&local.cert, role, UnixTime::now())
                 .map_err(|error| invalid(path, explain::failure(&error, "the certificate")))?;
         }
-        material.expiry = trust.expiry(&own.cert);
+        material.expiry = trust.expiry(&local.cert);
         let verifier = trust.client_verifier(trust.roots.clone());
         let server =
             ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let server =
             server.map_err(unsupported)?.with_client_cert_verifier(verifier.map_err(unsupported)?);
-        let mut server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+        let mut server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(local)));
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         material.servers = Some([&["h2"][..], &["http/1.1", "http/1.0"], &[]].map(|protocols| {
@@ -212,7 +212,7 @@ fn certified_key(
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, Error> {
     let (chain, key) = (certificates(cert_path, cert)?, private_key(key_path, key)?);
-    let own = CertifiedKey::from_der(chain, key, provider).map_err(|error| match error {
+    let local = CertifiedKey::from_der(chain, key, provider).map_err(|error| match error {
         rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => invalid(
             key_path,
             format!("the key does not match the first certificate in {}", cert_path.display()),
@@ -222,7 +222,7 @@ fn certified_key(
         }
         _ => unsupported_key(key_path),
     })?;
-    Ok(Arc::new(own))
+    Ok(Arc::new(local))
 }
 
 pub(crate) fn unsupported_key(path: &Path) -> Error {

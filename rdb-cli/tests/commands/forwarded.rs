@@ -30,8 +30,8 @@ async fn hidden_cluster(count: usize) -> (Cluster, Mesh, Vec<Port>) {
     let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
     let ports: Vec<Port> = (0..count).map(|_| Port::take().unwrap()).collect();
     for (node, port) in cluster.nodes.iter_mut().zip(&ports) {
-        let (own, hidden) = (format!("{}={}", node.id(), node.addr()), port.addr().to_string());
-        let peers = node.args().windows(2).filter(|pair| pair[0] == "--peer" && pair[1] != own);
+        let (local, hidden) = (format!("{}={}", node.id(), node.addr()), port.addr().to_string());
+        let peers = node.args().windows(2).filter(|pair| pair[0] == "--peer" && pair[1] != local);
         let mut peers = peers.flatten().cloned().collect::<Vec<_>>();
         peers.extend(["--peer".to_owned(), format!("{}={hidden}", node.id())]);
         node.remove_flag("--peer");
@@ -160,8 +160,8 @@ async fn log_levels_are_relayed() {
     json(at, &["log-level", "error", "--store", "3"]);
     assert_eq!(run(at, &["log-level", "verbose", "--store", "2"]).code, 2);
     assert_eq!(run(at, &["log-level", "-o", "raw"]).out(), "warn\nwarn\nerror\n");
-    let own = run(&cluster.addr(2).to_string(), &["log-level", "--store", "3", "-o", "raw"]);
-    assert_eq!(own.out(), "error\n");
+    let local = run(&cluster.addr(2).to_string(), &["log-level", "--store", "3", "-o", "raw"]);
+    assert_eq!(local.out(), "error\n");
     cluster.kill(1);
     let partial = run(at, &["log-level", "-o", "raw"]);
     assert_eq!((partial.code, partial.out()), (4, "warn\nerror\n"));

@@ -64,12 +64,12 @@ pub(super) async fn records(client: &Client, namespace: &str) -> Vec<(Bytes, Byt
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_names_the_endpoints_of_another_cluster() {
-    let (own, other) = tokio::join!(start(1, &[]), start(1, &[]));
-    let (own, other) = (own.addr(0).to_string(), other.addr(0).to_string());
+    let (local, other) = tokio::join!(start(1, &[]), start(1, &[]));
+    let (local, other) = (local.addr(0).to_string(), other.addr(0).to_string());
     let alone = json(&other, &["status"]);
     assert_eq!(alone["foreign_endpoints"], serde_json::json!({}));
 
-    let both = format!("{own},{other}");
+    let both = format!("{local},{other}");
     let status = json(&both, &["status"]);
     assert_eq!(status["verdict"], "degraded");
     let foreign = serde_json::json!({ &other: alone["cluster_id"] });
@@ -83,8 +83,8 @@ async fn status_names_the_endpoints_of_another_cluster() {
 
     let id = alone["cluster_id"].as_str().unwrap();
     assert_eq!(run(&both, &["put", "k", "v", "--cluster-id", id]).code, 0);
-    assert_eq!([&own, &other].map(|at| run(at, &["get", "k"]).code), [3, 0]);
-    let refused = run(&own, &["get", "k", "--cluster-id", id]);
+    assert_eq!([&local, &other].map(|at| run(at, &["get", "k"]).code), [3, 0]);
+    let refused = run(&local, &["get", "k", "--cluster-id", id]);
     assert!(
         refused.err.contains("belongs to cluster") && !refused.err.contains("Start your"),
         "{}",

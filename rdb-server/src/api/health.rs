@@ -294,7 +294,7 @@ impl Health {
                     format_bytes(context.reserve.held_bytes()),
                     format_bytes(min_free_bytes)
                 );
-                match context.disk_levels.own() {
+                match context.disk_levels.local() {
                     _ if context.disk_levels.stalled() => Err(format!(
                         "the disk is full ({summary}) and a write has stalled: all writes are blocked; free some disk space"
                     )),

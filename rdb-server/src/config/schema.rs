@@ -279,7 +279,7 @@ impl Config {
             return addr.clone();
         }
         match self.cluster.peers.get(&self.store.id) {
-            Some(own) if self.store.addr.ip().is_unspecified() => own.clone(),
+            Some(local) if self.store.addr.ip().is_unspecified() => local.clone(),
             _ => self.store.addr.to_string(),
         }
     }

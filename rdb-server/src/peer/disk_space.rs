@@ -48,7 +48,7 @@ impl Peer {
         ops: Vec<WriteOp>,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
-        let no_space = match self.disk_levels.own() {
+        let no_space = match self.disk_levels.local() {
             _ if self.disk_levels.stalled() => NoSpace::stalled(self.me, self.id()),
             Level::Normal => return self.eventual.write(ops, deadline).await,
             Level::AlmostFull | Level::Full => NoSpace::here(self.me, self.id()),
@@ -77,7 +77,7 @@ impl Peer {
 
     fn level_of(&self, store: StoreId) -> Level {
         match store == self.me {
-            true => self.disk_levels.own(),
+            true => self.disk_levels.local(),
             false => self.disk_levels.of(store),
         }
     }
@@ -101,12 +101,12 @@ impl Peer {
     pub(super) fn check_disk_space(&self) {
         // The common case: no store is low on space.
         let all_have_space =
-            self.disk_levels.own() == Level::Normal && !self.disk_levels.any_low_on_space();
+            self.disk_levels.local() == Level::Normal && !self.disk_levels.any_low_on_space();
         let accepts_data = all_have_space || {
             let voters = self.quorum.voters().into_iter();
             let voters: Vec<Voter> = voters.map(|store| self.voter(store)).collect();
             // A full leader that cannot transfer leadership must not use up its remaining space.
-            region_has_space(&voters) && self.disk_levels.own() != Level::Full
+            region_has_space(&voters) && self.disk_levels.local() != Level::Full
         };
         if self.view.accepting_data() != accepts_data {
             self.view.set_accepting_data(accepts_data);
@@ -137,7 +137,7 @@ impl Peer {
     /// If the leader's disk is full and a quorum has space, transfers leadership to a voter with space. New writes then
     /// need not be stored here. `was_logged` records that the transfer was logged.
     pub(super) async fn step_down_if_full(&self, was_logged: &mut bool) {
-        if self.disk_levels.own() == Level::Normal {
+        if self.disk_levels.local() == Level::Normal {
             *was_logged = false;
             return;
         }
@@ -167,7 +167,7 @@ impl Peer {
 
     /// Returns `NO_SPACE` for another store's request that does not fit on this disk. The sender retries it.
     pub(super) fn reject_if_no_space(&self, request: &peer_request::Body) -> Option<Error> {
-        let level = self.disk_levels.own();
+        let level = self.disk_levels.local();
         let is_rejected = match request {
             // Heartbeats are always accepted.
             peer_request::Body::Append(append) => {

@@ -10,7 +10,7 @@
 //! # Invariants
 //!
 //! - Only the writer task changes eventual data. A mode switch transfers ownership between it and the Raft log
-//!   ([`SummaryCell::own`]).
+//!   ([`SummaryCell::lock_owner`]).
 //! - Only synced data goes to other stores. Senders, reports and anti-entropy read the *durable* state; client
 //!   reads see the *written* state.
 //! - The mode and epoch come from the region's replicated state, and are checked for every request and every

@@ -238,7 +238,7 @@ mod tests {
             (field("reached"), field("needed"))
         };
         assert_eq!(counted(&rejection), ("1".into(), "2".into()), "{rejection}");
-        contacts.heard_from(store(3));
+        contacts.record_contact(store(3));
         assert_eq!(counted(&watch.lost(None)), ("2".into(), "2".into()));
     }
 

@@ -67,7 +67,7 @@ impl Resync {
         loop {
             let mut backoff = BACKOFF;
             for source_store in self.cluster.others() {
-                if self.disk_levels.own() != Level::Normal {
+                if self.disk_levels.local() != Level::Normal {
                     if !std::mem::replace(&mut was_logged, true) {
                         tracing::warn!(
                             region = self.region.0,

@@ -53,12 +53,12 @@ impl Transport for Endpoint {
                 Fault::Silent => return pending().await,
                 Fault::None | Fault::LosesReplies => {}
             }
-            pair.hub(1 - from).contacts.heard_from(store(from));
+            pair.hub(1 - from).contacts.record_contact(store(from));
             let reply = pair.hub(1 - from).receive(store(from), request);
             if fault == Fault::LosesReplies {
                 return pending().await;
             }
-            pair.hub(from).contacts.heard_from(to);
+            pair.hub(from).contacts.record_contact(to);
             Ok(peer_response::Body::Relay(reply))
         };
         let timed_out = move |_| Err(TransportError::NoAnswer { to, why: why() });

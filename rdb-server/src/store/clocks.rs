@@ -137,8 +137,8 @@ async fn probe(
     contacts.probed(store, answer.is_ok().then(|| sent.elapsed()));
     match answer {
         Ok(peer_response::Body::ClockReading(reading)) => {
-            disk_levels.heard(store, Level::from_wire(reading.disk_level));
-            clock.heard(store, sent_ms, reading.unix_ms);
+            disk_levels.record_remote(store, Level::from_wire(reading.disk_level));
+            clock.record_reading(store, sent_ms, reading.unix_ms);
             clock.compare();
             if let Some(roster) = reading.roster {
                 cluster.adopt_roster(roster);

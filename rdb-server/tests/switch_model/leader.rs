@@ -43,7 +43,7 @@ impl World {
             if effects.is_empty() {
                 break;
             }
-            let mut own = Vec::new();
+            let mut local = Vec::new();
             for effect in effects.drain(..) {
                 match effect {
                     Effect::Propose(step) => {
@@ -53,7 +53,7 @@ impl World {
                         self.round = small(round);
                         let question = question(&ask);
                         if to == store(leader) {
-                            own.push((round, question));
+                            local.push((round, question));
                             continue;
                         }
                         self.calls.push(Call {
@@ -66,7 +66,7 @@ impl World {
                     }
                 }
             }
-            for (round, question) in own {
+            for (round, question) in local {
                 let said = self.answer(model.rules, leader, question);
                 let held = self.held(model, said);
                 effects.extend(drive.on_response(facts, store(leader), round, held));

@@ -34,12 +34,12 @@ impl World {
         match &position.change {
             Some((Change::Sealed, step)) => {
                 let Some(Step::Seal(seal)) = &step.step else { unreachable!("only a seal seals") };
-                let own = EventualState {
+                let local = EventualState {
                     vector: mine.vector.to_real(),
                     digest: self.digest(mine.data),
                     ..EventualState::default()
                 };
-                let may = switching::check_can_seal(&before.state, store(me), seal, &own);
+                let may = switching::check_can_seal(&before.state, store(me), seal, &local);
                 if may.is_err() && rules.keep(Rule::FenceChecked) {
                     if before.seen.sealing.is_some_and(|set| set.has(me)) {
                         self.broken = self.broken.with(Set::one(PARTICIPANT_LEFT_BEHIND));

@@ -41,14 +41,14 @@ async fn is_locked(cluster: &Cluster) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_does_not_fail_over_to_another_cluster() {
-    let (mut own, other) = two_clusters(&[]).await;
-    let clients = [true, false].map(|batch| client_of([&own, &other], batch));
+    let (mut local, other) = two_clusters(&[]).await;
+    let clients = [true, false].map(|batch| client_of([&local, &other], batch));
     assert_eq!(clients[0].cluster_id(), None);
     assert!(lock(&clients[0]).await.unwrap());
     assert!(!lock(&clients[1]).await.unwrap());
-    let (own_id, other_id) = (id_of(&own).await, id_of(&other).await);
+    let (own_id, other_id) = (id_of(&local).await, id_of(&other).await);
 
-    own.kill(0);
+    local.kill(0);
     for client in &clients {
         assert_eq!(client.cluster_id(), Some(own_id.as_str()));
         assert!(lock(client).await.unwrap_err().is_unavailable());
@@ -62,7 +62,7 @@ async fn a_client_does_not_fail_over_to_another_cluster() {
     }
     assert!(!is_locked(&other).await);
 
-    own.restart(0).await;
+    local.restart(0).await;
     assert!(!lock(&clients[1]).await.unwrap());
 }
 
@@ -86,13 +86,13 @@ async fn a_new_client_does_not_choose_among_clusters() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_given_cluster_id_skips_foreign_endpoints_from_the_first_call() {
-    let (other, own) = two_clusters(&[]).await;
-    let client = client_of([&other, &own], true);
+    let (other, local) = two_clusters(&[]).await;
+    let client = client_of([&other, &local], true);
     assert!(client.pin_cluster("production").is_err());
-    client.pin_cluster(&id_of(&own).await.to_uppercase()).unwrap();
+    client.pin_cluster(&id_of(&local).await.to_uppercase()).unwrap();
     assert!(client.pin_cluster(&id_of(&other).await).is_err());
     assert!(lock(&client).await.unwrap());
-    assert!(is_locked(&own).await && !is_locked(&other).await);
+    assert!(is_locked(&local).await && !is_locked(&other).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

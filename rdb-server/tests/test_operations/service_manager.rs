@@ -24,22 +24,22 @@ impl Manager {
 
     /// Collects notification lines, up to and including the first message with a `wanted` line.
     async fn until(&self, wanted: impl Fn(&str) -> bool) -> Vec<String> {
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         let wait = async {
             loop {
                 let mut message = [0; 4096];
                 let length = self.socket.recv(&mut message).await.unwrap();
                 let text = std::str::from_utf8(&message[..length]).unwrap();
-                heard.extend(text.lines().map(str::to_owned));
+                received.extend(text.lines().map(str::to_owned));
                 if text.lines().any(&wanted) {
                     break;
                 }
             }
         };
         if tokio::time::timeout(LONG_TIMEOUT, wait).await.is_err() {
-            panic!("not heard; only {heard:?}");
+            panic!("not heard; only {received:?}");
         }
-        heard
+        received
     }
 }
 
@@ -51,8 +51,8 @@ async fn systemd_is_notified_of_start_reload_and_stop() {
     cluster.node_mut(0).set_env(vec![manager.env(), watchdog]);
     cluster.launch(0);
 
-    let heard = manager.until(|line| line == "READY=1").await;
-    assert_eq!(heard, ["READY=1"], "the first word");
+    let received = manager.until(|line| line == "READY=1").await;
+    assert_eq!(received, ["READY=1"], "the first word");
     // The ports accept connections as soon as `READY=1` is sent, without a retry.
     TcpStream::connect(cluster.addr(0)).await.unwrap();
     let alive = http::get(cluster.http_addr(0), "/livez").await.unwrap();
@@ -63,10 +63,10 @@ async fn systemd_is_notified_of_start_reload_and_stop() {
     }
 
     cluster.node(0).signal("HUP").unwrap();
-    let heard = manager.until(|line| line == "READY=1").await;
-    let at = heard.iter().position(|line| line == "RELOADING=1").unwrap();
-    let time = heard[at + 1].strip_prefix("MONOTONIC_USEC=").unwrap();
-    assert!(time.parse::<u64>().unwrap() > 0, "{heard:?}");
+    let received = manager.until(|line| line == "READY=1").await;
+    let at = received.iter().position(|line| line == "RELOADING=1").unwrap();
+    let time = received[at + 1].strip_prefix("MONOTONIC_USEC=").unwrap();
+    assert!(time.parse::<u64>().unwrap() > 0, "{received:?}");
 
     cluster.node(0).signal("TERM").unwrap();
     manager.until(|line| line == "STOPPING=1").await;
@@ -92,8 +92,8 @@ async fn a_bootstrapping_store_notifies_ready_and_names_the_missing_stores() {
 
     cluster.launch(1);
     cluster.launch(2);
-    let heard = manager.until(|line| line == "STATUS=serving").await;
-    assert!(!heard.contains(&"READY=1".to_owned()), "{heard:?}");
+    let received = manager.until(|line| line == "STATUS=serving").await;
+    assert!(!received.contains(&"READY=1".to_owned()), "{received:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -107,9 +107,9 @@ async fn a_store_that_does_not_start_is_never_ready_and_says_why() {
     // `deploy/systemd/flaredb.service` does not restart after exit code 1.
     assert_eq!(ended.code(), Some(1));
     drop(taken);
-    let heard = manager.until(|line| line.starts_with("STATUS=")).await;
-    assert_eq!(heard.len(), 1, "{heard:?}");
-    assert!(heard[0].starts_with("STATUS=cannot listen on "), "{heard:?}");
+    let received = manager.until(|line| line.starts_with("STATUS=")).await;
+    assert_eq!(received.len(), 1, "{received:?}");
+    assert!(received[0].starts_with("STATUS=cannot listen on "), "{received:?}");
 }
 
 /// Launches store 1, which must fail, and returns its exit code.

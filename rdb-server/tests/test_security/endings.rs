@@ -219,13 +219,13 @@ async fn a_certificate_expires() {
 async fn a_ca_is_removed_or_expires() {
     let (secure, port) = store_with_login().await;
     let (bundle, root) = (secure.ca.path("ca.crt"), secure.root());
-    let own = fs::read_to_string(&bundle).unwrap();
+    let local = fs::read_to_string(&bundle).unwrap();
     let other = Authority::create(secure.cluster.dir().join("other")).unwrap();
     let trust_other = async |expires| {
         let issued = rdb_tls::issue::authority(expires).unwrap();
         replace(&other.path("ca.crt"), &issued.certificate);
         replace(&other.path("ca.key"), &issued.key);
-        replace(&bundle, &(own.clone() + &issued.certificate));
+        replace(&bundle, &(local.clone() + &issued.certificate));
         root.reload().await.unwrap();
         let files = other.issue("client", &Identity::Client(LOGIN.to_owned()), &[], in_a_year());
         Files { ca: bundle.clone(), ..files.unwrap() }
@@ -239,7 +239,7 @@ async fn a_ca_is_removed_or_expires() {
     // A corrupt certificate file does not hold up the removal.
     check(&secure, &port, trust_other(in_a_year()).await, None, async || {
         replace(&secure.ca.path("store-1.crt"), "damaged");
-        replace(&bundle, &own);
+        replace(&bundle, &local);
     })
     .await;
 }

@@ -354,13 +354,13 @@ async fn read(
         let winner = usize::from(versions[1].get(&number) > versions[0].get(&number));
         record(winner, number, options.value_bytes)
     });
-    let own = (0..2).flat_map(|side| {
-        let own = (0..options.records).filter(|number| !number.is_multiple_of(SHARED));
-        own.map(move |number| record(side, number, options.value_bytes))
+    let local = (0..2).flat_map(|side| {
+        let local = (0..options.records).filter(|number| !number.is_multiple_of(SHARED));
+        local.map(move |number| record(side, number, options.value_bytes))
     });
     let ready = std::iter::once(("ready".to_owned(), Bytes::from_static(b"yes")));
     let mut count = 0;
-    for (key, value) in shared.chain(ready).chain(own) {
+    for (key, value) in shared.chain(ready).chain(local) {
         let entry = match entries.next().await {
             Some(Ok(entry)) => entry,
             Some(Err(error)) => return Err(Error::because("cannot read store 3", error)),

@@ -165,9 +165,9 @@ mod tests {
             assert!(a.invoked_ns < b.invoked_ns);
         }
         for process in 0..4 {
-            let own: Vec<_> = calls.iter().filter(|c| c.process == process).collect();
-            assert_eq!(own.len(), 250);
-            for (value, call) in own.iter().enumerate() {
+            let local: Vec<_> = calls.iter().filter(|c| c.process == process).collect();
+            assert_eq!(local.len(), 250);
+            for (value, call) in local.iter().enumerate() {
                 assert_eq!(call.op, Op::Write(value as u64), "each token completes its own call");
                 assert_eq!(call.outcome, Outcome::Done);
                 assert!(call.returned_ns > Some(call.invoked_ns));

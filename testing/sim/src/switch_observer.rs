@@ -23,7 +23,7 @@ use rdb_proto::convert;
 use rdb_proto::raft::{InstallMark, OriginEntry, RegionDescriptor, RegionNamespaceRow, RegionRow};
 use rdb_region::eventual::{EventualState, listing};
 use rdb_region::layout;
-use rdb_region::layout::eventual as own;
+use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::modes::RegionView;
 use rdb_region::state::NamespaceState;
 use rdb_server::peer::Peer;
@@ -134,7 +134,7 @@ impl SwitchObserver {
 
     /// Checks an entry that is about to be appended to an origin log. `before` is the replica's current state.
     fn entry(&self, store: StoreId, before: &dyn View, key: &[u8], value: &[u8]) -> Option<()> {
-        let (region, namespace, dot) = own::entry_of(key)?;
+        let (region, namespace, dot) = eventual_layout::entry_of(key)?;
         let entry = OriginEntry::decode(value).ok()?;
         if entry.filler_from > 0 {
             return Some(());
@@ -539,10 +539,10 @@ pub(crate) fn live_records(
     disk: &dyn View,
 ) -> Result<BTreeMap<Bytes, Record>, StorageError> {
     let held = held_range(peer.descriptor(), namespace);
-    let own = peer.eventual().state(namespace);
+    let local = peer.eventual().state(namespace);
     in_range(disk, &held, |record| match state.mode {
         Mode::Strong => state.counts(record),
-        Mode::Eventual => own.is_live(record),
+        Mode::Eventual => local.is_live(record),
     })
 }
 

@@ -148,7 +148,7 @@ async fn a_watch_delivers_a_write_only_after_its_sync() {
     let mut watch = api.watch(&context, request).await.unwrap();
     watch.next().await.unwrap().unwrap();
     store.disk.configure(|settings| settings.sync_us = SLOW_US);
-    let (own, pushed) = (put(&store, "own"), push(&store, now, 1));
+    let (local, pushed) = (put(&store, "own"), push(&store, now, 1));
     let mut delivered = Vec::new();
     for _ in 0..10 {
         for event in watch.next().await.unwrap().unwrap().events {
@@ -159,7 +159,7 @@ async fn a_watch_delivers_a_write_only_after_its_sync() {
     }
     delivered.sort();
     assert_eq!(delivered, ["own", "pushed"]);
-    own.await.unwrap();
+    local.await.unwrap();
     pushed.await.unwrap();
 }
 

@@ -262,8 +262,8 @@ impl World {
         let others: BTreeSet<StoreId> =
             (0..REPLICAS).filter(|other| *other != at).map(store).collect();
         let replica = &mut self.replicas[at];
-        let own = replica.report();
-        let causally_stable = replica.reports.causally_stable(NAMESPACE, &own, 0, &others);
+        let local = replica.report();
+        let causally_stable = replica.reports.causally_stable(NAMESPACE, &local, 0, &others);
         if let Some(causally_stable) = causally_stable {
             replica.with_applier(|applier| {
                 applier.collect_garbage(NAMESPACE, &causally_stable).unwrap()
@@ -316,8 +316,8 @@ impl World {
                     self.send_report(from, to);
                 }
                 let (now, replica) = (self.instant(), &self.replicas[to]);
-                let (own, gc_watermark) = (replica.report(), &replica.state.gc_watermark);
-                let from = replica.reports.sync_source(NAMESPACE, &own, gc_watermark, now);
+                let (local, gc_watermark) = (replica.report(), &replica.state.gc_watermark);
+                let from = replica.reports.sync_source(NAMESPACE, &local, gc_watermark, now);
                 if let Some((from, _)) = from {
                     self.sync(usize::from(from.get()) - 1, to, None);
                 }

@@ -199,29 +199,30 @@ impl Reports {
         Some(now.saturating_duration_since(received.at))
     }
 
-    /// The causally stable vector, once a round of reports completes. `own` is this replica's synced report, and
+    /// The causally stable vector, once a round of reports completes. `local` is this replica's synced report, and
     /// `others` are all other replicas of the region, including learners.
     pub fn causally_stable(
         &mut self,
         namespace: NamespaceId,
-        own: &Report,
+        local: &Report,
         own_applied_index: u64,
         others: &BTreeSet<StoreId>,
     ) -> Option<VersionVector> {
         if others.is_empty() {
-            return Some(own.vector.clone());
+            return Some(local.vector.clone());
         }
         let namespace_reports = self.0.get_mut(&namespace)?;
         if namespace_reports
             .round
             .as_ref()
-            .is_none_or(|round| round.replicas != *others || round.epoch != own.epoch)
+            .is_none_or(|round| round.replicas != *others || round.epoch != local.epoch)
         {
             namespace_reports.round = None;
             let mut round: Option<Round> = None;
             for store in others {
                 let received = namespace_reports.by_store.get(store)?;
-                if received.report.epoch != own.epoch || received.applied_index > own_applied_index
+                if received.report.epoch != local.epoch
+                    || received.applied_index > own_applied_index
                 {
                     return None;
                 }
@@ -229,7 +230,7 @@ impl Reports {
                 round = Some(match round {
                     None => Round {
                         replicas: others.clone(),
-                        epoch: own.epoch,
+                        epoch: local.epoch,
                         join: vector.clone(),
                         meet: vector.clone(),
                     },
@@ -242,14 +243,15 @@ impl Reports {
             }
             namespace_reports.round = round;
         }
-        let caught_up = namespace_reports.round.take_if(|round| own.vector.covers(&round.join))?;
+        let caught_up =
+            namespace_reports.round.take_if(|round| local.vector.covers(&round.join))?;
         Some(caught_up.meet)
     }
 
     /// A replica's lag behind all known writes, as of its last report. An upper bound if it never reported.
-    pub fn lag(&self, namespace: NamespaceId, store: StoreId, own: &EventualState) -> Lag {
-        let (mut known, mut skipped) = (own.vector.clone(), own.skipped.clone());
-        let mut replica_vector = own.causally_stable.clone();
+    pub fn lag(&self, namespace: NamespaceId, store: StoreId, local: &EventualState) -> Lag {
+        let (mut known, mut skipped) = (local.vector.clone(), local.skipped.clone());
+        let mut replica_vector = local.causally_stable.clone();
         for (from, received) in self
             .0
             .get(&namespace)
@@ -271,13 +273,13 @@ impl Reports {
     }
 
     /// Records this replica's vector, and advances freshness for the reports that it now covers.
-    pub fn applied(&mut self, namespace: NamespaceId, own: &VersionVector) {
+    pub fn applied(&mut self, namespace: NamespaceId, local: &VersionVector) {
         let Some(namespace_reports) = self.0.get_mut(&namespace) else {
             return;
         };
         for received in namespace_reports.by_store.values_mut() {
             if let Some((requested_at, _)) =
-                received.catch_up_target.take_if(|(_, vector)| own.covers(vector))
+                received.catch_up_target.take_if(|(_, vector)| local.covers(vector))
             {
                 received.fresh_as_of = received.fresh_as_of.max(Some(requested_at));
             }
@@ -354,7 +356,7 @@ impl Reports {
         namespace: NamespaceId,
         store: StoreId,
         origin: StoreId,
-        own: &VersionVector,
+        local: &VersionVector,
     ) -> bool {
         let report_from = |store| self.0.get(&namespace)?.by_store.get(&store);
         report_from(store).is_some_and(|received| {
@@ -365,7 +367,7 @@ impl Reports {
                 report_from(origin).is_none_or(|origin| received.at >= origin.at + SILENT_AFTER);
             let is_truncated = report_from(origin)
                 .is_some_and(|at| at.report.truncated.get(origin) > last_applied);
-            last_applied < own.get(origin) && (is_stalled || is_silent || is_truncated)
+            last_applied < local.get(origin) && (is_stalled || is_silent || is_truncated)
         })
     }
 
@@ -374,7 +376,7 @@ impl Reports {
     pub fn sync_source(
         &self,
         namespace: NamespaceId,
-        own: &Report,
+        local: &Report,
         gc_watermark: &VersionVector,
         now: Instant,
     ) -> Option<(StoreId, bool)> {
@@ -386,23 +388,24 @@ impl Reports {
                 .filter(|(_, received)| !received.acted_on)
                 .filter(|(_, received)| now.saturating_duration_since(received.at) < RECENT)
                 .map(|(store, received)| (*store, &received.report))
-                .filter(|(_, report)| report.epoch == own.epoch)
+                .filter(|(_, report)| report.epoch == local.epoch)
         };
-        if !is_lost(&own.vector, reports().map(|(_, report)| (&report.vector, &report.truncated))) {
+        if !is_lost(&local.vector, reports().map(|(_, report)| (&report.vector, &report.truncated)))
+        {
             return None;
         }
         // Use a replica that is itself syncing only as a last resort. It must be allowed, because after a long
         // partition all replicas sync from each other at once.
         reports()
             .filter(|(_, report)| report.vector.covers(gc_watermark))
-            .filter(|(_, report)| own.vector.missing(&report.vector) > 0)
-            .max_by_key(|(_, report)| (!report.partial, own.vector.missing(&report.vector)))
+            .filter(|(_, report)| local.vector.missing(&report.vector) > 0)
+            .max_by_key(|(_, report)| (!report.partial, local.vector.missing(&report.vector)))
             .map(|(store, report)| (store, report.partial))
     }
 
     /// Finds a replica with a different digest for the same writes, now or at a checkpoint. One of the two is corrupt.
-    pub fn differing(&self, namespace: NamespaceId, own: &Report) -> Option<StoreId> {
-        if own.partial {
+    pub fn differing(&self, namespace: NamespaceId, local: &Report) -> Option<StoreId> {
+        if local.partial {
             return None;
         }
         let namespace_reports = self.0.get(&namespace)?;
@@ -411,17 +414,17 @@ impl Reports {
             .iter()
             .find(|(_, received)| {
                 let report = &received.report;
-                if received.acted_on || report.epoch != own.epoch || report.partial {
+                if received.acted_on || report.epoch != local.epoch || report.partial {
                     return false;
                 }
-                if report.vector == own.vector
-                    && report.expired_through_ms == own.expired_through_ms
+                if report.vector == local.vector
+                    && report.expired_through_ms == local.expired_through_ms
                 {
-                    return report.digest != own.digest;
+                    return report.digest != local.digest;
                 }
-                let both = own.checkpoint.as_ref().zip(report.checkpoint.as_ref());
-                both.is_some_and(|(own, theirs)| {
-                    own.at_ms > namespace_reports.repaired_ms && own.contradicts(theirs)
+                let both = local.checkpoint.as_ref().zip(report.checkpoint.as_ref());
+                both.is_some_and(|(local, theirs)| {
+                    local.at_ms > namespace_reports.repaired_ms && local.contradicts(theirs)
                 })
             })
             .map(|(store, _)| *store)
@@ -512,11 +515,11 @@ mod tests {
     #[test]
     fn nothing_is_stable_before_every_replica_has_reported() {
         let (mut reports, now) = (Reports::default(), Instant::now());
-        let own = report(&[(1, 5), (2, 5)]);
+        let local = report(&[(1, 5), (2, 5)]);
         reports.record_report(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
-        assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
+        assert_eq!(reports.causally_stable(NAMESPACE, &local, 9, &others()), None);
         reports.record_report(NAMESPACE, store(3), report(&[(1, 4), (2, 2)]), 7, now);
-        let causally_stable = reports.causally_stable(NAMESPACE, &own, 9, &others());
+        let causally_stable = reports.causally_stable(NAMESPACE, &local, 9, &others());
         assert_eq!(causally_stable, Some(vector(&[(1, 4)])));
     }
 
@@ -525,40 +528,40 @@ mod tests {
     #[test]
     fn stability_waits_for_older_writes_in_flight() {
         let (mut reports, now) = (Reports::default(), Instant::now());
-        let mut own = report(&[(1, 5)]);
+        let mut local = report(&[(1, 5)]);
         reports.record_report(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
         reports.record_report(NAMESPACE, store(3), report(&[(1, 5), (3, 1)]), 7, now);
-        assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
-        own.vector.raise(store(3), 1);
+        assert_eq!(reports.causally_stable(NAMESPACE, &local, 9, &others()), None);
+        local.vector.raise(store(3), 1);
         // Newer reports do not restart the wait.
         reports.record_report(NAMESPACE, store(3), report(&[(1, 5), (3, 9)]), 7, now);
-        let causally_stable = reports.causally_stable(NAMESPACE, &own, 9, &others());
+        let causally_stable = reports.causally_stable(NAMESPACE, &local, 9, &others());
         assert_eq!(causally_stable, Some(vector(&[(1, 5)])));
     }
 
     #[test]
     fn reports_of_another_epoch_or_a_newer_log_do_not_count() {
         let (mut reports, now) = (Reports::default(), Instant::now());
-        let own = report(&[(1, 5)]);
+        let local = report(&[(1, 5)]);
         reports.record_report(NAMESPACE, store(2), report(&[(1, 5)]), 7, now);
         reports.record_report(NAMESPACE, store(3), report(&[(1, 5)]), 10, now);
-        assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
+        assert_eq!(reports.causally_stable(NAMESPACE, &local, 9, &others()), None);
         let older = Report { epoch: Epoch(0), ..report(&[(1, 5)]) };
         reports.record_report(NAMESPACE, store(3), older, 9, now);
-        assert_eq!(reports.causally_stable(NAMESPACE, &own, 9, &others()), None);
+        assert_eq!(reports.causally_stable(NAMESPACE, &local, 9, &others()), None);
     }
 
     #[test]
     fn staleness_follows_the_oldest_catch_up() {
         let (mut reports, began) = (Reports::default(), Instant::now());
         let at = |ms| began + Duration::from_millis(ms);
-        let mut own = vector(&[(1, 5)]);
+        let mut local = vector(&[(1, 5)]);
         reports.record_report(NAMESPACE, store(2), report(&[(1, 5)]), 0, at(0));
         reports.record_report(NAMESPACE, store(3), report(&[(3, 2)]), 0, at(100));
-        reports.applied(NAMESPACE, &own);
+        reports.applied(NAMESPACE, &local);
         assert_eq!(reports.staleness(NAMESPACE, &others(), at(200)), None);
-        own.raise(store(3), 2);
-        reports.applied(NAMESPACE, &own);
+        local.raise(store(3), 2);
+        reports.applied(NAMESPACE, &local);
         let staleness = reports.staleness(NAMESPACE, &others(), at(200));
         assert_eq!(staleness, Some(Duration::from_millis(200)));
     }
@@ -566,10 +569,10 @@ mod tests {
     #[test]
     fn lag_counts_writes_on_any_replica() {
         let (mut reports, now) = (Reports::default(), Instant::now());
-        let own = vector(&[(1, 5)]);
+        let local = vector(&[(1, 5)]);
         reports.record_report(NAMESPACE, store(2), report(&[(1, 2)]), 0, now);
         reports.record_report(NAMESPACE, store(3), report(&[(3, 4)]), 0, now);
-        let lag_of = |reports: &Reports, id| reports.lag(NAMESPACE, store(id), &holding(&own));
+        let lag_of = |reports: &Reports, id| reports.lag(NAMESPACE, store(id), &holding(&local));
         let lag = lag_of(&reports, 2);
         assert_eq!(lag.writes, 7);
         assert_eq!(lag.first_missing, vector(&[(1, 3), (3, 1)]));
@@ -588,12 +591,12 @@ mod tests {
     #[test]
     fn a_replica_without_a_report_has_stable_writes_and_its_own() {
         let all = vector(&[(1, 105), (3, 30)]);
-        let own = EventualState {
+        let local = EventualState {
             causally_stable: vector(&[(1, 5)]),
             truncated: all.clone(),
             ..holding(&all)
         };
-        assert_eq!(Reports::default().lag(NAMESPACE, store(3), &own).writes, 100);
+        assert_eq!(Reports::default().lag(NAMESPACE, store(3), &local).writes, 100);
     }
 
     #[test]
@@ -655,26 +658,26 @@ mod tests {
     #[test]
     fn a_report_triggers_one_repair_and_still_counts_for_lag() {
         let (mut reports, now) = (Reports::default(), Instant::now());
-        let own = report(&[(1, 5)]);
-        let differs = Report { digest: Digest(9), ..own.clone() };
+        let local = report(&[(1, 5)]);
+        let differs = Report { digest: Digest(9), ..local.clone() };
         reports.record_report(NAMESPACE, store(2), differs.clone(), 0, now);
-        assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));
+        assert_eq!(reports.differing(NAMESPACE, &local), Some(store(2)));
         reports.acted_on(NAMESPACE, store(2), 0);
-        assert_eq!(reports.differing(NAMESPACE, &own), None);
-        let lag = reports.lag(NAMESPACE, store(2), &holding(&own.vector));
+        assert_eq!(reports.differing(NAMESPACE, &local), None);
+        let lag = reports.lag(NAMESPACE, store(2), &holding(&local.vector));
         assert_eq!(lag.writes, 0);
         let later = now + Duration::from_millis(250);
         reports.record_report(NAMESPACE, store(2), differs, 0, later);
-        assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));
+        assert_eq!(reports.differing(NAMESPACE, &local), Some(store(2)));
     }
 
     #[test]
     fn a_relay_is_needed_when_two_reports_show_no_progress() {
         let (mut reports, began) = (Reports::default(), Instant::now());
         let at = |ms| began + Duration::from_millis(ms);
-        let own = vector(&[(1, 5), (3, 5)]);
+        let local = vector(&[(1, 5), (3, 5)]);
         let stalled = |reports: &Reports, origin| {
-            reports.needs_relay(NAMESPACE, store(2), store(origin), &own)
+            reports.needs_relay(NAMESPACE, store(2), store(origin), &local)
         };
         reports.record_report(NAMESPACE, store(1), report(&[(1, 5)]), 0, at(0));
         reports.record_report(NAMESPACE, store(2), report(&[(1, 1), (3, 5)]), 0, at(0));
@@ -690,17 +693,17 @@ mod tests {
     #[test]
     fn a_sync_is_needed_only_when_no_log_has_the_writes() {
         let (mut reports, now) = (Reports::default(), Instant::now());
-        let (own, gc_watermark) = (report(&[(1, 1)]), VersionVector::new());
+        let (local, gc_watermark) = (report(&[(1, 1)]), VersionVector::new());
         let truncated = |to| Report { truncated: vector(&[(1, to)]), ..report(&[(1, 9)]) };
         reports.record_report(NAMESPACE, store(2), truncated(1), 0, now);
         reports.record_report(NAMESPACE, store(3), truncated(5), 0, now);
-        assert_eq!(reports.sync_source(NAMESPACE, &own, &gc_watermark, now), None);
+        assert_eq!(reports.sync_source(NAMESPACE, &local, &gc_watermark, now), None);
         reports.record_report(NAMESPACE, store(2), truncated(2), 0, now);
-        let from = reports.sync_source(NAMESPACE, &own, &gc_watermark, now);
+        let from = reports.sync_source(NAMESPACE, &local, &gc_watermark, now);
         assert!(from.is_some());
         // A source behind this replica's GC watermark could resurrect deleted keys.
         let beyond = vector(&[(4, 1)]);
-        assert_eq!(reports.sync_source(NAMESPACE, &own, &beyond, now), None);
+        assert_eq!(reports.sync_source(NAMESPACE, &local, &beyond, now), None);
     }
 
     #[test]
@@ -715,10 +718,10 @@ mod tests {
             }),
             ..report(&[(1, 9)])
         };
-        let own = Report { vector: vector(&[(1, 8)]), ..at(2000, 5, 7) };
+        let local = Report { vector: vector(&[(1, 8)]), ..at(2000, 5, 7) };
         let differs = |reports: &mut Reports, theirs| {
             reports.record_report(NAMESPACE, store(2), theirs, 0, now);
-            reports.differing(NAMESPACE, &own).is_some()
+            reports.differing(NAMESPACE, &local).is_some()
         };
         for harmless in [at(2000, 5, 7), at(2000, 4, 6), at(4000, 5, 6)] {
             assert!(!differs(&mut reports, harmless));
@@ -731,18 +734,18 @@ mod tests {
     #[test]
     fn digests_are_compared_only_at_equal_progress() {
         let (mut reports, now) = (Reports::default(), Instant::now());
-        let own = report(&[(1, 5)]);
-        let other = Report { digest: Digest(9), ..own.clone() };
+        let local = report(&[(1, 5)]);
+        let other = Report { digest: Digest(9), ..local.clone() };
         for same in [
             Report { expired_through_ms: 4, ..other.clone() },
             Report { partial: true, ..other.clone() },
             report(&[(1, 6)]),
-            own.clone(),
+            local.clone(),
         ] {
             reports.record_report(NAMESPACE, store(2), same, 0, now);
-            assert_eq!(reports.differing(NAMESPACE, &own), None);
+            assert_eq!(reports.differing(NAMESPACE, &local), None);
         }
         reports.record_report(NAMESPACE, store(2), other, 0, now);
-        assert_eq!(reports.differing(NAMESPACE, &own), Some(store(2)));
+        assert_eq!(reports.differing(NAMESPACE, &local), Some(store(2)));
     }
 }

@@ -50,7 +50,7 @@ pub struct Evicted {
     /// The revision just before `next`.
     pub revision: u64,
     /// In an eventual period, the progress that covers the evicted changes.
-    pub own: EventualProgress,
+    pub local: EventualProgress,
 }
 
 impl Evicted {
@@ -58,7 +58,7 @@ impl Evicted {
     pub fn add(&mut self, change: &Change) {
         if self.time < change.time() {
             self.time = change.time();
-            self.own = EventualProgress::default();
+            self.local = EventualProgress::default();
         }
         match change.at {
             At::Log { index, nth } => {
@@ -67,9 +67,9 @@ impl Evicted {
             }
             At::Eventual { dot, expired_ms } => {
                 if let Some(dot) = dot {
-                    self.own.vector.raise(dot.origin, dot.sequence);
+                    self.local.vector.raise(dot.origin, dot.sequence);
                 }
-                self.own.expired_through_ms = self.own.expired_through_ms.max(expired_ms);
+                self.local.expired_through_ms = self.local.expired_through_ms.max(expired_ms);
             }
         }
     }
@@ -176,8 +176,9 @@ impl Position {
             std::cmp::Ordering::Greater => false,
             std::cmp::Ordering::Equal if self.time.eventual => {
                 let delivered = self.expired_through_ms;
-                self.vector.covers(&evicted.own.vector)
-                    && delivered.is_none_or(|delivered| delivered >= evicted.own.expired_through_ms)
+                self.vector.covers(&evicted.local.vector)
+                    && delivered
+                        .is_none_or(|delivered| delivered >= evicted.local.expired_through_ms)
             }
             std::cmp::Ordering::Equal => match self.log {
                 LogPosition::Next(index, nth) => (index, nth) >= evicted.next,
@@ -204,17 +205,17 @@ impl Position {
         }
     }
 
-    /// Advances to `own` in an eventual period, after everything up to it was delivered.
-    pub fn reach(&mut self, time: Period, epoch: Epoch, own: &EventualProgress) {
+    /// Advances to `local` in an eventual period, after everything up to it was delivered.
+    pub fn reach(&mut self, time: Period, epoch: Epoch, local: &EventualProgress) {
         if self.time < time {
             self.time = time;
             self.vector = VersionVector::new();
             self.expired_through_ms = Some(0);
         }
         self.epoch = self.epoch.max(epoch);
-        self.vector.join(&own.vector);
+        self.vector.join(&local.vector);
         let delivered = self.expired_through_ms.unwrap_or_default();
-        self.expired_through_ms = Some(delivered.max(own.expired_through_ms));
+        self.expired_through_ms = Some(delivered.max(local.expired_through_ms));
     }
 
     /// Advances to log entry `index`, after everything before it was delivered.

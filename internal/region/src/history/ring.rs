@@ -97,7 +97,7 @@ pub struct Ring {
     /// The region's revision when the current period began on this replica.
     since_revision: u64,
     /// In an eventual period, this replica's progress.
-    own: EventualProgress,
+    local: EventualProgress,
     /// The number of times that a new period began.
     period_changes: u64,
     /// The number of times that the data was replaced.
@@ -124,7 +124,7 @@ impl Ring {
     pub fn new(
         time: Period,
         epoch: Epoch,
-        own: EventualProgress,
+        local: EventualProgress,
         evicted: Option<Evicted>,
     ) -> Ring {
         Ring {
@@ -135,7 +135,7 @@ impl Ring {
             evicted,
             time,
             epoch,
-            own,
+            local,
             period_changes: 0,
             replacements: 0,
             period_start: 0,
@@ -169,27 +169,33 @@ impl Ring {
     }
 
     /// Updates the namespace's period and epoch. A new period starts at `revision` and, if eventual, with the progress
-    /// `own`.
+    /// `local`.
     pub(crate) fn set_period(
         &mut self,
         time: Period,
         epoch: Epoch,
         revision: u64,
-        own: impl FnOnce() -> EventualProgress,
+        local: impl FnOnce() -> EventualProgress,
     ) {
         self.epoch = epoch;
         if self.time != time {
             self.reopened = self.time.eventual && time.eventual;
             self.time = time;
             self.since_revision = revision;
-            self.own = own();
+            self.local = local();
             self.period_changes += 1;
             self.period_start = self.end();
         }
     }
 
     /// Evicts everything and ends all watches, because the data was replaced and the changes are unknown.
-    pub fn replace(&mut self, time: Period, epoch: Epoch, own: EventualProgress, evicted: Evicted) {
+    pub fn replace(
+        &mut self,
+        time: Period,
+        epoch: Epoch,
+        local: EventualProgress,
+        evicted: Evicted,
+    ) {
         self.first = self.end();
         self.changes.clear();
         self.bytes = 0;
@@ -197,7 +203,7 @@ impl Ring {
         self.set_period(time, epoch, evicted.revision, EventualProgress::default);
         self.since_revision = evicted.revision;
         self.evicted = Some(evicted);
-        self.own = own;
+        self.local = local;
     }
 
     /// Hides the changes that are pushed from now on, until `batch` is released.
@@ -216,13 +222,13 @@ impl Ring {
         self.changes.push_back(change);
     }
 
-    /// Ends an eventual batch. `own` is the replica's progress after it.
-    pub fn mark(&mut self, own: EventualProgress, epoch: Epoch, pushed: bool) {
+    /// Ends an eventual batch. `local` is the replica's progress after it.
+    pub fn mark(&mut self, local: EventualProgress, epoch: Epoch, pushed: bool) {
         self.epoch = self.epoch.max(epoch);
         if let Some(last) = self.changes.back_mut().filter(|_| pushed) {
-            last.mark = Some(Arc::new(own.clone()));
+            last.mark = Some(Arc::new(local.clone()));
         }
-        self.own = own;
+        self.local = local;
     }
 
     /// Evicts the oldest change. Returns `false` if the ring is empty.
@@ -239,7 +245,7 @@ impl Ring {
                     time: change.time(),
                     next: (0, 0),
                     revision: 0,
-                    own: EventualProgress::default(),
+                    local: EventualProgress::default(),
                 };
                 evicted.add(&change);
                 *none = Some(evicted);
@@ -284,11 +290,11 @@ impl Ring {
         if self.time.eventual && cursor.position.time == self.time {
             // Writes that the client has seen but this replica lacks may have to be delivered again, because older ones
             // can be delivered here first.
-            let (position, own) = (&mut cursor.position, &self.own);
-            position.vector = position.vector.meet(&own.vector);
+            let (position, local) = (&mut cursor.position, &self.local);
+            position.vector = position.vector.meet(&local.vector);
             let delivered = position.expired_through_ms;
             position.expired_through_ms =
-                delivered.map(|delivered| delivered.min(own.expired_through_ms));
+                delivered.map(|delivered| delivered.min(local.expired_through_ms));
         }
         // Find the keys for which the client has already received a newer write.
         let mut delivered: HashSet<&[u8]> = HashSet::new();
@@ -322,7 +328,7 @@ impl Ring {
 
     fn reach_end(&self, position: &mut Position, head: Head) {
         if self.time.eventual {
-            position.reach(self.time, self.epoch, &self.own);
+            position.reach(self.time, self.epoch, &self.local);
         } else {
             position.reach_index(self.time, self.epoch, head.next_index, head.revision);
         }
@@ -403,8 +409,8 @@ impl Ring {
                 Position { vector: Default::default(), ..Position::after(self.time, self.epoch, 0) }
             }
             Some(evicted) if evicted.time.eventual => Position {
-                vector: evicted.own.vector.clone(),
-                expired_through_ms: Some(evicted.own.expired_through_ms),
+                vector: evicted.local.vector.clone(),
+                expired_through_ms: Some(evicted.local.expired_through_ms),
                 ..Position::after(evicted.time, self.epoch, 0)
             },
             Some(evicted) => Position {

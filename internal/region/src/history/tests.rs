@@ -162,7 +162,7 @@ fn a_snapshot_ends_watches_and_evicts_earlier_changes() {
     let mut cursor = ring.watch_from_now(head(2, 1));
     let before = cursor.position.clone();
     let evicted =
-        Evicted { time: STRONG, next: (9, 0), revision: 8, own: EventualProgress::default() };
+        Evicted { time: STRONG, next: (9, 0), revision: 8, local: EventualProgress::default() };
     ring.replace(STRONG, Epoch(1), EventualProgress::default(), evicted);
     assert_eq!(read_versions(&ring, &mut cursor, head(9, 8)), Err(Ended::Replaced));
     assert!(ring.watch_from(before).is_none());
@@ -292,12 +292,12 @@ fn positions_after_the_last_change_survive_a_restart() {
 /// compacted.
 #[test]
 fn skipped_numbers_do_not_count_as_evicted() {
-    let mut own =
+    let mut local =
         crate::eventual::EventualState { vector: vector(&[(1, 65_600)]), ..Default::default() };
-    own.skipped.add(store(1), 101, 65_600);
+    local.skipped.add(store(1), 101, 65_600);
     let state = NamespaceState::new(Mode::Eventual);
-    let evicted = super::all_evicted(&state, Some(&own), head(1, 0));
-    assert_eq!(evicted.own.vector, vector(&[(1, 100)]));
+    let evicted = super::all_evicted(&state, Some(&local), head(1, 0));
+    assert_eq!(evicted.local.vector, vector(&[(1, 100)]));
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn replica(changes: &[Change], began: u64, max_changes: usize, upto: u64) -> (Ri
         time: STRONG,
         next: (began, 0),
         revision: before.map(|change| change.revision).max().unwrap_or(0),
-        own: EventualProgress::default(),
+        local: EventualProgress::default(),
     };
     let mut ring = Ring::new(STRONG, Epoch(1), EventualProgress::default(), Some(evicted));
     let mut revision = 0;
@@ -426,8 +426,8 @@ proptest! {
                     replica_values.insert(Bytes::copy_from_slice(change.pair.key()), change.version);
                     ring.push(change.clone());
                 }
-                let own = EventualProgress { vector: applied.clone(), expired_through_ms: 0 };
-                ring.mark(own, Epoch(2), wins);
+                let local = EventualProgress { vector: applied.clone(), expired_through_ms: 0 };
+                ring.mark(local, Epoch(2), wins);
             }
             let Some(mut cursor) = cursor.or_else(|| ring.watch_from(position.clone())) else {
                 return Err(TestCaseError::fail("nothing was let go"));

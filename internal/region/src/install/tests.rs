@@ -220,11 +220,11 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
     let fence = |epoch| Fence { epoch: rdb_types::Epoch(epoch), vector: VersionVector::new() };
     let sealed =
         |fences: Vec<Fence>| NamespaceState { fences, ..NamespaceState::new(Mode::Strong) };
-    let write = |engine: &MemoryEngine, state: &NamespaceState, own: &EventualState| {
+    let write = |engine: &MemoryEngine, state: &NamespaceState, local: &EventualState| {
         let mut batch = WriteBatch::new();
         let key = layout::region_namespace(RegionId(2), namespace);
         batch.put(Family::Region, key, state.to_row().encode_to_vec());
-        own.write_row(RegionId(2), namespace, &mut batch);
+        local.write_row(RegionId(2), namespace, &mut batch);
         let answer =
             layout::request_id(eventual_layout::with_top_bit(RegionId(2)), 0, namespace, b"id");
         batch.put(Family::RequestIds, answer, &b"x"[..]);
@@ -256,8 +256,8 @@ async fn stored_responses_survive_unless_writes_were_quarantined() {
             b"",
         ));
         assert_eq!(engine.scan(Family::RequestIds, &ids, false).count(), answers);
-        let own = EventualState::load(RegionId(2), namespace, engine.as_ref()).unwrap();
-        assert_eq!(own.unanswered_through_ms, unanswered_ms);
+        let local = EventualState::load(RegionId(2), namespace, engine.as_ref()).unwrap();
+        assert_eq!(local.unanswered_through_ms, unanswered_ms);
     }
 }
 

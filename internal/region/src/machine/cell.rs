@@ -48,7 +48,7 @@ impl SummaryCell {
 
     /// Locks ownership of eventual data. Held while writing it and while a namespace changes owner, so that the log and
     /// the eventual writer never modify each other's data.
-    pub async fn own(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub async fn lock_owner(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.owner.lock().await
     }
 

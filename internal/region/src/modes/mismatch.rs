@@ -45,20 +45,20 @@ impl ObservedMode {
                 continue;
             };
             let mut namespaces = report.namespaces.iter();
-            let own = namespaces.find(|own| own.namespace_id == row.id);
-            observed.add(region, own, newest);
+            let local = namespaces.find(|local| local.namespace_id == row.id);
+            observed.add(region, local, newest);
         }
         observed
     }
 
-    fn add(&mut self, region: RegionId, own: Option<&NamespaceReport>, newest: &RegionView) {
-        let (mode, epoch) = own.map_or((0, 0), |own| (own.mode, own.epoch));
+    fn add(&mut self, region: RegionId, local: Option<&NamespaceReport>, newest: &RegionView) {
+        let (mode, epoch) = local.map_or((0, 0), |local| (local.mode, local.epoch));
         // If regions differ, report the mode of the one with the highest epoch.
         if epoch >= self.epoch && mode != 0 {
             self.applied = mode;
         }
         self.epoch = self.epoch.max(epoch);
-        self.fresh_copy_needed |= own.is_some_and(|own| own.fresh_copy_needed);
+        self.fresh_copy_needed |= local.is_some_and(|local| local.fresh_copy_needed);
         if epoch < newest.epoch {
             self.behind = Some((region, epoch, newest.epoch));
         }

@@ -99,20 +99,20 @@ impl Readings {
 
     /// Evaluates a clock that is `offset_ms` ahead of local monotonic time.
     pub fn evaluate_skew(&self, now_ms: u64, offset_ms: i64) -> Verdict {
-        let (mut earlier, mut later, mut heard) = (0, 0, 0);
+        let (mut earlier, mut later, mut reporting) = (0, 0, 0);
         for reading in self.fresh(now_ms) {
             let its_lead_ms = reading.offset_ms.saturating_sub(offset_ms);
             let apart = its_lead_ms.unsigned_abs() > self.max_skew_ms + reading.error_ms;
-            heard += 1;
+            reporting += 1;
             later += usize::from(apart && its_lead_ms > 0);
             earlier += usize::from(apart && its_lead_ms < 0);
         }
-        let unheard = (self.stores - 1).saturating_sub(heard);
+        let silent = (self.stores - 1).saturating_sub(reporting);
         if earlier.max(later) >= self.majority() {
             // There is at least one reading, so the median exists.
             return Verdict::Skewed(self.skew(now_ms, offset_ms).unwrap_or(Skew(0)));
         }
-        if earlier.max(later) + unheard >= self.majority() {
+        if earlier.max(later) + silent >= self.majority() {
             return Verdict::Unknown;
         }
         Verdict::Fine
@@ -173,7 +173,7 @@ mod tests {
     }
 
     /// Readings of stores 2, 3, ... that are ahead of a clock at offset 0 by `leads`, exact up to the resolution.
-    fn heard(stores: usize, leads: &[i64]) -> Readings {
+    fn readings_of(stores: usize, leads: &[i64]) -> Readings {
         let mut readings = Readings::new(stores, MAX);
         for (at, lead) in leads.iter().enumerate() {
             let its_ms = NOW.saturating_add_signed(*lead);
@@ -206,7 +206,7 @@ mod tests {
             (4, &[HOUR, HOUR, HOUR], skewed(-HOUR), "three of four"),
         ];
         for (stores, leads, verdict, why) in cases {
-            assert_eq!(heard(*stores, leads).evaluate_skew(NOW, 0), *verdict, "{why}");
+            assert_eq!(readings_of(*stores, leads).evaluate_skew(NOW, 0), *verdict, "{why}");
         }
     }
 
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn stale_and_slow_readings_are_ignored() {
-        let readings = heard(3, &[HOUR, HOUR]);
+        let readings = readings_of(3, &[HOUR, HOUR]);
         assert!(matches!(readings.evaluate_skew(NOW + FRESH_MS, 0), Verdict::Skewed(_)));
         assert_eq!(readings.evaluate_skew(NOW + FRESH_MS + 1, 0), Verdict::Unknown);
         assert_eq!(readings.skew(NOW + FRESH_MS + 1, 0), None);
@@ -248,7 +248,7 @@ mod tests {
             (3, &[300, 300], 300, false, "near enough as it is"),
         ];
         for (stores, leads, step, follow, why) in cases {
-            let readings = heard(*stores, leads);
+            let readings = readings_of(*stores, leads);
             assert_eq!(readings.agree_to_move(NOW, 0, *step), *follow, "{why}");
         }
     }

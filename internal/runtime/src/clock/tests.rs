@@ -68,7 +68,7 @@ impl ClockFixture {
     /// Records these times as the readings of stores 2, 3, ...
     fn hear(&self, times_ms: &[u64]) {
         for (id, at_ms) in (2..).zip(times_ms) {
-            self.clock.heard(store(id), self.clock.monotonic_ms(), *at_ms);
+            self.clock.record_reading(store(id), self.clock.monotonic_ms(), *at_ms);
         }
         self.clock.compare();
     }

@@ -135,7 +135,7 @@ fn no_space_errors_carry_retry_delay_and_outcome() {
 async fn reported_levels_expire() {
     let (disk_levels, other) = (DiskLevels::default(), StoreId::new(2).unwrap());
     assert_eq!(disk_levels.of(other), Level::Normal);
-    disk_levels.heard(other, Level::from_wire(7));
+    disk_levels.record_remote(other, Level::from_wire(7));
     assert_eq!(disk_levels.of(other), Level::Full);
     tokio::time::sleep(FRESH).await;
     assert_eq!(disk_levels.of(other), Level::Normal);

@@ -72,7 +72,7 @@ impl SetMode {
             return show_plan(shared, &mut changes).await;
         }
         let mut screen = Screen::new(shared);
-        let (mut heard, mut is_accepted) = (Instant::now(), false);
+        let (mut last_reply, mut is_accepted) = (Instant::now(), false);
         let ended = loop {
             // The store sends each change only once. A change that was debounced is reported once it has lasted.
             let next = tokio::select! {
@@ -90,7 +90,7 @@ impl SetMode {
                     } else if change.nothing_to_cancel {
                         change.step = "nothing to cancel".to_owned();
                     }
-                    (heard, is_accepted) = (Instant::now(), true);
+                    (last_reply, is_accepted) = (Instant::now(), true);
                     screen.add(change)?;
                     continue;
                 }
@@ -104,7 +104,7 @@ impl SetMode {
             };
             let again = match lost {
                 Some(error) if !is_store_lost(&error) => Err(error),
-                _ => request_until(client, &request, heard + shared.timeout).await,
+                _ => request_until(client, &request, last_reply + shared.timeout).await,
             };
             match again {
                 Ok(again) => changes = again,

@@ -30,11 +30,14 @@ fn good_cart() -> Cart {
     let side = |id, value: &str, version| {
         let written =
             |key: &str, value: &str, version| (key.to_owned(), (value.to_owned(), version));
-        let own = format!("store-{id}/000001");
+        let local = format!("store-{id}/000001");
         Side {
             store: rdb_types::StoreId::new(id).unwrap(),
-            acknowledged: [written("shared/00", value, version), written(&own, "own", version + 1)]
-                .into(),
+            acknowledged: [
+                written("shared/00", value, version),
+                written(&local, "own", version + 1),
+            ]
+            .into(),
             writes: 2,
             rejected: None,
         }

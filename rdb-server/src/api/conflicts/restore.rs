@@ -170,12 +170,12 @@ impl Restore<'_> {
                 Ok(written) => {
                     self.response.restored += 1;
                     if self.if_untouched {
-                        let own = OwnWrite {
+                        let local = OwnWrite {
                             before,
                             version: Timestamp(written.applied.version),
                             deletion: row.row.deletion,
                         };
-                        self.own_writes.insert((row.region, row.row.key.clone()), own);
+                        self.own_writes.insert((row.region, row.row.key.clone()), local);
                     }
                     restored_rows
                         .entry(row.region)
@@ -240,20 +240,20 @@ impl Restore<'_> {
         }
         let (key, namespace) = (&row.row.key, self.logs.id());
         let existing = self.router.regions().require(row.region)?.current_record(namespace, key)?;
-        let own = self.own_writes.get(&(row.region, key.clone()));
+        let local = self.own_writes.get(&(row.region, key.clone()));
         // This replica may not have applied the restore's writes yet. A record that is no newer than them is not a
         // foreign write.
-        let own = own.filter(|own| match &existing {
+        let local = local.filter(|local| match &existing {
             _ if uses_cas => true,
-            Some(record) => record.timestamp <= own.version,
-            None => own.deletion,
+            Some(record) => record.timestamp <= local.version,
+            None => local.deletion,
         });
         // The value is not needed.
         let existing = existing.map(|record| Record { value: Bytes::new(), ..record });
-        Ok(match own {
-            Some(own) => KeyState {
-                before: own.before.clone(),
-                version: if own.deletion { Timestamp::ZERO } else { own.version },
+        Ok(match local {
+            Some(local) => KeyState {
+                before: local.before.clone(),
+                version: if local.deletion { Timestamp::ZERO } else { local.version },
                 is_own: true,
             },
             None => KeyState {

@@ -62,7 +62,7 @@ pub(super) struct Queues<J> {
 
 struct Session {
     id: u64,
-    heard: Instant,
+    last_contact: Instant,
     /// The turns that the store has not confirmed: their numbers and waiters.
     unconfirmed: Vec<(u64, u64)>,
     last_number: u64,
@@ -110,14 +110,18 @@ impl<J> Queues<J> {
                 self.closed_until = Some(now + SETTLE_TIME);
             }
             self.end_session(store);
-            let session =
-                Session { id: sync.session, heard: now, unconfirmed: Vec::new(), last_number: 0 };
+            let session = Session {
+                id: sync.session,
+                last_contact: now,
+                unconfirmed: Vec::new(),
+                last_number: 0,
+            };
             self.sessions.insert(store, session);
         }
         let Some(session) = self.sessions.get_mut(&store).filter(|it| it.id == sync.session) else {
             return false;
         };
-        session.heard = now;
+        session.last_contact = now;
         session.unconfirmed.retain(|(number, _)| *number > sync.received);
         sync.removed.into_iter().for_each(|id| self.remove((store, id)));
         sync.added.into_iter().for_each(|waiter| self.add(store, waiter));
@@ -190,7 +194,8 @@ impl<J> Queues<J> {
 
     /// Ends the sessions of stores that seem dead.
     pub(super) fn expire(&mut self, now: Instant) {
-        let silent = self.sessions.iter().filter(|(_, it)| now >= it.heard + SESSION_TIMEOUT);
+        let silent =
+            self.sessions.iter().filter(|(_, it)| now >= it.last_contact + SESSION_TIMEOUT);
         let lines = self.lines.values().flat_map(BTreeMap::values);
         let turns = lines.flat_map(|line| &line.turns);
         let unused =

@@ -230,7 +230,7 @@ pub(super) async fn sync_from(
     let mut initial_vector: Option<VersionVector> = None;
     loop {
         // A sync may bring only new data, and the source does not throttle it.
-        if shared.core.disk_levels.own() == Level::Full {
+        if shared.core.disk_levels.local() == Level::Full {
             let why = "not enough disk space for an anti-entropy sync: free some space";
             return Err(Error::new(Reason::NoSpace, why));
         }

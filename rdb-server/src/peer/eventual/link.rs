@@ -276,7 +276,7 @@ impl Link {
         }
         let push = peer_request::Body::PushOrigins(raft::PushOrigins {
             runs: wire,
-            accepting_data: shared.core.disk_levels.own() == Level::Normal,
+            accepting_data: shared.core.disk_levels.local() == Level::Normal,
         });
         let reply = self.call(Lane::Origins, push, PUSH_TIMEOUT);
         Some(Box::pin(async move { Completion::Pushed { runs, bytes, reply: reply.await } }))

@@ -168,7 +168,7 @@ impl MaintenanceWorker {
         });
         let limit = shared.core.config.load().limits.origin_log.as_bytes();
         let is_source = syncing.keys().any(|(id, _)| *id == namespace);
-        match is_source && shared.core.disk_levels.own() == Level::Normal {
+        match is_source && shared.core.disk_levels.local() == Level::Normal {
             true => (SYNC_LOG_FACTOR * limit).max(MIN_SYNC_LOG_BYTES) + state.bytes,
             false => limit,
         }
@@ -277,7 +277,7 @@ impl MaintenanceWorker {
         }
         let shared = self.shared.clone();
         // A full disk rejects pushes, and a sync would bring the same data.
-        if shared.core.disk_levels.own() == Level::Full {
+        if shared.core.disk_levels.local() == Level::Full {
             return;
         }
         // The namespace may have been sealed since `served` was read.

@@ -217,7 +217,7 @@ async fn do_batch(
     jobs: Vec<Job>,
 ) -> Result<(), String> {
     // No namespace moves to or from the Raft log's ownership until this batch is readable.
-    let _owner = shared.core.cell.own().await;
+    let _owner = shared.core.cell.lock_owner().await;
     let count: u64 = jobs.iter().map(Job::writes).sum();
     let records = jobs.iter().map(Job::records).sum();
     let bytes = jobs.iter().map(Job::bytes).sum();

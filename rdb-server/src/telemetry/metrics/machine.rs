@@ -145,7 +145,7 @@ fn encode_sizes(
         (
             "storage_room_level",
             "0: normal. 1: the disk is full and new data is rejected. 2: half of the reserve is used, and replication from stores that still accept data is also rejected",
-            Some(u64::from(context.disk_levels.own().to_wire())),
+            Some(u64::from(context.disk_levels.local().to_wire())),
         ),
         ("storage_memtable_bytes", "Bytes of writes held in memory", Some(engine.memtable_bytes)),
         ("storage_cache_bytes", "Bytes of the block cache in use", Some(engine.cache_bytes)),

@@ -1,7 +1,7 @@
 //! Actions of the GC model, and its interface to the model checker.
 
 use super::properties::{self, Reach};
-use super::world::{Budget, Heard, Node, Replica, World, Write};
+use super::world::{Budget, Node, ReceivedReport, Replica, World, Write};
 use crate::log::{Entry, Log, Role, voters};
 use crate::rules::{Rule, Rules};
 use crate::world::{LOG, NAMESPACE, REPLICAS, Set, Vector, store};
@@ -120,7 +120,7 @@ impl GcModel {
         if left.crashes > 0 && node.durable != *mine {
             actions.push(Action::Sync(me));
         }
-        if left.crashes > 0 && (node.durable != *mine || node.heard != [None; 3]) {
+        if left.crashes > 0 && (node.durable != *mine || node.received != [None; 3]) {
             actions.push(Action::Crash(me));
         }
     }
@@ -138,7 +138,7 @@ impl GcModel {
             writes.any(|write| write.deletion && write.within(vector))
         };
         let report = world.report(rules, from);
-        let knows = &world.node(to).heard[usize::from(from)];
+        let knows = &world.node(to).received[usize::from(from)];
         if !world.written(to).waits()
             && report.is_some_and(|report| covers(report.vector))
             && report != *knows
@@ -260,15 +260,15 @@ impl GcModel {
             let over = world.left.deletions == 0
                 && mine.current.is_none_or(|write| !write.deletion)
                 && deletions.all(|write| write.within(mine.vector));
-            for heard in &mut world.node_mut(me).heard {
-                let late = |heard: &Heard| heard.epoch < epoch;
-                if over || heard.as_ref().is_some_and(late) {
-                    *heard = None;
+            for received in &mut world.node_mut(me).received {
+                let late = |received: &ReceivedReport| received.epoch < epoch;
+                if over || received.as_ref().is_some_and(late) {
+                    *received = None;
                 }
-                if let Some(heard) = heard
-                    && heard.applied <= durable
+                if let Some(received) = received
+                    && received.applied <= durable
                 {
-                    heard.applied = 0;
+                    received.applied = 0;
                 }
             }
         }
@@ -288,7 +288,7 @@ impl GcModel {
             Action::Pass { from, to, origin } => world.pass(rules, from, to, origin),
             Action::Report { from, to } => {
                 let report = world.report(rules, from);
-                world.node_mut(to).heard[usize::from(from)] = report;
+                world.node_mut(to).received[usize::from(from)] = report;
             }
             Action::CollectGarbage(me) => world.collect_garbage(self.rules, me),
             Action::Copy { from, to } => {

@@ -4,7 +4,7 @@
 //! ([`Reports::causally_stable`], [`EventualState`]) decides what may be collected, which sync may be merged, how the GC
 //! watermark advances and what survives a snapshot resync.
 
-use super::world::{Heard, Replica, World, Write};
+use super::world::{ReceivedReport, Replica, World, Write};
 use crate::rules::{Rule, Rules};
 use crate::world::{NAMESPACE, REPLICAS, Set, Vector, store};
 use rdb_region::eventual::{Report, Reports};
@@ -80,7 +80,7 @@ impl World {
     }
 
     /// A replica's report, or `None` if it is waiting or not eventual.
-    pub fn report(&self, rules: Rules, me: u8) -> Option<Heard> {
+    pub fn report(&self, rules: Rules, me: u8) -> Option<ReceivedReport> {
         let mine = self.written(me);
         let seen = self.log.at(mine.applied).seen;
         if mine.waits() || seen.strong {
@@ -88,7 +88,7 @@ impl World {
         }
         // A replica that reads the index first may apply another entry before it reads the vector.
         let early = u8::from(!rules.keep(Rule::IndexAfterVector));
-        Some(Heard {
+        Some(ReceivedReport {
             applied: mine.applied.saturating_sub(early),
             epoch: seen.epoch,
             vector: self.leaves(rules, me).vector,
@@ -107,29 +107,29 @@ impl World {
         };
         let mut others = members.clone();
         others.remove(&store(me));
-        let mut own = Report {
+        let mut local = Report {
             epoch: Epoch(u64::from(self.epoch(mine))),
             vector: node.durable.vector.to_real(),
             ..Report::default()
         };
         let mut reports = Reports::default();
-        for (from, heard) in (0..REPLICAS).zip(node.heard) {
-            let Some(mut heard) = heard else { continue };
+        for (from, received) in (0..REPLICAS).zip(node.received) {
+            let Some(mut received) = received else { continue };
             if !rules.keep(Rule::ReportOfLog) {
-                heard.applied = 0;
+                received.applied = 0;
             }
             let report = Report {
-                epoch: Epoch(u64::from(heard.epoch)),
-                vector: heard.vector.to_real(),
+                epoch: Epoch(u64::from(received.epoch)),
+                vector: received.vector.to_real(),
                 ..Report::default()
             };
             if !rules.keep(Rule::OwnCoversReports) {
-                own.vector.join(&report.vector);
+                local.vector.join(&report.vector);
             }
-            let index = u64::from(heard.applied);
+            let index = u64::from(received.applied);
             reports.record_report(NAMESPACE, store(from), report, index, *NOW);
         }
-        reports.causally_stable(NAMESPACE, &own, u64::from(mine.applied), &others)
+        reports.causally_stable(NAMESPACE, &local, u64::from(mine.applied), &others)
     }
 
     /// Whether the replica holds a causally stable tombstone.

@@ -93,7 +93,7 @@ impl Replica {
 
 /// A report received from another replica. It is lost on restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Heard {
+pub struct ReceivedReport {
     pub applied: u8,
     pub epoch: u8,
     pub vector: Vector,
@@ -106,7 +106,7 @@ pub struct Node {
     pub written: Replica,
     /// The state that survives a crash.
     pub durable: Replica,
-    pub heard: [Option<Heard>; REPLICAS as usize],
+    pub received: [Option<ReceivedReport>; REPLICAS as usize],
     /// Sync data that has arrived and is not merged yet.
     pub arrived: Option<Replica>,
 }

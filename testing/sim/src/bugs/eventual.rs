@@ -177,8 +177,8 @@ impl LastReported {
         };
         let mut last = self.0.lock();
         last.insert((reporter, region, namespace), reported.clone());
-        let own = last.get(&(requester, region, namespace));
-        let capped = reported.meet(own.unwrap_or(&VersionVector::new()));
+        let local = last.get(&(requester, region, namespace));
+        let capped = reported.meet(local.unwrap_or(&VersionVector::new()));
         if capped != reported {
             // The digest no longer matches the capped vector, so prevent it from being compared.
             report.expired_through_ms = u64::MAX;

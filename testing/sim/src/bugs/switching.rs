@@ -153,8 +153,8 @@ impl Reported {
         if *epoch > 0 {
             epochs.insert((envelope.to, envelope.region, namespace), *epoch);
         }
-        if let Some(own) = epochs.get(&(envelope.from, envelope.region, namespace)) {
-            *epoch = *own;
+        if let Some(local) = epochs.get(&(envelope.from, envelope.region, namespace)) {
+            *epoch = *local;
         }
     }
 

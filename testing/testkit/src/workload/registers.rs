@@ -99,12 +99,12 @@ impl FlareDb {
     pub fn clients(endpoints: &[String], options: &WorkloadOptions) -> Result<Vec<FlareDb>, Error> {
         let mut clients = Vec::new();
         for number in 0..options.clients {
-            let mut own = endpoints.to_vec();
-            own.rotate_left(number % endpoints.len());
+            let mut local = endpoints.to_vec();
+            local.rotate_left(number % endpoints.len());
             let client = ClientOptions {
                 request_timeout: options.timeout,
                 discover: number.is_multiple_of(2),
-                ..ClientOptions::new(own)
+                ..ClientOptions::new(local)
             };
             clients.push(FlareDb {
                 no_request_id: number % 3 == 2,

@@ -3,7 +3,7 @@
 use super::*;
 use crate::eventual::state::load_ids;
 use crate::eventual::{EventualApplier, conflicts};
-use crate::layout::eventual as own;
+use crate::layout::eventual as eventual_layout;
 use crate::removals;
 use rdb_proto::raft::{AbortSeal, BeginSeal, Seal, SetEventual, SwitchStep, switch_step::Step};
 use rdb_storage::KeyRange;
@@ -37,7 +37,7 @@ impl Replica {
         &self.region.state.namespaces[&ONE]
     }
 
-    fn own(&self) -> EventualState {
+    fn local(&self) -> EventualState {
         EventualState::load(rdb_types::RegionId(2), ONE, &self.region.engine).unwrap()
     }
 
@@ -63,20 +63,20 @@ impl Replica {
 
     /// Seals exactly this replica's writes.
     fn seal(&mut self, cutoff_ms: u64) {
-        let own = self.own();
+        let local = self.local();
         self.step(Step::Seal(Seal {
             reopen: false,
-            fence: convert::vector_to_wire(&own.vector),
-            digest: own.digest.to_bytes().to_vec().into(),
+            fence: convert::vector_to_wire(&local.vector),
+            digest: local.digest.to_bytes().to_vec().into(),
             expiry_cutoff_ms: cutoff_ms,
-            last_timestamp: own.last_timestamp.0,
+            last_timestamp: local.last_timestamp.0,
             participants: (1..=3).filter(|id| !self.missing.contains(id)).collect(),
         }));
     }
 
     /// Whether restoring the quarantined write `quarantined_write` would undo a later write or deletion.
     fn is_touched_since(&self, quarantined_write: (Epoch, Timestamp), key: &[u8]) -> bool {
-        let (state, own) = (self.namespace(), self.own());
+        let (state, local) = (self.namespace(), self.local());
         let existing = self.region.get(key);
         let existing =
             existing.filter(|record| state.mode == Mode::Eventual || state.counts(record));
@@ -88,7 +88,7 @@ impl Replica {
             quarantined_write,
             existing.as_ref(),
             removed.flatten(),
-            &own.gc_watermark,
+            &local.gc_watermark,
         )
     }
 
@@ -99,8 +99,8 @@ impl Replica {
         let mut applier =
             EventualApplier::new(StoreId::new(1).unwrap(), region, &self.region.engine, ids);
         applier.use_log_ids(self.region.state.ids);
-        let own = self.own();
-        applier.with(ONE, || own);
+        let local = self.local();
+        applier.with(ONE, || local);
         work(&mut applier);
         let applied = applier.finish();
         self.region.engine.write(&applied.batch).unwrap();
@@ -159,9 +159,9 @@ fn data_survives_a_switch_in_both_directions() {
     let strong = replica.write(2, put(b"b", b"1"));
     replica.open();
     assert_eq!(replica.namespace().mode, Mode::Eventual);
-    let own = replica.own();
-    assert_eq!((own.keys, own.digest), (2, replica.namespace().digest));
-    assert!(own.last_timestamp.0 >= strong.version, "a write that comes is beyond all that was");
+    let local = replica.local();
+    assert_eq!((local.keys, local.digest), (2, replica.namespace().digest));
+    assert!(local.last_timestamp.0 >= strong.version, "a write that comes is beyond all that was");
     replica.write_here(10, put(b"b", b"2"));
     replica.write_here(11, put(b"c", b"2"));
     replica.write_here(12, op(Kind::Delete, b"a", b""));
@@ -184,8 +184,8 @@ fn data_survives_a_switch_in_both_directions() {
     replica.open();
     replica.write_here(20, put(b"d", b"4"));
     let one = StoreId::new(1).unwrap();
-    assert_eq!(replica.own().vector.get(one), 4);
-    assert_eq!(replica.own().last_seal, replica.namespace().last_seal());
+    assert_eq!(replica.local().vector.get(one), 4);
+    assert_eq!(replica.local().last_seal, replica.namespace().last_seal());
 }
 
 #[test]
@@ -224,9 +224,9 @@ fn expiry_times_survive_a_switch() {
     replica.with_applier(|applier| {
         assert!(applier.expire(ONE, T0 + 1500).unwrap());
     });
-    assert_eq!(replica.own().keys, 1);
+    assert_eq!(replica.local().keys, 1);
     replica.begin();
-    replica.seal(replica.own().expired_through_ms);
+    replica.seal(replica.local().expired_through_ms);
     let state = replica.namespace();
     assert_eq!((state.keys, state.digest), replica.recount());
     assert_eq!(replica.value(b"strong"), None);
@@ -260,7 +260,7 @@ fn conflict_row(key: &'static [u8], timestamp: u64) -> raft::ConflictRow {
 
 /// The stored rows of the quarantine list, by timestamp.
 fn quarantined(replica: &Replica) -> BTreeMap<u64, Bytes> {
-    let list = own::all_quarantined(rdb_types::RegionId(2), ONE);
+    let list = eventual_layout::all_quarantined(rdb_types::RegionId(2), ONE);
     let rows = replica.region.engine.scan(Family::Conflicts, &list, false);
     rows.map(|row| {
         let stored = row.unwrap().1;
@@ -294,10 +294,10 @@ fn the_quarantine_list_is_identical_on_all_replicas_in_any_mode() {
     };
     replicas.iter_mut().for_each(Replica::open);
     replicas[0].write_here(5, put(b"k", b"here alone"));
-    let before = replicas.each_ref().map(Replica::own);
+    let before = replicas.each_ref().map(Replica::local);
     assert_eq!(quarantine(&mut replicas, vec![conflict_row(b"k", 77), conflict_row(b"k", 77)]), 1);
     assert_eq!(quarantine(&mut replicas, vec![conflict_row(b"k", 77), conflict_row(b"l", 78)]), 2);
-    assert_eq!(replicas.each_ref().map(Replica::own), before);
+    assert_eq!(replicas.each_ref().map(Replica::local), before);
 
     replicas[1].write_here(5, put(b"k", b"here alone"));
     for replica in &mut replicas {
@@ -331,11 +331,11 @@ fn the_log_removes_conflicts_only_in_strong_mode() {
         rows: vec![raft::ConflictPosition { timestamp: 77, key: Bytes::from_static(b"k") }],
     });
     assert_eq!(replica.region.run(remove.clone()), done());
-    assert_eq!(replica.own().conflicts, 1);
+    assert_eq!(replica.local().conflicts, 1);
     replica.begin();
     replica.seal(0);
     assert_eq!(replica.region.run(remove), done());
-    assert_eq!(replica.own().conflicts, 0);
+    assert_eq!(replica.local().conflicts, 0);
 }
 
 /// The reporting entry itself must enforce the bound, because no other may follow for a long time.
@@ -406,7 +406,7 @@ fn writes_and_removals_since_a_seal_are_detected() {
     replica.open();
     assert!(!touched(&replica, b"never there"));
     let state = replica.namespace();
-    let mut dropped = replica.own();
+    let mut dropped = replica.local();
     dropped.vector.raise(StoreId::new(1).unwrap(), 4);
     dropped.raise_gc_watermark(&dropped.vector.clone());
     assert!(state.is_touched_since(quarantined_write, None, None, &dropped.gc_watermark));
@@ -481,7 +481,7 @@ fn removals_are_tracked_per_key_while_a_store_is_missing() {
     assert!(touched(&replica, b"absent") && touched(&replica, b"short"));
     assert!(!touched(&replica, b"never there"));
     replica.begin();
-    replica.seal(replica.own().expired_through_ms);
+    replica.seal(replica.local().expired_through_ms);
     assert!(touched(&replica, b"short") && !touched(&replica, b"never there"));
     // A tombstone garbage-collected in an eventual period leaves no trace, so any key may be affected.
     replica.open();
@@ -525,13 +525,13 @@ fn an_aborted_seal_keeps_the_eventual_state() {
     let mut replica = Replica::strong();
     replica.open();
     replica.write_here(1, put(b"k", b"v"));
-    let before = replica.own();
+    let before = replica.local();
     replica.begin();
     replica.step(Step::AbortSeal(AbortSeal { why: "store 3 does not answer".into() }));
     let state = replica.namespace();
     assert_eq!((state.mode, state.epoch), (Mode::Eventual, Epoch(4)));
     assert_eq!(state.last_abort, "store 3 does not answer");
-    assert_eq!(replica.own(), before);
+    assert_eq!(replica.local(), before);
     assert_ne!(before.vector, VersionVector::new());
 }
 
@@ -579,15 +579,15 @@ fn dropping_a_namespace_removes_exactly_its_rows() {
     let epoch = replica.namespace().epoch.0;
     replica.write_here(3, with_id(expiring_in(ONE, put(b"l", b"eventual")), b"id-2"));
     replica.write_here(4, op(Kind::Delete, b"l", b""));
-    let mut own = replica.own();
+    let mut local = replica.local();
     let mut batch = rdb_storage::WriteBatch::new();
     let row =
         raft::ConflictRow { key: Bytes::from_static(b"k"), timestamp: 7, ..Default::default() };
     let region = rdb_types::RegionId(2);
     conflicts::ConflictChanges::default()
-        .add(&replica.region.engine, region, ONE, row, &mut own, &mut batch)
+        .add(&replica.region.engine, region, ONE, row, &mut local, &mut batch)
         .unwrap();
-    own.write_row(region, ONE, &mut batch);
+    local.write_row(region, ONE, &mut batch);
     replica.region.engine.write(&batch).unwrap();
     let report = raft::QuarantineWrites {
         namespace_id: 1,
@@ -607,7 +607,7 @@ fn dropping_a_namespace_removes_exactly_its_rows() {
         assert_eq!(replica.region.run(drop.clone()), done());
         assert_eq!(rows(&replica), before);
     }
-    assert_eq!(replica.own(), EventualState::default());
+    assert_eq!(replica.local(), EventualState::default());
     let state = &replica.region.state;
     assert_eq!(state.dropped, BTreeMap::from([(ONE, Epoch(epoch))]));
     assert!(!state.namespaces.contains_key(&ONE) && state.namespaces.contains_key(&OTHER));

@@ -21,8 +21,8 @@ impl Replica {
         while !is_done {
             self.with_applier(|applier| is_done = applier.expire(ONE, T0 + through_ms).unwrap());
         }
-        let own = self.own();
-        assert_eq!((own.keys, own.bytes, own.digest), self.region.recount());
+        let local = self.local();
+        assert_eq!((local.keys, local.bytes, local.digest), self.region.recount());
     }
 }
 
@@ -49,7 +49,7 @@ fn the_rows_of_an_expired_header_depend_only_on_the_writes_and_the_watermark() {
     // The origin overwrites the key after its expiry. The other replica merges the write before that.
     origin.expire(101);
     origin.write_here(101, put(b"h", b"string"));
-    let log = own::all_entries(rdb_types::RegionId(2), ONE);
+    let log = eventual_layout::all_entries(rdb_types::RegionId(2), ONE);
     let (_, encoded) =
         origin.region.engine.scan(Family::OriginLog, &log, false).next().unwrap().unwrap();
     let entry = OriginEntry::decode(encoded.clone()).unwrap();
@@ -60,10 +60,10 @@ fn the_rows_of_an_expired_header_depend_only_on_the_writes_and_the_watermark() {
     other.expire(101);
     other.expire(102);
     assert_eq!(origin.region.rows_and_markers().1, 1, "the sweep is in progress");
-    assert_eq!(origin.own().digest, other.own().digest);
+    assert_eq!(origin.local().digest, other.local().digest);
     origin.expire(200);
     assert_eq!(origin.region.rows_and_markers(), (vec![0, 1], 0));
-    assert_eq!((origin.own().keys, origin.own().collections), (2, 1));
+    assert_eq!((origin.local().keys, origin.local().collections), (2, 1));
 }
 
 #[test]
