@@ -38,8 +38,6 @@ pub struct Db<'a> {
     pub wait: Option<Wait>,
     /// The namespace's channels, as the caller may see them. Without them, `PUBLISH` and `PUBSUB` fail.
     pub channels: Option<&'a dyn Channels>,
-    /// Whether the caller speaks RESP3, which changes how a script returns `false`.
-    pub is_resp3: bool,
     /// The size of the changes that earlier transactions made.
     inherited_bytes: usize,
     held_bytes: usize,
@@ -64,7 +62,6 @@ impl<'a> Db<'a> {
             changes,
             wait: None,
             channels: None,
-            is_resp3: false,
             held_bytes: 0,
         }
     }

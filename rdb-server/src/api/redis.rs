@@ -97,7 +97,6 @@ pub(crate) struct Client {
     pub(crate) namespace: String,
     /// The id for [`Api::unblock`].
     pub(crate) id: i64,
-    pub(crate) is_resp3: bool,
     pub(crate) server: Arc<dyn Server + Send + Sync>,
     pub(crate) reservation: Arc<Reservation>,
 }
@@ -168,7 +167,6 @@ impl Api {
             context: context.clone(),
             namespace: super::operation::name_of(namespace).to_owned(),
             id: 0,
-            is_resp3: false,
             server: Arc::new(Host { api: self.clone(), script_timeout: Duration::MAX }),
             reservation: Arc::new(Reservation::open(self.buffers())),
         }

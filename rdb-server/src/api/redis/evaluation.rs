@@ -97,7 +97,6 @@ impl Evaluation {
             server: &self.host,
             snapshot: &self.snapshot,
             budget: &TimeBudget { memory: &self.reservation, until },
-            is_resp3: work.is_resp3,
             deadline: work.deadline,
         };
         work.job.evaluate(setting, &mut self.changes).inspect_err(|_| self.changes.roll_back())

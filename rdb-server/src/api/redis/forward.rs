@@ -65,7 +65,6 @@ impl LeaderForm {
         let job = raft::Job {
             commands,
             watched: watched.map(|(key, mark)| Watched { key: key.clone(), mark: *mark }).collect(),
-            is_resp3: client.is_resp3,
             may_block: job.may_block,
             waiter: job.waiter,
             ..raft::Job::default()

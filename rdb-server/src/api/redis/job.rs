@@ -52,7 +52,6 @@ pub(super) struct Setting<'a> {
     pub(super) server: &'a dyn Server,
     pub(super) snapshot: &'a Snapshot,
     pub(super) budget: &'a dyn Budget,
-    pub(super) is_resp3: bool,
     pub(super) deadline: Instant,
 }
 
@@ -80,12 +79,11 @@ impl Job {
 
     /// Runs the job after those that made `changes`. After an error, the caller must roll them back.
     pub(super) fn evaluate(&self, setting: Setting, changes: &mut Changes) -> Result<Done, Error> {
-        let Setting { server, snapshot, budget, is_resp3, deadline } = setting;
+        let Setting { server, snapshot, budget, deadline } = setting;
         let is_overwritten = self.watched.keys().any(|key| changes.writes.contains_key(key));
         let channels = snapshot.channels();
         let mut db = Db::new(server, snapshot, budget, changes);
         db.channels = Some(&channels);
-        db.is_resp3 = is_resp3;
         for (key, mark) in &self.watched {
             db.read(key).map_err(from_abort)?;
             if is_overwritten || !snapshot.is_strong() || snapshot.has_changed(key, *mark)? {

@@ -165,10 +165,10 @@ impl Api {
         deadline: Instant,
     ) -> Result<(Snapshot, Result<(Done, Changes), Error>), Error> {
         let (server, reservation) = (client.server.clone(), client.reservation.clone());
-        let (may_be_slow, is_resp3, job) = (job.may_be_slow(), client.is_resp3, job.clone());
+        let (may_be_slow, job) = (job.may_be_slow(), job.clone());
         let work = move || {
             let (server, budget, mut changes) = (&*server, &*reservation, Changes::default());
-            let setting = Setting { server, snapshot: &snapshot, budget, is_resp3, deadline };
+            let setting = Setting { server, snapshot: &snapshot, budget, deadline };
             let evaluated = job.evaluate(setting, &mut changes).map(|done| (done, changes));
             (snapshot, evaluated)
         };

@@ -43,7 +43,6 @@ pub(super) fn client(session: &Session) -> Client {
         context: session.context(),
         namespace: session.namespace.clone(),
         id: session.id,
-        is_resp3: session.is_resp3,
         server: session.shared.clone(),
         reservation: session.reservation.clone(),
     }
