@@ -1,7 +1,7 @@
 //! The logical contents of collections, for export, import and viewers.
 //!
 //! A [`Decoder`] turns stored rows into [`Element`]s, and [`read_page`] does so a page at a time.
-//! [`load`] writes them back. Loading a collection's elements in order, in batches of any size, rebuilds it exactly.
+//! [`load()`] writes them back. Loading a collection's elements in order, in batches of any size, rebuilds it exactly.
 //!
 //! Lists and sorted sets are in their own order, and hashes and sets in that of their members' hashes. A stream has its
 //! state, then its entries, groups, consumers and pending entries.

@@ -78,6 +78,7 @@ async fn subscribers_follow_the_rules_of_their_protocol() {
         ])
         .await;
     assert_eq!(subscriber.reply().await, format!(">{}", message("a", "own")));
+    assert_eq!(redis.cluster.metric(0, "flaredb_pubsub_subscribers").await.unwrap(), 1.0);
     drop(subscriber);
     until(&mut other, "PUBSUB CHANNELS", "[]").await;
     assert_eq!(redis.cluster.metric(0, "flaredb_pubsub_delivered_total").await.unwrap(), 4.0);
@@ -167,6 +168,8 @@ async fn a_slow_subscriber_is_disconnected_and_many_share_one_message() {
         assert!(published < 100, "the stalled subscriber is still connected");
     }
     assert!(published >= 31);
+    let counted = redis.cluster.metric(0, "flaredb_pubsub_published_total").await.unwrap();
+    assert_eq!(counted, f64::from(published + 1));
     assert_eq!(
         redis.cluster.metric(0, "flaredb_pubsub_slow_subscribers_total").await.unwrap(),
         1.0

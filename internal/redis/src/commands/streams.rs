@@ -2,7 +2,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`id`], [`format`] | entry ids, and the stored form |
+//! | [`id`], [`mod@format`] | entry ids, and the stored form |
 //! | [`stream`], [`group`] | an open stream, and an open consumer group |
 //! | [`entries`], [`xread`], [`xgroup`], [`pending`], [`xinfo`] | the commands |
 

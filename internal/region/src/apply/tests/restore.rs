@@ -120,17 +120,18 @@ fn restored_rows_are_visible_and_a_later_restore_does_not_inherit_them() {
     for ops in [vec![header.clone()], rows.clone(), vec![header]] {
         assert!(region.writes(1, ops).iter().all(Result::is_ok));
     }
-    assert_eq!((region.finish(7), region.recount().0), (None, 5001));
+    assert_eq!((region.finish(7), region.rows_and_markers().0.len()), (None, 5000));
     let (header, row) = (region.get(b"k").unwrap(), region.get(&rows[0].key).unwrap());
     assert!(
         header.header().unwrap().cleared_at < row.timestamp && row.timestamp < header.timestamp
     );
 
     region.write(2, op(Kind::Delete, b"k", b"")).unwrap();
-    assert_eq!(region.recount().0, 5001, "the rows and the marker of their sweep");
+    let (rows, markers) = region.rows_and_markers();
+    assert_eq!((rows.len(), markers), (5000, 1), "the rows wait for their sweep");
     assert_eq!(region.begin(8), None);
     assert_eq!(region.load(8, 1), Some(Reason::AlreadyExists), "it is still clearing");
-    assert_eq!((region.begin(8), region.keys()), (None, 0));
+    assert_eq!((region.begin(8), region.rows_and_markers()), (None, (vec![], 0)));
     assert_eq!(region.load(8, 1), None);
 }
 
@@ -145,6 +146,6 @@ fn a_collection_that_expires_during_its_restore_leaves_no_row() {
             region.write(at_ms, op).unwrap();
             region.run(command::Kind::Tick(raft::Tick { timestamp: timestamp(at_ms + 6).0 }));
         }
-        assert_eq!(region.keys(), 0);
+        assert_eq!((region.keys(), region.rows_and_markers()), (0, (vec![], 0)));
     }
 }
