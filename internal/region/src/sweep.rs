@@ -29,8 +29,8 @@ use std::ops::Range;
 
 /// Follows [`PREFIX`] in the key of a marker, and in no row key.
 const MARKER: [u8; 2] = [0, 2];
-/// The budget of one slice of a marker's sweep.
-pub(crate) const SLICE: usize = 1024;
+/// The budget of one slice of a marker's sweep. Writers wait while a slice is applied.
+pub(crate) const SLICE: usize = 256;
 /// A row costs one unit of a budget, and one more for each of these.
 const BYTES_PER_UNIT: usize = 2048;
 /// The cost of starting a slice.

@@ -22,7 +22,7 @@ use std::ops::Bound;
 
 /// The budget of one log entry for removing rows. It decides what is stored, like the other limits here, so changing it
 /// needs a new wire version.
-pub(super) const ENTRY_BUDGET: usize = 4 * sweep::SLICE;
+pub(super) const ENTRY_BUDGET: usize = 4096;
 /// The budget of one removed collection or discarded range. A larger collection is not read at all.
 const AT_ONCE: usize = 256;
 
