@@ -1,6 +1,8 @@
 //! Tests the script cache, the sandbox and its limits.
 
 use super::Redis;
+use crate::support::cluster::DATA;
+use crate::support::resp;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scripts_are_cached_by_digest() {
@@ -104,5 +106,31 @@ async fn no_script_escapes_the_time_limit() {
         let reply = connection.call(&["EVAL", &script, "0"]).await;
         assert!(reply.contains("time limit"), "{script}: {reply}");
         connection.expect(&[("EXISTS before", ":0")]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_scripts_share_commits_and_fail_separately() {
+    let redis = Redis::start(1, &["--script-timeout", "1s"]).await;
+    let mut connection = redis.connect(0).await;
+    connection.expect(&[("SET n 0", "+OK")]).await;
+    let eval = |script: &str| resp::encode(&["EVAL", script, "0"]);
+    let increment = eval("return redis.call('incr', 'n')");
+    let applied = async || redis.cluster.report(0, DATA).await.unwrap().applied_index;
+    let before = applied().await;
+    connection.write(&increment.repeat(200)).await;
+    for count in 1..=200 {
+        assert_eq!(connection.reply().await, format!(":{count}"));
+    }
+    assert!(applied().await - before < 100);
+
+    let unknown = resp::encode(&["EVALSHA", &"0".repeat(40), "0"]);
+    let endless = eval("redis.call('incr', 'n') while true do end");
+    let failures = [(eval("error('no')"), "-ERR"), (unknown, "-NOSCRIPT"), (endless, "time limit")];
+    for (count, (failing, error)) in (201..).step_by(2).zip(failures) {
+        connection.write(&[&increment[..], &failing, &increment].concat()).await;
+        assert_eq!(connection.reply().await, format!(":{count}"));
+        assert!(connection.reply().await.contains(error), "{error}");
+        assert_eq!(connection.reply().await, format!(":{}", count + 1));
     }
 }

@@ -194,14 +194,12 @@ impl Session {
         }
     }
 
-    /// Tries neighbouring data commands as one transaction. Returns no replies if they must run one by one.
+    /// Tries neighbouring data commands and scripts as one transaction. Returns no replies if they must run one by one.
     async fn run_merged(&mut self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
         let now_ms = self.shared.api.unix_ms();
         let merged = commands.iter().take(MAX_MERGED).map_while(|args| {
             let command = table::find(args).ok()?;
-            let is_data = matches!(command.handler, Handler::Data(_))
-                && !command.is_script()
-                && !is_blocking(command);
+            let is_data = matches!(command.handler, Handler::Data(_)) && !is_blocking(command);
             (is_data
                 && !pubsub::has(command)
                 && !may_name_database(command, args)
