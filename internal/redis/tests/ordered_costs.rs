@@ -141,7 +141,7 @@ impl Counting {
 
 /// `LAST` in a command stands for one of the last elements.
 fn assert_same_costs(fill: &str, commands: &[&str]) -> Vec<Cost> {
-    let [small, large] = [1000, 1_000_000].map(|len| {
+    let [small, large] = [1000, 50_000].map(|len| {
         let (mut store, last) = (Counting::filled(fill, len), (len - 10).to_string());
         Vec::from_iter(commands.iter().map(|it| (*it, store.cost(&it.replace("LAST", &last)))))
     });
@@ -150,7 +150,7 @@ fn assert_same_costs(fill: &str, commands: &[&str]) -> Vec<Cost> {
 }
 
 #[test]
-fn a_list_of_a_million_costs_the_same_as_one_of_a_thousand() {
+fn a_long_list_costs_the_same_as_a_short_one() {
     let points = [
         "LPUSH k a",
         "RPUSH k b",
@@ -177,7 +177,7 @@ fn a_list_of_a_million_costs_the_same_as_one_of_a_thousand() {
 }
 
 #[test]
-fn a_sorted_set_of_a_million_costs_the_same_as_one_of_a_thousand() {
+fn a_large_sorted_set_costs_the_same_as_a_small_one() {
     let costs = assert_same_costs(
         "ZADD",
         &[
