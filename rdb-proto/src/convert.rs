@@ -5,7 +5,7 @@
 use crate::{kv, raft};
 use prost::bytes::Bytes;
 use rdb_types::collection::Kind;
-use rdb_types::{Mode, Policies, Record, Skipped, StoreId, VersionVector};
+use rdb_types::{Atomics, Mode, Policies, Record, Skipped, StoreId, VersionVector};
 
 /// Decodes a mode. Returns `None` if it is unspecified or unknown.
 pub fn mode(wire: i32) -> Option<Mode> {
@@ -64,7 +64,28 @@ pub fn policies(wire: Option<&raft::Policies>) -> Result<Policies, (&'static str
     })
 }
 
-/// Returns `old` with the fields named in `only` taken from `new`. Empty `only` selects all fields.
+/// Decodes the atomics policy. An empty or unknown one is `Reject`.
+pub fn atomics(wire: Option<&raft::Policies>) -> Atomics {
+    wire.and_then(|wire| wire.atomics.parse().ok()).unwrap_or_default()
+}
+
+/// Encodes the atomics policy for a stored row. `Reject` is empty, so stores that lack the field write the same bytes.
+pub fn atomics_to_row(atomics: Atomics) -> String {
+    match atomics {
+        Atomics::Reject => String::new(),
+        Atomics::Local => atomics.to_string(),
+    }
+}
+
+impl raft::NamespaceRow {
+    /// The atomics policy. `Local` implies that every member supports wire minor 7.
+    pub fn atomics(&self) -> Atomics {
+        atomics(self.policies.as_ref())
+    }
+}
+
+/// Returns `old` with the fields named in `only` taken from `new`. Empty `only` selects all fields, but `atomics` only
+/// if `new` has it, because older clients do not know that field.
 ///
 /// # Errors
 /// Returns the first name that is not a policy.
@@ -74,7 +95,8 @@ pub fn merge_policies<'n>(
     only: &'n [String],
 ) -> Result<raft::Policies, &'n str> {
     if only.is_empty() {
-        return Ok(new.clone());
+        let named = if new.atomics.is_empty() { &old } else { new };
+        return Ok(raft::Policies { atomics: atomics_to_row(atomics(Some(named))), ..new.clone() });
     }
     for name in only {
         match name.as_str() {
@@ -82,19 +104,21 @@ pub fn merge_policies<'n>(
             "max_lag_ms" => old.max_lag_ms = new.max_lag_ms,
             "ttl_ms" => old.ttl_ms = new.ttl_ms,
             "conflict_log_bytes" => old.conflict_log_bytes = new.conflict_log_bytes,
+            "atomics" => old.atomics = atomics_to_row(atomics(Some(new))),
             unknown => return Err(unknown),
         }
     }
     Ok(old)
 }
 
-/// Encodes policies.
+/// Encodes policies, without naming the atomics policy.
 pub fn policies_to_wire(policies: &Policies) -> raft::Policies {
     raft::Policies {
         durability: policies.durability.as_str().to_owned(),
         max_lag_ms: i64::try_from(policies.max_lag_ms).unwrap_or(i64::MAX),
         ttl_ms: i64::try_from(policies.ttl_ms).unwrap_or(i64::MAX),
         conflict_log_bytes: policies.conflict_log_bytes,
+        atomics: String::new(),
     }
 }
 

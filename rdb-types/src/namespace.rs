@@ -83,7 +83,47 @@ impl FromStr for Durability {
     }
 }
 
-/// A namespace's settings other than its mode.
+/// The policy for conditions, increments and transactions in an eventual namespace. It has no effect on a strong one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Atomics {
+    /// They fail with `WRONG_MODE`.
+    #[default]
+    Reject,
+    /// They are atomic on the store that receives them, and their effects replicate. Increments merge by addition.
+    Local,
+}
+
+impl Atomics {
+    /// The user-facing name.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Atomics::Reject => "reject",
+            Atomics::Local => "local",
+        }
+    }
+}
+
+impl fmt::Display for Atomics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for Atomics {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Atomics, String> {
+        match text {
+            "reject" => Ok(Atomics::Reject),
+            "local" => Ok(Atomics::Local),
+            other => {
+                Err(format!("there is no atomics policy {other:?}; it is \"reject\" or \"local\""))
+            }
+        }
+    }
+}
+
+/// A namespace's settings other than its mode and its [`Atomics`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policies {
     /// The point at which an eventual write is acknowledged.
