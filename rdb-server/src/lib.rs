@@ -43,6 +43,7 @@ mod scrub;
 mod security;
 mod stores;
 mod telemetry;
+mod usage;
 
 #[doc(hidden)]
 pub mod api;

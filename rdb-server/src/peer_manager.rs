@@ -10,6 +10,7 @@ use crate::pubsub::Hub;
 use crate::scrub::{self, Scrubs};
 use crate::security::Security;
 use crate::store::reload::Reloader;
+use crate::usage::Usage;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rdb_proto::convert;
@@ -58,6 +59,7 @@ pub struct PeerManager {
     watches: Watches,
     hub: Arc<Hub>,
     clients: Arc<Clients>,
+    usage: Usage,
     jobs: OnceLock<Box<JobHandler>>,
     scrubs: Arc<Scrubs>,
     security: Arc<Security>,
@@ -78,6 +80,7 @@ impl PeerManager {
             peers: RwLock::default(),
             hub: Arc::new(Hub::new(contacts.clone(), budget_for(memory_limit_bytes()))),
             clients: Arc::default(),
+            usage: Usage::new(Instant::now()),
             contacts,
             cluster,
             facts,
@@ -106,6 +109,11 @@ impl PeerManager {
     /// This store's Redis connections.
     pub(crate) fn clients(&self) -> &Arc<Clients> {
         &self.clients
+    }
+
+    /// This store's recent operations.
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.usage
     }
 
     /// Sets the handler of the requests about Redis jobs. Only the first call has an effect.
@@ -236,6 +244,7 @@ impl PeerManager {
             self.peer(RegionId::META).and_then(|meta| meta.cell().with(|it| it.meta.clone()));
         let auth_enabled = tables.is_some_and(|tables| tables.auth.row.enabled);
         raft::StoreStatus {
+            usage: None,
             security: Some(self.security.status(&self.context.config.load(), auth_enabled)),
             contact_age_ms: contact_ages.collect(),
             round_trip_us: round_trips.collect(),
@@ -357,8 +366,9 @@ impl PeerHandler for PeerManager {
         if let Some(error) = self.cluster.removal(from) {
             return Box::pin(async move { Err(error) });
         }
-        if let peer_request::Body::Status(_) = request {
-            let status = self.status();
+        if let peer_request::Body::Status(body) = &request {
+            let usage = body.usage_of.map(|namespace| self.usage.report(namespace, Instant::now()));
+            let status = raft::StoreStatus { usage, ..self.status() };
             return Box::pin(async move { Ok(peer_response::Body::Status(status)) });
         }
         if let peer_request::Body::Relay(relay) = request {

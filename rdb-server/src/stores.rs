@@ -36,25 +36,34 @@ impl Stores {
         &self,
         tables: &MetaState,
     ) -> BTreeMap<StoreId, Result<StoreStatus, String>> {
-        let timed = self.timed_statuses(tables).await.into_iter();
+        let timed = self.timed_statuses(tables, None).await.into_iter();
         timed.map(|(store, (status, _))| (store, status)).collect()
     }
 
-    /// Like [`Stores::statuses`], with each store's response time.
+    /// Like [`Stores::statuses`], with each store's response time, and its recent operations in the namespace `usage_of`.
     pub(crate) async fn timed_statuses(
         &self,
         tables: &MetaState,
+        usage_of: Option<u32>,
     ) -> BTreeMap<StoreId, (Result<StoreStatus, String>, Duration)> {
         let queries = tables.stores.keys().map(|store| async move {
             let sent = Instant::now();
-            let status = self.status(*store).await;
+            let status = self.status_with(*store, usage_of).await;
             (*store, (status, sent.elapsed()))
         });
         join_all(queries).await.into_iter().collect()
     }
 
     pub(crate) async fn status(&self, store: StoreId) -> Result<StoreStatus, String> {
-        let request = peer_request::Body::Status(StoreStatusRequest {});
+        self.status_with(store, None).await
+    }
+
+    async fn status_with(
+        &self,
+        store: StoreId,
+        usage_of: Option<u32>,
+    ) -> Result<StoreStatus, String> {
+        let request = peer_request::Body::Status(StoreStatusRequest { usage_of });
         match self.ask(store, Lane::Control, RegionId(0), request, TIMEOUT).await? {
             peer_response::Body::Status(status) => Ok(status),
             _ => Err("unexpected response".to_owned()),

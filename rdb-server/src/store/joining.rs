@@ -252,7 +252,7 @@ impl StoreCore {
     /// Contacts a store to trigger the handshake, which precedes any request. The call itself fails until there is a
     /// cluster. Returns the error text.
     async fn trigger_handshake(&self, store: StoreId) -> Option<String> {
-        let request = peer_request::Body::Status(raft::StoreStatusRequest {});
+        let request = peer_request::Body::Status(raft::StoreStatusRequest::default());
         let limit = Duration::from_secs(1);
         self.transport
             .call(store, Lane::Control, RegionId(0), request, limit)

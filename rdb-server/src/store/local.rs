@@ -6,6 +6,7 @@ use crate::peer::PeerContext;
 use crate::peer_manager::PeerManager;
 use crate::pubsub::Hub;
 use crate::security::Security;
+use crate::usage::Usage;
 use rdb_proto::raft;
 use rdb_raft::transport::PeerHandler;
 use rdb_runtime::error::Error;
@@ -34,6 +35,10 @@ impl LocalStore {
 
     pub(crate) fn clients(&self) -> &Arc<Clients> {
         self.manager.clients()
+    }
+
+    pub(crate) fn usage(&self) -> &Usage {
+        self.manager.usage()
     }
 
     /// The store's certificates.

@@ -108,7 +108,7 @@ impl Switching {
         let target = convert::mode(set.mode).unwrap_or_default();
         let accept_missing = set.accept_missing.iter().copied().collect();
         tables.check_missing_stores(target, &accept_missing)?;
-        let answers = self.stores.timed_statuses(&tables).await;
+        let answers = self.stores.timed_statuses(&tables, Some(row.id)).await;
         let dry_run_inputs = DryRun {
             row,
             tables: &tables,
