@@ -123,6 +123,7 @@ pub struct Peer {
     log: RaftLogStore,
     inbound: Inbound<rdb_raft::Adapter<RegionMachine>>,
     queue: StrongQueue,
+    held_writes: admission::AdmissionLimiter,
     fences: claims::Claims,
     reads: Reads,
     eventual: Eventual,
@@ -222,6 +223,7 @@ impl Peer {
             cell,
             engine: context.engine.clone(),
             queue,
+            held_writes: admission::AdmissionLimiter::new(context.max_inflight),
             fences: claims::Claims::default(),
             reads,
             eventual,
@@ -304,6 +306,11 @@ impl Peer {
     /// Tracks the region's leader and whether it has a quorum.
     pub fn quorum(&self) -> &QuorumWatch {
         &self.quorum
+    }
+
+    /// Limits the writes that wait for a seal. They are in neither write queue, so other namespaces are not affected.
+    pub(crate) fn held_writes(&self) -> &admission::AdmissionLimiter {
+        &self.held_writes
     }
 
     /// The corruption found in this replica.

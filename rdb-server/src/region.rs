@@ -18,6 +18,7 @@
 
 mod control;
 mod leader;
+mod pause;
 mod read;
 mod report;
 mod route;

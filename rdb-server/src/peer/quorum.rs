@@ -99,6 +99,11 @@ impl QuorumWatch {
         self.age() < self.timeout()
     }
 
+    /// How long the quorum still counts as available if nothing more is heard.
+    pub(crate) fn time_left(&self) -> Duration {
+        self.timeout().saturating_sub(self.age())
+    }
+
     /// Whether a leader with a quorum is available and has actually been seen since the start.
     pub fn confirmed(&self) -> bool {
         self.available() && self.has_seen_quorum.load(Ordering::Relaxed)

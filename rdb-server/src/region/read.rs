@@ -1,6 +1,7 @@
 //! Reads one key, after waiting until the replica satisfies the read's consistency level and session.
 
 use super::Region;
+use super::pause::{Hold, hold, hold_limit};
 use super::route::{
     EPOCH_WAIT, Route, await_route, capture_visibility, expiry_time, not_strong, resolve_route,
     wait_for_epoch,
@@ -86,7 +87,8 @@ impl Region {
         Ok(Found { record, receipt })
     }
 
-    /// Waits until the region can serve the read locally. Starts over if the mode changes meanwhile.
+    /// Waits until the region can serve the read locally. Starts over if the mode changes meanwhile. A read that needs a
+    /// strong namespace waits for a seal to end.
     pub(super) async fn wait_until_readable(
         &self,
         row: &NamespaceRow,
@@ -100,6 +102,11 @@ impl Region {
         let mut route = resolved.map_err(Error::without_outcome)?;
         for _ in 0..MAX_SWITCHES_PER_READ {
             let readable = self.wait_in_mode(&route, row, options, waits).await;
+            if readable.as_ref().is_err_and(|error| error.reason == Reason::ModeSwitching)
+                && hold(&route, row, 0, waits.hold_limit).await == Hold::QuorumLost
+            {
+                return Err(route.peer.quorum().lost(None));
+            }
             let now = resolve_route(route.peer.clone(), row, options.seen_epoch)
                 .map_err(Error::without_outcome)?;
             if (now.mode, now.epoch) == (route.mode, route.epoch) {
@@ -241,15 +248,19 @@ pub(crate) struct Waits {
     epoch_deadline: Instant,
     /// The deadline for catching up with sessions, set on first use.
     catch_up: Option<Instant>,
+    /// The deadline for a seal to end.
+    hold_limit: Instant,
     deadline: Instant,
 }
 
 impl Waits {
     pub(crate) fn until(deadline: Instant) -> Waits {
+        let now = Instant::now();
         Waits {
             barriers: BTreeMap::new(),
-            epoch_deadline: deadline.min(Instant::now() + EPOCH_WAIT),
+            epoch_deadline: deadline.min(now + EPOCH_WAIT),
             catch_up: None,
+            hold_limit: hold_limit(now, deadline),
             deadline,
         }
     }

@@ -1,10 +1,15 @@
 //! Writes a batch of operations, through Raft or the eventual writer.
 //!
-//! Invariant: the operations of one call are written under one mode and epoch, and applied in order.
+//! Writes that a mode switch rejects are [held](super::pause) and submitted again.
+//!
+//! Invariant: the operations of one call are applied in order. Each attempt submits them under one mode and epoch, so a
+//! switch that rejects one of them also rejects those after it.
 
 use super::Region;
+use super::pause::{Hold, hold, hold_limit, is_interrupted};
 use super::route::{
-    Route, await_route, capture_visibility, check_mode_and_epoch, not_installed, wait_for_epoch,
+    Route, await_route, capture_visibility, check_mode_and_epoch, not_installed, resolve_route,
+    wait_for_epoch,
 };
 use crate::peer::strong::result_of;
 use rdb_proto::convert;
@@ -28,12 +33,8 @@ pub struct Written {
     pub receipt: Receipt,
 }
 
-/// The operations that passed the mode and epoch checks, with their positions in the response.
-struct Accepted {
-    route: Route,
-    positions: Vec<usize>,
-    ops: Vec<WriteOp>,
-}
+/// Operations without a final result, with their positions in the response.
+type Pending = Vec<(usize, WriteOp)>;
 
 impl Region {
     /// Writes to the namespace in `row`. Each operation comes with the latest epoch that its client has seen. Returns one
@@ -48,50 +49,86 @@ impl Region {
         let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
         let mut results_by_position: Vec<Option<Result<Written, Error>>> =
             ops.iter().map(|_| None).collect();
-        let mut accepted = None;
-        let mut routes = BTreeMap::new();
+        let limit = hold_limit(Instant::now(), deadline);
+        let (mut pending, mut next_route) = (Pending::with_capacity(ops.len()), None);
+        let mut checked_epochs = BTreeMap::new();
         for (position, (mut op, seen_epoch)) in ops.into_iter().enumerate() {
             op.namespace_id = id.0;
             if op.ttl_ms == 0 {
                 op.ttl_ms = default_ttl_ms;
             }
-            let resolved = match routes.entry(seen_epoch) {
-                Entry::Occupied(route) => Result::clone(route.get()),
-                Entry::Vacant(route) => {
+            let rejection = match checked_epochs.entry(seen_epoch) {
+                Entry::Occupied(checked) => checked.into_mut(),
+                Entry::Vacant(unchecked) => {
                     wait_for_epoch(&self.peer, id, seen_epoch, deadline).await;
-                    route
-                        .insert(await_route(self.peer.clone(), row, seen_epoch, deadline).await)
-                        .clone()
+                    let resolved = await_route(self.peer.clone(), row, seen_epoch, deadline).await;
+                    // Epochs only grow, so the latest route suits the earlier operations too.
+                    unchecked.insert(resolved.map(|route| next_route = Some(route)).err())
                 }
             };
-            let route = match resolved {
-                Ok(route) => route,
+            match rejection {
+                Some(error) => results_by_position[position] = Some(Err(error.clone())),
+                None => pending.push((position, op)),
+            }
+        }
+        while let Some(route) = next_route.take() {
+            self.attempt(&route, row, &pending, &mut results_by_position, deadline).await;
+            pending.retain(|(position, op)| {
+                matches!(&results_by_position[*position], Some(Err(error)) if is_interrupted(op, error))
+            });
+            if pending.is_empty() {
+                break;
+            }
+            // A lagging replica must not accept the writes in an eventual period that the leader has already ended.
+            let results = results_by_position.iter().flatten();
+            let min_epoch = results.filter_map(|it| changed_to(it.as_ref())).max().unwrap_or(0);
+            match await_next_route(&route, row, &pending, min_epoch, limit).await {
+                Ok(route) => next_route = route,
                 Err(error) => {
-                    results_by_position[position] = Some(Err(error));
-                    continue;
-                }
-            };
-            match check_mode_and_epoch(&route, row, &op).and_then(|()| check_keys(&route, id, &op))
-            {
-                Err(error) => results_by_position[position] = Some(replay(&route, &op, error)),
-                Ok(()) => {
-                    op.epoch = route.epoch;
-                    let batch = accepted.get_or_insert_with(|| Accepted {
-                        route,
-                        positions: Vec::new(),
-                        ops: Vec::new(),
-                    });
-                    batch.positions.push(position);
-                    batch.ops.push(op);
+                    for (position, _) in &pending {
+                        results_by_position[*position] = Some(Err(error.clone()));
+                    }
                 }
             }
         }
-        if let Some(Accepted { route, positions, ops }) = accepted {
-            let results = self.submit(&route, row, ops, deadline).await;
+        let no_result = || {
+            Error::new(Reason::OutcomeUnknown, "the region did not answer this write")
+                .outcome(Outcome::Unknown)
+        };
+        results_by_position
+            .into_iter()
+            .map(|answer| answer.unwrap_or_else(|| Err(no_result())))
+            .collect()
+    }
+
+    /// Submits the operations that `route` allows, and stores a result for every operation.
+    async fn attempt(
+        &self,
+        route: &Route,
+        row: &NamespaceRow,
+        pending: &[(usize, WriteOp)],
+        results_by_position: &mut [Option<Result<Written, Error>>],
+        deadline: Instant,
+    ) {
+        let id = NamespaceId(row.id);
+        let mut positions = Vec::with_capacity(pending.len());
+        let mut ops = Vec::with_capacity(pending.len());
+        for (position, op) in pending {
+            match check_mode_and_epoch(route, row, op).and_then(|()| check_keys(route, id, op)) {
+                Err(error) => results_by_position[*position] = Some(replay(route, op, error)),
+                Ok(()) => {
+                    positions.push(*position);
+                    // The copy shares the key and the value.
+                    ops.push(WriteOp { epoch: route.epoch, ..op.clone() });
+                }
+            }
+        }
+        if !ops.is_empty() {
+            let results = self.submit(route, row, ops, deadline).await;
             let written_in = SessionToken::new(route.peer.id(), id, Epoch(route.epoch));
             let written_in = written_in.issued_by(route.peer.cluster());
             let seen =
-                (route.mode == Mode::Eventual).then(|| capture_visibility(&route, id, None).token);
+                (route.mode == Mode::Eventual).then(|| capture_visibility(route, id, None).token);
             // Writes of one eventual batch share a receipt.
             let mut last: Option<(u64, Receipt)> = None;
             let mut receipt_of = |revision| match &last {
@@ -113,14 +150,6 @@ impl Region {
                 );
             }
         }
-        let no_result = || {
-            Error::new(Reason::OutcomeUnknown, "the region did not answer this write")
-                .outcome(Outcome::Unknown)
-        };
-        results_by_position
-            .into_iter()
-            .map(|answer| answer.unwrap_or_else(|| Err(no_result())))
-            .collect()
     }
 
     /// Writes records of a restore through Raft. They already carry their namespace, epoch and expiry.
@@ -157,7 +186,7 @@ impl Region {
                 let results = results.into_iter().map(result_of);
                 let results: Vec<_> =
                     results.map(|result| result.map_err(|error| error.named(&row.name))).collect();
-                // Wait for the new epoch, so that a client's retry finds the mode change applied here.
+                // Wait for the new epoch, so that a retry finds the mode change applied here.
                 let changed_to = results.iter().filter_map(|result| changed_to(result.as_ref()));
                 if let Some(epoch) = changed_to.max() {
                     wait_for_epoch(peer, NamespaceId(row.id), epoch, deadline).await;
@@ -193,6 +222,26 @@ impl Region {
             }
         };
         tokio::time::timeout_at(deadline, applied).await.map_err(|_| not_installed(peer, row))
+    }
+}
+
+/// Holds writes that a switch rejected on `route`. Returns `None` if their time is up, and their rejections stand.
+async fn await_next_route(
+    route: &Route,
+    row: &NamespaceRow,
+    pending: &[(usize, WriteOp)],
+    min_epoch: u64,
+    limit: Instant,
+) -> Result<Option<Route>, Error> {
+    let peer = &route.peer;
+    let bytes = pending.iter().map(|(_, op)| op.key.len() + op.value.len()).sum();
+    let _permit = peer.held_writes().take(pending.len(), bytes)?;
+    match hold(route, row, min_epoch, limit).await {
+        Hold::Released => resolve_route(peer.clone(), row, 0)
+            .map(Some)
+            .map_err(|error| error.outcome(Outcome::NotApplied)),
+        Hold::TimedOut => Ok(None),
+        Hold::QuorumLost => Err(peer.quorum().lost(Some((Some("the write"), Outcome::NotApplied)))),
     }
 }
 

@@ -1,20 +1,15 @@
 //! Routes writes to their regions.
 //!
-//! Invariant: the writes of one request to one region are routed under one mode and epoch, and applied in order.
+//! Invariant: the writes of one request to one region are applied in order.
 
 use super::{Router, absent};
 use crate::namespace::Lookup;
 use crate::region::{Region, Written};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{GlobalKey, NamespaceId, Reason};
+use rdb_types::{GlobalKey, NamespaceId};
 use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// How long a write waits for the seal that removes a store. It is retried every `FENCE_RETRY` meanwhile.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
-const FENCE_RETRY: Duration = Duration::from_millis(5);
 
 impl Router {
     /// Writes to one namespace, in one batch per region. Results are in request order.
@@ -22,38 +17,6 @@ impl Router {
     /// `ops` carry no namespace id, and carry an epoch only if they must be written in that epoch. The region fills
     /// in both.
     pub async fn write(
-        &self,
-        namespace: &str,
-        ops: Vec<(WriteOp, u64)>,
-        deadline: Instant,
-    ) -> Vec<Result<Written, Error>> {
-        if !self.namespaces.is_store_leaving() {
-            return self.write_once(namespace, ops, deadline).await;
-        }
-        // A removal pauses each eventual namespace for a moment. Its clients asked for no switch, so hide it from them.
-        let until = deadline.min(Instant::now() + FENCE_TIMEOUT);
-        let mut answers = self.write_once(namespace, ops.clone(), deadline).await;
-        loop {
-            let is_paused = |position: &usize| {
-                let reason = answers[*position].as_ref().err().filter(|error| !error.is_unknown());
-                let reason = reason.map(|error| error.reason);
-                ops[*position].0.epoch == 0
-                    && matches!(reason, Some(Reason::ModeSwitching | Reason::ModeChanged))
-            };
-            let paused: Vec<usize> = (0..ops.len()).filter(is_paused).collect();
-            if paused.is_empty() || Instant::now() + 2 * FENCE_RETRY >= until {
-                return answers;
-            }
-            tokio::time::sleep(FENCE_RETRY).await;
-            let retried = paused.iter().map(|position| ops[*position].clone()).collect();
-            let retried = self.write_once(namespace, retried, deadline).await;
-            for (position, answer) in paused.into_iter().zip(retried) {
-                answers[position] = answer;
-            }
-        }
-    }
-
-    async fn write_once(
         &self,
         namespace: &str,
         ops: Vec<(WriteOp, u64)>,

@@ -1,6 +1,6 @@
 //! Reads and writes that the store retries itself, for protocols without request ids.
 //!
-//! A mode switch or a leader change thus shows only as a pause. A namespace that does not exist reads as empty.
+//! A leader change thus shows only as a pause. A namespace that does not exist reads as empty.
 //!
 //! # Invariants
 //!

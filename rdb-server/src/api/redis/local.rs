@@ -144,9 +144,15 @@ impl Api {
                 _ if writes.is_empty() => Vec::new(),
                 _ => snapshot.commit(writes).await,
             };
+            let mut errors = results.iter().filter_map(|result| result.as_ref().err());
+            let has_switched = errors.any(|error| error.reason == Reason::ModeChanged);
             if results.is_empty() || commit_succeeded(results)? {
                 self.set_arrival(&mut done);
                 return Ok(done);
+            }
+            // A switch is not contention, and the region has already waited for it.
+            if has_switched && Instant::now() < self.last_start(deadline) {
+                continue;
             }
             conflicts += 1;
             let pause = (BACKOFF_STEP * conflicts.min(10)).mul_f64(tasks::random().random());

@@ -1,0 +1,101 @@
+//! Holds requests while their namespace is being sealed, so that a healthy switch is only a pause.
+//!
+//! A held request stays on its caller's task, and wakes when this replica applies the entry that ends the seal.
+//!
+//! # Invariants
+//!
+//! - Only a write that was certainly not applied is submitted again.
+//! - A write for one epoch is never applied in another.
+//! - A request is given up before its deadline, so that its caller learns that it was not applied.
+
+use super::route::{Route, resolve_route};
+use rdb_proto::raft::{NamespaceRow, WriteOp};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::Reason;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The time that is left to serve or reject a held request. The batch stream rounds timeouts up by as much as 100 ms.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(150);
+
+/// Why a hold ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Hold {
+    /// The route has changed. Resolve it again.
+    Released,
+    TimedOut,
+    QuorumLost,
+}
+
+/// The time until which a request that arrives at `now` may be held.
+pub(super) fn hold_limit(now: Instant, deadline: Instant) -> Instant {
+    let left = deadline.saturating_duration_since(now);
+    now + (left - DEADLINE_MARGIN.min(left / 2))
+}
+
+/// Whether a write failed only because of a switch, and can be submitted again in the next epoch. A write for one epoch
+/// waits for a seal too, and then gets `MODE_CHANGED`.
+pub(super) fn is_interrupted(op: &WriteOp, error: &Error) -> bool {
+    let is_switch = error.reason == Reason::ModeSwitching
+        || (error.reason == Reason::ModeChanged && op.epoch == 0);
+    is_switch && error.outcome == Some(Outcome::NotApplied)
+}
+
+/// Waits until this replica no longer serves the namespace on `route`, and has reached `min_epoch`.
+pub(super) async fn hold(
+    route: &Route,
+    row: &NamespaceRow,
+    min_epoch: u64,
+    limit: Instant,
+) -> Hold {
+    let peer = &route.peer;
+    let mut applied = peer.cell().subscribe();
+    loop {
+        let now = Instant::now();
+        if now >= limit {
+            return Hold::TimedOut;
+        }
+        let must_wait = |current: Route| {
+            (current.mode, current.epoch) == (route.mode, route.epoch) || current.epoch < min_epoch
+        };
+        if !resolve_route(peer.clone(), row, 0).is_ok_and(must_wait) {
+            return Hold::Released;
+        }
+        let quorum_left = peer.quorum().time_left();
+        if quorum_left.is_zero() {
+            return Hold::QuorumLost;
+        }
+        // The channel stays open, because `peer` owns its sender.
+        let _ = timeout_at(now + quorum_left.min(limit - now), applied.changed()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hold_ends_before_the_deadline() {
+        let (now, ms) = (Instant::now(), Duration::from_millis);
+        for (timeout, held) in [(0, 0), (20, 10), (300, 150), (10_000, 9_850)] {
+            assert_eq!(hold_limit(now, now + ms(timeout)), now + ms(held));
+        }
+        assert_eq!(hold_limit(now + ms(1), now), now + ms(1), "the deadline has passed");
+    }
+
+    #[test]
+    fn only_a_write_that_a_switch_certainly_rejected_is_submitted_again() {
+        for (reason, outcome, epoch, expected) in [
+            (Reason::ModeSwitching, Outcome::NotApplied, 0, true),
+            (Reason::ModeSwitching, Outcome::NotApplied, 3, true),
+            (Reason::ModeChanged, Outcome::NotApplied, 0, true),
+            (Reason::ModeChanged, Outcome::NotApplied, 3, false),
+            (Reason::ModeChanged, Outcome::Unknown, 0, false),
+            (Reason::NoQuorum, Outcome::NotApplied, 0, false),
+        ] {
+            let op = WriteOp { epoch, ..WriteOp::default() };
+            let error = Error::new(reason, "").outcome(outcome);
+            assert_eq!(is_interrupted(&op, &error), expected, "{error:?} for epoch {epoch}");
+        }
+    }
+}
