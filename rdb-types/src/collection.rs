@@ -5,9 +5,13 @@
 //! ```text
 //! header value   cleared_at u64, expiry timestamp u64, count u64, the type's own fields
 //! row key        PREFIX, the owner with each 00 written as 00 ff, 00 01, subkey
+//! member subkey  tag, the top 48 bits of the member's XXH3 hash, member
+//! index subkey   'i', score, member
+//! score          the IEEE 754 bits, with the sign bit flipped, or all bits if it was set
 //! ```
 //!
-//! Integers are big endian. `rdb-redis` defines each type's subkeys and fields.
+//! Integers are big endian, and scores sort as bytes. Hashes, sets and sorted sets have a row for each member, and a
+//! sorted set also an index row. `rdb-redis` defines the other subkeys, and each type's fields.
 //!
 //! # Invariants
 //!
@@ -23,6 +27,18 @@ pub const PREFIX: &[u8; 16] = b"\xff\xff\xff\xff\x00flare\x00rows\x01";
 /// The size of `cleared_at`, with which a stored header begins.
 pub(crate) const CLEARED_AT_BYTES: usize = 8;
 
+/// The tag of a hash's fields.
+pub const HASH_FIELD: u8 = b'h';
+/// The tag of a set's members.
+pub const SET_MEMBER: u8 = b's';
+/// The tag of a sorted set's members.
+pub const SORTED_MEMBER: u8 = b'z';
+/// The tag of a sorted set's index.
+pub const SORTED_BY_SCORE: u8 = b'i';
+/// The offset of the member in a member subkey.
+pub const MEMBER_AT: usize = 1 + 6;
+
+const SIGN: u64 = 1 << 63;
 const ESCAPED_ZERO: u8 = 0xff;
 const END_OF_OWNER: u8 = 1;
 
@@ -59,6 +75,27 @@ impl Kind {
     /// The name, as in the reply of the Redis command `TYPE`.
     pub fn as_str(self) -> &'static str {
         ["string", "hash", "list", "set", "zset", "stream", "row"][self as usize]
+    }
+
+    /// The tag of the member rows of a hash, a set or a sorted set.
+    pub fn member_tag(self) -> Option<u8> {
+        match self {
+            Kind::Hash => Some(HASH_FIELD),
+            Kind::Set => Some(SET_MEMBER),
+            Kind::SortedSet => Some(SORTED_MEMBER),
+            _ => None,
+        }
+    }
+
+    /// The kind whose member row has this subkey.
+    pub fn of_member(subkey: &[u8]) -> Option<Kind> {
+        let tag = *subkey.first().filter(|_| subkey.len() >= MEMBER_AT)?;
+        Kind::ALL.into_iter().find(|kind| kind.member_tag() == Some(tag))
+    }
+
+    /// Whether collections of this kind accept writes in an eventual namespace.
+    pub fn merges(self) -> bool {
+        self.member_tag().is_some()
     }
 
     /// Whether records of this kind are headers.
@@ -100,6 +137,29 @@ impl Header {
             fields: value,
         })
     }
+}
+
+/// The subkey of a member's row.
+pub fn member_subkey(tag: u8, member: &[u8]) -> Bytes {
+    let hash = xxhash_rust::xxh3::xxh3_64(member).to_be_bytes();
+    [&[tag], &hash[..MEMBER_AT - 1], member].concat().into()
+}
+
+/// The subkey of a sorted set's index row, given the stored score.
+pub fn index_subkey(score: &[u8], member: &[u8]) -> Bytes {
+    [&[SORTED_BY_SCORE], score, member].concat().into()
+}
+
+/// The stored form of a score that is not NaN. -0 is stored as 0.
+pub fn encode_score(score: f64) -> [u8; 8] {
+    let bits = (score + 0.0).to_bits();
+    if bits & SIGN == 0 { bits | SIGN } else { !bits }.to_be_bytes()
+}
+
+/// The inverse of [`encode_score`].
+pub fn decode_score(bytes: &[u8]) -> Option<f64> {
+    let bits = u64::from_be_bytes(bytes.try_into().ok()?);
+    Some(f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN }))
 }
 
 /// The key of a row. With an empty subkey, it is the prefix of all of the owner's rows.

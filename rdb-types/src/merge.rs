@@ -1,12 +1,20 @@
-//! The merge rule for eventual namespaces: the highest timestamp wins, including tombstones.
+//! The merge rules for eventual namespaces. Counters and collections have a [`MergeState`]. For plain values the highest
+//! timestamp wins, including tombstones.
 //!
-//! The rule is commutative, associative and idempotent, so replicas that merge the same writes in
+//! That rule is commutative, associative and idempotent, so replicas that merge the same writes in
 //! any order hold the same records. This is a last-writer-wins register (Shapiro et al.,
 //! "Conflict-free Replicated Data Types", 2011, section 3). No other code picks a winner.
 //!
 //! Timestamps are unique, so a tie means the same write. If corruption produces two contents with
 //! one timestamp, the larger content wins. Replicas still converge, and their digests reveal the
 //! earlier mismatch.
+
+mod format;
+mod increment;
+mod state;
+
+pub use increment::{Increment, Number};
+pub use state::{Assignment, MergeState, WriteId};
 
 use crate::Record;
 use std::cmp::Ordering;

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //! byte 0       format (1)
-//! byte 1       flags: 1 tombstone, 2 has an expiry; bits 2 to 4 hold the kind
+//! byte 1       flags: 1 tombstone, 2 has an expiry; bits 2 to 4 hold the kind; 32 has a merge state
 //! bytes 2..10  timestamp
 //!      10..18  sequence number at the origin store (eventual; otherwise 0)
 //!      18..26  namespace epoch at the time of the write
 //!      26..34  region revision of the write (strong; otherwise 0)
 //!      34..42  revision at which the key was created
 //!      42..50  expiry in Unix milliseconds; present only with flag 2
+//!      then    length u32 and merge state; present only with flag 32
 //!      rest    value
 //! ```
 //!
@@ -22,6 +23,7 @@ const FORMAT: u8 = 1;
 const TOMBSTONE: u8 = 1;
 const EXPIRES: u8 = 2;
 const KIND_SHIFT: u8 = 2;
+const HAS_MERGE_STATE: u8 = 32;
 const FIXED_BYTES: usize = 2 + 5 * 8;
 
 /// The value and metadata stored under a key.
@@ -45,6 +47,8 @@ pub struct Record {
     pub expires_at_ms: u64,
     /// The user's bytes; empty in a tombstone.
     pub value: Bytes,
+    /// An encoded [`MergeState`](crate::merge::MergeState), of which the other fields are the view. Usually empty.
+    pub merge_state: Bytes,
 }
 
 /// A stored record that cannot be read.
@@ -72,12 +76,16 @@ impl Record {
     pub fn encode(&self) -> Bytes {
         // Reserve the exact size, because `freeze` allocates again if there is spare capacity.
         let expiry_bytes = if self.expires_at_ms != 0 { 8 } else { 0 };
-        let mut out = BytesMut::with_capacity(FIXED_BYTES + expiry_bytes + self.value.len());
+        let (has_state, state_bytes) = match self.merge_state.len() {
+            0 => (0, 0),
+            bytes => (HAS_MERGE_STATE, 4 + bytes),
+        };
+        let mut out =
+            BytesMut::with_capacity(FIXED_BYTES + expiry_bytes + state_bytes + self.value.len());
         out.put_u8(FORMAT);
         let expires = if self.expires_at_ms != 0 { EXPIRES } else { 0 };
-        out.put_u8(
-            (self.kind as u8) << KIND_SHIFT | expires | if self.tombstone { TOMBSTONE } else { 0 },
-        );
+        let tombstone = if self.tombstone { TOMBSTONE } else { 0 };
+        out.put_u8(has_state | (self.kind as u8) << KIND_SHIFT | expires | tombstone);
         out.put_u64(self.timestamp.0);
         out.put_u64(self.origin_sequence);
         out.put_u64(self.epoch.0);
@@ -85,6 +93,10 @@ impl Record {
         out.put_u64(self.create_revision);
         if self.expires_at_ms != 0 {
             out.put_u64(self.expires_at_ms);
+        }
+        if has_state != 0 {
+            out.put_u32(self.merge_state.len() as u32);
+            out.put_slice(&self.merge_state);
         }
         out.put_slice(&self.value);
         out.freeze()
@@ -101,8 +113,8 @@ impl Record {
         }
         bytes.advance(1);
         let flags = bytes.get_u8();
-        let kind =
-            Kind::from_number((flags >> KIND_SHIFT).into()).ok_or(RecordError::Flags(flags))?;
+        let kind = Kind::from_number(((flags & !HAS_MERGE_STATE) >> KIND_SHIFT).into())
+            .ok_or(RecordError::Flags(flags))?;
         let mut record = Record {
             kind,
             tombstone: flags & TOMBSTONE != 0,
@@ -119,6 +131,13 @@ impl Record {
             }
             record.expires_at_ms = bytes.get_u64();
         }
+        if flags & HAS_MERGE_STATE != 0 {
+            let state_bytes = bytes.try_get_u32().map_or(usize::MAX, |it| it as usize);
+            if state_bytes > bytes.len() {
+                return Err(RecordError::Short(length));
+            }
+            record.merge_state = bytes.split_to(state_bytes);
+        }
         record.value = bytes;
         Ok(record)
     }
@@ -127,6 +146,22 @@ impl Record {
     /// expired record never reappears and all replicas agree.
     pub fn is_expired(&self, now: Timestamp) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= now.unix_ms()
+    }
+
+    /// Whether the record is in its namespace's digest and counts, given the expiry watermark. An expired collection
+    /// stays in them until a write or a tick removes it with its rows.
+    pub fn is_counted(&self, expired_through_ms: u64) -> bool {
+        !self.tombstone
+            && (self.kind != Kind::String
+                || !(1..=expired_through_ms).contains(&self.expires_at_ms))
+    }
+
+    /// A number other than 0 that changes with every write. The timestamp does not when an older write is merged.
+    pub fn change_tag(&self) -> u64 {
+        match self.merge_state.is_empty() {
+            true => self.timestamp.0,
+            false => xxhash_rust::xxh3::xxh3_64(&self.merge_state) | 1,
+        }
     }
 
     /// The header, if the record is a collection's.

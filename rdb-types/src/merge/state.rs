@@ -1,0 +1,258 @@
+//! The replicated state of a key or an element that is more than a last-writer-wins register.
+//!
+//! A [`MergeState`] is a join-semilattice: [`MergeState::join`] is commutative, associative and idempotent. A record is
+//! the *view* of a state, in the same form as a strong namespace stores it. It carries the encoded state, which readers
+//! ignore and which a seal makes void. A record without one implies a state.
+//!
+//! # Invariants
+//!
+//! - A write carries its key's whole state, so a replica that has garbage-collected the key still converges.
+//! - Whatever [`MergeState::hidden_through`] covers stays hidden, and may be removed.
+//! - What only a passed deadline hides can return, because a later expiry may still arrive.
+
+use super::increment::{self, Increment, Number};
+use crate::collection::{Header, Kind};
+use crate::{Dot, Epoch, Record, Timestamp, VersionVector};
+use bytes::Bytes;
+
+/// Identifies a write. Writes are ordered by their timestamps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WriteId {
+    /// Its timestamp, which names its origin.
+    pub timestamp: Timestamp,
+    /// Its sequence number at that origin, or 0 if it came through the Raft log.
+    pub sequence: u64,
+}
+
+impl WriteId {
+    /// The write that stored a record.
+    pub fn of(record: &Record) -> WriteId {
+        WriteId { timestamp: record.timestamp, sequence: record.origin_sequence }
+    }
+
+    /// Its position in an origin log, if it has one.
+    pub fn dot(self) -> Option<Dot> {
+        let origin = self.timestamp.store().filter(|_| self.sequence > 0)?;
+        Some(Dot { origin, sequence: self.sequence })
+    }
+}
+
+/// A write that replaces everything older: a put or a delete.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Assignment {
+    /// The default if there has been none.
+    pub write: WriteId,
+    /// `None` for a delete, and for a value that is hidden.
+    pub value: Option<Bytes>,
+    /// The expiry of the value in Unix milliseconds, or 0 for none.
+    pub expires_at_ms: u64,
+}
+
+/// The join of the writes to a key or to an element.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct MergeState {
+    /// The newest write of any sort, which is the record's version.
+    pub newest: WriteId,
+    /// The last write of each origin. The record may be garbage-collected once all of them are causally stable.
+    pub writes: VersionVector,
+    /// The newest put or delete.
+    pub assigned: Assignment,
+    /// Hides everything up to this timestamp.
+    pub cleared_at: Timestamp,
+    /// The newest write that added an element or incremented a counter. Removing an element does not count.
+    pub added: WriteId,
+    /// The kind of value that `added` wrote to. A counter is a string.
+    pub added_kind: Kind,
+    /// The timestamp of the write that set `expires_at_ms`.
+    pub expiry_timestamp: Timestamp,
+    /// The deadline in Unix milliseconds, or 0 for none. A newer visible put has its own.
+    pub expires_at_ms: u64,
+    /// At most one for each store, in the order of the stores.
+    pub increments: Vec<Increment>,
+}
+
+impl MergeState {
+    /// The state of a record in the eventual period that follows the seal at `last_seal`. `None` if it is corrupt.
+    pub fn of(record: &Record, last_seal: Epoch) -> Option<MergeState> {
+        if !record.merge_state.is_empty() && record.epoch >= last_seal {
+            return MergeState::decode(record.merge_state.clone(), &record.value);
+        }
+        let (write, expires_at_ms) = (WriteId::of(record), record.expires_at_ms);
+        let mut state = MergeState::default();
+        state.note(write);
+        if record.kind.is_collection() {
+            let Header { cleared_at, expiry_timestamp, .. } = record.header()?;
+            (state.added, state.added_kind, state.cleared_at) = (write, record.kind, cleared_at);
+            (state.expiry_timestamp, state.expires_at_ms) = (expiry_timestamp, expires_at_ms);
+        } else {
+            let value = (!record.tombstone).then(|| record.value.clone());
+            state.assigned = Assignment { write, value, expires_at_ms };
+        }
+        Some(state)
+    }
+
+    /// Merges another state of the same key or element.
+    pub fn join(&mut self, other: &MergeState) {
+        self.newest = self.newest.max(other.newest);
+        self.writes.join(&other.writes);
+        self.cleared_at = self.cleared_at.max(other.cleared_at);
+        if other.assigned.write > self.assigned.write {
+            self.assigned = other.assigned.clone();
+        }
+        if other.expiry_timestamp > self.expiry_timestamp {
+            (self.expiry_timestamp, self.expires_at_ms) =
+                (other.expiry_timestamp, other.expires_at_ms);
+        }
+        other.increments.iter().for_each(|it| increment::join(&mut self.increments, it));
+        self.add(other.added, other.added_kind);
+    }
+
+    /// Records a write that changes nothing else in this state, such as the removal of an element.
+    pub fn note(&mut self, write: WriteId) {
+        self.newest = self.newest.max(write);
+        if let Some(dot) = write.dot() {
+            self.writes.raise(dot.origin, dot.sequence);
+        }
+    }
+
+    /// Applies a put, or a delete if there is no value.
+    pub fn assign(&mut self, write: WriteId, value: Option<Bytes>, expires_at_ms: u64) {
+        self.note(write);
+        self.assigned = Assignment { write, value, expires_at_ms };
+        self.drop_hidden();
+    }
+
+    /// Applies a write that adds to a value of this kind. Of two kinds, the one with the newer write hides the other.
+    pub fn add(&mut self, write: WriteId, kind: Kind) {
+        self.note(write);
+        if kind != self.added_kind {
+            self.cleared_at = self.cleared_at.max(write.timestamp.min(self.added.timestamp));
+        }
+        if write > self.added {
+            (self.added, self.added_kind) = (write, kind);
+        }
+        self.drop_hidden();
+    }
+
+    /// Applies an increment whose result, on the store that makes it, is `result`.
+    pub fn increment(&mut self, write: WriteId, number: Number, result: Bytes) {
+        self.note(write);
+        let new = increment::next(&self.assigned, &self.increments, write, number, result);
+        increment::join(&mut self.increments, &new);
+    }
+
+    /// Hides everything up to a timestamp for good.
+    pub fn clear(&mut self, through: Timestamp) {
+        self.cleared_at = self.cleared_at.max(through);
+        self.drop_hidden();
+    }
+
+    fn drop_hidden(&mut self) {
+        if self.collection().is_some() {
+            self.cleared_at = self.hidden_through();
+        }
+        if self.assigned.write.timestamp <= self.cleared_at {
+            (self.assigned.value, self.assigned.expires_at_ms) = (None, 0);
+        }
+        let hidden_through = self.hidden_through();
+        self.increments.retain(|increment| increment.began > hidden_through);
+    }
+
+    /// Elements and increments up to this timestamp are gone for good.
+    pub fn hidden_through(&self) -> Timestamp {
+        self.cleared_at.max(self.assigned.write.timestamp)
+    }
+
+    /// The kind of the key's collection, which may be empty.
+    pub fn collection(&self) -> Option<Kind> {
+        let is_visible = self.added.timestamp > self.hidden_through();
+        Some(self.added_kind).filter(|kind| kind.is_collection() && is_visible)
+    }
+
+    /// The expiry in force, with the timestamp of the write that set it.
+    pub fn expiry(&self) -> (Timestamp, u64) {
+        let Assignment { write, value, expires_at_ms } = &self.assigned;
+        match value.is_some() && write.timestamp > self.expiry_timestamp {
+            true => (write.timestamp, *expires_at_ms),
+            false => (self.expiry_timestamp, self.expires_at_ms),
+        }
+    }
+
+    /// Whether a store that did not know the deadline has added an element after it. The collection then lives on without
+    /// its older elements, and without an expiry.
+    fn has_outlived_deadline(&self) -> bool {
+        self.collection().is_some_and(Kind::merges)
+            && (1..=self.added.timestamp.unix_ms()).contains(&self.expires_at_ms)
+    }
+
+    /// Readers see the elements above this timestamp.
+    pub fn visible_above(&self) -> Timestamp {
+        let expired = self.has_outlived_deadline().then(|| last_before(self.expires_at_ms));
+        self.hidden_through().max(expired.unwrap_or_default())
+    }
+
+    /// Hides for good what has expired. `now` is the timestamp of the write that does so.
+    pub fn clear_expired(&mut self, now: Timestamp) {
+        let deadline = self.collection().map(|_| last_before(self.expires_at_ms));
+        let deadline = deadline.unwrap_or_default().min(Timestamp(now.0.saturating_sub(1)));
+        // A counter expires whole, even if a store began to add to it after the deadline.
+        self.clear(deadline.max(self.added.timestamp).max(self.assigned.write.timestamp));
+    }
+
+    /// The value of a string or an element.
+    pub fn value(&self, number: Number) -> Option<Bytes> {
+        increment::sum(&self.assigned, &self.increments, number)
+    }
+
+    /// The record of a key. If it holds a collection, that has `count` elements and these fields.
+    pub fn key_record(&self, epoch: Epoch, count: u64, fields: Bytes) -> Record {
+        let (expiry_timestamp, expires_at_ms) = self.expiry();
+        let (kind, value) = match self.collection() {
+            Some(kind) if count > 0 || kind == Kind::Stream => {
+                let cleared_at = self.visible_above();
+                (kind, Some(Header { cleared_at, expiry_timestamp, count, fields }.encode()))
+            }
+            _ => (Kind::String, self.value(Number::Text)),
+        };
+        let expires = value.is_some() && !self.has_outlived_deadline();
+        let record = self.record(epoch, kind, value);
+        Record {
+            expires_at_ms: if expires { expires_at_ms } else { 0 },
+            merge_state: self.encode(Some(&record.value)),
+            ..record
+        }
+    }
+
+    /// The record of an element, in a collection whose elements are visible above a timestamp.
+    pub fn element_record(&self, epoch: Epoch, number: Number, visible_above: Timestamp) -> Record {
+        if self.is_plain() {
+            return self.record(epoch, Kind::Row, self.assigned.value.clone());
+        }
+        let mut visible = self.clone();
+        visible.clear(visible_above);
+        let record = self.record(epoch, Kind::Row, visible.value(number));
+        Record { merge_state: self.encode(Some(&record.value)), ..record }
+    }
+
+    /// Whether an element's newest write is a put or a delete, so that its record needs no state.
+    pub fn is_plain(&self) -> bool {
+        self.newest == self.assigned.write
+    }
+
+    fn record(&self, epoch: Epoch, kind: Kind, value: Option<Bytes>) -> Record {
+        Record {
+            tombstone: value.is_none(),
+            kind,
+            timestamp: self.newest.timestamp,
+            origin_sequence: self.newest.sequence,
+            epoch,
+            value: value.unwrap_or_default(),
+            ..Record::default()
+        }
+    }
+}
+
+/// The last timestamp before a Unix time.
+fn last_before(unix_ms: u64) -> Timestamp {
+    Timestamp(Timestamp::ZERO.at_unix_ms_or_later(unix_ms).0.saturating_sub(1))
+}
