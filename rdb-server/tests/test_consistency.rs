@@ -30,6 +30,8 @@ mod identity;
 mod modes;
 #[path = "test_consistency/partitions.rs"]
 mod partitions;
+#[path = "test_consistency/pauses.rs"]
+mod pauses;
 #[path = "test_consistency/policies.rs"]
 mod policies;
 #[path = "test_consistency/replicas.rs"]

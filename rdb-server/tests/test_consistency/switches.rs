@@ -111,7 +111,7 @@ async fn a_leader_killed_at_any_moment_of_a_switch_loses_nothing() {
 }
 
 /// Waits until a store has logged `line` more than `before` times.
-async fn logs_again(cluster: &Cluster, store: usize, line: &str, before: usize) {
+pub(super) async fn logs_again(cluster: &Cluster, store: usize, line: &str, before: usize) {
     let give_up = Instant::now() + LONG_TIMEOUT;
     while cluster.log(store).matches(line).count() <= before {
         assert!(Instant::now() < give_up, "store {} never said: {line}", store + 1);
@@ -120,7 +120,7 @@ async fn logs_again(cluster: &Cluster, store: usize, line: &str, before: usize) 
 }
 
 /// The line that a region's switch driver logs when a seal begins.
-const BEING_SEALED: &str = "the namespace is being sealed";
+pub(super) const BEING_SEALED: &str = "the namespace is being sealed";
 
 /// The leader of the meta and data regions is killed as soon as it logs a step of a switch. The switch still completes,
 /// and nothing is lost. At least one kill falls between the start of a seal and its commit.

@@ -1,8 +1,8 @@
 //! Measures write pauses during mode switches, at several namespace sizes.
 //!
 //! The client-side figure is the longest gap between two acknowledgements to one caller, so it is
-//! never below the latency of a write. The run fails if a call fails or a key lacks its last
-//! acknowledged value.
+//! never below the latency of a write. It is also measured without a switch, just before each one and
+//! for about as long. The run fails if a call fails or a key lacks its last acknowledged value.
 
 use crate::flaredb::{FlareDb, Server};
 use bytes::Bytes;
@@ -23,8 +23,10 @@ const WRITERS: u64 = 16;
 const KEYS: u64 = 1000;
 /// Writes in flight while keys are loaded.
 const LOADERS: u64 = 256;
-/// The pause between two switches.
+/// How long the gaps are measured before a switch, and after its end.
 const CALM: Duration = Duration::from_millis(500);
+/// The most that a switch should add to the longest gap.
+const TARGET: Duration = Duration::from_millis(10);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const NAMESPACE: &str = "switched";
 
@@ -34,6 +36,8 @@ struct Switched {
     to: Mode,
     /// The longest time between two acknowledgements of one caller.
     gap: Duration,
+    /// The same before the switch.
+    calm_gap: Duration,
     /// The write pause that the stores reported.
     pause: Duration,
 }
@@ -51,19 +55,46 @@ impl fmt::Display for Switches {
         write!(f, "{} keys:", self.keys)?;
         for to in [Mode::Strong, Mode::Eventual] {
             let of = |what: fn(&Switched) -> Duration| {
-                let switches = self.switches.iter().filter(|switch| switch.to == to);
-                let mut times: Vec<Duration> = switches.map(what).collect();
-                times.sort();
-                let median = times.get(times.len() / 2).copied().unwrap_or_default();
-                let worst = times.last().copied().unwrap_or_default();
-                format!("median {:.1} ms, worst {:.1} ms", ms(median), ms(worst))
+                Spread::of(self.switches.iter().filter(|switch| switch.to == to).map(what))
             };
-            write!(f, " to {to}: longest client wait {}", of(|switch| switch.gap))?;
+            let (gap, calm_gap) = (of(|switch| switch.gap), of(|switch| switch.calm_gap));
+            write!(f, "\n  to {to}: longest client wait {gap}; without a switch {calm_gap}")?;
             if to == Mode::Strong {
-                write!(f, "; server write pause {};", of(|switch| switch.pause))?;
+                write!(f, "; server write pause {}", of(|switch| switch.pause))?;
             }
+            let added = gap.worst.saturating_sub(calm_gap.worst);
+            let verdict = if added <= TARGET { "met" } else { "MISSED" };
+            write!(
+                f,
+                "; the worst is {:.1} ms longer, target {} ms: {verdict}",
+                ms(added),
+                ms(TARGET)
+            )?;
         }
-        write!(f, "; {} other writes acknowledged, none failed, none lost", self.acknowledged)
+        write!(f, "\n  {} other writes acknowledged, none failed, none lost", self.acknowledged)
+    }
+}
+
+/// The median and the maximum of some times.
+struct Spread {
+    median: Duration,
+    worst: Duration,
+}
+
+impl Spread {
+    fn of(times: impl Iterator<Item = Duration>) -> Spread {
+        let mut times: Vec<Duration> = times.collect();
+        times.sort();
+        Spread {
+            median: times.get(times.len() / 2).copied().unwrap_or_default(),
+            worst: times.last().copied().unwrap_or_default(),
+        }
+    }
+}
+
+impl fmt::Display for Spread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "median {:.1} ms, worst {:.1} ms", ms(self.median), ms(self.worst))
     }
 }
 
@@ -147,20 +178,25 @@ async fn switches(
 ) -> Result<Switches, Error> {
     let load = Writers::start(client, value_bytes);
     let mut switches = Vec::new();
+    // The first writes are slow, which would flatter the comparison.
+    sleep(CALM).await;
     for round in 1..=times {
         for to in [Mode::Strong, Mode::Eventual] {
+            load.waits.begin();
             sleep(CALM).await;
+            let calm_gap = load.waits.longest();
             load.waits.begin();
             let pause = switch(client, NAMESPACE, to).await?;
             // A write that was blocked by the switch is acknowledged after the switch ends.
             sleep(CALM).await;
             let gap = load.waits.longest();
             progress(format!(
-                "{keys} keys, {round:>3}/{times} to {to}: longest client wait {:.1} ms, server write pause {:.1} ms",
+                "{keys} keys, {round:>3}/{times} to {to}: longest client wait {:.1} ms, without a switch {:.1} ms, server write pause {:.1} ms",
                 ms(gap),
+                ms(calm_gap),
                 ms(pause)
             ));
-            switches.push(Switched { to, gap, pause });
+            switches.push(Switched { to, gap, calm_gap, pause });
         }
     }
     let acknowledged = load.stop(client).await?;
@@ -296,6 +332,7 @@ mod tests {
         let switched = |to, gap, pause| Switched {
             to,
             gap: Duration::from_millis(gap),
+            calm_gap: Duration::from_millis(4),
             pause: Duration::from_millis(pause),
         };
         let found = Switches {
@@ -315,5 +352,8 @@ mod tests {
         );
         assert!(text.contains("server write pause median 14.0 ms, worst 30.0 ms"), "{text}");
         assert!(text.contains("to eventual: longest client wait median 3.0 ms"), "{text}");
+        assert!(text.contains("without a switch median 4.0 ms, worst 4.0 ms"), "{text}");
+        assert!(text.contains("36.0 ms longer, target 10 ms: MISSED"), "{text}");
+        assert!(text.contains("is 0.0 ms longer, target 10 ms: met"), "{text}");
     }
 }

@@ -15,7 +15,7 @@ use rdb_sim::{
     bugs::Bugs, client_network::ClientNetwork, clock::MachineClock, crash_trigger::CrashTrigger,
     invariants::Findings, store::SimStore, switch_observer::SwitchObserver, trace::Trace,
 };
-use rdb_types::{Mode, NamespaceId, Reason, RegionId, StoreId};
+use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -243,13 +243,7 @@ async fn a_distant_cluster_switches_modes_under_load() {
         let writer = async |store: usize| {
             while !cluster.all_in_mode(mode) {
                 assert!(start.elapsed().as_secs() < 3, "no switch to {mode:?}");
-                if let Err(failed) = cluster.put(store, CART.0, "key").await {
-                    let reason = failed.error.reason;
-                    assert!(
-                        matches!(reason, Reason::ModeSwitching | Reason::StaleEpoch),
-                        "{failed:?}"
-                    );
-                }
+                cluster.put(store, CART.0, "key").await.unwrap();
                 sleep(Duration::from_millis(30)).await;
             }
         };
