@@ -565,6 +565,23 @@ fn dry_run_reports_feasibility_in_output_and_exit_code() {
 }
 
 #[test]
+fn dry_run_shows_recent_operations_and_their_tokens() {
+    let running = Store::start();
+    let plan = |format| {
+        run(&running.address, &["ns", "set-mode", "cart", "strong", "--dry-run", "-o", format])
+    };
+    let table = plan("table");
+    let summary = "47 in the last 62 min; store 3 did not answer";
+    for part in [summary, "plain writes", "need a quorum", "web (40)", "7 more"] {
+        assert!(table.out().contains(part), "no {part}: {}", table.out());
+    }
+    let json = plan("jsonl");
+    for part in [r#""count":"47""#, r#""effect":"needs_quorum""#, r#""tokens":{"web":"40"}"#] {
+        assert!(json.out().contains(part), "no {part}: {}", json.out());
+    }
+}
+
+#[test]
 fn ns_modes_shows_mismatches() {
     let running = Store::start();
     let table = run(&running.address, &["ns", "modes", "-o", "table"]);

@@ -113,6 +113,21 @@ interface Plan {
   conflicts: string;
   stops_working: string[];
   starts_working: string[];
+  usage: Usage | null;
+}
+
+interface Usage {
+  impacts: Impact[];
+  coverage: string;
+}
+
+interface Impact {
+  kind: string;
+  operations: string;
+  effect: string;
+  consequence: string;
+  count: string;
+  tokens: Record<string, string>;
 }
 
 interface ModeChange {

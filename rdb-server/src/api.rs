@@ -45,6 +45,7 @@ mod replication;
 mod restore;
 mod scrub;
 mod tokens;
+mod usage;
 mod walk;
 
 pub(crate) use crate::region::KeyMark;

@@ -4,7 +4,7 @@ import { call, events, failedWith } from "../lib/api.js";
 import { h, show, update } from "../lib/dom.js";
 import { count, duration, plural, stores } from "../lib/format.js";
 import { openDialog } from "./dialog.js";
-import { button, empty, facts, failure, notice, prose } from "./widgets.js";
+import { button, empty, facts, failure, notice, prose, table } from "./widgets.js";
 
 /** @type {Record<string, string>} */
 const PHASES = {
@@ -67,11 +67,36 @@ export async function switchDialog(namespace, mode) {
         ["Conflicts so far", count(plan.conflicts)],
         ["Stops working", list(plan.stops_working)],
         ["Starts working", list(plan.starts_working)],
-      ]));
+      ]),
+      plan.usage && recentOperations(plan.usage));
     start.disabled = !plan.would_succeed;
   } catch (error) {
     show(body, failure(error));
   }
+}
+
+/** @param {Usage} usage */
+function recentOperations({ impacts, coverage }) {
+  const total = (/** @type {Impact[]} */ some) => some.reduce((sum, impact) => sum + Number(impact.count), 0);
+  const rejected = total(impacts.filter(({ effect }) => effect === "rejected"));
+  const rows = impacts.map((impact) =>
+    ({ key: impact.kind, cells: [prose(impact.operations), count(impact.count), prose(impact.consequence), tokens(impact)] }));
+  return [
+    notice(rejected ? "warn" : "plain",
+      `The switch would affect ${plural(total(impacts), "operation")} of ${coverage}. `, rejected > 0 && `It would reject ${count(rejected)}.`),
+    rows.length > 0 && table("Recent operations", ["Operations", ">Count", "After the switch", "Tokens"], rows),
+  ];
+}
+
+/**
+ * Lists the busiest token first.
+ * @param {Impact} impact
+ */
+function tokens(impact) {
+  const named = Object.entries(impact.tokens).sort(([, one], [, other]) => Number(other) - Number(one));
+  const rest = named.reduce((left, [, part]) => left - Number(part), Number(impact.count));
+  if (named.length === 0) return "–";
+  return [named.map(([name, part]) => h("div", {}, `${name} (${count(part)})`)), rest > 0 && h("div", {}, `${count(rest)} more`)];
 }
 
 /**

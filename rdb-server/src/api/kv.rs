@@ -21,11 +21,12 @@ pub(crate) use retrying::Write;
 pub(crate) use snapshot::Snapshot;
 
 use super::operation::name_of;
-use super::{Api, ApiError, ApiResult, ApiStream, Operation, Principal, RequestContext};
+use super::{Api, ApiError, ApiResult, ApiStream, Operation, Principal, RequestContext, usage};
 use crate::client_buffers::{Charge, SMALL_BYTES};
 use crate::telemetry::metrics::{Streamed, Timed};
+use crate::usage::Kind;
 use futures::stream::{self, StreamExt};
-use group::{Group, OpOutput, OpResult, call_of};
+use group::{Group, OpOutput, OpResult, call_of, usage_of};
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Level, Reason};
@@ -178,6 +179,7 @@ impl Api {
         let name = namespace.as_str();
         let (start, end, prefix) =
             (request.start.clone(), request.end.clone(), request.prefix.clone());
+        let kind = usage::of_read(request.read.as_ref());
         let call = Operation::Scan.on(name).range(&prefix, &start, &end);
         let open = |deadline| async move {
             let spec = self.validate_scan(request, page_timeout)?;
@@ -188,6 +190,7 @@ impl Api {
         let (caller, pages) = pages.inspect_err(|failed| {
             Timed::since(&self.metrics, method, name, started).done(Some(&failed.error));
         })?;
+        self.count_usage(&caller, name, kind);
         let counted = Streamed::begin(self.metrics.clone(), method, namespace, started);
         let charge = context.account.as_ref().map(|account| account.charge(0));
         let pages = stream::unfold((pages, counted, charge), |mut state| async move {
@@ -217,6 +220,7 @@ impl Api {
         let name = namespace.as_str();
         let timed = Timed::start(&self.metrics, Operation::Watch.name(), name);
         let prefix = if request.key.is_empty() { &request.prefix } else { &request.key }.clone();
+        let kind = if request.from_revision > 0 { Kind::RevisionWatch } else { Kind::Watch };
         let open = |deadline: Instant| async move {
             let open_by = deadline.min(self.default_deadline());
             let spec = self.validate_watch(request)?;
@@ -226,6 +230,7 @@ impl Api {
         let watch = self.run_as(context, Operation::Watch.on(name).prefix(&prefix), open).await;
         timed.done(watch.as_ref().err().map(|failed| &failed.error));
         let (caller, watch) = watch?;
+        self.count_usage(&caller, name, [kind]);
         let events = stream::unfold(watch, |mut watch| async move {
             Some((watch.next().await?.map_err(ApiError::idempotent), watch))
         });
@@ -256,10 +261,13 @@ impl Api {
         let call = call_of(&op);
         let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
         let admitted = self.admit(context, &call);
+        let (namespace, kind) = (call.name().to_owned(), usage_of(&op));
         let result = match admitted.and_then(|admitted| Ok((self.validate(op)?, admitted))) {
             Ok((op, (caller, deadline))) => {
                 match self.execute(context, &caller, op.into_group(), deadline).await.pop() {
-                    Some((_, result)) => result.and_then(OpOutput::into_response),
+                    Some((_, result)) => result.and_then(OpOutput::into_response).inspect(|_| {
+                        self.count_usage(&caller, &namespace, kind.filter(|_| !context.is_probe));
+                    }),
                     None => Err(ApiError::idempotent(Error::new(Reason::NotReady, "no response"))),
                 }
             }

@@ -1,7 +1,8 @@
 //! Operations on consistency modes: show them ([`listing`]), switch them ([`switching`]) and
-//! predict the effect of a switch ([`dry_run`]).
+//! predict the effect of a switch ([`dry_run`]), also on recent callers ([`impact`]).
 
 mod dry_run;
+mod impact;
 mod listing;
 mod switching;
 
@@ -53,8 +54,11 @@ impl Api {
         context: &RequestContext,
         request: &raft::UpdateNamespaceModeRequest,
     ) -> ApiResult<ApiStream<raft::ModeChange>> {
-        let work = |deadline| async move { Switching::new(self).update(request, deadline).await };
         let operation = Operation::UpdateNamespaceMode;
+        let work = |deadline| async move {
+            let caller = self.access.authenticate(context, operation)?;
+            Switching::new(self).update(request, &caller, deadline).await
+        };
         let detail = format!(
             "mode={} cancel={} accept_missing={:?}",
             request.mode().as_str_name(),

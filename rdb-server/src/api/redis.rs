@@ -8,6 +8,7 @@
 //! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
 //! | [`local`] | the client's store | runs a job there: reads, eventual namespaces and older clusters |
 //! | [`load`] | the client's store | the job behind `flaredb import` |
+//! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
 //! | [`blocked`] | the client's store | blocked clients |
 //! | [`executor`], [`batch`], [`evaluation`], [`limits`] | the leader | queues jobs, and runs them in batches |
@@ -33,6 +34,7 @@ mod queues;
 mod reservation;
 mod storage;
 mod turns;
+mod usage;
 
 pub(crate) use job::{Done, Job, Watched, is_blocking};
 pub(crate) use local::is_contended;
@@ -178,10 +180,12 @@ impl Api {
         client: &Client,
         job: Job,
     ) -> Result<Done, Error> {
+        let shape = usage::Shape::of(&job);
         let done = match self.leader_form(client, &job) {
             Some(form) => Box::pin(self.forward(client, job, form)).await?,
             None => self.run_locally(client, job, None).await?,
         };
+        self.count_usage_of(&client.context, &client.namespace, shape.kinds(&done));
         self.send_published(&client.namespace, &done.published).await;
         Ok(done)
     }

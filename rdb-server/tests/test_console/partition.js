@@ -81,6 +81,8 @@ run(async (open) => {
   for (const [mode, result] of [["strong", /cart is now strong\. Writes paused for [\d.,]+ m?s/], ["eventual", /cart is now eventual/]]) {
     await button(page, `Switch to ${mode}…`).click();
     await sees(dialog, /no obstacles[^]*Estimated write pause/);
+    await sees(dialog, /would affect \d+ operations of the last/);
+    await sees(dialog.getByRole("row", { name: "Plain writes" }), mode === "strong" ? /\d+\s+Fail on a store that cannot reach a quorum/ : /\d+\s+The last write wins/);
     assert.notEqual(JSON.parse((await api(1, "GET", "/v1/namespaces/cart/mode")).text).target, mode);
     if (mode === "strong") await inspect(page, "switch-plan");
     await button(dialog, `Switch to ${mode}`).click();

@@ -123,6 +123,12 @@ async fn a_mode_switch_is_previewed_run_and_reported() {
     let plan = plan.is(200).json();
     assert_eq!(plan["would_succeed"], true, "{plan}");
     assert!(plan["estimated_write_pause_us"].is_string());
+    let impact = &plan["usage"]["impacts"][0];
+    assert_eq!(
+        (&impact["kind"], &impact["effect"]),
+        (&"write".into(), &"weakened".into()),
+        "{plan}"
+    );
     let mode = get(&cluster, path).await.is(200).json();
     assert_eq!((&mode["mode"], &mode["target"]), (&"strong".into(), &"strong".into()));
     assert_eq!(mode["stores"].as_array().unwrap().len(), 3);

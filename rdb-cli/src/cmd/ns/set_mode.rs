@@ -15,10 +15,11 @@ use clap::Args;
 use indicatif::ProgressBar;
 use rdb_client::{Client, ClientError, ErrorKind, ModeChanges, Outcome};
 use rdb_proto::convert;
-use rdb_proto::raft::{ModeChange, Plan, UpdateNamespaceModeRequest};
+use rdb_proto::raft::{Impact, ModeChange, Plan, UpdateNamespaceModeRequest, Usage};
 use rdb_server::json;
 use rdb_types::Mode;
 use serde_json::json;
+use std::cmp::Reverse;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -307,6 +308,11 @@ async fn show_plan(shared: &Shared, changes: &mut ModeChanges) -> Result<ExitCod
     if out.is_table() {
         drop(out);
         output::line(&output::table(&["WHAT", "PLAN"], plan_rows(&change, &plan)))?;
+        if let Some(usage) = plan.usage.as_ref().filter(|usage| !usage.impacts.is_empty()) {
+            let header = ["RECENT OPERATIONS", "COUNT", "AFTER THE SWITCH", "TOKENS"];
+            let rows = usage.impacts.iter().map(impact_row).collect();
+            output::line(&format!("\n{}", output::table(&header, rows)))?;
+        }
     } else {
         let raw = if plan.would_succeed { "yes" } else { "no" };
         out.add(Item { raw: raw.into(), ..change_item(&change) })?;
@@ -336,9 +342,37 @@ fn plan_rows(change: &ModeChange, plan: &Plan) -> Vec<Vec<String>> {
         ("largest clock skew", format!("{:.1} ms", plan.clock_skew_us as f64 / 1e3)),
         ("stops working", listed(&plan.stops_working)),
         ("starts working", listed(&plan.starts_working)),
+        ("operations affected", usage_summary(plan.usage.as_ref())),
     ];
     let rows = rows.into_iter();
     rows.map(|(what, is)| vec![what.to_owned(), is]).collect()
+}
+
+fn usage_summary(usage: Option<&Usage>) -> String {
+    let Some(usage) = usage else {
+        return "unknown: this store's release does not count operations".to_owned();
+    };
+    let total = usage.impacts.iter().map(|impact| impact.count).fold(0, u64::saturating_add);
+    format!("{total} in {}", usage.coverage)
+}
+
+/// Lists the busiest token first.
+fn impact_row(impact: &Impact) -> Vec<String> {
+    let mut tokens: Vec<_> = impact.tokens.iter().collect();
+    tokens.sort_by_key(|(_, count)| Reverse(**count));
+    let mut lines: Vec<_> =
+        tokens.iter().map(|(name, count)| format!("{name} ({count})")).collect();
+    match impact.tokens.values().copied().fold(impact.count, u64::saturating_sub) {
+        _ if lines.is_empty() => lines.push("-".to_owned()),
+        0 => {}
+        rest => lines.push(format!("{rest} more")),
+    }
+    vec![
+        impact.operations.clone(),
+        impact.count.to_string(),
+        impact.consequence.clone(),
+        lines.join("\n"),
+    ]
 }
 
 /// Zero means that there was no pause, or that the store that measured it is gone.

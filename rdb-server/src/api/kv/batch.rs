@@ -177,7 +177,7 @@ impl Api {
         let started = Instant::now();
         context.deadline =
             (key.timeout_ms > 0).then(|| started + Duration::from_millis(key.timeout_ms));
-        let (operations, pending) = (group.operations(), group.pending());
+        let (operations, pending, usage) = (group.operations(), group.pending(), group.usage());
         let kinds: BTreeSet<Operation> = operations.iter().copied().collect();
         // Admission runs once per kind of operation in the group, not once per operation.
         let admit = |_, kind: &Operation| self.start(&context, *kind);
@@ -194,6 +194,8 @@ impl Api {
         if let Some(account) = &context.account {
             reject_unless_admitted(&mut results, account);
         }
+        let succeeded = usage.into_iter().zip(&results).filter(|(_, (_, result))| result.is_ok());
+        self.count_usage(&caller, &key.namespace, succeeded.filter_map(|(kind, _)| kind));
         // Every operation is counted. The group's latency is recorded once per kind.
         for kind in kinds {
             let errors = results

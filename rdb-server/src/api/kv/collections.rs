@@ -8,7 +8,7 @@ use super::validate::check_key;
 use super::{charge_read_ahead, inherit_session};
 use crate::api::backup::READER_TIMEOUT;
 use crate::api::walk::{PAGE_BYTES, Page, Walk};
-use crate::api::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
+use crate::api::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext, usage};
 use crate::config::LARGEST_KEY;
 use crate::region::Snapshot;
 use crate::router::ScanSpec;
@@ -56,8 +56,9 @@ impl Api {
         };
         let page = self.run_as(context, Operation::Get.on(name).prefix(key), read).await;
         let page = page.and_then(|(caller, page)| {
-            let allowed = self.access.recheck(context, Operation::Get, &caller);
-            allowed.map(|()| page).map_err(ApiError::idempotent)
+            self.access.recheck(context, Operation::Get, &caller).map_err(ApiError::idempotent)?;
+            self.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
+            Ok(page)
         });
         timed.done(page.as_ref().err().map(|failed| &failed.error));
         page
@@ -89,6 +90,7 @@ impl Api {
         let opened = self.run_as(context, Operation::Scan.on(name).prefix(prefix), open).await;
         timed.done(opened.as_ref().err().map(|failed| &failed.error));
         let (caller, pages) = opened?;
+        self.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
         let charge = context.account.as_ref().map(|account| account.charge(0));
         let pages = stream::unfold((pages, charge), |(mut pages, mut charge)| async move {
             let page = pages.next().await?.and_then(|page| {

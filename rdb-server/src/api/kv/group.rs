@@ -1,8 +1,9 @@
 //! Groups single-key operations by namespace and kind, and executes a group in one router call.
 
-use crate::api::{ApiError, ApiResult, Call, Operation};
+use crate::api::{ApiError, ApiResult, Call, Operation, usage};
 use crate::region::{Found, Read, Written};
 use crate::router::Router;
+use crate::usage::Kind as UsageKind;
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_runtime::error::Error;
@@ -115,6 +116,16 @@ impl Validated {
     }
 }
 
+/// The kind under which an operation counts for the dry run of a switch.
+pub(super) fn usage_of(op: &batch_request::Op) -> Option<UsageKind> {
+    use batch_request::Op;
+    match op {
+        Op::Get(get) => usage::of_read(get.read.as_ref()),
+        Op::Put(_) | Op::Delete(_) => Some(UsageKind::Write),
+        Op::CompareAndSwap(_) => Some(UsageKind::CompareAndSwap),
+    }
+}
+
 pub(super) fn call_of(op: &batch_request::Op) -> Call<'_> {
     use batch_request::Op;
     match op {
@@ -126,6 +137,18 @@ pub(super) fn call_of(op: &batch_request::Op) -> Call<'_> {
 }
 
 impl Group {
+    /// Like [`usage_of`], for each operation.
+    pub(super) fn usage(&self) -> Vec<Option<UsageKind>> {
+        match self {
+            Group::Reads { reads, .. } => {
+                reads.iter().map(|read| usage::of_read(Some(&read.options))).collect()
+            }
+            Group::Writes { ops, .. } => {
+                ops.iter().map(|(op, _)| Some(usage::of_write(op.kind()))).collect()
+            }
+        }
+    }
+
     /// Groups operations that are all reads or all writes.
     pub(super) fn from_operations(
         namespace: &str,

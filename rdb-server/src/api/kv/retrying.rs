@@ -10,8 +10,9 @@
 
 use super::group::{Group, OpOutput, Validated};
 use super::txn::response_of;
-use crate::api::{Api, Operation, Principal, RequestContext};
+use crate::api::{Api, Operation, Principal, RequestContext, usage};
 use crate::telemetry::metrics::Timed;
+use crate::usage::Kind as UsageKind;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_proto::kv::{self, batch_request::Op};
@@ -111,7 +112,9 @@ impl Api {
             Err(Error { reason: Reason::NamespaceNotFound, .. }) => Ok(None),
             Err(error) => Err(error),
         };
-        results.await.into_iter().map(record).collect()
+        let records: Vec<_> = results.await.into_iter().map(record).collect();
+        self.count_usage_of(context, namespace, records.iter().flatten().map(|_| UsageKind::Read));
+        records
     }
 
     /// Applies writes in order, but not atomically. A put or delete reports `existed` as its only result.
@@ -121,12 +124,16 @@ impl Api {
         namespace: &str,
         writes: Vec<Write>,
     ) -> Vec<Result<kv::TxnResponse, Error>> {
-        self.write_in_epochs(
-            context,
-            namespace,
-            writes.into_iter().map(|write| (write, 0)).collect(),
-        )
-        .await
+        let kind_of = |write: &Write| match write {
+            Write::Put(..) | Write::Delete(_) => Some(UsageKind::Write),
+            Write::Txn(request) | Write::Collections(request, _) => usage::of_txn(request),
+        };
+        let kinds: Vec<_> = writes.iter().map(kind_of).collect();
+        let writes = writes.into_iter().map(|write| (write, 0)).collect();
+        let results = self.write_in_epochs(context, namespace, writes).await;
+        let succeeded = kinds.into_iter().zip(&results).filter(|(_, result)| result.is_ok());
+        self.count_usage_of(context, namespace, succeeded.filter_map(|(kind, _)| kind));
+        results
     }
 
     /// Like [`Api::write_all`]. A write with an epoch other than 0 gets `MODE_CHANGED` in any other.

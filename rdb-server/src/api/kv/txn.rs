@@ -4,7 +4,7 @@
 
 use super::group::{Group, OpOutput};
 use super::validate::{check_key, check_len, check_range, check_ttl};
-use crate::api::{Api, ApiError, ApiResult, Call, Operation, Principal, RequestContext};
+use crate::api::{Api, ApiError, ApiResult, Call, Operation, Principal, RequestContext, usage};
 use crate::config::LARGEST_KEY;
 use crate::region::Written;
 use crate::telemetry::metrics::Timed;
@@ -30,7 +30,11 @@ impl Api {
         let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
         let is_idempotent = !request.request_id.is_empty() || !request.ops().any(Op::writes);
         let result = match self.admit(context, &call) {
-            Ok((caller, deadline)) => self.run_txn(context, &caller, request, deadline).await,
+            Ok((caller, deadline)) => {
+                let (namespace, kind) = (request.namespace.clone(), usage::of_txn(&request));
+                let result = self.run_txn(context, &caller, request, deadline).await;
+                result.inspect(|_| self.count_usage(&caller, &namespace, kind))
+            }
             Err(error) => Err(error),
         };
         timed.done(result.as_ref().err());

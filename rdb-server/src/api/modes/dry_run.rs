@@ -4,6 +4,8 @@
 //!
 //! Invariant: `would_succeed` is true exactly when there are no obstacles.
 
+use super::impact;
+use crate::api::Principal;
 use crate::config::ByteSize;
 use rdb_proto::convert::{self, known, vector};
 use rdb_proto::raft::{NamespaceReport, NamespaceRow, Plan, RegionReport, SetTarget, StoreStatus};
@@ -11,7 +13,7 @@ use rdb_region::eventual::conflicts;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::is_switching;
 use rdb_region::modes::{data_regions, mode_name};
-use rdb_types::{Mode, RegionId, StoreId};
+use rdb_types::{Atomics, Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -37,6 +39,8 @@ pub(super) struct DryRun<'a> {
     pub(super) accept_missing: &'a BTreeSet<u32>,
     /// Whether the meta region was reachable. If not, the tables are this store's local copy.
     pub(super) meta_quorum: bool,
+    /// Decides which tokens the plan names.
+    pub(super) caller: &'a Principal,
     /// The timeout after which a switch is aborted.
     pub(super) timeout: Duration,
 }
@@ -58,7 +62,9 @@ impl DryRun<'_> {
             let clock = status.as_ref().ok()?.clock.as_ref()?;
             clock.skew_ms
         });
+        let target = (!self.changes_nothing()).then_some(self.target);
         let mut plan = Plan {
+            usage: Some(impact::report(target, self.row.atomics(), self.caller, statuses)),
             unreachable_stores: unreachable.keys().copied().collect(),
             conflicts: regions.iter().map(Region::conflicts).sum(),
             clock_skew_us: skews
@@ -68,7 +74,8 @@ impl DryRun<'_> {
             ..Plan::default()
         };
         if !self.changes_nothing() {
-            (plan.stops_working, plan.starts_working) = differences(self.target);
+            (plan.stops_working, plan.starts_working) =
+                differences(self.target, self.row.atomics());
             if self.target == Mode::Strong {
                 let exchanged = |region: &Region<'_>| region.to_exchange(self.accept_missing);
                 plan.writes_to_exchange = regions.iter().map(exchanged).sum();
@@ -176,28 +183,35 @@ fn collections_warning(regions: &[Region<'_>]) -> Option<String> {
     let count: u64 = regions.iter().filter_map(collections_in).sum();
     (count > 0).then(|| {
         format!(
-            "all writes to this namespace's Redis collections ({count}), including pops and deletes: they stay readable until they expire"
+            "writes to any lists and streams among this namespace's Redis collections ({count}): they stay readable"
         )
     })
 }
 
 /// The features that stop and start working after a switch to `target`.
-fn differences(target: Mode) -> (Vec<String>, Vec<String>) {
-    let strong = [
+fn differences(target: Mode, atomics: Atomics) -> (Vec<String>, Vec<String>) {
+    let atomic = [
         "compare-and-swap, and HTTP writes with a precondition",
-        "linearizable reads: every read sees all writes acknowledged before it",
         "transactions, and the atomicity of prefix deletes",
         "locks, including the renewal of those that are held",
         "counters and appends",
-        "watches from a revision, and their exactly-once delivery",
         "Redis scripts (EVAL) and WATCH, and the atomicity of MULTI, MSET and DEL",
         "Redis commands that depend on the old value, such as SET NX, GETSET, INCR and RENAME",
+    ];
+    let atomic = atomic.map(|feature| match atomics {
+        Atomics::Reject => feature.to_owned(),
+        Atomics::Local => format!("across stores: {feature}"),
+    });
+    let strong = [
+        "linearizable reads: every read sees all writes acknowledged before it",
+        "watches from a revision, and their exactly-once delivery",
+        "Redis list and stream writes, pops and blocking commands",
     ];
     let eventual = [
         "writes at a store that is partitioned from the majority",
         "reads from such a store without requesting stale consistency",
     ];
-    let strong = strong.map(str::to_owned).to_vec();
+    let strong: Vec<_> = atomic.into_iter().chain(strong.map(str::to_owned)).collect();
     let eventual = eventual.map(str::to_owned).to_vec();
     match target {
         Mode::Strong => (eventual, strong),
@@ -359,6 +373,7 @@ mod tests {
             target,
             accept_missing: &missing.iter().copied().collect(),
             meta_quorum: true,
+            caller: &Principal::Unrestricted,
             timeout: Duration::from_secs(10),
         };
         let plan = dry_run.plan(statuses);

@@ -9,7 +9,7 @@
 
 use super::dry_run::{self, DryRun};
 use crate::api::namespaces::find_row;
-use crate::api::{Api, ApiError, ApiResult, ApiStream};
+use crate::api::{Api, ApiError, ApiResult, ApiStream, Principal};
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::stores::Stores;
@@ -66,11 +66,12 @@ impl Switching {
     pub(super) async fn update(
         &self,
         request: &UpdateNamespaceModeRequest,
+        caller: &Principal,
         deadline: Instant,
     ) -> Result<ApiStream<ModeChange>, Error> {
         let set = validate(request)?;
         if request.dry_run {
-            let change = self.dry_run(&set, deadline).await?;
+            let change = self.dry_run(&set, caller, deadline).await?;
             return Ok(futures::stream::iter([Ok(change)]).boxed());
         }
         let row = self.namespaces.set_target(set, deadline).await?;
@@ -99,7 +100,12 @@ impl Switching {
         Ok(ReceiverStream::new(receiver).boxed())
     }
 
-    async fn dry_run(&self, set: &SetTarget, deadline: Instant) -> Result<ModeChange, Error> {
+    async fn dry_run(
+        &self,
+        set: &SetTarget,
+        caller: &Principal,
+        deadline: Instant,
+    ) -> Result<ModeChange, Error> {
         // Without a quorum, use the local copy: the dry run must report the missing quorum rather than fail.
         let refreshed = self.namespaces.refresh(deadline).await;
         let meta_quorum = refreshed.is_ok();
@@ -115,6 +121,7 @@ impl Switching {
             target,
             accept_missing: &accept_missing,
             meta_quorum,
+            caller,
             timeout: self.regions.context().config.load().consistency.switch_timeout,
         };
         let plan = dry_run_inputs.plan(&answers);

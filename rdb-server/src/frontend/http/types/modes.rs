@@ -3,6 +3,7 @@
 use super::{Digits, Mode, Number, mode_name, state_name};
 use rdb_proto::raft;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// The mode of a namespace and any mismatches between stores.
@@ -132,6 +133,8 @@ pub struct Plan {
     clock_skew_us: Digits,
     stops_working: Vec<String>,
     starts_working: Vec<String>,
+    /// Null if the store is too old to report it.
+    usage: Option<Usage>,
 }
 
 impl From<raft::Plan> for Plan {
@@ -146,6 +149,67 @@ impl From<raft::Plan> for Plan {
             clock_skew_us: it.clock_skew_us.into(),
             stops_working: it.stops_working,
             starts_working: it.starts_working,
+            usage: it.usage.map(Usage::from),
+        }
+    }
+}
+
+/// The recent successful operations that a switch would affect, summed over the stores that answered.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Usage {
+    /// The most severe first.
+    impacts: Vec<Impact>,
+    shortest_window_ms: Digits,
+    longest_window_ms: Digits,
+    /// Stores whose release does not count operations.
+    outdated_stores: Vec<u32>,
+    /// Stores that served too many namespaces to count everything.
+    incomplete_stores: Vec<u32>,
+    /// The caller lacks the grant monitor, so only its own token is named.
+    tokens_hidden: bool,
+    /// The period that the counts cover and what they omit, as text.
+    coverage: String,
+}
+
+impl From<raft::Usage> for Usage {
+    fn from(it: raft::Usage) -> Usage {
+        Usage {
+            impacts: it.impacts.into_iter().map(Impact::from).collect(),
+            shortest_window_ms: it.shortest_window_ms.into(),
+            longest_window_ms: it.longest_window_ms.into(),
+            outdated_stores: it.outdated_stores,
+            incomplete_stores: it.incomplete_stores,
+            tokens_hidden: it.tokens_hidden,
+            coverage: it.coverage,
+        }
+    }
+}
+
+/// The effect of a switch on one kind of operation.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Impact {
+    /// For example read, increment or script.
+    kind: String,
+    /// The kind as text.
+    operations: String,
+    /// `rejected`, `weakened` or `needs_quorum`.
+    effect: String,
+    /// The effect as text.
+    consequence: String,
+    count: Digits,
+    /// The part of `count` that has a known and visible token, by name.
+    tokens: BTreeMap<String, Digits>,
+}
+
+impl From<raft::Impact> for Impact {
+    fn from(it: raft::Impact) -> Impact {
+        Impact {
+            kind: it.kind,
+            operations: it.operations,
+            effect: it.effect,
+            consequence: it.consequence,
+            count: it.count.into(),
+            tokens: it.tokens.into_iter().map(|(name, count)| (name, count.into())).collect(),
         }
     }
 }
