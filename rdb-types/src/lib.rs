@@ -7,6 +7,7 @@
 pub mod collection;
 pub mod counter;
 pub mod digest;
+pub mod element;
 pub mod expiry;
 pub mod grant;
 pub mod ids;
