@@ -190,6 +190,7 @@ mod tests {
         fn encoding_round_trips(
             tombstone in any::<bool>(), kind in prop::sample::select(&Kind::ALL[..]),
             numbers in any::<[u64; 6]>(), value in prop::collection::vec(any::<u8>(), 0..64),
+            merge_state in prop::collection::vec(any::<u8>(), 0..3),
         ) {
             let record = Record {
                 tombstone,
@@ -201,6 +202,7 @@ mod tests {
                 create_revision: numbers[4],
                 expires_at_ms: if numbers[5] % 2 == 0 { 0 } else { numbers[5] },
                 value: value.into(),
+                merge_state: merge_state.into(),
             };
             prop_assert_eq!(Record::decode(record.encode()), Ok(record));
         }

@@ -360,6 +360,7 @@ impl<'a> Applier<'a> {
                 create_revision: create_revision.unwrap_or(revision),
                 expires_at_ms,
                 value: op.value.clone(),
+                merge_state: Bytes::new(),
             };
             self.changed(ChangeKind::Put, &global, &record);
             self.replace_whole(&global, stored, Some(record))?;
@@ -676,6 +677,7 @@ pub(crate) fn was_deleted(namespace: NamespaceId) -> Error {
 }
 
 mod collections;
+pub(crate) use collections::prefix_in_use;
 pub use collections::reserved_key;
 
 mod switch;

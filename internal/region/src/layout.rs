@@ -18,7 +18,7 @@
 pub mod eventual;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use rdb_proto::raft::RegionDescriptor;
+use rdb_proto::raft::{RegionDescriptor, WriteOp};
 use rdb_storage::{Family, KeyRange};
 use rdb_types::collection::PREFIX;
 use rdb_types::key::PREFIX_BYTES;
@@ -266,6 +266,18 @@ pub fn global_range(namespace: NamespaceId, keys: &KeyRange) -> KeyRange {
 /// The global keys of a namespace's rows of collections.
 pub fn rows(namespace: NamespaceId) -> KeyRange {
     global_range(namespace, &KeyRange::prefix(PREFIX))
+}
+
+/// Whether a region that holds a transaction's first key holds the others too, and the rows of any collections it writes.
+pub fn holds_txn(descriptor: &RegionDescriptor, op: &WriteOp) -> bool {
+    if descriptor.end.is_empty() {
+        return true;
+    }
+    let (namespace, (start, end)) =
+        (NamespaceId(op.namespace_id), op.txn().unwrap_or_default().bounds());
+    let has_rows = op.collections().is_some_and(|collections| !collections.is_empty());
+    let keys = global_range(namespace, &KeyRange { start, end: end.filter(|_| !has_rows) });
+    keys.end.is_some_and(|end| end <= descriptor.end)
 }
 
 /// Whether a global key is in [`rows`].

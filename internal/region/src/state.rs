@@ -44,7 +44,7 @@ pub struct NamespaceState {
     pub sealing: Option<Sealing>,
     /// The fences of the latest seals, oldest first.
     pub fences: Vec<Fence>,
-    /// Tombstones, and records that expire up to this Unix time, are left over from an eventual period. They count as
+    /// Tombstones, and strings that expire up to this Unix time, are left over from an eventual period. They count as
     /// absent even if they are still on disk.
     pub expired_through_ms: u64,
     /// Why the last seal was aborted. Empty if none was aborted since the last mode change.
@@ -173,8 +173,7 @@ impl NamespaceState {
 
     /// Whether the record is live in a strong namespace, both for the digest and for reads.
     pub fn counts(&self, record: &Record) -> bool {
-        !record.tombstone
-            && (record.expires_at_ms == 0 || record.expires_at_ms > self.expired_through_ms)
+        record.is_counted(self.expired_through_ms)
     }
 
     /// The stored form.

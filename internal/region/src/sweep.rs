@@ -7,14 +7,14 @@
 //! value   the end of the range
 //! ```
 //!
-//! A marker has an expiry time. When that comes, the expiry of either mode removes a slice of rows, and replaces the
-//! marker with one that is due a millisecond later. Ticks, snapshots, scrubs and seals thus need no case for sweeps.
+//! A marker has an expiry time. When that comes, a tick removes a slice of rows, and replaces the
+//! marker with one that is due a millisecond later. Ticks, snapshots and scrubs thus need no case for sweeps. In an
+//! eventual namespace each replica sweeps on its own, without waiting for that time.
 //!
 //! # Invariants
 //!
 //! - A sweep removes only rows whose timestamp is at most its cutoff, so it spares a newer value of the key.
-//! - A slice depends only on the rows in its range, which are the same on every replica. In an eventual namespace, the
-//!   rows are therefore a function of the writes and the expiry watermark, like every other record.
+//! - A slice depends only on the live rows in its range, which are the same on every replica of a strong namespace.
 
 mod pending;
 
@@ -113,8 +113,8 @@ impl Sweep {
         let mut slice = Slice { rows: Vec::new(), remaining: None, cost: SEEK_UNITS };
         for found in records {
             let (key, record) = found?;
-            // Replicas can hold different tombstones of users' keys, so those must cost nothing.
-            if record.kind != Kind::Row {
+            // Replicas can hold different tombstones, so those must cost nothing.
+            if record.kind != Kind::Row || record.tombstone {
                 continue;
             }
             if slice.cost >= budget {
@@ -128,6 +128,11 @@ impl Sweep {
         }
         Ok(slice)
     }
+}
+
+/// The global keys of a namespace's markers.
+pub(crate) fn markers(namespace: NamespaceId) -> KeyRange {
+    layout::global_range(namespace, &KeyRange::prefix(&[PREFIX, &MARKER[..]].concat()))
 }
 
 /// The records in a range of global keys, by user key.

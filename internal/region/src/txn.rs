@@ -1,6 +1,6 @@
 //! Evaluates a transaction: a pure function from (records, request) to (writes, response).
 //!
-//! Apply evaluates those that may write. The router evaluates read-only ones on a snapshot.
+//! Apply, or the eventual writer, evaluates those that may write. The router evaluates read-only ones on a snapshot.
 //!
 //! # Invariants
 //!
@@ -15,7 +15,7 @@ use rdb_proto::kv::compare::{Relation, Target};
 use rdb_proto::kv::txn_op::{Op, Range};
 use rdb_proto::kv::{Compare, KeyValue, TxnRequest, TxnResponse, TxnResult};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_storage::KeyRange;
+use rdb_storage::{KeyRange, StorageError};
 use rdb_types::collection::Kind;
 use rdb_types::counter::parse_integer;
 use rdb_types::{Epoch, Record, Timestamp};
@@ -48,6 +48,24 @@ pub trait Records {
 
     /// The records in a range that is not empty.
     fn scan(&self, range: &KeyRange) -> Entries<'_, Self::Error>;
+}
+
+/// The reason that a transaction on a replica's own records has no result.
+pub(crate) enum Failure {
+    Storage(StorageError),
+    Rejected(Error),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Rejected(error)
+    }
+}
+
+impl From<StorageError> for Failure {
+    fn from(error: StorageError) -> Failure {
+        Failure::Storage(error)
+    }
 }
 
 /// An empty namespace.

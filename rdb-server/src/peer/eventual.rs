@@ -261,7 +261,8 @@ impl Eventual {
         // The overload is local: each store has its own queue.
         let permit = permit.map_err(Error::of_this_store)?;
         let (reply, answer) = oneshot::channel();
-        let job = Job::Writes { ops, reply, _permit: permit };
+        let entries = ops.iter().map(rdb_region::eventual::applier::max_entries).sum();
+        let job = Job::Writes { ops, entries, reply, _permit: permit };
         let sent = self.0.sender.try_send(job);
         sent.map_err(|_| overloaded().outcome(Outcome::NotApplied))?;
         match tokio::time::timeout_at(deadline, answer).await {
@@ -618,6 +619,7 @@ impl Shared {
             digest: state.digest,
             expired_through_ms: state.expired_through_ms,
             partial: !state.partial.is_empty(),
+            is_sweeping: state.unswept_rows > 0,
             truncated: state.truncated.clone(),
             skipped: state.skipped.clone(),
             checkpoint: state.checkpoint.clone(),
@@ -638,6 +640,7 @@ impl Shared {
                     digest: report.digest.to_bytes().to_vec().into(),
                     expired_through_ms: report.expired_through_ms,
                     partial: report.partial,
+                    is_sweeping: report.is_sweeping,
                     truncated: vector_to_wire(&report.truncated),
                     skipped: skipped_to_wire(&report.skipped),
                     checkpoint: report.checkpoint.as_ref().map(Checkpoint::to_wire),
@@ -693,6 +696,7 @@ fn report_from_wire(wire: &raft::EventualReport) -> Option<(NamespaceId, Report)
         digest: Digest::from_bytes(&wire.digest)?,
         expired_through_ms: wire.expired_through_ms,
         partial: wire.partial,
+        is_sweeping: wire.is_sweeping,
         truncated: vector(&wire.truncated)?,
         skipped: skipped(&wire.skipped)?,
         checkpoint: wire.checkpoint.as_ref().and_then(Checkpoint::from_wire),

@@ -66,17 +66,21 @@ impl Peer {
         }
     }
 
-    /// Whether the namespace has ever had a collection, so that the prefix of the rows holds no user's key.
+    /// Whether the namespace has ever had a collection or a merged counter, so that the prefix of the rows holds no user's key.
     pub(crate) fn has_rows(&self, namespace: NamespaceId) -> bool {
-        self.cell.with(|summary| {
-            summary.namespaces.get(&namespace).is_some_and(|state| state.collections.is_some())
+        let state = self.cell.with(|summary| {
+            summary.namespaces.get(&namespace).map(|state| (state.collections, state.mode))
+        });
+        state.is_some_and(|(collections, mode)| {
+            collections.is_some()
+                || (mode == Mode::Eventual && self.eventual.state(namespace).has_merged)
         })
     }
 
     /// Whether [`Peer::has_rows`] holds for any namespace.
     pub(crate) fn has_any_rows(&self) -> bool {
-        self.cell
-            .with(|summary| summary.namespaces.values().any(|state| state.collections.is_some()))
+        let all: Vec<_> = self.cell.with(|summary| summary.namespaces.keys().copied().collect());
+        all.into_iter().any(|namespace| self.has_rows(namespace))
     }
 
     /// Calls [`removals::removed_in`] for a key for which [`Peer::current_record`] finds nothing.

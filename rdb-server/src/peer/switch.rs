@@ -63,6 +63,8 @@ pub struct ReplicaReport {
     pub truncated: VersionVector,
     /// The average size of an entry in those logs.
     pub entry_bytes: u64,
+    /// An estimate of the hidden rows that it must remove before it can promise.
+    pub unswept_rows: u64,
 }
 
 /// The leader's local inputs to a switch.
@@ -333,6 +335,9 @@ impl SwitchMachine {
             let why = match answer {
                 Err(why) => Some(why.clone()),
                 Ok(held) if held.partial => Some("it is running an anti-entropy sync".to_owned()),
+                Ok(held) if held.unswept_rows > DRAINED_WRITES => {
+                    Some("it is removing the elements of a deleted collection".to_owned())
+                }
                 Ok(held) if is_lost(&held.vector, logs()) => {
                     missing += held.vector.missing(&all_writes);
                     Some(

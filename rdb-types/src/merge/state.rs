@@ -216,9 +216,10 @@ impl MergeState {
         };
         let expires = value.is_some() && !self.has_outlived_deadline();
         let record = self.record(epoch, kind, value);
+        let is_register = self.is_plain() && self.expiry_timestamp == Timestamp::ZERO;
         Record {
             expires_at_ms: if expires { expires_at_ms } else { 0 },
-            merge_state: self.encode(Some(&record.value)),
+            merge_state: if is_register { Bytes::new() } else { self.encode(Some(&record.value)) },
             ..record
         }
     }
@@ -234,7 +235,7 @@ impl MergeState {
         Record { merge_state: self.encode(Some(&record.value)), ..record }
     }
 
-    /// Whether an element's newest write is a put or a delete, so that its record needs no state.
+    /// Whether the newest write is a put or a delete.
     pub fn is_plain(&self) -> bool {
         self.newest == self.assigned.write
     }

@@ -38,6 +38,14 @@ pub fn reserved_key() -> Error {
     Error::invalid("key", text).outcome(Outcome::NotApplied)
 }
 
+/// The error for the first collection, or merged counter, of a namespace that has users' keys under the prefix of the rows.
+pub(crate) fn prefix_in_use() -> Error {
+    rejected(format!(
+        "this namespace cannot hold collections or merge counters, because it has keys that start with {}: delete those, or use another namespace",
+        PREFIX.escape_ascii()
+    ))
+}
+
 fn rejected(text: impl Into<String>) -> Error {
     Error::invalid("key", text).outcome(Outcome::NotApplied)
 }
@@ -97,11 +105,7 @@ impl Applier<'_> {
         }
         match stored.scan(&keys).next().transpose()? {
             None => Ok(()),
-            Some(_) => Err(rejected(format!(
-                "this namespace cannot hold collections, because it has keys that start with {}: delete those, or use another namespace",
-                PREFIX.escape_ascii()
-            ))
-            .into()),
+            Some(_) => Err(prefix_in_use().into()),
         }
     }
 

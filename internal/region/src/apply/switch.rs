@@ -11,10 +11,11 @@
 
 use super::{Applier, done, not_installed, refuse, unknown_to_this_build};
 use crate::eventual::EventualState;
+use crate::eventual::applier::MANY_ROWS;
 use crate::layout::eventual as eventual_layout;
 use crate::members::stores_from_wire;
 use crate::switching::{self, Change};
-use crate::{layout, removals};
+use crate::{layout, removals, sweep};
 use bytes::Bytes;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
 use rdb_proto::raft::switch_step::Step;
@@ -86,6 +87,8 @@ impl Applier<'_> {
         };
         let vector = state.fences.last().map(|fence| fence.vector.clone());
         let vector = vector.unwrap_or_default();
+        let is_sweeping = state.collections.is_some()
+            && sweep::stored(self.view, &sweep::markers(namespace)).next().transpose()?.is_some();
         let opened = EventualState {
             epoch: state.epoch,
             last_seal: state.last_seal(),
@@ -97,6 +100,9 @@ impl Applier<'_> {
             keys: state.keys,
             bytes: state.bytes,
             collections: state.collections.unwrap_or(0),
+            has_merged: state.collections.is_some(),
+            collected_through: last_timestamp,
+            unswept_rows: if is_sweeping { MANY_ROWS } else { 0 },
             expired_through_ms: state.expired_through_ms,
             partial: VersionVector::new(),
             log_bytes: 0,
@@ -115,7 +121,8 @@ impl Applier<'_> {
             return Ok(());
         };
         (state.keys, state.bytes) = (local_state.keys, local_state.bytes);
-        state.collections = state.collections.map(|_| local_state.collections);
+        let has_rows = state.collections.is_some() || local_state.has_merged;
+        state.collections = has_rows.then_some(local_state.collections);
         // A store left out of the seal may return with writes to quarantine, so removals must be recorded.
         let needs_removal_notes =
             seal.participants.len() < members.all.len() || state.quarantined.rows > 0;

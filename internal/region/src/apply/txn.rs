@@ -5,7 +5,7 @@
 use super::collections::{self, Collections};
 use super::{Applier, ChangeKind, unknown_to_this_build};
 use crate::layout;
-use crate::txn::{self, Commit, Entries, Records, Writes};
+use crate::txn::{self, Commit, Entries, Failure, Records, Writes};
 use prost::Message;
 use rdb_proto::kv::{TxnRequest, TxnResponse};
 use rdb_proto::raft::{WriteOp, write_result::Applied};
@@ -17,17 +17,6 @@ use rdb_types::{Epoch, GlobalKey, NamespaceId, Reason, Record, Timestamp};
 /// The results of a log entry travel in one message between stores, so its large ones share this budget.
 const ENTRY_RESULT_BYTES: usize = 8 << 20;
 const SMALL_RESULT_BYTES: usize = 64;
-
-enum TxnFailure {
-    Storage(StorageError),
-    Rejected(Error),
-}
-
-impl From<Error> for TxnFailure {
-    fn from(error: Error) -> TxnFailure {
-        TxnFailure::Rejected(error)
-    }
-}
 
 /// A namespace's records, including the changes of earlier entries in the batch.
 struct Current<'a> {
@@ -42,7 +31,7 @@ impl Current<'_> {
         request: &TxnRequest,
         collections: &Collections,
         commit: Commit,
-    ) -> Result<(TxnResponse, Writes), TxnFailure> {
+    ) -> Result<(TxnResponse, Writes), Failure> {
         let (response, mut writes) = txn::evaluate(self, request, commit)?;
         let had_rows = self.applier.has_rows(self.namespace);
         if !had_rows && (collections.is_empty() || writes.is_empty()) {
@@ -67,19 +56,19 @@ impl Current<'_> {
 }
 
 impl Records for Current<'_> {
-    type Error = TxnFailure;
+    type Error = Failure;
 
-    fn get(&self, key: &[u8]) -> Result<Option<Record>, TxnFailure> {
+    fn get(&self, key: &[u8]) -> Result<Option<Record>, Failure> {
         let stored = self.applier.current_record(&GlobalKey::new(self.namespace, key));
-        Ok(stored.map_err(TxnFailure::Storage)?.filter(|record| self.is_live(record)))
+        Ok(stored.map_err(Failure::Storage)?.filter(|record| self.is_live(record)))
     }
 
-    fn scan(&self, range: &KeyRange) -> Entries<'_, TxnFailure> {
+    fn scan(&self, range: &KeyRange) -> Entries<'_, Failure> {
         let range = layout::global_range(self.namespace, range);
         let ranges =
             layout::user_ranges(self.namespace, range, self.applier.has_rows(self.namespace));
         let all = ranges.into_iter().flat_map(|range| self.applier.scan(&range));
-        let all = all.map(|row| row.map_err(TxnFailure::Storage));
+        let all = all.map(|row| row.map_err(Failure::Storage));
         Box::new(all.filter(|row| row.as_ref().map_or(true, |(_, record)| self.is_live(record))))
     }
 }
@@ -114,8 +103,8 @@ impl Applier<'_> {
         let current = Current { applier: self, namespace, time };
         let (mut response, writes) = match current.evaluate(&request, &collections, commit) {
             Ok(evaluated) => evaluated,
-            Err(TxnFailure::Rejected(error)) => return Ok(Err(error)),
-            Err(TxnFailure::Storage(error)) => return Err(error),
+            Err(Failure::Rejected(error)) => return Ok(Err(error)),
+            Err(Failure::Storage(error)) => return Err(error),
         };
         if let Err(error) = self.reserve_result(response.encoded_len()) {
             return Ok(Err(error.outcome(Outcome::NotApplied)));

@@ -1,8 +1,15 @@
 //! Applies writes to a replica of an eventual namespace: a function from (state, write) to (rows, response).
 //!
-//! Accepts local writes (timestamp, sequence number, request id) and merges those of other replicas. The result is
-//! a [`WriteBatch`], which the caller writes atomically, and the states that hold afterwards. Submodules handle
-//! expiry and garbage collection (`gc`), conflict detection (`causality`) and synced ranges (`anti_entropy`).
+//! Accepts local writes and merges those of other replicas. The result is a [`WriteBatch`], which the caller writes
+//! atomically, and the states that hold afterwards.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`accepting`], [`transactions`] | turn a client's request into entries of this store's origin log |
+//! | [`joining`], [`sweeps`] | merge counters and collections, and remove hidden rows |
+//! | [`causality`], [`losers`] | detect conflicts |
+//! | [`anti_entropy`] | merges synced records |
+//! | [`gc`] | expiry and garbage collection |
 //!
 //! # Invariants
 //!
@@ -12,12 +19,18 @@
 //!   still arrive.
 //! - A write that loses to a concurrent write enters the conflict log. A causally overwritten write does not.
 
+mod accepting;
 mod anti_entropy;
 mod causality;
-mod collections;
 mod gc;
+mod joining;
+mod losers;
+mod sweeps;
+mod transactions;
 
-pub use collections::read_only;
+pub(crate) use sweeps::MANY_ROWS;
+pub use sweeps::expired_collections;
+pub use transactions::max_entries;
 
 use super::checkpoints::Checkpoints;
 use super::conflicts::{self, ConflictChanges};
@@ -25,24 +38,26 @@ use super::state::{EventualState, write_ids};
 use crate::change::{At, Change, Kind as ChangeKind};
 use crate::layout as rows;
 use crate::layout::eventual as layout;
-use crate::request_ids::{FreshIds, IdTable, IdentifiedWrite, Known, fingerprint};
+use crate::request_ids::{FreshIds, IdTable, IdentifiedWrite};
+use crate::sweep;
+use crate::txn::{self, Entries};
 use bytes::Bytes;
 use foldhash::HashMap;
+use joining::{Incoming, is_plain};
 use prost::Message;
-use rdb_proto::convert::{vector, vector_to_wire};
-use rdb_proto::raft::write_op::Kind;
+use rdb_proto::convert::vector;
+use rdb_proto::raft::OriginEntry;
 use rdb_proto::raft::write_result::Applied;
-use rdb_proto::raft::{OriginEntry, WriteOp};
-use rdb_runtime::error::{Error, Outcome};
-use rdb_storage::{Family, StorageError, View, WriteBatch};
+use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::collection::Kind as RecordKind;
 use rdb_types::key::PREFIX_BYTES;
 use rdb_types::merge::{Winner, winner};
 use rdb_types::{
-    Dot, Epoch, GlobalKey, NamespaceId, Reason, Record, RegionId, RequestId, StoreId, Timestamp,
+    Dot, Epoch, GlobalKey, NamespaceId, Record, RegionId, RequestId, StoreId, Timestamp,
     VersionVector,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 /// Local sequence numbers reserved at a time. Readers, and clients of relaxed namespaces, see them before the sync.
 pub const RESERVED_NUMBERS: u64 = 1 << 16;
@@ -72,6 +87,24 @@ enum Source<'a> {
     Sync { source_vector: &'a VersionVector },
 }
 
+impl Source<'_> {
+    /// The writes that the writer or the source had.
+    fn seen(&self) -> &VersionVector {
+        match self {
+            Source::Entry { seen } => seen,
+            Source::Sync { source_vector } => source_vector,
+        }
+    }
+
+    /// Why a stored write lost to one from this source.
+    fn reason(&self) -> &'static str {
+        match self {
+            Source::Entry { .. } => REASON_OVERWRITTEN,
+            Source::Sync { .. } => REASON_LOST_IN_SYNC,
+        }
+    }
+}
+
 /// Builds one batch of changes to eventual namespaces.
 pub struct EventualApplier<'a> {
     me: StoreId,
@@ -84,6 +117,10 @@ pub struct EventualApplier<'a> {
     batch: WriteBatch,
     /// Records that the batch changes.
     fresh: HashMap<GlobalKey, Option<Record>>,
+    /// Those of them that are rows of collections, in order.
+    fresh_rows: BTreeMap<Bytes, Option<Record>>,
+    /// Whether the batch has left work for a sweep.
+    has_new_sweeps: bool,
     fresh_ids: FreshIds,
     fresh_entries: HashMap<(NamespaceId, Dot), Bytes>,
     conflicts: ConflictChanges,
@@ -135,6 +172,8 @@ impl<'a> EventualApplier<'a> {
             log_ids: None,
             batch: WriteBatch::new(),
             fresh: HashMap::default(),
+            fresh_rows: BTreeMap::new(),
+            has_new_sweeps: false,
             fresh_ids: FreshIds::default(),
             fresh_entries: HashMap::default(),
             conflicts: ConflictChanges::default(),
@@ -196,138 +235,25 @@ impl<'a> EventualApplier<'a> {
         stored.map(|stored| self.decode(stored)).transpose()
     }
 
+    /// The records in a range of global keys that is not empty, by user key, with the changes of this batch.
+    fn scan(&self, range: &KeyRange) -> Entries<'_, StorageError> {
+        let stored = Box::new(sweep::stored(self.view, range));
+        let is_row = |key: &Bytes| rows::is_row(key);
+        if let Some(end) = range.end.clone().filter(|end| is_row(&range.start) && is_row(end)) {
+            let fresh =
+                self.fresh_rows.range((Bound::Included(range.start.clone()), Bound::Excluded(end)));
+            let fresh = fresh.map(|(key, row)| (key.slice(PREFIX_BYTES..), row.clone()));
+            return txn::overlay(stored, fresh);
+        }
+        let fresh = self.fresh.iter().filter(|(key, _)| range.contains(key.as_bytes()));
+        let fresh: BTreeMap<_, _> = fresh.map(|(key, it)| (key.user_key(), it.clone())).collect();
+        txn::overlay(stored, fresh.into_iter())
+    }
+
     /// Marks a namespace's state as changed and returns it. `None` unless [`EventualApplier::with`] loaded it.
     fn change(&mut self, namespace: NamespaceId) -> Option<&mut EventualState> {
         self.touched.insert(namespace);
         self.states.get_mut(&namespace)
-    }
-
-    /// Accepts a client's write. `timestamp` must exceed every timestamp applied here, because the entry claims to have
-    /// seen those writes. A TTL counts from the later of `timestamp` and `now_ms`. The inner `Err` is for the client.
-    ///
-    /// # Errors
-    /// A read failed or returned corrupt data.
-    pub fn accept(
-        &mut self,
-        op: &WriteOp,
-        epoch: Epoch,
-        (timestamp, now_ms): (Timestamp, u64),
-        retention_ms: u64,
-    ) -> Result<Result<Applied, Error>, StorageError> {
-        let namespace = NamespaceId(op.namespace_id);
-        let id = RequestId::new(op.request_id.clone());
-        let request_fingerprint = if id.is_some() { fingerprint(op) } else { 0 };
-        let identified = id.as_ref().map(|id| IdentifiedWrite {
-            region: layout::with_top_bit(self.region),
-            namespace,
-            fingerprint: request_fingerprint,
-            id,
-            now: timestamp,
-        });
-        if let Some(identified) = identified {
-            self.rotate_ids(timestamp, retention_ms);
-            match self.ids.look_up(self.view, &self.fresh_ids, identified, retention_ms)? {
-                Ok(Known::New) => {}
-                Ok(Known::AlreadyApplied(applied)) => return Ok(Ok(applied)),
-                Err(error) => return Ok(Err(error)),
-            }
-            // The request may first have been applied while the namespace was strong.
-            if let Some(log_ids) = self.log_ids.filter(|_| epoch > Epoch::FIRST) {
-                let in_raft_log = IdentifiedWrite { region: self.region, ..identified };
-                let found =
-                    log_ids.look_up(self.view, &FreshIds::default(), in_raft_log, u64::MAX)?;
-                match found {
-                    Ok(Known::New) => {}
-                    Ok(Known::AlreadyApplied(applied)) => return Ok(Ok(applied)),
-                    Err(error) => return Ok(Err(error)),
-                }
-            }
-        }
-        let deletion = match Kind::try_from(op.kind) {
-            Ok(Kind::Put) => false,
-            Ok(Kind::Delete) => true,
-            Ok(Kind::CasPut | Kind::CasDelete | Kind::Txn | Kind::Collections) | Err(_) => {
-                return Ok(Err(Error::new(
-                    Reason::WrongMode,
-                    "compare-and-swap needs a strong namespace",
-                )
-                .outcome(Outcome::NotApplied)));
-            }
-        };
-        let global = GlobalKey::new(namespace, &op.key);
-        let current = self.record(&global)?;
-        let me = self.me;
-        let seen_by_current = match current.as_ref().and_then(conflicts::dot) {
-            Some(dot) if dot.origin != me && !self.is_truncated(namespace, dot) => {
-                self.seen_by(namespace, dot)?
-            }
-            _ => None,
-        };
-        let Some(state) = self.states.get_mut(&namespace) else {
-            return Ok(Err(missing_namespace_error(self.region, namespace)));
-        };
-        let live = current.as_ref().filter(|it| state.is_live(it) && !it.is_expired(timestamp));
-        if let Some(header) = live.filter(|record| record.kind.is_collection()) {
-            return Ok(Err(read_only(header.kind).with("namespace", namespace)));
-        }
-        state.epoch = epoch;
-        let (sequence, existed) = (state.vector.get(me) + 1, live.is_some());
-        // If this store's clock was once ahead, anything that expires by `expired_through_ms` is already dead here.
-        let from_ms = timestamp.unix_ms().max(now_ms).max(state.expired_through_ms);
-        let expires_at_ms = match (op.ttl_ms, op.expires_at_ms) {
-            _ if deletion => 0,
-            (1.., _) => from_ms.saturating_add(op.ttl_ms.unsigned_abs()),
-            (_, 0) => 0,
-            (_, at_ms) => at_ms.max(from_ms + 1),
-        };
-        // The write overwrites the stored record, even one that a sync delivered ahead of the vector.
-        let mut seen = state.vector.clone();
-        if let Some(dot) = current.as_ref().and_then(conflicts::dot) {
-            seen.raise(dot.origin, dot.sequence);
-            // It also overwrites everything that record had seen, which may still be in flight.
-            if let Some(seen_by_current) = seen_by_current {
-                seen.join(&seen_by_current);
-            }
-        }
-        let entry = OriginEntry {
-            sequence,
-            filler_from: 0,
-            timestamp: timestamp.0,
-            epoch: epoch.0,
-            key: op.key.clone(),
-            value: if deletion { Bytes::new() } else { op.value.clone() },
-            deletion,
-            expires_at_ms,
-            seen: vector_to_wire(&seen),
-            request_id: op.request_id.clone(),
-            fingerprint: request_fingerprint,
-            existed,
-        };
-        let dot = Dot { origin: self.me, sequence };
-        let record = record_of(&entry);
-        self.checkpoints.write(&global, state, current.as_ref(), (dot, &record));
-        self.log(namespace, dot, entry.encode_to_vec().into());
-        self.largest = self.largest.max(timestamp);
-        if let Some(state) = self.change(namespace) {
-            state.last_timestamp = state.last_timestamp.max(timestamp);
-        }
-        // The caller guarantees the highest timestamp, so the write wins. Otherwise it loses here, as on every other
-        // replica.
-        if winner(current.as_ref(), &record) == Winner::Incoming {
-            self.abandon_rows(&global, current.as_ref())?;
-            self.replace(global, current, Some(record));
-        }
-        self.reserve(namespace, 0);
-        let applied = response_to(&entry);
-        if let Some(identified) = identified {
-            self.ids.record_result(
-                &mut self.batch,
-                &mut self.fresh_ids,
-                identified,
-                applied.clone(),
-            );
-        }
-        Ok(Ok(applied))
     }
 
     /// Merges an entry of another origin's log, whichever replica relayed it. `encoded` is stored as is, because
@@ -363,17 +289,8 @@ impl<'a> EventualApplier<'a> {
             self.skip(namespace, origin, (first, entry.sequence));
             return Ok(Merged::Applied);
         }
-        let (global, record) = (GlobalKey::new(namespace, &entry.key), record_of(entry));
-        let current = self.record(&global)?;
-        self.checkpoints.write(&global, state, current.as_ref(), (dot, &record));
-        self.log(namespace, dot, encoded);
-        self.largest = self.largest.max(record.timestamp);
-        let mut now = record.timestamp;
-        if let Some(state) = self.change(namespace) {
-            state.epoch = state.epoch.max(record.epoch);
-            state.last_timestamp = state.last_timestamp.max(record.timestamp);
-            now = state.last_timestamp;
-        }
+        let timestamp = Timestamp(entry.timestamp);
+        let now = state.last_timestamp.max(timestamp);
         if let Some(id) = RequestId::new(entry.request_id.clone()) {
             // Use the latest time, not that of a late write, which could drop responses given since.
             self.rotate_ids(now, retention_ms);
@@ -382,7 +299,7 @@ impl<'a> EventualApplier<'a> {
                 namespace,
                 fingerprint: entry.fingerprint,
                 id: &id,
-                now: record.timestamp,
+                now: timestamp,
             };
             self.ids.record_result(
                 &mut self.batch,
@@ -397,8 +314,47 @@ impl<'a> EventualApplier<'a> {
             self.remove_conflict(namespace, &entry.key, restored)?;
         }
         let seen = vector(&entry.seen).unwrap_or_default();
-        self.merge_record((global, current), &entry.key, record, Source::Entry { seen: &seen })?;
+        let global = GlobalKey::new(namespace, &entry.key);
+        let current = self.record(&global)?;
+        self.apply_entry((global, current), dot, (entry, encoded), &Source::Entry { seen: &seen })?;
         Ok(Merged::Applied)
+    }
+
+    /// Logs an entry, and merges it with the `current` record of its key.
+    fn apply_entry(
+        &mut self,
+        (global, current): (GlobalKey, Option<Record>),
+        dot: Dot,
+        (entry, encoded): (&OriginEntry, Bytes),
+        source: &Source<'_>,
+    ) -> Result<(), StorageError> {
+        let (namespace, record) = (global.namespace(), record_of(entry));
+        let Some(state) = self.states.get(&namespace) else {
+            return Ok(());
+        };
+        let is_register = entry.merge_state.is_empty() && current.as_ref().is_none_or(is_plain);
+        let (write, mut late) = ((dot, &record), None);
+        match is_register {
+            true => self.checkpoints.write(&global, state, current.as_ref(), write),
+            false => late = self.checkpoints.before_join(&global, state, current.as_ref(), write),
+        }
+        self.log(namespace, dot, encoded);
+        self.largest = self.largest.max(record.timestamp);
+        if let Some(state) = self.change(namespace) {
+            state.epoch = state.epoch.max(record.epoch);
+            state.last_timestamp = state.last_timestamp.max(record.timestamp);
+        }
+        if is_register {
+            return self.merge_record((global, current), &entry.key, record, source);
+        }
+        let incoming = Incoming::of_entry(entry)
+            .ok_or_else(|| corrupt(self.region, "an entry", "its merge state is malformed"))?;
+        self.join(global.clone(), current, incoming, source)?;
+        if let Some((late, state)) = late.zip(self.states.get(&namespace)) {
+            let joined = self.fresh.get(&global).and_then(Option::as_ref);
+            self.checkpoints.after_join(namespace, late, state, joined);
+        }
+        Ok(())
     }
 
     /// Skips the sequence numbers from the vector's end through `last` with one filler entry. They may have been lost
@@ -464,59 +420,33 @@ impl<'a> EventualApplier<'a> {
         self.ids.rotate_generation(&mut self.batch, region, now, retention_ms);
     }
 
+    /// Merges two plain records of a key.
     fn merge_record(
         &mut self,
         (global, current): (GlobalKey, Option<Record>),
         key: &Bytes,
         incoming: Record,
-        source: Source<'_>,
+        source: &Source<'_>,
     ) -> Result<(), StorageError> {
         let namespace = global.namespace();
-        // The record has expired and been removed here, as it will be on the sender.
-        let is_expired = conflicts::dot(&incoming).is_none()
-            && self.states.get(&namespace).is_some_and(|state| !state.is_live(&incoming));
-        // Every replica began the period with the same collections. One that is missing here was removed by expiry.
-        if is_expired || incoming.kind != RecordKind::String {
-            return Ok(());
-        }
         let unseen =
-            current.as_ref().filter(|current| !self.incoming_had_seen(current, &incoming, &source));
+            current.as_ref().filter(|current| !self.incoming_had_seen(current, &incoming, source));
         let won = winner(current.as_ref(), &incoming);
         if unseen.is_some() || (current.is_some() && won != Winner::Incoming) {
-            self.supersede(namespace, key, &incoming, &source)?;
+            self.supersede(namespace, key, &incoming, source)?;
         }
-        match won {
-            Winner::Same => {}
-            Winner::Incoming => {
+        match (won, &current) {
+            (Winner::Incoming, _) => {
                 if let Some(current) = unseen {
-                    let reason = match source {
-                        Source::Entry { .. } => REASON_OVERWRITTEN,
-                        Source::Sync { .. } => REASON_LOST_IN_SYNC,
-                    };
-                    self.conflict(namespace, key, current, &incoming, reason)?;
+                    self.conflict(namespace, key, current, &incoming, source.reason())?;
                 }
-                self.abandon_rows(&global, current.as_ref())?;
                 self.replace(global, current, Some(incoming));
             }
-            // A sync resent a write that was applied here. Its conflicts were checked when it was overwritten.
-            Winner::Current if self.was_applied(namespace, &incoming, &source) => {}
-            Winner::Current => {
-                if let Some(current) = &current {
-                    match self.stored_had_seen(namespace, current, &incoming)? {
-                        Some(true) => {}
-                        Some(false) => {
-                            self.conflict(namespace, key, &incoming, current, REASON_ARRIVED_LATE)?;
-                        }
-                        None => self.conflict(
-                            namespace,
-                            key,
-                            &incoming,
-                            current,
-                            REASON_ENTRY_TRUNCATED,
-                        )?,
-                    }
-                }
+            // A sync may resend a write that was applied here. Its conflicts were checked when it was overwritten.
+            (Winner::Current, Some(current)) if !self.was_applied(namespace, &incoming, source) => {
+                self.arrived_late(namespace, key, &incoming, current)?;
             }
+            _ => {}
         }
         Ok(())
     }
@@ -555,10 +485,7 @@ impl<'a> EventualApplier<'a> {
             } else if live {
                 None
             } else {
-                conflicts::dot(record).map(|dot| {
-                    let row = rows::dead(region, namespace, dot);
-                    (row, global.as_bytes().clone())
-                })
+                gc::dead_row(region, &global, record).map(|row| (row, global.as_bytes().clone()))
             };
             match index {
                 Some((row, value)) if is_new => self.batch.put(Family::Expiry, row, value),
@@ -572,6 +499,9 @@ impl<'a> EventualApplier<'a> {
         match &new {
             Some(new) => self.batch.put(Family::Data, global.as_bytes(), new.encode()),
             None => self.batch.delete(Family::Data, global.as_bytes()),
+        }
+        if rows::is_row(global.as_bytes()) {
+            self.fresh_rows.insert(global.as_bytes().clone(), new.clone());
         }
         self.fresh.insert(global, new);
     }
@@ -638,14 +568,6 @@ const REASON_LOST_IN_SYNC: &str = "a newer write won, in a copy of a replica tha
 const REASON_ENTRY_TRUNCATED: &str =
     "it arrived after a newer write whose log entry is gone: whether that had seen it is not known";
 
-fn missing_namespace_error(region: RegionId, namespace: NamespaceId) -> Error {
-    Error::new(
-        Reason::NotReady,
-        format!("region {region} does not know namespace {namespace} yet; try again"),
-    )
-    .outcome(Outcome::NotApplied)
-}
-
 fn record_of(entry: &OriginEntry) -> Record {
     Record {
         tombstone: entry.deletion,
@@ -657,11 +579,15 @@ fn record_of(entry: &OriginEntry) -> Record {
         create_revision: 0,
         expires_at_ms: entry.expires_at_ms,
         value: entry.value.clone(),
+        merge_state: Bytes::new(),
     }
 }
 
 /// The client's response to the write in `entry`.
 fn response_to(entry: &OriginEntry) -> Applied {
+    if !entry.response.is_empty() {
+        return Applied::decode(entry.response.clone()).unwrap_or_default();
+    }
     Applied {
         version: entry.timestamp,
         revision: 0,

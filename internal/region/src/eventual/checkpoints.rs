@@ -50,8 +50,7 @@ struct OpenCheckpoint {
 
 impl OpenCheckpoint {
     fn is_live(&self, record: &Record) -> bool {
-        !record.tombstone
-            && (record.expires_at_ms == 0 || record.expires_at_ms >= self.checkpoint.at_ms)
+        record.is_counted(self.checkpoint.at_ms.saturating_sub(1))
     }
 
     fn replace(&mut self, existing: &mut KeyVersion, new: KeyVersion) {
@@ -61,6 +60,14 @@ impl OpenCheckpoint {
             (checkpoint.keys + u64::from(new.is_live)).saturating_sub(u64::from(existing.is_live));
         *existing = new;
     }
+}
+
+/// A namespace's totals before a late join that its checkpoint follows.
+pub(super) struct LateJoin {
+    dot: Dot,
+    digest: Digest,
+    keys: u64,
+    unswept_rows: u64,
 }
 
 /// The open checkpoints. They pass from batch to batch, and are lost if a batch is not written.
@@ -96,7 +103,8 @@ impl Checkpoints {
             self.close();
         }
         let reached_ms = state.last_timestamp.unix_ms().max(state.expired_through_ms);
-        if at_ms == self.at_ms && reached_ms < at_ms && state.partial.is_empty() {
+        let is_comparable = state.partial.is_empty() && state.unswept_rows == 0;
+        if at_ms == self.at_ms && reached_ms < at_ms && is_comparable {
             self.open.entry(namespace).or_insert_with(|| OpenCheckpoint {
                 checkpoint: Checkpoint {
                     at_ms,
@@ -131,6 +139,51 @@ impl Checkpoints {
                 open.replace(existing, new);
             }
         }
+    }
+
+    /// Like [`Checkpoints::write`], for a write that joins merge states. The checkpoint can follow a late one only if
+    /// the key has not changed since it forked. Otherwise it stays at its vector for that origin.
+    pub(super) fn before_join(
+        &mut self,
+        global: &GlobalKey,
+        state: &EventualState,
+        current: Option<&Record>,
+        (dot, incoming): (Dot, &Record),
+    ) -> Option<LateJoin> {
+        self.before(global.namespace(), state, incoming.timestamp.unix_ms());
+        let open = self.open.get(&global.namespace())?;
+        let follows = open.checkpoint.vector.get(dot.origin) + 1 == dot.sequence
+            && incoming.timestamp.unix_ms() < open.checkpoint.at_ms
+            && current.is_none_or(|record| open.is_live(record) == state.is_live(record))
+            && !self.touched.contains_key(&xxh3_128(global.as_bytes()));
+        if !follows {
+            self.touch(global, state, current);
+        }
+        let EventualState { digest, keys, unswept_rows, .. } = *state;
+        follows.then_some(LateJoin { dot, digest, keys, unswept_rows })
+    }
+
+    /// Applies the changes of a late join, which left `joined` at its key.
+    pub(super) fn after_join(
+        &mut self,
+        namespace: NamespaceId,
+        before: LateJoin,
+        state: &EventualState,
+        joined: Option<&Record>,
+    ) {
+        let Some(open) = self.open.get_mut(&namespace) else {
+            return;
+        };
+        if joined.is_some_and(|record| open.is_live(record) != state.is_live(record))
+            || state.unswept_rows != 0
+            || before.unswept_rows != 0
+        {
+            return self.close();
+        }
+        let checkpoint = &mut open.checkpoint;
+        checkpoint.vector.raise(before.dot.origin, before.dot.sequence);
+        checkpoint.digest.replace(before.digest, state.digest);
+        checkpoint.keys = (checkpoint.keys + state.keys).saturating_sub(before.keys);
     }
 
     /// Tracks that an origin skipped the sequence numbers from `first` to `last`.

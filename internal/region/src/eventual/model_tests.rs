@@ -97,6 +97,7 @@ impl Replica {
             digest: self.state.digest,
             expired_through_ms: self.state.expired_through_ms,
             partial: !self.state.partial.is_empty(),
+            is_sweeping: self.state.unswept_rows > 0,
             truncated: self.state.truncated.clone(),
             skipped: self.state.skipped.clone(),
             checkpoint: self.state.checkpoint.clone(),

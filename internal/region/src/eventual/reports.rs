@@ -39,6 +39,8 @@ pub struct Report {
     pub expired_through_ms: u64,
     /// Whether a sync is in progress, so that the replica holds more than `vector` covers.
     pub partial: bool,
+    /// Whether the digest includes hidden rows that other replicas may have removed.
+    pub is_sweeping: bool,
     /// The last truncated sequence number of each origin log.
     pub truncated: VersionVector,
     /// Sequence numbers that have no write.
@@ -80,12 +82,16 @@ struct Round {
     epoch: Epoch,
     join: VersionVector,
     meet: VersionVector,
+    /// The lowest expiry watermark.
+    expired_ms: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct NamespaceReports {
     by_store: BTreeMap<StoreId, ReceivedReport>,
     round: Option<Round>,
+    /// The lowest expiry watermark of the last completed round.
+    expired_everywhere_ms: u64,
     /// Checkpoints up to this Unix time may predate the last sync or repair.
     repaired_ms: u64,
     /// By replica and origin: the first missing sequence number, the Unix time when it was accepted, and when it was
@@ -226,17 +232,20 @@ impl Reports {
                 {
                     return None;
                 }
-                let vector = &received.report.vector;
+                let (vector, expired_ms) =
+                    (&received.report.vector, received.report.expired_through_ms);
                 round = Some(match round {
                     None => Round {
                         replicas: others.clone(),
                         epoch: local.epoch,
                         join: vector.clone(),
                         meet: vector.clone(),
+                        expired_ms,
                     },
                     Some(mut round) => {
                         round.join.join(vector);
                         round.meet = round.meet.meet(vector);
+                        round.expired_ms = round.expired_ms.min(expired_ms);
                         round
                     }
                 });
@@ -245,7 +254,20 @@ impl Reports {
         }
         let caught_up =
             namespace_reports.round.take_if(|round| local.vector.covers(&round.join))?;
+        namespace_reports.expired_everywhere_ms = caught_up.expired_ms;
         Some(caught_up.meet)
+    }
+
+    /// A Unix time that every replica's expiry watermark has passed. Any write that extends a deadline up to that time
+    /// has arrived here. It advances with [`Reports::causally_stable`].
+    pub fn expired_everywhere_ms(
+        &self,
+        namespace: NamespaceId,
+        local: &Report,
+        others: &BTreeSet<StoreId>,
+    ) -> u64 {
+        let reported = self.0.get(&namespace).map_or(0, |it| it.expired_everywhere_ms);
+        local.expired_through_ms.min(if others.is_empty() { u64::MAX } else { reported })
     }
 
     /// A replica's lag behind all known writes, as of its last report. An upper bound if it never reported.
@@ -418,6 +440,7 @@ impl Reports {
                     return false;
                 }
                 if report.vector == local.vector
+                    && !(report.is_sweeping || local.is_sweeping)
                     && report.expired_through_ms == local.expired_through_ms
                 {
                     return report.digest != local.digest;

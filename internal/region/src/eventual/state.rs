@@ -38,6 +38,12 @@ pub struct EventualState {
     pub bytes: u64,
     /// The number of collections among them.
     pub collections: u64,
+    /// Whether the namespace has ever had a collection or a merge state, so that the rows' prefix holds no user's key.
+    pub has_merged: bool,
+    /// This replica has applied every write up to this timestamp, and has garbage-collected no later one.
+    pub collected_through: Timestamp,
+    /// An estimate of the hidden rows that await a sweep. Unless it is 0, the digest cannot be compared.
+    pub unswept_rows: u64,
     /// The expiry watermark: records that expire by this Unix time are dead. It never decreases, so a clock change
     /// cannot revive a record.
     pub expired_through_ms: u64,
@@ -74,10 +80,9 @@ pub struct EventualState {
 }
 
 impl EventualState {
-    /// Whether a record is neither a tombstone nor expired on this replica.
+    /// Whether a record is in this replica's digest: neither a tombstone nor an expired string.
     pub fn is_live(&self, record: &Record) -> bool {
-        !record.tombstone
-            && (record.expires_at_ms == 0 || record.expires_at_ms > self.expired_through_ms)
+        record.is_counted(self.expired_through_ms)
     }
 
     /// Whether a sync from a source at `source_vector` may be merged. The source must have seen every tombstone collected here, or
@@ -176,6 +181,9 @@ impl EventualState {
             keys: row.keys,
             bytes: row.bytes,
             collections: row.collections,
+            has_merged: row.has_merged,
+            collected_through: Timestamp(row.collected_through),
+            unswept_rows: row.unswept_rows,
             expired_through_ms: row.expired_through_ms,
             gc_watermark: read(&row.gc_watermark)?,
             partial: read(&row.partial)?,
@@ -235,6 +243,9 @@ impl EventualState {
             keys: self.keys,
             bytes: self.bytes,
             collections: self.collections,
+            has_merged: self.has_merged,
+            collected_through: self.collected_through.0,
+            unswept_rows: self.unswept_rows,
             expired_through_ms: self.expired_through_ms,
             gc_watermark: vector_to_wire(&self.gc_watermark),
             partial: vector_to_wire(&self.partial),
@@ -299,6 +310,9 @@ mod tests {
             keys: 2,
             bytes: 30,
             collections: 1,
+            has_merged: true,
+            collected_through: Timestamp(99),
+            unswept_rows: 7,
             expired_through_ms: 5,
             gc_watermark: at(3),
             partial: at(12),

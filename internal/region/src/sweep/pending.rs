@@ -1,10 +1,9 @@
 //! The sweeps that have not finished, for a reader that copies rows without knowing their type.
 
-use super::{MARKER, Sweep, stored};
-use crate::layout;
+use super::{Sweep, markers, stored};
 use bytes::Bytes;
-use rdb_storage::{KeyRange, StorageError, View};
-use rdb_types::collection::{PREFIX, parse_row_key, row_key};
+use rdb_storage::{StorageError, View};
+use rdb_types::collection::{parse_row_key, row_key};
 use rdb_types::{GlobalKey, NamespaceId, Timestamp};
 use std::collections::BTreeMap;
 
@@ -18,9 +17,8 @@ impl PendingSweeps {
     /// # Errors
     /// One is unreadable or corrupt.
     pub fn read(view: &dyn View, namespace: NamespaceId) -> Result<PendingSweeps, StorageError> {
-        let markers = KeyRange::prefix(&[PREFIX, &MARKER[..]].concat());
         let mut pending = PendingSweeps::default();
-        for found in stored(view, &layout::global_range(namespace, &markers)) {
+        for found in stored(view, &markers(namespace)) {
             let (key, marker) = found?;
             if let Some(sweep) = Sweep::of_marker(&GlobalKey::new(namespace, &key), &marker)
                 && let Some((owner, _)) = parse_row_key(&sweep.keys.start)

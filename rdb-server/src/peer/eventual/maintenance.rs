@@ -6,8 +6,9 @@
 //! Invariant: at most one anti-entropy sync runs at a time.
 
 use super::{ServingState, Shared, anti_entropy, link};
-use rdb_region::eventual::EventualState;
+use rdb_region::eventual::applier::expired_collections;
 use rdb_region::eventual::reports::RECENT;
+use rdb_region::eventual::{EventualState, Report};
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
@@ -26,6 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SYNC_BACKOFF: Duration = Duration::from_secs(2);
 /// The interval between repeated warnings about a missed lag objective.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long a store leaves an expired collection to each store with a lower id.
+const FINALIZE_DELAY_MS: u64 = 1000;
 
 /// While a replica syncs from here, the origin logs may grow to this many times their limit, plus the namespace's size.
 const SYNC_LOG_FACTOR: u64 = 4;
@@ -109,8 +113,8 @@ impl MaintenanceWorker {
             let mut reports = shared.reports.lock();
             reports.sealed(namespace, served.last_seal);
             reports.applied(namespace, &shared.state(namespace).vector);
-            others.and_then(|others| {
-                reports.causally_stable(namespace, &own_report, applied_index, &others)
+            others.as_ref().and_then(|others| {
+                reports.causally_stable(namespace, &own_report, applied_index, others)
             })
         };
         // Collecting a tombstone would make the records in flight from the sync source too old.
@@ -149,9 +153,41 @@ impl MaintenanceWorker {
                 Err(error) => return Err(error),
             }
         }
+        if let Some(others) = others.filter(|_| !self.corrupted.contains(&namespace)) {
+            self.finalize_expiry(namespace, &own_report, &others, now_ms).await?;
+        }
         self.check_lag(namespace, served.epoch, &durable, now_ms);
         self.repair_from_source(namespace, served);
         self.abandon_sync(namespace, served, &durable).await
+    }
+
+    /// Clears the collections whose deadline every replica has passed. The store with the lowest id does it, and each
+    /// further one steps in later.
+    async fn finalize_expiry(
+        &self,
+        namespace: NamespaceId,
+        own_report: &Report,
+        others: &BTreeSet<StoreId>,
+        now_ms: u64,
+    ) -> Result<(), Error> {
+        let (shared, state) = (&self.shared, self.shared.state(namespace));
+        if state.collections == 0 && state.unswept_rows == 0 {
+            return Ok(());
+        }
+        let delay_ms = others.range(..shared.core.me).count() as u64 * FINALIZE_DELAY_MS;
+        let final_ms = shared.reports.lock().expired_everywhere_ms(namespace, own_report, others);
+        let through_ms = final_ms.min(now_ms.saturating_sub(delay_ms));
+        loop {
+            let view = shared.core.engine.as_ref();
+            let keys = expired_collections(view, shared.region, namespace, through_ms)?;
+            if keys.is_empty()
+                || shared
+                    .do_job(|reply| Job::Finalize { namespace, keys, through_ms, reply })
+                    .await?
+            {
+                return Ok(());
+            }
+        }
     }
 
     /// The size limit of a namespace's origin logs. It is higher while a replica syncs from here and until that replica has

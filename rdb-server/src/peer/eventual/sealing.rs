@@ -75,6 +75,9 @@ pub(super) async fn handle(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
             format!("this replica holds {} and the fence is {fence}", state.vector),
         ));
     }
+    if ask.promise && state.unswept_rows > 0 {
+        return Err(Error::new(Reason::NotReady, "the expiry of a collection is not final yet"));
+    }
     let reply = reply_of(epoch, &state);
     Ok(SealingReply {
         // The region's time continues from this timestamp, so records that readers saw as expired do not reappear. The
@@ -96,6 +99,7 @@ fn reply_of(epoch: Epoch, state: &EventualState) -> SealingReply {
         digest: state.digest.to_bytes().to_vec().into(),
         last_timestamp: state.last_timestamp.0,
         truncated: vector_to_wire(&state.truncated),
+        unswept_rows: state.unswept_rows,
         entry_bytes: state.log_bytes / state.log_entries().max(1),
     }
 }

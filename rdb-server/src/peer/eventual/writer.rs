@@ -218,12 +218,12 @@ async fn do_batch(
 ) -> Result<(), String> {
     // No namespace moves to or from the Raft log's ownership until this batch is readable.
     let _owner = shared.core.cell.lock_owner().await;
-    let count: u64 = jobs.iter().map(Job::writes).sum();
+    let count: u64 = jobs.iter().map(Job::timestamps).sum();
     let records = jobs.iter().map(Job::records).sum();
     let bytes = jobs.iter().map(Job::bytes).sum();
     // Replicated writes go first. A client write in the same batch claims to have seen them, so it needs a later
     // timestamp.
-    let is_write = |job: &Job| matches!(job, Job::Writes { .. });
+    let is_write = |job: &Job| matches!(job, Job::Writes { .. } | Job::Finalize { .. });
     let (writes, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_write);
     let engine = shared.core.engine.clone();
     let mut applier =
@@ -239,7 +239,7 @@ async fn do_batch(
     };
     let mut responses = Vec::with_capacity(writes.len() + others.len());
     let written_to: BTreeSet<NamespaceId> = writes.iter().filter_map(Job::written_to).collect();
-    let after: Vec<Timestamp> = writes.iter().flat_map(Job::after).collect();
+    let mut after: Vec<Timestamp> = writes.iter().flat_map(Job::after).collect();
     let mut jobs = others.into_iter().chain(writes);
     let mut has_timestamps = false;
     while let Some(job) = jobs.next() {
@@ -248,6 +248,11 @@ async fn do_batch(
             // New timestamps must exceed all that the namespace has seen, including those of its strong periods.
             for namespace in &written_to {
                 round.enter(*namespace);
+                // A write over an expired collection must be newer than its deadline.
+                let state = round.applier.state(*namespace).filter(|state| state.has_merged);
+                after.extend(
+                    state.map(|it| Timestamp::ZERO.at_unix_ms_or_later(it.expired_through_ms)),
+                );
             }
             // A session may come from a store whose clock is ahead, so the clock advances to its timestamp.
             let clock = &shared.core.clock;

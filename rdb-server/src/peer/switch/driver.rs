@@ -336,6 +336,7 @@ fn decode_reply(reply: &SealingReply) -> Result<ReplicaReport, String> {
         last_timestamp: Timestamp(reply.last_timestamp),
         truncated: vector(&reply.truncated).ok_or_else(invalid)?,
         entry_bytes: reply.entry_bytes,
+        unswept_rows: reply.unswept_rows,
     })
 }
 

@@ -84,7 +84,8 @@ fn drop_compares(op: &mut WriteOp) {
         && !writes.is_empty()
     {
         txn.compare.clear();
-        let parts = [txn.encode_to_vec(), CollectionWrites { writes }.encode_to_vec()];
+        let parts =
+            [txn.encode_to_vec(), CollectionWrites { writes, edits: Vec::new() }.encode_to_vec()];
         op.value = parts.concat().into();
     }
 }

@@ -45,7 +45,11 @@ pub(super) fn commit(write: CollectionWrite, count: u64, ttl_ms: Option<u64>) ->
         true => TxnOp::put(write.key.clone(), header.encode(), ttl_ms.map(Duration::from_millis)),
         false => TxnOp::delete(write.key.clone()),
     }]));
-    let value = [&op.value[..], &CollectionWrites { writes: vec![write] }.encode_to_vec()].concat();
+    let value = [
+        &op.value[..],
+        &CollectionWrites { writes: vec![write], edits: Vec::new() }.encode_to_vec(),
+    ]
+    .concat();
     WriteOp { kind: Kind::Collections.into(), value: value.into(), ..op }
 }
 

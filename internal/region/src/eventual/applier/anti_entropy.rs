@@ -3,12 +3,14 @@
 //! Invariant: while the replica holds records that its vector does not cover, the state's `partial` field bounds
 //! them.
 
+use super::joining::is_plain;
 use super::{EventualApplier, Source};
 use crate::layout::eventual as layout;
 use crate::request_ids::IdentifiedWrite;
 use bytes::Bytes;
 use rdb_proto::raft::read_request_ids_reply;
 use rdb_storage::{Family, StorageError};
+use rdb_types::collection::Kind;
 use rdb_types::{GlobalKey, NamespaceId, Record, RequestId, StoreId, Timestamp, VersionVector};
 
 impl EventualApplier<'_> {
@@ -38,11 +40,33 @@ impl EventualApplier<'_> {
                 state.partial.join(source_partial);
                 state.clear_partial_if_covered();
             }
-            let global = GlobalKey::new(namespace, &key);
-            let current = self.record(&global)?;
-            self.merge_record((global, current), &key, record, Source::Sync { source_vector })?;
+            self.merge_synced_record(namespace, &key, record, &Source::Sync { source_vector })?;
         }
         Ok(true)
+    }
+
+    fn merge_synced_record(
+        &mut self,
+        namespace: NamespaceId,
+        key: &Bytes,
+        record: Record,
+        source: &Source<'_>,
+    ) -> Result<(), StorageError> {
+        if record.kind == Kind::Row {
+            return self.join_synced_row(namespace, key, record, source);
+        }
+        // The record has expired and been removed here, as it will be on the source.
+        if record.origin_sequence == 0
+            && self.state(namespace).is_some_and(|it| !it.is_live(&record))
+        {
+            return Ok(());
+        }
+        let global = GlobalKey::new(namespace, key);
+        let current = self.record(&global)?;
+        match is_plain(&record) && current.as_ref().is_none_or(is_plain) {
+            true => self.merge_record((global, current), key, record, source),
+            false => self.join_synced_key(global, current, &record, source),
+        }
     }
 
     /// Remembers the responses to writes that a sync brought. `unknown_through_ms` comes with the last of them, and replaces

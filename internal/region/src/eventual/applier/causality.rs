@@ -4,7 +4,7 @@
 //!
 //! Invariant: a causally overwritten write is not in the conflict log.
 
-use super::{EventualApplier, Source, corrupt};
+use super::{EventualApplier, REASON_ARRIVED_LATE, REASON_ENTRY_TRUNCATED, Source, corrupt};
 use crate::eventual::conflicts;
 use crate::layout::eventual as layout;
 use bytes::Bytes;
@@ -29,11 +29,8 @@ impl EventualApplier<'_> {
         if incoming.timestamp.store() == Some(dot.origin) {
             return true;
         }
-        match source {
-            Source::Entry { seen } => seen.has(dot),
-            // A source that had both writes has already compared them, and sends its conflicts too.
-            Source::Sync { source_vector } => source_vector.has(dot),
-        }
+        // A sync's source that had both writes has already compared them, and sends its conflicts too.
+        source.seen().has(dot)
     }
 
     /// Whether a sync delivers a write that this replica has already applied.
@@ -88,7 +85,7 @@ impl EventualApplier<'_> {
 
     /// Whether the writer of `stored`, a local record or conflict, had seen `other`. `None` if its entry is no longer
     /// in the log.
-    pub(super) fn stored_had_seen(
+    fn stored_had_seen(
         &self,
         namespace: NamespaceId,
         stored: &Record,
@@ -181,6 +178,22 @@ impl EventualApplier<'_> {
         Ok(())
     }
 
+    /// Lists a write that arrives after the one that beats it, unless that had seen it.
+    pub(super) fn arrived_late(
+        &mut self,
+        namespace: NamespaceId,
+        key: &Bytes,
+        loser: &Record,
+        winner: &Record,
+    ) -> Result<(), StorageError> {
+        let reason = match self.stored_had_seen(namespace, winner, loser)? {
+            Some(true) => return Ok(()),
+            Some(false) => REASON_ARRIVED_LATE,
+            None => REASON_ENTRY_TRUNCATED,
+        };
+        self.conflict(namespace, key, loser, winner, reason)
+    }
+
     pub(super) fn conflict(
         &mut self,
         namespace: NamespaceId,
@@ -189,7 +202,12 @@ impl EventualApplier<'_> {
         winner: &Record,
         reason: &str,
     ) -> Result<(), StorageError> {
-        self.list_conflict(namespace, conflicts::row(key, loser, winner, reason))
+        let mut row = conflicts::row(key, loser, winner, reason);
+        // The parts of a merge state have no epoch of their own.
+        if row.epoch == 0 {
+            row.epoch = self.state(namespace).map_or(0, |state| state.epoch.0);
+        }
+        self.list_conflict(namespace, row)
     }
 
     /// Adds a losing write to the conflict log, unless it was restored or causally overwritten.

@@ -5,16 +5,19 @@
 //! # Invariants
 //!
 //! - An expired record stays, hidden, until it is collected, unless it was written through the Raft log.
+//! - An expired collection stays in the digest until a write [finalizes](super::sweeps) its expiry.
 //! - Collection raises the GC watermark, below which no anti-entropy sync is merged.
 
+use super::sweeps::AT_ONCE_MS;
 use super::{EventualApplier, corrupt};
 use crate::change::{At, Change, Kind as ChangeKind};
 use crate::eventual::{EventualState, conflicts};
 use crate::layout::eventual as layout;
-use crate::sweep::{self, Sweep};
 use crate::{layout as rows, removals};
-use rdb_storage::{Family, StorageError};
-use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, StoreId, VersionVector};
+use bytes::Bytes;
+use rdb_storage::{Family, KeyRange, StorageError};
+use rdb_types::collection::Kind;
+use rdb_types::{Dot, Epoch, GlobalKey, NamespaceId, Record, RegionId, StoreId, VersionVector};
 use std::collections::BTreeSet;
 
 /// The most records that one batch garbage-collects, or expires.
@@ -26,6 +29,12 @@ const TRUNCATED_BYTES: u64 = 32 << 20;
 /// deletes after each new one, and log readers wait for that. With a thousand rarely written namespaces, this dominated
 /// the run time.
 const MAX_POINT_DELETES: u64 = 1000;
+
+/// The key of a dead record in the index of what awaits garbage collection. The rows of one write share its dot.
+pub(super) fn dead_row(region: RegionId, global: &GlobalKey, record: &Record) -> Option<Bytes> {
+    let row = rows::dead(region, global.namespace(), conflicts::dot(record)?);
+    Some(if record.kind == Kind::Row { [&row[..], global.as_bytes()].concat().into() } else { row })
+}
 
 impl EventualApplier<'_> {
     /// Expires one batch of the records due by `through_ms`, and returns whether none remain. An expired record keeps
@@ -56,7 +65,11 @@ impl EventualApplier<'_> {
         if through_ms <= state.expired_through_ms {
             return Ok(true);
         }
-        let range = rows::expiring_through(self.region, namespace, through_ms);
+        // Collections stay in the index after their deadline.
+        let after_ms = state.expired_through_ms.max(AT_ONCE_MS);
+        let [done, range] =
+            [after_ms, through_ms].map(|ms| rows::expiring_through(self.region, namespace, ms));
+        let range = KeyRange { start: done.end.unwrap_or(done.start), ..range };
         let mut due: BTreeSet<(u64, GlobalKey)> = BTreeSet::new();
         let (mut is_complete, mut limit_ms) = (true, through_ms);
         for item in self.view.scan(Family::Expiry, &range, false) {
@@ -75,7 +88,7 @@ impl EventualApplier<'_> {
         // Records written in this batch are not in the view yet, but must expire too.
         due.extend(self.fresh.iter().filter_map(|(global, record)| {
             let at_ms = record.as_ref().filter(|record| !record.tombstone)?.expires_at_ms;
-            let is_due = at_ms > state.expired_through_ms && at_ms <= limit_ms;
+            let is_due = at_ms > after_ms && at_ms <= limit_ms;
             (is_due && global.namespace() == namespace).then(|| (at_ms, global.clone()))
         }));
         // Advance to the last expiry, not to the current time. Replicas with the same records then report the same
@@ -83,12 +96,8 @@ impl EventualApplier<'_> {
         if due.is_empty() {
             return Ok(true);
         }
-        let (mut reached, mut swept) = (0, 0);
-        while let Some((at_ms, global)) = due.pop_first() {
-            if swept >= sweep::SLICE && at_ms > reached {
-                is_complete = false;
-                break;
-            }
+        let mut reached = 0;
+        for (at_ms, global) in due {
             reached = at_ms;
             if let Some(state) = self.states.get(&namespace) {
                 self.checkpoints.before(namespace, state, at_ms);
@@ -98,16 +107,10 @@ impl EventualApplier<'_> {
                 self.batch.delete(Family::Expiry, rows::expiring(self.region, at_ms, &global));
                 continue;
             };
-            let (cost, marker) = match Sweep::of_marker(&global, &record) {
-                Some(sweep) => self.continue_sweep(global, record, sweep)?,
-                None => {
-                    // The record still counts as live here, so expiring it removes it from the digest.
-                    self.expire_records(&global, &record);
-                    (0, self.abandon_rows(&global, Some(&record))?)
-                }
-            };
-            swept += cost;
-            due.extend(marker.filter(|(at_ms, _)| *at_ms <= limit_ms));
+            if record.kind == Kind::String {
+                // The record still counts as live here, so expiring it removes it from the digest.
+                self.expire_records(&global, &record);
+            }
         }
         if let Some(state) = self.change(namespace) {
             state.expired_through_ms = reached;
@@ -177,8 +180,12 @@ impl EventualApplier<'_> {
         namespace: NamespaceId,
         causally_stable: &VersionVector,
     ) -> Result<bool, StorageError> {
+        // An element that only a provisional expiry hides looks dead.
+        if self.state(namespace).is_some_and(|state| state.unswept_rows > 0) {
+            return Ok(true);
+        }
         let mut dead_rows = Vec::new();
-        let mut is_complete = true;
+        let (mut is_complete, mut has_progressed) = (true, false);
         for (origin, last) in causally_stable.iter() {
             let range = rows::dead_through(self.region, namespace, origin, last);
             for item in self.view.scan(Family::Expiry, &range, false) {
@@ -197,14 +204,19 @@ impl EventualApplier<'_> {
                 return Ok(true);
             };
             // The row refers to one write, and the key may have been rewritten since.
-            let matches_row = |record: &Record| {
-                conflicts::dot(record)
-                    .is_some_and(|dot| rows::dead(self.region, namespace, dot) == row)
-            };
+            let matches_row =
+                |record: &Record| dead_row(self.region, &global, record).as_ref() == Some(&row);
             if let Some(record) =
                 current.as_ref().filter(|record| matches_row(record) && !state.is_live(record))
             {
-                let record = record.clone();
+                // The record may also have merged older writes that are not stable yet.
+                if !record.merge_state.is_empty()
+                    && !causally_stable
+                        .covers(&self.merge_state_of(namespace, Some(record))?.writes)
+                {
+                    continue;
+                }
+                let (timestamp, record) = (record.timestamp, record.clone());
                 // Collecting a record from before the seal may not raise the GC watermark past the seal, so record the
                 // removal explicitly.
                 if record.epoch < state.last_seal {
@@ -218,11 +230,14 @@ impl EventualApplier<'_> {
                 self.replace(global, Some(record), None);
                 if let Some(state) = self.change(namespace) {
                     state.raise_gc_watermark(causally_stable);
+                    state.collected_through = state.collected_through.max(timestamp);
                 }
             } else {
                 self.batch.delete(Family::Expiry, row);
             }
+            has_progressed = true;
         }
+        let is_complete = is_complete || !has_progressed;
         if is_complete {
             self.truncate(namespace, causally_stable);
             let state = self.states.get(&namespace);

@@ -22,7 +22,21 @@ type Reply<T> = oneshot::Sender<Result<T, Error>>;
 /// A request to the writer.
 pub(in crate::peer::eventual) enum Job {
     /// Client writes.
-    Writes { ops: Vec<WriteOp>, reply: Reply<Vec<WriteResult>>, _permit: AdmissionPermit },
+    Writes {
+        ops: Vec<WriteOp>,
+        /// The most origin log entries that they append.
+        entries: u64,
+        reply: Reply<Vec<WriteResult>>,
+        _permit: AdmissionPermit,
+    },
+    /// Makes the expiry of collections final, with writes of this store.
+    Finalize {
+        namespace: NamespaceId,
+        keys: Vec<Bytes>,
+        through_ms: u64,
+        /// Whether none of them needed it.
+        reply: Reply<bool>,
+    },
     /// Entries pushed by another store.
     Push {
         from: StoreId,
@@ -38,7 +52,7 @@ pub(in crate::peer::eventual) enum Job {
         piece: SyncPiece,
         reply: Reply<()>,
     },
-    /// Periodic maintenance: expires records, collects causally stable garbage and truncates the origin logs.
+    /// Periodic maintenance: removes hidden rows, expires records, collects causally stable garbage and truncates the origin logs.
     Maintain {
         namespace: NamespaceId,
         expired_through_ms: u64,
@@ -87,7 +101,7 @@ pub(in crate::peer::eventual) enum SealWork {
     Barrier,
     /// Merges an origin's entries up to the fence.
     MergeEntries { origin: StoreId, entries: Vec<Bytes>, fence: VersionVector },
-    /// Expires records up to this time.
+    /// Removes hidden rows, and expires records up to this time.
     Expire { cutoff_ms: u64 },
 }
 
@@ -130,6 +144,7 @@ impl Job {
                 entries.iter().map(Bytes::len).sum()
             }
             Job::Maintain { .. }
+            | Job::Finalize { .. }
             | Job::Reserve { .. }
             | Job::Seal { .. }
             | Job::RemoveConflicts { .. } => 0,
@@ -146,18 +161,28 @@ impl Job {
         }
     }
 
-    /// The number of client writes that it carries.
+    /// The most entries that it appends to this store's origin log.
     pub(super) fn writes(&self) -> u64 {
         match self {
-            Job::Writes { ops, .. } => ops.len() as u64,
+            Job::Writes { entries, .. } => *entries,
+            Job::Finalize { keys, .. } => keys.len() as u64,
             _ => 0,
         }
     }
 
-    /// The namespace that clients write to.
+    /// The number of timestamps that it uses.
+    pub(super) fn timestamps(&self) -> u64 {
+        match self {
+            Job::Writes { ops, .. } => ops.iter().map(timestamps_of).sum(),
+            _ => self.writes(),
+        }
+    }
+
+    /// The namespace to whose origin log it appends.
     pub(super) fn written_to(&self) -> Option<NamespaceId> {
         match self {
             Job::Writes { ops, .. } => ops.first().map(|op| NamespaceId(op.namespace_id)),
+            Job::Finalize { namespace, .. } => Some(*namespace),
             _ => None,
         }
     }
@@ -181,11 +206,18 @@ impl Job {
             Job::SyncedRange { reply, .. } | Job::RemoveConflicts { reply, .. } => {
                 drop(reply.send(Err(error)));
             }
-            Job::Maintain { reply, .. } | Job::Reserve { reply, .. } | Job::Seal { reply, .. } => {
+            Job::Maintain { reply, .. }
+            | Job::Finalize { reply, .. }
+            | Job::Reserve { reply, .. }
+            | Job::Seal { reply, .. } => {
                 drop(reply.send(Err(error)));
             }
         }
     }
+}
+
+pub(super) fn timestamps_of(op: &WriteOp) -> u64 {
+    1 + u64::from(op.is_txn())
 }
 
 /// The outcome of a job.
@@ -234,7 +266,10 @@ impl PendingResponse {
                 drop(reply.send(Ok(())));
             }
             (
-                Job::Maintain { reply, .. } | Job::Reserve { reply, .. } | Job::Seal { reply, .. },
+                Job::Maintain { reply, .. }
+                | Job::Finalize { reply, .. }
+                | Job::Reserve { reply, .. }
+                | Job::Seal { reply, .. },
                 outcome,
             ) => {
                 drop(reply.send(Ok(matches!(outcome, JobOutcome::Complete(true)))));

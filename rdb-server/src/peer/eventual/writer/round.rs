@@ -9,12 +9,13 @@
 //! - An entry with a skewed timestamp pauses its origin's stream and affects neither the clock nor the disk.
 
 use super::super::{Hold, ServingState, Shared, shutting_down};
-use super::job::{Job, JobOutcome, SealWork, SyncPiece};
+use super::job::{Job, JobOutcome, SealWork, SyncPiece, timestamps_of};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{OriginEntry, OriginRun, StoredRecord, WriteOp, WriteResult, write_result};
 use rdb_region::eventual::{EventualApplier, Merged, conflicts};
-use rdb_region::layout::covers;
+use rdb_region::layout::{covers, holds_txn};
+use rdb_region::txn::spans_regions;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::StorageError;
 use rdb_types::{
@@ -64,6 +65,9 @@ impl Round<'_, '_> {
     pub(super) fn apply(&mut self, job: &Job) -> Result<Result<JobOutcome, Error>, StorageError> {
         match job {
             Job::Writes { ops, .. } => self.writes(ops),
+            Job::Finalize { namespace, keys, through_ms, .. } => {
+                self.finalize(*namespace, keys, *through_ms)
+            }
             Job::Push { from, runs, .. } => self.push(*from, runs),
             Job::SyncedRange { namespace, epoch, piece, .. } => {
                 let served = self.enter_open(*namespace);
@@ -108,6 +112,7 @@ impl Round<'_, '_> {
                 if is_complete {
                     self.applier.expired_elsewhere(*namespace, *expired_elsewhere_ms);
                 }
+                is_complete &= self.applier.sweep(*namespace)?;
                 if let Some(causally_stable) = causally_stable {
                     is_complete &= self.applier.collect_garbage(*namespace, causally_stable)?;
                 }
@@ -178,7 +183,7 @@ impl Round<'_, '_> {
                     self.applier.accept(op, served.epoch, now, retention_ms)?
                 }
             };
-            timestamp = timestamp.next();
+            (0..timestamps_of(op)).for_each(|_| timestamp = timestamp.next());
             results.push(WriteResult {
                 outcome: Some(match outcome {
                     Ok(applied) => write_result::Outcome::Applied(applied),
@@ -190,6 +195,27 @@ impl Round<'_, '_> {
         let last =
             self.applier.state(namespace).map_or(0, |state| state.vector.get(self.shared.core.me));
         Ok(Ok(JobOutcome::Writes { results, early: relaxed.then_some((namespace, last)) }))
+    }
+
+    fn finalize(
+        &mut self,
+        namespace: NamespaceId,
+        keys: &[Bytes],
+        through_ms: u64,
+    ) -> Result<Result<JobOutcome, Error>, StorageError> {
+        let (served, me) = (self.enter_open(namespace), self.shared.core.me);
+        let is_retired = self.shared.core.cell.with(|summary| summary.retired.contains(&me));
+        let (Some(served), Ok(timestamp), false) = (served, &mut self.timestamps, is_retired)
+        else {
+            return Ok(Ok(JobOutcome::Complete(true)));
+        };
+        let mut has_written = false;
+        for key in keys {
+            let now = (served.epoch, std::mem::replace(timestamp, timestamp.next()));
+            has_written |=
+                self.applier.finalize_expiry(GlobalKey::new(namespace, key), through_ms, now)?;
+        }
+        Ok(Ok(JobOutcome::Complete(!has_written)))
     }
 
     /// The error for a write that would lose to a version that its session has seen.
@@ -243,6 +269,9 @@ impl Round<'_, '_> {
                 format!("region {} does not hold this key; try again", self.shared.region),
             )
             .outcome(Outcome::NotApplied));
+        }
+        if op.is_txn() && !holds_txn(self.shared.core.cell.descriptor(), op) {
+            return Err(spans_regions());
         }
         Ok(served)
     }
@@ -372,7 +401,7 @@ impl Round<'_, '_> {
             SealWork::Barrier => Ok(Ok(JobOutcome::Complete(true))),
             SealWork::Expire { cutoff_ms } => {
                 let is_complete = self.applier.expire(namespace, *cutoff_ms)?;
-                Ok(Ok(JobOutcome::Complete(is_complete)))
+                Ok(Ok(JobOutcome::Complete(self.applier.sweep(namespace)? && is_complete)))
             }
             SealWork::MergeEntries { origin, entries, fence } => {
                 self.merge_for_seal(namespace, *origin, entries, fence)

@@ -2,9 +2,7 @@
 
 use super::*;
 use crate::apply::tests::collections::{commit, create, hash};
-use crate::sweep;
-use prost::Message;
-use rdb_proto::raft::OriginEntry;
+use crate::eventual::applier::expired_collections;
 
 impl Replica {
     /// An eventual replica with a hash `h` of 2,500 rows that expires at 100, and a hash `kept` of two.
@@ -17,25 +15,24 @@ impl Replica {
     }
 
     fn expire(&mut self, through_ms: u64) {
+        self.with_applier(|applier| assert!(applier.expire(ONE, T0 + through_ms).unwrap()));
+    }
+
+    fn sweep(&mut self) {
         let mut is_done = false;
         while !is_done {
-            self.with_applier(|applier| is_done = applier.expire(ONE, T0 + through_ms).unwrap());
+            self.with_applier(|applier| is_done = applier.sweep(ONE).unwrap());
         }
         let local = self.local();
         assert_eq!((local.keys, local.bytes, local.digest), self.region.recount());
+        assert_eq!(local.unswept_rows, 0);
     }
 }
 
 #[test]
-fn a_collection_is_read_only_while_eventual_and_whole_afterwards() {
+fn a_collection_is_whole_after_an_eventual_period() {
     let mut replica = Replica::with_collections();
     let before = replica.region.recount();
-    for op in [put(b"h", b"v"), op(Kind::Delete, b"h", b"")] {
-        replica.with_applier(|applier| {
-            let accepted = applier.accept(&op, Epoch(2), (timestamp(5), 0), RETENTION_MS);
-            assert_eq!(accepted.unwrap().unwrap_err().reason, Reason::WrongMode);
-        });
-    }
     replica.begin();
     replica.seal(0);
     let state = replica.namespace();
@@ -44,51 +41,53 @@ fn a_collection_is_read_only_while_eventual_and_whole_afterwards() {
 }
 
 #[test]
-fn the_rows_of_an_expired_header_depend_only_on_the_writes_and_the_watermark() {
-    let (mut origin, mut other) = (Replica::with_collections(), Replica::with_collections());
-    // The origin overwrites the key after its expiry. The other replica merges the write before that.
-    origin.expire(101);
-    origin.write_here(101, put(b"h", b"string"));
-    let log = eventual_layout::all_entries(rdb_types::RegionId(2), ONE);
-    let (_, encoded) =
-        origin.region.engine.scan(Family::OriginLog, &log, false).next().unwrap().unwrap();
-    let entry = OriginEntry::decode(encoded.clone()).unwrap();
-    other.with_applier(|applier| {
-        applier.merge(ONE, StoreId::new(1).unwrap(), &entry, encoded, RETENTION_MS).unwrap();
+fn an_eventual_put_or_delete_removes_the_rows_of_a_collection() {
+    for op in [put(b"h", b"v"), op(Kind::Delete, b"h", b"")] {
+        let mut replica = Replica::with_collections();
+        assert!(replica.write_here(5, op).existed);
+        assert_eq!(replica.local().unswept_rows, 2500);
+        replica.sweep();
+        assert_eq!(replica.region.rows_and_markers(), (vec![0, 1], 0));
+        assert_eq!(replica.local().collections, 1);
+    }
+}
+
+#[test]
+fn an_expired_collection_keeps_its_rows_until_its_expiry_is_finalized() {
+    let (mut replica, region) = (Replica::with_collections(), rdb_types::RegionId(2));
+    replica.expire(200);
+    replica.sweep();
+    assert_eq!(replica.region.rows_and_markers().0.len(), 2502);
+    let due = |replica: &Replica, at_ms: u64| {
+        expired_collections(&replica.region.engine, region, ONE, T0 + at_ms).unwrap()
+    };
+    assert_eq!((due(&replica, 99), due(&replica, 100)), (vec![], vec!["h".into()]));
+    let now = (replica.namespace().epoch, timestamp(300));
+    replica.with_applier(|applier| {
+        assert!(applier.finalize_expiry(GlobalKey::new(ONE, b"h"), T0 + 100, now).unwrap());
     });
-    origin.expire(102);
-    other.expire(101);
-    other.expire(102);
-    assert_eq!(origin.region.rows_and_markers().1, 1, "the sweep is in progress");
-    assert_eq!(origin.local().digest, other.local().digest);
-    origin.expire(200);
-    assert_eq!(origin.region.rows_and_markers(), (vec![0, 1], 0));
-    assert_eq!((origin.local().keys, origin.local().collections), (2, 1));
+    replica.sweep();
+    assert_eq!(replica.region.rows_and_markers(), (vec![0, 1], 0));
+    assert_eq!((replica.local().keys, due(&replica, 100)), (1, vec![]));
 }
 
 #[test]
-fn a_sync_from_a_replica_that_is_behind_brings_no_swept_row_back() {
-    let (mut ahead, mut behind) = (Replica::with_collections(), Replica::with_collections());
-    ahead.expire(200);
-    behind.expire(101);
-    let records = Vec::from_iter(sweep::stored(&behind.region.engine, &KeyRange::all()).flatten());
-    let none = VersionVector::new();
-    ahead
-        .with_applier(|applier| assert!(applier.merge_synced(ONE, records, &none, &none).unwrap()));
-    assert_eq!(ahead.region.rows_and_markers(), (vec![0, 1], 0));
+fn a_tick_after_the_seal_removes_a_collection_that_expired_before_it() {
+    let mut replica = Replica::with_collections();
+    replica.expire(200);
+    replica.begin();
+    replica.seal(T0 + 200);
+    assert_eq!(replica.region.sweep_all(201), [0, 1]);
+    assert_eq!((replica.namespace().keys, replica.namespace().collections), (1, Some(1)));
 }
 
 #[test]
-fn a_sweep_continues_across_switches() {
+fn a_sweep_continues_after_a_switch_to_eventual() {
     let mut replica = Replica::strong();
     replica.write(1, create("h", 2500));
     replica.write(2, op(Kind::Delete, b"h", b""));
     replica.open();
-    replica.expire(3);
-    let (rows, markers) = replica.region.rows_and_markers();
-    assert!((1..2500).contains(&rows.len()) && markers == 1);
-    replica.begin();
-    replica.seal(T0 + 3);
-    assert_eq!(replica.region.sweep_all(4), [0; 0]);
-    assert_eq!(replica.namespace().bytes, 0);
+    assert!(replica.local().unswept_rows > 0);
+    replica.sweep();
+    assert_eq!((replica.region.rows_and_markers(), replica.local().bytes), ((vec![], 0), 0));
 }

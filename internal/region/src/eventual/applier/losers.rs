@@ -1,0 +1,107 @@
+//! Finds the writes that a join of [`MergeState`]s hides, and lists those that lost to a concurrent write.
+
+use super::{EventualApplier, Source};
+use crate::eventual::conflicts;
+use bytes::Bytes;
+use rdb_storage::StorageError;
+use rdb_types::collection::Kind;
+use rdb_types::merge::{Assignment, MergeState, WriteId};
+use rdb_types::{GlobalKey, Record, Timestamp};
+
+/// The states after a join, which decide what is hidden.
+#[derive(Clone, Copy)]
+pub(super) struct Hider<'a> {
+    pub(super) key: &'a MergeState,
+    /// For the writes of an element: the kind of its collection, and its own state.
+    pub(super) element: Option<(Kind, &'a MergeState)>,
+}
+
+impl Hider<'_> {
+    /// The write that hides `loser`, which began at `began`. Expiry hides without one.
+    fn winner_over(self, loser: &Record, began: Timestamp) -> Option<Record> {
+        let (kind, state) = self.element.unwrap_or((Kind::String, self.key));
+        let newer =
+            |state: &MergeState| assignment(&state.assigned).filter(|it| it.timestamp > began);
+        if let Some(winner) = newer(state) {
+            // Two stores that add the same member, or remove it, do not conflict.
+            let is_same = (winner.tombstone, &winner.value) == (loser.tombstone, &loser.value);
+            return (self.element.is_none() || !is_same).then_some(winner);
+        }
+        // A delete that is followed by another value has had its effect.
+        if loser.tombstone {
+            return None;
+        }
+        let is_other_kind = self.key.added_kind != kind && self.key.added.timestamp > began;
+        newer(self.key).or_else(|| is_other_kind.then(|| record(self.key.added, None)))
+    }
+
+    /// The puts, deletes and totals that are visible in `state` and hidden now, each with the write that hides it.
+    fn losers(self, state: &MergeState) -> impl Iterator<Item = (Record, Record)> {
+        let assigned = assignment(&state.assigned).filter(|it| it.timestamp > state.cleared_at);
+        let assigned = assigned.map(|it| (it.timestamp, it));
+        let totals =
+            state.increments.iter().map(|it| (it.began, record(it.write, Some(it.result.clone()))));
+        assigned.into_iter().chain(totals).filter_map(move |(began, loser)| {
+            self.winner_over(&loser, began).map(|winner| (loser, winner))
+        })
+    }
+}
+
+fn assignment(assigned: &Assignment) -> Option<Record> {
+    let Assignment { write, value, expires_at_ms } = assigned.clone();
+    (write != WriteId::default()).then(|| Record { expires_at_ms, ..record(write, value) })
+}
+
+fn record(write: WriteId, value: Option<Bytes>) -> Record {
+    Record {
+        tombstone: value.is_none(),
+        timestamp: write.timestamp,
+        origin_sequence: write.sequence,
+        value: value.unwrap_or_default(),
+        ..Record::default()
+    }
+}
+
+impl EventualApplier<'_> {
+    /// The stored writes that an incoming one hides without having seen them.
+    pub(super) fn unseen_losers(
+        &self,
+        stored: &MergeState,
+        hider: Hider<'_>,
+        source: &Source<'_>,
+    ) -> Vec<(Record, Record)> {
+        if source.seen().covers(&stored.writes) {
+            return Vec::new();
+        }
+        let losers = hider.losers(stored);
+        losers.filter(|(loser, winner)| !self.incoming_had_seen(loser, winner, source)).collect()
+    }
+
+    /// Lists the conflicts between the stored and the incoming state of a key or a row.
+    pub(super) fn list_losers(
+        &mut self,
+        global: &GlobalKey,
+        (stored, incoming): (&MergeState, &MergeState),
+        hider: Hider<'_>,
+        source: &Source<'_>,
+    ) -> Result<(), StorageError> {
+        let (namespace, key) = (global.namespace(), global.user_key());
+        let overwritten = self.unseen_losers(stored, hider, source);
+        // The incoming state also repeats earlier writes, which are checked when they arrive themselves.
+        let is_new = |loser: &Record| match source {
+            Source::Entry { .. } => conflicts::dot(loser) == incoming.newest.dot(),
+            Source::Sync { .. } => !self.was_applied(namespace, loser, source),
+        };
+        let late: Vec<_> = hider.losers(incoming).filter(|(loser, _)| is_new(loser)).collect();
+        if !overwritten.is_empty() || !late.is_empty() {
+            self.supersede(namespace, &key, &record(incoming.newest, None), source)?;
+        }
+        for (loser, winner) in overwritten {
+            self.conflict(namespace, &key, &loser, &winner, source.reason())?;
+        }
+        for (loser, winner) in late {
+            self.arrived_late(namespace, &key, &loser, &winner)?;
+        }
+        Ok(())
+    }
+}

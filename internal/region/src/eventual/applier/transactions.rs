@@ -1,0 +1,253 @@
+//! Evaluates a transaction on this replica, and turns its writes into entries that merge.
+//!
+//! A put or a delete becomes a plain entry. An increment, a change of expiry, or a write of elements carries the key's
+//! [`MergeState`]. All entries of a transaction share one timestamp.
+
+use super::EventualApplier;
+use super::accepting::{KeyWrite, Moment, entry};
+use super::joining::{number_in, row_of};
+use crate::apply::prefix_in_use;
+use crate::layout;
+use crate::txn::{self, Commit, Entries, Failure, Records};
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::kv::TxnOp;
+use rdb_proto::kv::txn_op::Op;
+use rdb_proto::raft::origin_entry::Element;
+use rdb_proto::raft::write_op::Kind as OpKind;
+use rdb_proto::raft::write_result::Applied;
+use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, OriginEntry, WriteOp};
+use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
+use rdb_types::collection::{Kind, PREFIX, SORTED_BY_SCORE};
+use rdb_types::merge::{MergeState, Number, WriteId};
+use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// An entry must fit in a message between stores.
+const MAX_ENTRY_BYTES: usize = 15 << 20;
+
+/// The most origin log entries that a write appends.
+pub fn max_entries(op: &WriteOp) -> u64 {
+    let of = |op: &Op| if matches!(op, Op::DeleteRange(_)) { txn::MAX_ITEMS as u64 } else { 1 };
+    op.txn().map_or(1, |txn| txn.ops().map(of).sum::<u64>().min(2 * txn::MAX_ITEMS as u64))
+}
+
+/// The live keys of a namespace, including the changes of this batch.
+struct Current<'a> {
+    applier: &'a EventualApplier<'a>,
+    namespace: NamespaceId,
+    moment: Moment,
+    /// Whether versions are [`Record::change_tag`]s.
+    compares_tags: bool,
+}
+
+impl Current<'_> {
+    fn is_visible(&self, record: &Record) -> bool {
+        record.kind != Kind::Row && self.moment.sees(record)
+    }
+
+    fn has_rows(&self) -> bool {
+        self.applier.state(self.namespace).is_some_and(|state| state.has_merged)
+    }
+}
+
+impl Records for Current<'_> {
+    type Error = Failure;
+
+    fn get(&self, key: &[u8]) -> Result<Option<Record>, Failure> {
+        let stored = self.applier.record(&GlobalKey::new(self.namespace, key))?;
+        let mut found = stored.filter(|record| self.is_visible(record));
+        if let Some(record) = found.as_mut().filter(|_| self.compares_tags) {
+            record.timestamp.0 = record.change_tag();
+        }
+        Ok(found)
+    }
+
+    fn scan(&self, range: &KeyRange) -> Entries<'_, Failure> {
+        let range = layout::global_range(self.namespace, range);
+        let ranges = layout::user_ranges(self.namespace, range, self.has_rows());
+        let all = ranges.into_iter().flat_map(|range| self.applier.scan(&range));
+        let all = all.map(|found| found.map_err(Failure::Storage));
+        Box::new(all.filter(|found| !found.as_ref().is_ok_and(|(_, it)| !self.is_visible(it))))
+    }
+}
+
+/// What a transaction does to a key other than overwriting it.
+struct Update {
+    /// The key afterwards, or `None` if it is an emptied collection.
+    new: Option<Record>,
+    edit: Edit,
+    written: CollectionWrite,
+}
+
+/// The edits of the keys that these operations only increment or give an expiry.
+fn edits_of(ops: &[TxnOp]) -> Vec<Edit> {
+    let ops = || ops.iter().flat_map(|op| &op.op);
+    let mut edits: BTreeMap<Bytes, Edit> = BTreeMap::new();
+    for op in ops() {
+        match op {
+            Op::Increment(it) => edits.entry(it.key.clone()).or_default().increments = true,
+            Op::SetExpiry(it) => edits.entry(it.key.clone()).or_default().sets_expiry = true,
+            _ => {}
+        }
+    }
+    for op in ops() {
+        match op {
+            Op::Put(it) => drop(edits.remove(&it.key)),
+            Op::Append(it) => drop(edits.remove(&it.key)),
+            Op::Delete(it) => drop(edits.remove(&it.key)),
+            Op::DeleteRange(range) => {
+                let (start, end) = range.bounds();
+                let mut after = edits.split_off(&start);
+                edits.append(&mut end.map(|end| after.split_off(&end)).unwrap_or_default());
+            }
+            _ => {}
+        }
+    }
+    edits.into_iter().map(|(key, edit)| Edit { key, ..edit }).collect()
+}
+
+fn needs_strong() -> Failure {
+    let hint = "switch the namespace to strong";
+    let text = format!("lists and streams are read-only in an eventual namespace: {hint}");
+    Error::new(Reason::WrongMode, text).with("mode", Mode::Eventual).with("hint", hint).into()
+}
+
+impl EventualApplier<'_> {
+    /// Evaluates a write of the kind `Txn` or `Collections`.
+    pub(super) fn plan_txn(
+        &self,
+        op: &WriteOp,
+        moment: Moment,
+    ) -> Result<(Applied, Vec<KeyWrite>), Failure> {
+        let malformed = || Error::invalid("txn", "the transaction is malformed");
+        let (namespace, is_job) = (NamespaceId(op.namespace_id), op.kind() == OpKind::Collections);
+        let request = op.txn().ok_or_else(malformed)?;
+        let (epoch, timestamp) = (moment.epoch, moment.timestamp.next());
+        let commit = Commit {
+            timestamp: timestamp.max(moment.time),
+            revision: 0,
+            epoch,
+            default_ttl_ms: op.ttl_ms,
+            max_value_bytes: op.max_value_bytes,
+        };
+        let records = Current { applier: self, namespace, moment, compares_tags: is_job };
+        let (mut response, writes) = txn::evaluate(&records, &request, commit)?;
+        let CollectionWrites { writes: collections, edits } = match is_job {
+            true => CollectionWrites::decode(op.value.clone()).map_err(|_| malformed())?,
+            false => {
+                let ops = if response.succeeded { &request.success } else { &request.failure };
+                CollectionWrites { writes: Vec::new(), edits: edits_of(ops) }
+            }
+        };
+        let mut collections: BTreeMap<_, _> =
+            collections.into_iter().map(|it| (it.key.clone(), it)).collect();
+        let mut edits: BTreeMap<_, _> = edits.into_iter().map(|it| (it.key.clone(), it)).collect();
+
+        let mut planned = Vec::with_capacity(writes.len());
+        for (sequence, (key, new)) in (self.next_sequence(namespace)..).zip(writes) {
+            let (global, write) =
+                (GlobalKey::new(namespace, &key), WriteId { timestamp, sequence });
+            let (written, edit) = (collections.remove(&key), edits.remove(&key));
+            let is_update = match &new {
+                Some(_) => written.is_some() || edit.is_some(),
+                None => written.as_ref().is_some_and(|it| it.is_emptied && !it.is_header()),
+            };
+            let (current, mut entry) = (self.record(&global)?, entry(key, write, epoch));
+            if is_update {
+                let (edit, written) = (edit.unwrap_or_default(), written.unwrap_or_default());
+                let update = Update { new, edit, written };
+                self.plan_update((&global, current.as_ref()), update, moment, &mut entry)?;
+            } else if let Some(new) = new {
+                (entry.value, entry.expires_at_ms) = (new.value, moment.expiry(new.expires_at_ms));
+            } else {
+                entry.deletion = true;
+            }
+            planned.push((global, current, entry));
+        }
+        if !records.has_rows()
+            && planned.iter().any(|(.., entry)| !entry.merge_state.is_empty())
+            && records.scan(&KeyRange::prefix(PREFIX)).next().transpose()?.is_some()
+        {
+            return Err(prefix_in_use().into());
+        }
+        response.version = if planned.is_empty() { 0 } else { timestamp.0 };
+        let (version, txn) = (response.version, response.encode_to_vec().into());
+        Ok((Applied { version, epoch: epoch.0, txn, ..Applied::default() }, planned))
+    }
+
+    /// Fills in the entry's merge state and elements.
+    fn plan_update(
+        &self,
+        (global, current): (&GlobalKey, Option<&Record>),
+        Update { new, edit, written }: Update,
+        moment: Moment,
+        entry: &mut OriginEntry,
+    ) -> Result<(), Failure> {
+        let write = WriteId { timestamp: moment.timestamp.next(), sequence: entry.sequence };
+        let is_live = current.is_some_and(|record| moment.sees(record));
+        let mut state = self.state_to_update(global.namespace(), current, moment)?;
+        if written.is_new && is_live && !written.is_emptied {
+            state.assign(WriteId { timestamp: moment.timestamp, ..write }, None, 0);
+        }
+        state.note(write);
+        if let Some(new) = new {
+            if edit.sets_expiry || written.is_new || !is_live {
+                state.expiry_timestamp = write.timestamp;
+                state.expires_at_ms = moment.expiry(new.expires_at_ms);
+            }
+            if edit.increments && !written.is_header() {
+                state.increment(write, Number::Text, new.value);
+                state.add(write, Kind::String);
+            }
+        }
+        if !written.discarded.is_empty() {
+            return Err(needs_strong());
+        }
+        let incremented: BTreeSet<_> = edit.incremented.into_iter().collect();
+        for row in written.rows.into_iter().filter(|it| it.subkey.first() != Some(&SORTED_BY_SCORE))
+        {
+            let kind = Kind::of_member(&row.subkey).ok_or_else(needs_strong)?;
+            let mut element =
+                Element { subkey: row.subkey, value: row.value, ..Element::default() };
+            if element.value.is_some() {
+                state.add(write, kind);
+            }
+            if let Some(result) = element.value.take_if(|_| incremented.contains(&element.subkey)) {
+                let stored = self.record(&row_of(global, &element.subkey))?;
+                let mut sum = self.merge_state_of(global.namespace(), stored.as_ref())?;
+                sum.clear(state.hidden_through());
+                sum.increment(write, number_in(&element.subkey), result);
+                element.merge_state = sum.encode(None);
+            }
+            entry.elements.push(element);
+        }
+        entry.merge_state = state.encode(None);
+        match entry.encoded_len() {
+            ..=MAX_ENTRY_BYTES => Ok(()),
+            bytes => Err(Error::over_limit("write", MAX_ENTRY_BYTES as u64, bytes as u64).into()),
+        }
+    }
+
+    /// The state that a local write builds on. Everything that this store sees as gone is cleared in it, so that the
+    /// write's new expiry cannot bring it back on another replica.
+    fn state_to_update(
+        &self,
+        namespace: NamespaceId,
+        current: Option<&Record>,
+        moment: Moment,
+    ) -> Result<MergeState, Failure> {
+        let mut state = self.merge_state_of(namespace, current)?;
+        match current {
+            None => state
+                .clear(self.state(namespace).map_or(state.cleared_at, |it| it.collected_through)),
+            Some(record) if record.is_expired(moment.time) => state.clear_expired(moment.timestamp),
+            Some(_) if state.collection().is_some() => state.clear(state.visible_above()),
+            Some(_) => {}
+        }
+        // A put's own expiry must outlast the put, in case a concurrent delete hides only that.
+        (state.expiry_timestamp, state.expires_at_ms) = state.expiry();
+        Ok(state)
+    }
+}
