@@ -224,7 +224,7 @@ impl Peer {
             engine: context.engine.clone(),
             queue,
             held_writes: admission::AdmissionLimiter::new(context.max_inflight),
-            fences: claims::Claims::default(),
+            fences: eventual.fences().clone(),
             reads,
             eventual,
             quorum,

@@ -6,9 +6,15 @@
 //!   entry there, because each write of a row rewrites its header.
 //! - An entry of [`Changes::rows`] counts only if its key is in [`Changes::writes`].
 
+mod intent;
+mod merging;
+
+pub(crate) use intent::Intent;
+pub use intent::{Edit, Needs};
+
 use crate::storage::Value;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// The approximate cost of a write in a commit, beyond its key and value.
@@ -35,6 +41,18 @@ pub struct Rows {
     pub discarded: Vec<Range<Bytes>>,
     /// By subkey. `None` deletes the row. These apply after `discarded`.
     pub writes: BTreeMap<Bytes, Option<Bytes>>,
+    /// The subkeys among `writes` that were only incremented.
+    pub incremented: BTreeSet<Bytes>,
+}
+
+impl Rows {
+    /// Returns whether the row was marked before.
+    fn mark_incremented(&mut self, subkey: &Bytes, is_incremented: bool) -> bool {
+        match is_incremented {
+            true => !self.incremented.insert(subkey.clone()),
+            false => self.incremented.remove(subkey),
+        }
+    }
 }
 
 /// A pub/sub message.
@@ -66,6 +84,10 @@ pub struct Changes {
     pub writes: BTreeMap<Bytes, Option<Value>>,
     /// By owner.
     pub rows: BTreeMap<Bytes, Rows>,
+    /// The keys among `writes` that were only incremented or given an expiry, and the collections that were given one.
+    pub edits: BTreeMap<Bytes, Edit>,
+    /// The highest level that the latest transaction has asked for, in either mode.
+    pub needs: Needs,
     /// A key that was read although its expiry time has passed on this store's clock.
     pub overdue: Option<Bytes>,
     /// The messages to send once the writes are committed, in order. There may be some even without writes.
@@ -80,6 +102,7 @@ struct Savepoint {
     written_bytes: usize,
     published: usize,
     writes: BTreeMap<Bytes, Option<Option<Value>>>,
+    edits: BTreeMap<Bytes, Option<Edit>>,
     rows: BTreeMap<Bytes, SavedRows>,
 }
 
@@ -92,6 +115,7 @@ enum SavedRows {
         flags: (bool, bool),
         discarded: usize,
         writes: BTreeMap<Bytes, Option<Option<Bytes>>>,
+        incremented: BTreeMap<Bytes, bool>,
     },
 }
 
@@ -99,12 +123,17 @@ impl SavedRows {
     fn restore(self, current: Option<Rows>) -> Option<Rows> {
         match self {
             SavedRows::Entry(rows) => rows,
-            SavedRows::Difference { flags, discarded, writes } => current.map(|mut rows| {
-                (rows.is_new, rows.is_emptied) = flags;
-                rows.discarded.truncate(discarded);
-                writes.into_iter().for_each(|(key, it)| drop(set(&mut rows.writes, key, it)));
-                rows
-            }),
+            SavedRows::Difference { flags, discarded, writes, incremented } => {
+                current.map(|mut rows| {
+                    for (subkey, was_incremented) in incremented {
+                        rows.mark_incremented(&subkey, was_incremented);
+                    }
+                    (rows.is_new, rows.is_emptied) = flags;
+                    rows.discarded.truncate(discarded);
+                    writes.into_iter().for_each(|(key, it)| drop(set(&mut rows.writes, key, it)));
+                    rows
+                })
+            }
         }
     }
 }
@@ -136,6 +165,7 @@ impl Changes {
     pub(crate) fn savepoint(&mut self) {
         let (written_bytes, published) = (self.written_bytes, self.published.len());
         self.savepoint = Savepoint { written_bytes, published, ..Savepoint::default() };
+        self.needs = Needs::Nothing;
     }
 
     /// Whether the latest transaction wrote anything.
@@ -150,6 +180,9 @@ impl Changes {
         for (key, before) in std::mem::take(&mut self.savepoint.writes) {
             set(&mut self.writes, key, before);
         }
+        for (key, before) in std::mem::take(&mut self.savepoint.edits) {
+            set(&mut self.edits, key, before);
+        }
         for (owner, saved) in std::mem::take(&mut self.savepoint.rows) {
             let before = saved.restore(self.rows.remove(&owner));
             set(&mut self.rows, owner, before);
@@ -161,11 +194,27 @@ impl Changes {
         self.published.push(message);
     }
 
-    pub(crate) fn write(&mut self, key: &Bytes, value: Option<Value>) {
-        if !value.as_ref().is_some_and(|value| value.kind.is_collection()) {
+    pub(crate) fn write(&mut self, key: &Bytes, value: Option<Value>, intent: Intent) {
+        let is_header = value.as_ref().is_some_and(|value| value.kind.is_collection());
+        if !is_header {
             self.replace_rows(key, None);
         }
+        let edit = self.edits.get(key).copied();
+        let is_overwritten = !is_header && edit.is_none() && self.writes.contains_key(key);
+        self.set_edit(key, intent.apply(edit, is_overwritten));
         self.write_key(key, value);
+    }
+
+    fn set_edit(&mut self, key: &Bytes, edit: Option<Edit>) {
+        if self.edits.get(key) != edit.as_ref() {
+            let before = set(&mut self.edits, key.clone(), edit);
+            self.savepoint.edits.entry(key.clone()).or_insert(before);
+        }
+    }
+
+    /// Whether the key was read, and missing from the snapshot.
+    fn was_missing(&self, key: &Bytes) -> bool {
+        matches!(self.reads.get(key), Some(Read::Version(0) | Read::Exists(false)))
     }
 
     /// Deletes a collection whose rows have all been deleted or discarded.
@@ -174,16 +223,37 @@ impl Changes {
             Some(_) => self.set_flags(owner, (false, true)),
             None => self.replace_rows(owner, None),
         }
+        self.set_edit(owner, None);
         self.write_key(owner, None);
     }
 
-    /// Starts a collection that replaces the key's value.
-    pub(crate) fn create(&mut self, owner: &Bytes) {
-        let is_deleted = self.writes.get(owner) == Some(&None);
+    /// Records the removal of a member of a missing key, unless the key has been deleted whole or had another type.
+    pub(crate) fn remove_absent(&mut self, owner: &Bytes, subkey: Bytes) {
+        let is_needed = match self.rows.get(owner) {
+            Some(rows) => {
+                rows.writes.keys().next_back().is_none_or(|it| it.first() == subkey.first())
+            }
+            None => !self.writes.contains_key(owner),
+        };
+        if is_needed {
+            self.write_row(owner, subkey, None, Intent::Overwrite);
+            self.delete_emptied(owner);
+        }
+    }
+
+    /// Starts a collection that replaces the key's value. With `merges`, a missing key counts as emptied, so that the
+    /// removals that follow are kept row by row.
+    pub(crate) fn create(&mut self, owner: &Bytes, merges: bool) {
+        let written = self.writes.get(owner);
+        let is_deleted = written == Some(&None);
+        let is_emptied = merges && written.is_none() && self.was_missing(owner);
         match self.rows.get(owner).filter(|rows| rows.is_emptied && is_deleted) {
             Some(_) => self.set_flags(owner, (true, true)),
-            None => self.replace_rows(owner, Some(Rows { is_new: true, ..Rows::default() })),
+            None => {
+                self.replace_rows(owner, Some(Rows { is_new: true, is_emptied, ..Rows::default() }))
+            }
         }
+        self.set_edit(owner, None);
     }
 
     fn set_flags(&mut self, owner: &Bytes, flags: (bool, bool)) {
@@ -223,18 +293,34 @@ impl Changes {
                 flags: (rows.is_new, rows.is_emptied),
                 discarded: rows.discarded.len(),
                 writes: BTreeMap::new(),
+                incremented: BTreeMap::new(),
             },
         });
         self.rows.entry(owner.clone()).or_default()
     }
 
-    pub(crate) fn write_row(&mut self, owner: &Bytes, subkey: Bytes, value: Option<Bytes>) {
+    pub(crate) fn write_row(
+        &mut self,
+        owner: &Bytes,
+        subkey: Bytes,
+        value: Option<Bytes>,
+        intent: Intent,
+    ) {
         let size = |value: &Option<Bytes>| row_bytes(owner, &subkey, value.as_ref());
         let rows = self.rows_of(owner);
         // A new collection has no stored row to delete.
         let write = (value.is_some() || !rows.is_new || rows.is_emptied).then_some(value);
         let (added, is_written) = (write.as_ref().map_or(0, size), write.is_some());
         let before = set(&mut rows.writes, subkey.clone(), write);
+        let is_incremented =
+            intent == Intent::Increment && (before.is_none() || rows.incremented.contains(&subkey));
+        let was_incremented = rows.mark_incremented(&subkey, is_incremented);
+        if was_incremented != is_incremented
+            && let Some(SavedRows::Difference { incremented, .. }) =
+                self.savepoint.rows.get_mut(owner)
+        {
+            incremented.entry(subkey.clone()).or_insert(was_incremented);
+        }
         self.written_bytes = self.written_bytes + added - before.as_ref().map_or(0, size);
         if let Some(SavedRows::Difference { writes, .. }) = self.savepoint.rows.get_mut(owner)
             && writes.entry(subkey.clone()).or_insert(before).is_none()
@@ -254,7 +340,10 @@ impl Changes {
             self.written_bytes += bytes;
         }
         for subkey in written {
-            self.write_row(owner, subkey, None);
+            self.write_row(owner, subkey, None, Intent::Overwrite);
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -3,22 +3,23 @@
 //! A command opens a [`Collection`], changes rows and `count`, and saves it. It must report its own errors before its
 //! first write, because they undo nothing.
 
+use crate::changes::{Intent, Needs};
 use crate::db::Db;
 use crate::reply::{Abort, Outcome};
 use crate::storage::Value;
 use bytes::Bytes;
-use rdb_types::collection::{Header, Kind};
+use rdb_types::collection::{Header, Kind, member_subkey};
 use rdb_types::{Expiry, Timestamp};
 use std::cmp::Ordering;
 use std::ops::Range;
 
 /// The first byte of a subkey. No two types share one.
 pub(crate) mod tag {
-    pub(crate) const HASH_FIELD: u8 = b'h';
+    pub(crate) use rdb_types::collection::{
+        HASH_FIELD, SET_MEMBER, SORTED_BY_SCORE, SORTED_MEMBER,
+    };
+
     pub(crate) const LIST_ITEM: u8 = b'l';
-    pub(crate) const SET_MEMBER: u8 = b's';
-    pub(crate) const SORTED_MEMBER: u8 = b'z';
-    pub(crate) const SORTED_BY_SCORE: u8 = b'i';
     pub(crate) const STREAM_ENTRY: u8 = b'e';
     pub(crate) const STREAM_GROUP: u8 = b'g';
     pub(crate) const STREAM_CONSUMER: u8 = b'n';
@@ -74,8 +75,9 @@ impl Db<'_> {
 
     /// Starts an empty collection, which replaces the key's value of any type. It must be saved.
     pub(crate) fn create(&mut self, key: &Bytes, kind: Kind) -> Result<Collection, Abort> {
-        self.require_strong()?;
-        self.changes.create(key);
+        self.require(Needs::of(kind))?;
+        let merges = self.merges();
+        self.changes.create(key, merges);
         let (fields, cleared_at) = (Bytes::new(), Timestamp::default());
         Ok(Collection {
             key: key.clone(),
@@ -89,7 +91,7 @@ impl Db<'_> {
 
     /// Opens a collection for writing. If the key is missing, the new collection must be saved.
     pub(crate) fn open_or_create(&mut self, key: &Bytes, kind: Kind) -> Outcome<Collection> {
-        self.require_strong()?;
+        self.require(Needs::of(kind))?;
         match self.open(key, kind)? {
             Some(collection) => Ok(collection),
             None => Ok(self.create(key, kind)?),
@@ -99,7 +101,7 @@ impl Db<'_> {
     /// Writes the header, or deletes the key if the collection is empty and no stream. Each of its rows must then
     /// have been deleted or discarded; [`Db::delete`] needs neither.
     pub(crate) fn save(&mut self, collection: &Collection) -> Result<(), Abort> {
-        self.require_strong()?;
+        self.require(Needs::of(collection.kind))?;
         let Collection { key, kind, count, fields, expiry, cleared_at } = collection.clone();
         if count == 0 && kind != Kind::Stream {
             self.storage.check_write(&key, None)?;
@@ -107,7 +109,7 @@ impl Db<'_> {
             return self.check_size(0);
         }
         let bytes = Header { cleared_at, count, fields, ..Header::default() }.encode();
-        self.write(&key, Some(Value { kind, bytes, expiry }))
+        self.write(&key, Some(Value { kind, bytes, expiry }), Intent::ChangeElements)
     }
 
     pub(crate) fn row(&self, of: &Collection, subkey: &[u8]) -> Result<Option<Bytes>, Abort> {
@@ -202,12 +204,39 @@ impl Db<'_> {
         subkey: Bytes,
         value: Bytes,
     ) -> Result<(), Abort> {
-        self.changes.write_row(&of.key, subkey, Some(value));
+        self.write_row(of, subkey, value, Intent::Overwrite)
+    }
+
+    pub(crate) fn write_row(
+        &mut self,
+        of: &Collection,
+        subkey: Bytes,
+        value: Bytes,
+        intent: Intent,
+    ) -> Result<(), Abort> {
+        self.changes.write_row(&of.key, subkey, Some(value), intent);
         self.check_size(0)
     }
 
+    /// Removes members of a missing key. That matters in an eventual namespace, where another store may have them.
+    pub(crate) fn remove_absent(
+        &mut self,
+        key: &Bytes,
+        tag: u8,
+        members: &[Bytes],
+    ) -> Result<(), Abort> {
+        if !self.merges() {
+            return Ok(());
+        }
+        self.storage.check_write(key, None)?;
+        members.iter().try_for_each(|member| {
+            self.changes.remove_absent(key, member_subkey(tag, member));
+            self.check_size(0)
+        })
+    }
+
     pub(crate) fn delete_row(&mut self, of: &Collection, subkey: Bytes) -> Result<(), Abort> {
-        self.changes.write_row(&of.key, subkey, None);
+        self.changes.write_row(&of.key, subkey, None, Intent::Overwrite);
         self.check_size(0)
     }
 

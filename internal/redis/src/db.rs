@@ -1,6 +1,6 @@
 //! A running transaction: a snapshot, and the changes made on top of it.
 
-use crate::changes::{Changes, Read};
+use crate::changes::{Changes, Intent, Needs, Read};
 use crate::pubsub::Channels;
 use crate::reply::{Abort, Outcome, wrong_type};
 use crate::storage::{Budget, MAX_BYTES, MAX_COMMIT_BYTES, MAX_KEYS, Server, Storage, Value};
@@ -75,7 +75,10 @@ impl<'a> Db<'a> {
     /// Checks the limits and reserves the memory, with `bytes` more in use.
     pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Abort> {
         let written = self.changes.written_bytes();
-        if written > MAX_COMMIT_BYTES && self.storage.is_strong() {
+        // Otherwise each key can be written by itself.
+        let is_one_commit =
+            || self.changes.needs > Needs::Nothing || self.storage.require(Needs::Atomics).is_ok();
+        if written > MAX_COMMIT_BYTES && is_one_commit() {
             let limit = MAX_COMMIT_BYTES >> 20;
             let text = format!("the command or transaction writes more than {limit} MiB: split it");
             return Err(Abort::Rejected(text));
@@ -94,9 +97,18 @@ impl<'a> Db<'a> {
         self.budget.reserve(bytes)
     }
 
-    /// Conditional and read-modify-write commands call this first.
-    pub(crate) fn require_strong(&self) -> Result<(), Abort> {
-        self.storage.require_strong()
+    /// Fails unless the namespace offers this level. A command calls it even if it will change nothing.
+    pub(crate) fn require(&mut self, needs: Needs) -> Result<(), Abort> {
+        if needs > self.changes.needs {
+            self.storage.require(needs)?;
+            self.changes.needs = needs;
+        }
+        Ok(())
+    }
+
+    /// Whether the namespace is eventual. A write that changes nothing here may then still overrule another store's.
+    pub(crate) fn merges(&self) -> bool {
+        !self.storage.is_strong()
     }
 
     fn note(&mut self, key: &Bytes, record: Option<&Record>, read: Read) -> Result<(), Abort> {
@@ -117,7 +129,8 @@ impl<'a> Db<'a> {
     /// Reads the stored value, ignoring the uncommitted writes.
     pub fn read(&mut self, key: &Bytes) -> Result<Option<Value>, Abort> {
         let record = self.storage.get(key)?;
-        let version = record.as_ref().map_or(0, |it| it.timestamp.0);
+        let version_of = |it: &Record| if self.merges() { it.change_tag() } else { it.timestamp.0 };
+        let version = record.as_ref().map_or(0, version_of);
         self.note(key, record.as_ref(), Read::Version(version))?;
         Ok(record.map(|record| Value {
             kind: record.kind,
@@ -189,20 +202,24 @@ impl<'a> Db<'a> {
 
     /// Stores a string, or deletes the key if it has already expired.
     pub(crate) fn put(&mut self, key: &Bytes, bytes: Bytes, expiry: Expiry) -> Result<(), Abort> {
-        self.expire(key, Value { kind: Kind::String, bytes, expiry }, expiry)
+        self.store(key, Value { kind: Kind::String, bytes, expiry }, Intent::Overwrite)
     }
 
-    /// Stores the key's value with a new expiry, or deletes the key if that has passed.
+    /// Gives the key's value a new expiry, or deletes the key if that has passed.
     pub(crate) fn expire(
         &mut self,
         key: &Bytes,
         value: Value,
         expiry: Expiry,
     ) -> Result<(), Abort> {
-        if self.expires_at(expiry).is_some_and(|at_ms| at_ms <= self.now_ms) {
+        self.store(key, Value { expiry, ..value }, Intent::SetExpiry)
+    }
+
+    fn store(&mut self, key: &Bytes, value: Value, intent: Intent) -> Result<(), Abort> {
+        if self.expires_at(value.expiry).is_some_and(|at_ms| at_ms <= self.now_ms) {
             return self.delete(key);
         }
-        self.write(key, Some(Value { expiry, ..value }))
+        self.write(key, Some(value), intent)
     }
 
     /// Stores a string and keeps the expiry of `old`.
@@ -212,21 +229,35 @@ impl<'a> Db<'a> {
         old: Option<&Value>,
         bytes: impl Into<Bytes>,
     ) -> Result<(), Abort> {
-        let expiry = old.map_or(Expiry::Default, |old| old.expiry);
-        self.write(key, Some(Value { kind: Kind::String, bytes: bytes.into(), expiry }))
+        self.write(key, Some(successor(old, bytes.into())), Intent::Overwrite)
+    }
+
+    /// Like [`Db::update`], for the result of adding to `old`.
+    pub(crate) fn increment(
+        &mut self,
+        key: &Bytes,
+        old: Option<&Value>,
+        sum: Bytes,
+    ) -> Result<(), Abort> {
+        self.write(key, Some(successor(old, sum)), Intent::Increment)
     }
 
     /// Deletes a key of any type.
     pub(crate) fn delete(&mut self, key: &Bytes) -> Result<(), Abort> {
-        self.write(key, None)
+        self.write(key, None, Intent::Overwrite)
     }
 
-    pub(crate) fn write(&mut self, key: &Bytes, value: Option<Value>) -> Result<(), Abort> {
+    pub(crate) fn write(
+        &mut self,
+        key: &Bytes,
+        value: Option<Value>,
+        intent: Intent,
+    ) -> Result<(), Abort> {
         if value.as_ref().is_some_and(|value| value.kind.is_collection()) {
-            self.require_strong()?;
+            self.require(Needs::Merging)?;
         }
         self.storage.check_write(key, value.as_ref())?;
-        self.changes.write(key, value);
+        self.changes.write(key, value, intent);
         self.check_size(0)
     }
 
@@ -241,4 +272,9 @@ impl<'a> Db<'a> {
             Expiry::At(at_ms) => Some(at_ms),
         }
     }
+}
+
+/// A string with the expiry of `old`.
+fn successor(old: Option<&Value>, bytes: Bytes) -> Value {
+    Value { kind: Kind::String, bytes, expiry: old.map_or(Expiry::Default, |old| old.expiry) }
 }

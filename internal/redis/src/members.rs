@@ -1,9 +1,5 @@
 //! The rows that hashes, sets and sorted sets share: one for each member, in the order of the members' hashes.
 //!
-//! ```text
-//! subkey   tag, the top 48 bits of the member's XXH3 hash, member
-//! ```
-//!
 //! That order makes a scan's cursor a number that is valid on every store, and a random member one seek.
 
 use crate::args::{integer, word};
@@ -15,11 +11,11 @@ use crate::storage::MAX_BYTES;
 use bytes::Bytes;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
+use rdb_types::collection::MEMBER_AT;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-const HASH_BYTES: usize = 6;
-const MEMBER_AT: usize = 1 + HASH_BYTES;
+const HASH_BYTES: usize = MEMBER_AT - 1;
 /// A collection of at most this many members is read whole by a scan or a random choice.
 const SMALL: u64 = 128;
 /// A random choice is made among this many neighbours, which evens out the gaps between hashes.
@@ -31,10 +27,6 @@ pub(crate) type Member = (Bytes, Bytes);
 
 fn position(tag: u8, hash: u64) -> Vec<u8> {
     [&[tag], &hash.to_be_bytes()[..HASH_BYTES]].concat()
-}
-
-pub(crate) fn subkey(tag: u8, member: &[u8]) -> Bytes {
-    [&position(tag, xxh3_64(member)), member].concat().into()
 }
 
 pub(crate) fn member_of((subkey, value): (Bytes, Bytes)) -> Member {

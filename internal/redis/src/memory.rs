@@ -1,6 +1,6 @@
-//! A strong namespace in a map, on which commands run without a store.
+//! A namespace in a map, on which commands run without a store.
 
-use crate::changes::{Changes, Message};
+use crate::changes::{Changes, Message, Needs};
 use crate::db::Db;
 use crate::pubsub::{self, Channels};
 use crate::reply::{Abort, Outcome, Reply};
@@ -19,6 +19,7 @@ use std::time::Duration;
 pub struct Memory {
     /// The time in Unix milliseconds.
     pub now_ms: i64,
+    is_eventual: bool,
     records: BTreeMap<Bytes, Record>,
     rows: BTreeMap<Bytes, Record>,
     version: u64,
@@ -26,6 +27,11 @@ pub struct Memory {
 }
 
 impl Memory {
+    /// A namespace in which commands write as in an eventual one, and are all allowed.
+    pub fn eventual() -> Memory {
+        Memory { is_eventual: true, ..Memory::default() }
+    }
+
     /// Runs a command and commits its writes.
     pub fn execute(&mut self, args: &[Bytes]) -> Reply {
         self.transact(|db| Ok(table::find(args)?.run(db, args)?)).into()
@@ -80,10 +86,10 @@ impl Memory {
 
 impl Storage for Memory {
     fn is_strong(&self) -> bool {
-        true
+        !self.is_eventual
     }
 
-    fn require_strong(&self) -> Result<(), Abort> {
+    fn require(&self, _: Needs) -> Result<(), Abort> {
         Ok(())
     }
 

@@ -27,6 +27,7 @@ mod structs;
 mod tests;
 
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::db::Db;
 use crate::reply::{Failure, Outcome, Reply, err, unknown_subcommand};
 use crate::script_cache::Scripts;
@@ -57,7 +58,7 @@ pub(crate) fn eval(db: &mut Db, args: &[Bytes], find: Find) -> Outcome {
     // A script that only reads is like a `MULTI` of reads, which an eventual namespace answers from one snapshot.
     let may_write = may_write.unwrap_or(!is_read_only);
     if may_write {
-        db.require_strong()?;
+        db.require(Needs::Atomics)?;
     }
     sandbox::run(db, &Call { digest: &digest, body, keys, arguments, may_write, find })
 }

@@ -1,5 +1,6 @@
 //! The traits through which commands reach a store.
 
+use crate::changes::Needs;
 use crate::reply::Abort;
 use crate::script_cache::Scripts;
 use bytes::Bytes;
@@ -13,7 +14,7 @@ pub const MAX_BYTES: usize = 64 << 20;
 /// The most keys that a command or transaction reads, and the most that it writes.
 pub const MAX_KEYS: usize = 1 << 16;
 
-/// The most bytes of keys, values and rows that a transaction writes in a strong namespace.
+/// The most bytes of keys, values and rows that a transaction writes in one commit.
 pub const MAX_COMMIT_BYTES: usize = 15 << 20;
 
 /// Records in key order.
@@ -35,8 +36,8 @@ pub struct Value {
 pub trait Storage {
     /// Whether the namespace is strong.
     fn is_strong(&self) -> bool;
-    /// Fails unless the namespace is strong.
-    fn require_strong(&self) -> Result<(), Abort>;
+    /// Fails unless the namespace offers this level.
+    fn require(&self, needs: Needs) -> Result<(), Abort>;
     /// The namespace's default time to live.
     fn default_ttl_ms(&self) -> Option<i64>;
     /// Checks the grant to read a key.

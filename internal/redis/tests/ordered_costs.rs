@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use bytes::Bytes;
-use rdb_redis::changes::Changes;
+use rdb_redis::changes::{Changes, Needs};
 use rdb_redis::db::{Db, Wait};
 use rdb_redis::memory::Memory;
 use rdb_redis::reply::{Abort, Reply};
@@ -40,8 +40,12 @@ impl Storage for Counting {
         !self.is_eventual
     }
 
-    fn require_strong(&self) -> Result<(), Abort> {
-        if self.is_eventual { Err(Abort::Rejected("eventual".to_owned())) } else { Ok(()) }
+    fn require(&self, needs: Needs) -> Result<(), Abort> {
+        if self.is_eventual && needs > Needs::Merging {
+            Err(Abort::Rejected("eventual".to_owned()))
+        } else {
+            Ok(())
+        }
     }
 
     fn default_ttl_ms(&self) -> Option<i64> {
@@ -273,11 +277,11 @@ fn a_blocking_command_that_finds_nothing_asks_to_wait_on_its_sources() {
 }
 
 #[test]
-fn writes_need_a_strong_namespace_even_if_they_would_change_nothing() {
+fn an_eventual_namespace_rejects_pops_and_conditions_even_if_they_would_change_nothing() {
     let store = Counting { is_eventual: true, ..Counting::default() };
     let commands = "LPUSH k a,RPUSHX k a,LPOP k,BRPOP k 0,LMPOP 1 k LEFT,RPOPLPUSH k j,LSET k 0 a,\
-        LINSERT k AFTER a b,LREM k 0 a,LTRIM k 0 1,ZADD k XX 1 a,ZREM k a,ZPOPMIN k,BZMPOP 0 1 k MIN,\
-        ZREMRANGEBYLEX k - +,ZRANGESTORE j k 0 1,ZDIFFSTORE j 1 k";
+        LINSERT k AFTER a b,LREM k 0 a,LTRIM k 0 1,ZADD k XX 1 a,ZPOPMIN k,BZMPOP 0 1 k MIN,\
+        ZRANGESTORE j k 0 1,ZDIFFSTORE j 1 k";
     for command in commands.split(',') {
         assert_eq!(store.attempt(command).0.unwrap_err().to_string(), "eventual", "{command}");
     }

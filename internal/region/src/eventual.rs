@@ -1,7 +1,7 @@
 //! Decision logic for eventual namespaces: every replica accepts writes, and the newest timestamp wins.
 //!
 //! - [`applier`] accepts, merges, expires and garbage-collects writes.
-//! - [`state`], [`conflicts`], [`listing`] and [`checkpoints`] hold and read a replica's per-namespace state.
+//! - [`state`], [`conflicts`], [`listing`], [`live_keys`] and [`checkpoints`] hold and read a replica's per-namespace state.
 //!   [`crate::layout::eventual`] defines its keys.
 //! - [`reports`] evaluates the version vectors of the other replicas.
 //! - [`outbox`] and [`window`] decide what to send to each replica.
@@ -22,6 +22,7 @@ pub mod applier;
 pub mod checkpoints;
 pub mod conflicts;
 pub mod listing;
+pub mod live_keys;
 pub mod outbox;
 pub mod reports;
 pub mod state;

@@ -1,22 +1,25 @@
 //! Runs Redis commands. A *job* is a command, a transaction or a script. `docs/internals/redis.md` has the design.
 //!
 //! A job runs on a snapshot, and its writes commit in a transaction that compares everything it read. A job that may
-//! write in a strong namespace travels to the region's leader, which commits many at once.
+//! write in a strong namespace travels to the region's leader, which commits many at once. In an eventual namespace, its own
+//! store does that.
 //!
 //! | Module | Runs on | Purpose |
 //! |---|---|---|
 //! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
-//! | [`local`] | the client's store | runs a job there: reads, eventual namespaces and older clusters |
+//! | [`local`] | the client's store | runs a job by itself: reads, plain eventual writes and older clusters |
 //! | [`load`] | the client's store | the job behind `flaredb import` |
 //! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
 //! | [`blocked`] | the client's store | blocked clients |
-//! | [`executor`], [`batch`], [`evaluation`], [`limits`] | the leader | queues jobs, and runs them in batches |
+//! | [`executor`], [`batch`], [`evaluation`], [`limits`] | the leader, or the client's store | queues jobs, and runs them in batches |
 //! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
 //!
 //! # Invariants
 //!
-//! - A job is applied at most once: its commit records its id, and apply rejects an id that it knows.
+//! - A job is applied at most once: its commit records its id, and apply rejects an id that it knows. In an eventual
+//!   namespace, a job whose outcome is unknown does not run again.
+//! - A commit applies only in the epoch of its snapshot, because its form depends on the mode.
 //! - No reply is sent before a commit or a read barrier has validated what the job read. Correctness therefore does not
 //!   depend on the executor being the leader.
 
@@ -53,7 +56,7 @@ use rdb_redis::storage::Server;
 use rdb_redis::table;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
-use rdb_types::{Reason, StoreId};
+use rdb_types::{Mode, Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -222,7 +225,8 @@ impl Api {
             }
             match request {
                 peer_request::Body::RunJobs(jobs) => {
-                    api.receive_jobs(from, jobs).await.map(peer_response::Body::RunJobs)
+                    let reply = api.receive_jobs(from, Mode::Strong, jobs).await;
+                    reply.map(peer_response::Body::RunJobs)
                 }
                 peer_request::Body::SyncWaiters(sync) => {
                     api.sync_waiters(from, sync).await.map(peer_response::Body::Turns)

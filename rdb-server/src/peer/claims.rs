@@ -53,6 +53,11 @@ impl Claims {
         !self.0.lock().exclusive.is_empty()
     }
 
+    /// Whether any claim in one of these namespaces is exclusive.
+    pub(crate) fn has_exclusive_in(&self, namespaces: &[u32]) -> bool {
+        self.0.lock().exclusive.values().any(|entry| namespaces.contains(&entry.namespace))
+    }
+
     /// Waits for the exclusive claims that exist now and whose namespace and keys `overlaps` accepts.
     pub(crate) async fn pass(&self, overlaps: impl Fn(u32, &BTreeSet<Bytes>) -> bool) {
         let earlier: Vec<_> = {

@@ -48,6 +48,7 @@ impl Peer {
         ops: Vec<WriteOp>,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
+        self.pass_fences(&ops, deadline).await;
         let no_space = match self.disk_levels.local() {
             _ if self.disk_levels.stalled() => NoSpace::stalled(self.me, self.id()),
             Level::Normal => return self.eventual.write(ops, deadline).await,

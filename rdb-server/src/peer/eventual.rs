@@ -17,6 +17,7 @@
 //!   message from another store.
 
 mod anti_entropy;
+mod fenced_pushes;
 mod lag;
 mod link;
 mod maintenance;
@@ -170,6 +171,7 @@ struct Shared {
     /// Limits pushes from other stores, separately from client writes. The sender's window is no bound: a push that
     /// times out and is resent is still queued here.
     push_limiter: AdmissionLimiter,
+    pushes: fenced_pushes::FencedPushes,
     /// Allows one range comparison at a time for each other replica.
     compare_limiters: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
     /// The time of the last request from each replica that is syncing a namespace from here.
@@ -239,6 +241,7 @@ impl Eventual {
             sender,
             write_limiter,
             push_limiter: AdmissionLimiter::new(QUEUE_CAPACITY),
+            pushes: Default::default(),
             compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
             started: Instant::now(),
@@ -280,6 +283,11 @@ impl Eventual {
             )
             .outcome(Outcome::Unknown)),
         }
+    }
+
+    /// The fences of Redis jobs, which pushes wait for.
+    pub(super) fn fences(&self) -> &super::claims::Claims {
+        &self.0.pushes.fences
     }
 
     /// The number of queued client operations.
@@ -439,13 +447,14 @@ impl Eventual {
             peer_request::Body::PushOrigins(push) => {
                 let (reply, answer) = oneshot::channel();
                 let permit = shared.push_limiter.take(1, push.encoded_len()).ok();
+                let namespaces = push.runs.iter().map(|run| run.namespace_id).collect();
                 let job = permit.map(|permit| Job::Push {
                     from,
                     runs: push.runs,
                     reply,
                     _permit: permit,
                 });
-                let sent = job.and_then(|job| shared.sender.try_send(job).ok());
+                let sent = job.map(|job| shared.queue_push(job, namespaces));
                 Ok(Box::pin(async move {
                     sent.ok_or_else(overloaded)?;
                     answer

@@ -10,10 +10,11 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// The longest that a write is held back, because unrelated writes that were forwarded with it wait too.
-const MAX_DELAY: Duration = Duration::from_millis(250);
+pub(super) const MAX_DELAY: Duration = Duration::from_millis(250);
 
 impl Peer {
-    /// Delays new writes to these keys on this replica, other than commits of jobs, until the result is dropped.
+    /// Delays new writes to these keys on this replica, other than commits of jobs, until the result is dropped. In an
+    /// eventual namespace, it also delays all pushes from other stores.
     pub(crate) fn fence(&self, namespace: u32, keys: BTreeSet<Bytes>) -> Claim {
         self.fences.add(namespace, keys, true)
     }

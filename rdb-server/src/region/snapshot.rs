@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rdb_proto::convert;
 use rdb_proto::kv::{self, Receipt};
 use rdb_proto::raft::WriteOp;
-use rdb_region::eventual::applier::read_only;
+use rdb_region::eventual::live_keys::live_keys;
 use rdb_region::history::Begin;
 use rdb_region::history::ring::Keys;
 use rdb_region::layout::{global_range, user_ranges};
@@ -29,7 +29,7 @@ pub(crate) struct Snapshot {
     parts: Vec<Part>,
 }
 
-/// The state of a key in a strong namespace, from which later changes can be detected.
+/// The state of a key on this replica, from which later changes can be detected.
 pub(crate) type KeyMark = rdb_proto::raft::job::Mark;
 
 impl Snapshot {
@@ -112,13 +112,16 @@ impl Snapshot {
 
     /// Checks what the region will check about the key of a put or delete.
     pub(crate) fn check_write(&self, op: &WriteOp) -> Result<(), Error> {
-        let has_rows = self.part(&op.key).1.has_rows;
-        check_reserved(op, has_rows, |key| Ok(self.get(key)?.is_some()))?;
-        if !has_rows || self.is_strong() {
-            return Ok(());
-        }
-        let header = self.get(&op.key)?.filter(|record| record.kind.is_collection());
-        header.map_or(Ok(()), |header| Err(read_only(header.kind)))
+        check_reserved(op, self.part(&op.key).1.has_rows, |key| Ok(self.get(key)?.is_some()))
+    }
+
+    /// The number of keys that have not expired, if the namespace is eventual.
+    pub(crate) fn count_eventual(&self) -> Result<u64, Error> {
+        let counts = self.parts.iter().map(|part| {
+            let count = live_keys(self.view.as_ref(), part.peer.id(), self.namespace, part.now);
+            part.peer.corruption().check(ReadKind::Scan, count)
+        });
+        counts.sum()
     }
 
     /// A live record, which may be the row of a collection.
@@ -161,21 +164,32 @@ impl Snapshot {
     }
 
     pub(crate) fn mark(&self, key: &[u8]) -> Result<KeyMark, Error> {
-        Ok(KeyMark {
-            namespace_id: self.namespace.0,
-            revision: self.part(key).1.revision,
-            version: self.get(key)?.map_or(0, |record| record.timestamp.0),
-        })
+        let (global, part) = self.part(key);
+        let (revision, version) = if self.is_strong() {
+            (part.revision, self.get(key)?.map_or(0, |record| record.timestamp.0))
+        } else {
+            let stored = self.view.get(Family::Data, global.as_bytes());
+            let stored = part.peer.corruption().check(ReadKind::Record, stored)?;
+            let record = stored.map(|stored| part.decode(ReadKind::Record, stored)).transpose()?;
+            let tag = |it: Record| (it.change_tag() << 1) | u64::from(part.is_live(&it));
+            (part.peer.eventual().state(self.namespace).last_timestamp.0, record.map_or(0, tag))
+        };
+        Ok(KeyMark { namespace_id: self.namespace.0, epoch: part.receipt.epoch, revision, version })
     }
 
     /// Whether a key has changed since it was marked, or may have.
     pub(crate) fn has_changed(&self, key: &Bytes, before: KeyMark) -> Result<bool, Error> {
         let now = self.mark(key)?;
-        if (now.namespace_id, now.version) != (before.namespace_id, before.version) {
+        if (now.namespace_id, now.epoch) != (before.namespace_id, before.epoch) {
             return Ok(true);
         }
-        if now.version != 0 {
-            return Ok(false);
+        // A tombstone has a version too, whose lowest bit is 0, but only until it is garbage-collected.
+        if now.version == 0 && !self.is_strong() {
+            let state = self.part(key).1.peer.eventual().state(self.namespace);
+            return Ok(before.version & 1 == 1 || state.collected_through.0 > before.revision);
+        }
+        if now.version != 0 || before.version != 0 {
+            return Ok(now.version != before.version);
         }
         // Only the history shows that a missing key was created and deleted again.
         let history = self.part(key).1.peer.cell().history();
@@ -200,10 +214,16 @@ impl Snapshot {
 }
 
 impl Part {
+    fn decode(&self, kind: ReadKind, stored: Bytes) -> Result<Record, Error> {
+        Record::decode(stored).map_err(|error| self.peer.corruption().record(kind, &error))
+    }
+
+    fn is_live(&self, record: &Record) -> bool {
+        !record.tombstone && !record.is_expired(self.now)
+    }
+
     fn decode_live(&self, kind: ReadKind, stored: Bytes) -> Result<Option<Record>, Error> {
-        let record =
-            Record::decode(stored).map_err(|error| self.peer.corruption().record(kind, &error))?;
-        Ok(Some(record).filter(|record| !record.tombstone && !record.is_expired(self.now)))
+        Ok(Some(self.decode(kind, stored)?).filter(|record| self.is_live(record)))
     }
 }
 

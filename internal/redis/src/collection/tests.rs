@@ -87,7 +87,7 @@ fn read(db: &mut Db) -> Model {
 }
 
 fn fingerprint(changes: &Changes) -> String {
-    format!("{:?}", (&changes.writes, &changes.rows, changes.written_bytes()))
+    format!("{:?}", (&changes.writes, &changes.rows, &changes.edits, changes.written_bytes()))
 }
 
 fn recount(changes: &Changes) -> usize {

@@ -2,6 +2,7 @@
 
 use super::strings::check_length;
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::command::{Command, ONE, read, write};
 use crate::db::Db;
 use crate::reply::{Outcome, Reply, err, syntax_error};
@@ -45,7 +46,7 @@ fn modify<T>(
     bits: usize,
     change: impl FnOnce(&mut [u8]) -> T,
 ) -> Outcome<T> {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let old = db.get(key)?;
     check_length(db, bits.div_ceil(8))?;
     let mut bytes = old.as_ref().map_or(Vec::new(), |old| old.bytes.to_vec());
@@ -152,7 +153,7 @@ fn bitop(db: &mut Db, args: &[Bytes]) -> Outcome {
         "not" => return err("BITOP NOT must be called with a single source key."),
         _ => return syntax_error(),
     };
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let mut result = db.bytes(&args[3])?.unwrap_or_default().to_vec();
     for key in &args[4..] {
         let source = db.bytes(key)?.unwrap_or_default();

@@ -1,6 +1,7 @@
-//! Commands that read and change expiry times. A change rewrites the whole record.
+//! Commands that read and change expiry times.
 
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::db::Db;
 use crate::reply::{Outcome, Reply, err};
 use bytes::Bytes;
@@ -78,7 +79,7 @@ pub(crate) fn expire(db: &mut Db, args: &[Bytes]) -> Outcome {
     let name = word(&args[0]);
     let expiry = Unit::of(&name).expiry(integer(&args[2])?, &name, db.now_ms)?;
     if given.contains(&true) {
-        db.require_strong()?;
+        db.require(Needs::Atomics)?;
     }
     let Some(old) = db.get_any(&args[1])? else {
         return Ok(false.into());

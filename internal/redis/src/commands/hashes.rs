@@ -2,13 +2,14 @@
 
 use super::strings::{add_floats, parse_float};
 use crate::args::{integer, negatable, word};
+use crate::changes::{Intent, Needs};
 use crate::collection::{Collection, tag::HASH_FIELD};
 use crate::command::{Command, ONE, read, write};
 use crate::db::Db;
 use crate::members::{self, Scan};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, member_subkey};
 
 pub(crate) static COMMANDS: &[Command] = &[
     read("hget", 3, ONE, |db, args| Ok(field(db, args)?.into())),
@@ -30,7 +31,7 @@ pub(crate) static COMMANDS: &[Command] = &[
 ];
 
 fn get(db: &Db, hash: Option<&Collection>, field: &[u8]) -> Result<Option<Bytes>, Abort> {
-    hash.map_or(Ok(None), |hash| db.row(hash, &members::subkey(HASH_FIELD, field)))
+    hash.map_or(Ok(None), |hash| db.row(hash, &member_subkey(HASH_FIELD, field)))
 }
 
 /// The value of the field that the arguments name.
@@ -40,15 +41,15 @@ fn field(db: &mut Db, args: &[Bytes]) -> Outcome<Option<Bytes>> {
 }
 
 /// Writes fields, and returns the number of new ones.
-fn put(db: &mut Db, key: &Bytes, pairs: &[[Bytes; 2]]) -> Outcome<u64> {
+fn put(db: &mut Db, key: &Bytes, pairs: &[[Bytes; 2]], intent: Intent) -> Outcome<u64> {
     let mut hash = db.open_or_create(key, Kind::Hash)?;
     let before = hash.count;
     for [field, value] in pairs {
         db.check_element(field)?;
         db.check_element(value)?;
-        let subkey = members::subkey(HASH_FIELD, field);
+        let subkey = member_subkey(HASH_FIELD, field);
         hash.count += u64::from(db.row(&hash, &subkey)?.is_none());
-        db.put_row(&hash, subkey, value.clone())?;
+        db.write_row(&hash, subkey, value.clone(), intent)?;
     }
     db.save(&hash)?;
     Ok(hash.count - before)
@@ -121,13 +122,13 @@ fn hscan(db: &mut Db, args: &[Bytes]) -> Outcome {
 
 fn hset(db: &mut Db, args: &[Bytes]) -> Outcome {
     match args[2..].as_chunks() {
-        (pairs, []) => Ok(put(db, &args[1], pairs)?.into()),
+        (pairs, []) => Ok(put(db, &args[1], pairs, Intent::Overwrite)?.into()),
         _ => wrong_arity(&word(&args[0])),
     }
 }
 
 fn hsetnx(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     match field(db, args)? {
         Some(_) => Ok(false.into()),
         None => hset(db, args),
@@ -140,12 +141,12 @@ fn hdel(db: &mut Db, args: &[Bytes]) -> Outcome {
 
 fn hincrby(db: &mut Db, args: &[Bytes]) -> Outcome {
     let by = integer(&args[3])?;
-    db.require_strong()?;
+    db.require(Needs::Increments)?;
     let old = field(db, args)?.map_or(Ok(0), |old| integer(&old));
     let Some(sum) = old.or_else(|_| err("hash value is not an integer"))?.checked_add(by) else {
         return err("increment or decrement would overflow");
     };
-    put(db, &args[1], &[[args[2].clone(), sum.to_string().into()]])?;
+    put(db, &args[1], &[[args[2].clone(), sum.to_string().into()]], Intent::Increment)?;
     Ok(Reply::Integer(sum))
 }
 
@@ -154,9 +155,9 @@ fn hincrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
     if !by.is_finite() {
         return err("value is NaN or Infinity");
     }
-    db.require_strong()?;
+    db.require(Needs::Increments)?;
     let old = field(db, args)?.map_or(Ok(0.0), |old| parse_float(&old));
     let sum = add_floats(old.or_else(|_| err("hash value is not a float"))?, by)?;
-    put(db, &args[1], &[[args[2].clone(), sum.clone()]])?;
+    put(db, &args[1], &[[args[2].clone(), sum.clone()]], Intent::Increment)?;
     Ok(Reply::Bulk(sum))
 }

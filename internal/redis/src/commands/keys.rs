@@ -6,7 +6,7 @@ pub(crate) mod random;
 
 use super::lists::list::List;
 use super::streams::{format::State, id::StreamId};
-use crate::changes::WRITE_OVERHEAD_BYTES;
+use crate::changes::{Intent, Needs, WRITE_OVERHEAD_BYTES};
 use crate::collection::{Collection, tag};
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err};
@@ -21,7 +21,7 @@ pub(crate) fn del(db: &mut Db, args: &[Bytes]) -> Outcome {
         let exists = db.exists(key)?;
         deleted += usize::from(exists);
         // In an eventual namespace, another store may have the key.
-        if exists || !db.storage.is_strong() {
+        if exists || db.merges() {
             db.delete(key)?;
         }
     }
@@ -89,7 +89,7 @@ fn transfer(db: &mut Db, [from, to]: [&Bytes; 2], value: Value, is_move: bool) -
 /// Replaces the value of `to` with a string, or with a collection's header and rows.
 fn store(db: &mut Db, to: &Bytes, value: Value, rows: Vec<(Bytes, Bytes)>) -> Outcome<()> {
     if !value.kind.is_collection() {
-        return Ok(db.write(to, Some(value))?);
+        return Ok(db.write(to, Some(value), Intent::Overwrite)?);
     }
     let Collection { kind, count, fields, expiry, .. } = Collection::of(to, value)?;
     let mut copy = db.create(to, kind)?;
@@ -99,7 +99,7 @@ fn store(db: &mut Db, to: &Bytes, value: Value, rows: Vec<(Bytes, Bytes)>) -> Ou
 }
 
 pub(crate) fn rename(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let Some(value) = db.get_any(&args[1])? else {
         return err("no such key");
     };
@@ -110,7 +110,7 @@ pub(crate) fn rename(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(crate) fn renamenx(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     if db.exists(&args[1])? && db.exists(&args[2])? {
         return Ok(false.into());
     }
@@ -125,7 +125,7 @@ pub(crate) fn copy(db: &mut Db, args: &[Bytes]) -> Outcome {
     if args[1] == args[2] {
         return err("source and destination objects are the same");
     }
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     match db.get_any(&args[1])? {
         Some(value) if replaces || !db.exists(&args[2])? => {
             transfer(db, [&args[1], &args[2]], value, false).map(|()| true.into())

@@ -5,6 +5,7 @@ pub(crate) mod list;
 use super::ordered::End::{self, Back, Front};
 use super::ordered::{MultiPop, Positions, pop_count};
 use crate::args::{at_least, integer, negatable, timeout, word};
+use crate::changes::Needs;
 use crate::command::{Command, NONE, ONE, TWO, counted_keys, read, write};
 use crate::db::{Db, Wait};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
@@ -114,7 +115,7 @@ fn push(db: &mut Db, args: &[Bytes], end: End) -> Outcome {
 }
 
 fn pushx(db: &mut Db, args: &[Bytes], end: End) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     List::open(db, &args[1])?.map_or(Ok(Reply::Integer(0)), |_| push(db, args, end))
 }
 
@@ -131,7 +132,7 @@ fn pop(db: &mut Db, args: &[Bytes], end: End) -> Outcome {
     if args.len() > 3 {
         return wrong_arity(&word(&args[0]));
     }
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     Ok(match (pop_count(args)?, List::open(db, &args[1])?) {
         (None, None) => Reply::Nil,
         (Some(_), None) => Reply::NilArray,
@@ -162,7 +163,7 @@ fn rpoplpush(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn move_item(db: &mut Db, args: &[Bytes], (from, to): (End, End), wait: Option<&Bytes>) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let timeout = wait.map(|arg| timeout(arg)).transpose()?;
     let Some(mut source) = List::open(db, &args[1])? else {
         if let Some(timeout) = timeout {
@@ -181,7 +182,7 @@ fn move_item(db: &mut Db, args: &[Bytes], (from, to): (End, End), wait: Option<&
 }
 
 fn lset(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let Some(list) = List::open(db, &args[1])? else {
         return err("no such key");
     };
@@ -195,7 +196,7 @@ fn lset(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn linsert(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let offset = match &*word(&args[2]) {
         "before" => 0,
         "after" => 1,
@@ -214,7 +215,7 @@ fn linsert(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn lrem(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let count = negatable(&args[2])?;
     let Some(mut list) = List::open(db, &args[1])? else {
         return Ok(Reply::Integer(0));
@@ -230,7 +231,7 @@ fn lrem(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn ltrim(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let positions = Positions::parse(&args[2], &args[3])?;
     if let Some(mut list) = List::open(db, &args[1])? {
         let (len, kept) = (list.len(), positions.within(list.len()));

@@ -1,6 +1,7 @@
 //! The arguments and the blocking that lists and sorted sets share.
 
 use crate::args::{at_least, integer, timeout, word};
+use crate::changes::Needs;
 use crate::collection::Collection;
 use crate::db::{Db, Wait};
 use crate::reply::{Outcome, Reply, syntax_error};
@@ -102,7 +103,7 @@ impl<'a> MultiPop<'a> {
         args: &[Bytes],
         pop: impl FnOnce(&mut Db, Collection) -> Outcome<Vec<Reply>>,
     ) -> Outcome {
-        db.require_strong()?;
+        db.require(Needs::Strong)?;
         let timeout = self.timeout.map(|arg| timeout(arg)).transpose()?;
         for key in self.keys {
             if let Some(collection) = db.open(key, self.kind)? {

@@ -1,13 +1,14 @@
 //! Commands on sets. Each member is a row of [`members`] with an empty value.
 
 use crate::args::{at_least, negatable, word};
+use crate::changes::Needs;
 use crate::collection::{Collection, tag, tag::SET_MEMBER};
 use crate::command::{ALL, Command, NONE, ONE, TWO, counted_keys, read, write};
 use crate::db::Db;
 use crate::members::{self, Member, Scan};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
 use bytes::Bytes;
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, member_subkey};
 use std::collections::BTreeSet;
 
 pub(crate) static COMMANDS: &[Command] = &[
@@ -38,7 +39,7 @@ type Subkeys<'a> = Box<dyn Iterator<Item = Result<Bytes, Abort>> + 'a>;
 type Operation = for<'a> fn(&'a Db, &'a [Option<Collection>]) -> Subkeys<'a>;
 
 fn contains(db: &Db, set: Option<&Collection>, member: &[u8]) -> Result<bool, Abort> {
-    set.map_or(Ok(false), |set| Ok(db.row(set, &members::subkey(SET_MEMBER, member))?.is_some()))
+    set.map_or(Ok(false), |set| Ok(db.row(set, &member_subkey(SET_MEMBER, member))?.is_some()))
 }
 
 /// Adds members, and returns the number of new ones.
@@ -46,13 +47,14 @@ fn add(db: &mut Db, key: &Bytes, names: &[Bytes]) -> Outcome<u64> {
     let (mut set, mut added) = (db.open_or_create(key, Kind::Set)?, 0);
     for name in names {
         db.check_element(name)?;
-        let subkey = members::subkey(SET_MEMBER, name);
-        if db.row(&set, &subkey)?.is_none() {
+        let subkey = member_subkey(SET_MEMBER, name);
+        let is_new = db.row(&set, &subkey)?.is_none();
+        if is_new || db.merges() {
             db.put_row(&set, subkey, Bytes::new())?;
-            added += 1;
         }
+        added += u64::from(is_new);
     }
-    if added > 0 {
+    if added > 0 || db.merges() {
         set.count += added;
         db.save(&set)?;
     }
@@ -66,18 +68,20 @@ pub(super) fn remove(
     (kind, tag): (Kind, u8),
     names: &[Bytes],
 ) -> Outcome<u64> {
-    db.require_strong()?;
+    db.require(Needs::Merging)?;
     let Some(mut collection) = db.open(key, kind)? else {
+        db.remove_absent(key, tag, names)?;
         return Ok(0);
     };
     let mut removed = 0;
-    for subkey in names.iter().map(|name| members::subkey(tag, name)) {
-        if db.row(&collection, &subkey)?.is_some() {
+    for subkey in names.iter().map(|name| member_subkey(tag, name)) {
+        let exists = db.row(&collection, &subkey)?.is_some();
+        if exists || db.merges() {
             db.delete_row(&collection, subkey)?;
-            removed += 1;
         }
+        removed += u64::from(exists);
     }
-    if removed > 0 {
+    if removed > 0 || db.merges() {
         collection.count = collection.count.saturating_sub(removed);
         db.save(&collection)?;
     }
@@ -100,7 +104,7 @@ fn smismember(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 fn smove(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let Some(source) = db.open(&args[1], Kind::Set)? else {
         return Ok(false.into());
     };
@@ -140,7 +144,7 @@ fn spop(db: &mut Db, args: &[Bytes]) -> Outcome {
         [count] => at_least(0, count, "value is out of range, must be positive")?,
         _ => return syntax_error(),
     };
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let mut chosen = Vec::new();
     if let Some(set) = db.open(&args[1], Kind::Set)? {
         chosen = names(members::random(db, &set, SET_MEMBER, count, false)?);
@@ -236,7 +240,7 @@ fn reply(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
 }
 
 fn store(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let result = compute(db, &args[2..], operation)?;
     let count = result.len() as u64;
     if count > 0 {

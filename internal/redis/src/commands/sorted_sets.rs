@@ -9,6 +9,7 @@ use super::ordered::End::{self, Back, Front};
 use super::ordered::{MultiPop, pop_count};
 use super::strings::parse_float;
 use crate::args::{negatable, word};
+use crate::changes::{Intent, Needs};
 use crate::collection::tag::SORTED_MEMBER;
 use crate::command::{Command, NONE, ONE, TWO, counted_keys, read, write};
 use crate::db::Db;
@@ -17,9 +18,9 @@ use crate::members::{self, Member, Scan};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
 use combine::Operation::{Difference, Intersection, Union};
-use format::{Entry, decode_score, encode_score, index_key};
+use format::{Entry, decode_score, index_key};
 use range::By::{Lex, Rank, Score};
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, encode_score};
 use set::SortedSet;
 
 pub(crate) static COMMANDS: &[Command] = &[
@@ -96,13 +97,13 @@ fn entries_reply(entries: Vec<Entry>, has_scores: bool) -> Reply {
 }
 
 fn zcard(db: &mut Db, args: &[Bytes]) -> Outcome {
-    Ok(SortedSet::open(db, &args[1])?.map_or(0, |set| set.len()).into())
+    Ok(db.open(&args[1], Kind::SortedSet)?.map_or(0, |set| set.count).into())
 }
 
 fn scores(db: &mut Db, args: &[Bytes]) -> Outcome<Vec<Reply>> {
-    let set = SortedSet::open(db, &args[1])?;
+    let set = db.open(&args[1], Kind::SortedSet)?;
     let scores = args[2..].iter().map(|member| {
-        let score = set.as_ref().map_or(Ok(None), |set| set.score(db, member))?;
+        let score = set.as_ref().map_or(Ok(None), |set| set::score_of(db, set, member))?;
         Ok(score.map_or(Reply::Nil, Reply::Double))
     });
     scores.collect()
@@ -164,7 +165,7 @@ fn zscan(db: &mut Db, args: &[Bytes]) -> Outcome {
 
 fn zadd(db: &mut Db, args: &[Bytes], is_zincrby: bool) -> Outcome {
     const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
-    db.require_strong()?;
+
     let (mut given, mut rest) = ([false; OPTIONS.len()], &args[2..]);
     while let Some(option) = rest.first().map(|arg| word(arg))
         && let Some(at) = OPTIONS.iter().position(|name| *name == option)
@@ -173,6 +174,11 @@ fn zadd(db: &mut Db, args: &[Bytes], is_zincrby: bool) -> Outcome {
     }
     let [nx, xx, gt, lt, ch, incr] = given;
     let incr = incr || is_zincrby;
+    let (needs, intent) = match incr {
+        true => (Needs::Increments, Intent::Increment),
+        false => (Needs::Merging, Intent::Overwrite),
+    };
+    db.require(if nx || xx || gt || lt { Needs::Atomics } else { needs })?;
     let (pairs @ [_, ..], []) = rest.as_chunks::<2>() else {
         return syntax_error();
     };
@@ -206,24 +212,26 @@ fn zadd(db: &mut Db, args: &[Bytes], is_zincrby: bool) -> Outcome {
             continue;
         }
         last_score = Reply::Double(score);
-        if old != Some(score) {
-            set.put(db, member, old, score)?;
-            counted += u64::from(ch || old.is_none());
+        if old != Some(score) || db.merges() {
+            set.put(db, member, old, score, intent)?;
         }
+        counted += u64::from(old.is_none() || (ch && old != Some(score)));
     }
     set.save(db)?;
     Ok(if incr { last_score } else { counted.into() })
 }
 
 fn zrem(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Merging)?;
     let Some(mut set) = SortedSet::open(db, &args[1])? else {
+        db.remove_absent(&args[1], SORTED_MEMBER, &args[2..])?;
         return Ok(Reply::Integer(0));
     };
     let before = set.len();
     for member in &args[2..] {
-        if let Some(score) = set.score(db, member)? {
-            set.remove(db, member, score)?;
+        match set.score(db, member)? {
+            Some(score) => set.remove(db, member, score)?,
+            None => set.remove_absent(db, member)?,
         }
     }
     let removed = before - set.len();
@@ -235,7 +243,7 @@ fn pop(db: &mut Db, args: &[Bytes], end: End) -> Outcome {
     if args.len() > 3 {
         return syntax_error();
     }
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let count = pop_count(args)?;
     let entries = match SortedSet::open(db, &args[1])? {
         Some(set) => set.pop(db, end, count.unwrap_or(1))?,
@@ -249,14 +257,14 @@ fn pop(db: &mut Db, args: &[Bytes], end: End) -> Outcome {
 
 fn blocking_pop(db: &mut Db, args: &[Bytes], end: End) -> Outcome {
     MultiPop::blocking(Kind::SortedSet, args, end).run(db, args, |db, set| {
-        Ok(SortedSet::of(set)?.pop(db, end, 1)?.into_iter().flat_map(pair).collect())
+        Ok(SortedSet::of(db, set)?.pop(db, end, 1)?.into_iter().flat_map(pair).collect())
     })
 }
 
 fn zmpop(db: &mut Db, args: &[Bytes], blocks: bool) -> Outcome {
     let pop = MultiPop::parse(Kind::SortedSet, args, blocks)?;
     pop.run(db, args, |db, set| {
-        let entries = SortedSet::of(set)?.pop(db, pop.end, pop.count)?.into_iter();
+        let entries = SortedSet::of(db, set)?.pop(db, pop.end, pop.count)?.into_iter();
         Ok(vec![Reply::Array(entries.map(|entry| Reply::Array(pair(entry).into())).collect())])
     })
 }

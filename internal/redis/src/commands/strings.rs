@@ -2,6 +2,7 @@
 
 use super::expiry::Unit;
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
@@ -117,7 +118,7 @@ impl Set {
 pub(crate) fn set(db: &mut Db, args: &[Bytes]) -> Outcome {
     let (set, key) = (Set::parse(args, db.now_ms)?, &args[1]);
     if !set.is_unconditional() {
-        db.require_strong()?;
+        db.require(Needs::Atomics)?;
     }
     let old = if set.returns_old { db.bytes(key)? } else { None };
     let is_allowed = match &set.condition {
@@ -152,7 +153,7 @@ pub(crate) fn mset(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(crate) fn msetnx(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     for [key, _] in pairs(args)? {
         if db.exists(key)? {
             return Ok(false.into());
@@ -162,7 +163,7 @@ pub(crate) fn msetnx(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(crate) fn getdel(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let old = db.bytes(&args[1])?;
     if old.is_some() {
         db.delete(&args[1])?;
@@ -185,7 +186,7 @@ pub(crate) fn getex(db: &mut Db, args: &[Bytes]) -> Outcome {
         return Ok(Reply::Nil);
     };
     if old.expiry != Expiry::Never || expiry != Expiry::Never {
-        db.put(&args[1], old.bytes.clone(), expiry)?;
+        db.expire(&args[1], old.clone(), expiry)?;
     }
     Ok(Reply::Bulk(old.bytes))
 }
@@ -201,12 +202,12 @@ pub fn increment_of(args: &[Bytes]) -> Outcome<i64> {
 
 pub(crate) fn incr(db: &mut Db, args: &[Bytes]) -> Outcome {
     let by = increment_of(args)?;
-    db.require_strong()?;
+    db.require(Needs::Increments)?;
     let old = db.get(&args[1])?;
     let Some(sum) = old.as_ref().map_or(Ok(0), |old| integer(&old.bytes))?.checked_add(by) else {
         return err("increment or decrement would overflow");
     };
-    db.update(&args[1], old.as_ref(), sum.to_string())?;
+    db.increment(&args[1], old.as_ref(), sum.to_string().into())?;
     Ok(Reply::Integer(sum))
 }
 
@@ -229,11 +230,11 @@ pub(super) fn add_floats(old: f64, by: f64) -> Outcome<Bytes> {
 }
 
 pub(crate) fn incrbyfloat(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Increments)?;
     let old = db.get(&args[1])?;
     let before = old.as_ref().map_or(Ok(0.0), |old| parse_float(&old.bytes))?;
     let sum = add_floats(before, parse_float(&args[2])?)?;
-    db.update(&args[1], old.as_ref(), sum.clone())?;
+    db.increment(&args[1], old.as_ref(), sum.clone())?;
     Ok(Reply::Bulk(sum))
 }
 
@@ -247,7 +248,7 @@ pub(super) fn check_length(db: &Db, bytes: usize) -> Result<(), Abort> {
 }
 
 pub(crate) fn append(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let old = db.get(&args[1])?;
     let value = [old.as_ref().map_or(&[][..], |old| &old.bytes), &args[2]].concat();
     let length = value.len();
@@ -259,7 +260,7 @@ pub(crate) fn setrange(db: &mut Db, args: &[Bytes]) -> Outcome {
     let Ok(offset) = usize::try_from(integer(&args[2])?) else {
         return err("offset is out of range");
     };
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let (old, part) = (db.get(&args[1])?, &args[3]);
     let mut value = old.as_ref().map_or(Vec::new(), |old| old.bytes.to_vec());
     if part.is_empty() {

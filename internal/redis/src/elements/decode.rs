@@ -40,6 +40,7 @@ impl Decoder {
                 List::of(Collection::of(&Bytes::new(), value)?)?.subkeys(0..header.count)
             }
             Kind::Set => tag::all(tag::SET_MEMBER),
+            Kind::SortedSet if header.fields.is_empty() => tag::all(tag::SORTED_BY_SCORE),
             Kind::SortedSet => {
                 Bounds::decode(&header.fields).ok_or_else(|| corrupt("header"))?.range()
             }

@@ -1,6 +1,7 @@
 //! Writes elements to a key.
 
 use super::{Element, StreamId};
+use crate::changes::Needs;
 use crate::commands::streams::format::encode_entry;
 use crate::commands::streams::group::Group;
 use crate::commands::streams::stream::Stream;
@@ -42,7 +43,7 @@ pub fn load(db: &mut Db, key: &Bytes, batch: Batch) -> Outcome<()> {
             other.as_str()
         ));
     }
-    db.require_strong()?;
+    db.require(Needs::of(kind))?;
     if is_replacing {
         db.delete(key)?;
     }

@@ -9,7 +9,7 @@ use super::txn::response_of;
 use crate::api::{Api, Principal, RequestContext};
 use bytes::Bytes;
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
-use rdb_proto::raft::{JobRecord, TokenRow, WriteOp};
+use rdb_proto::raft::{CollectionWrites, JobRecord, TokenRow, WriteOp};
 use rdb_runtime::error::Error;
 use tokio::time::Instant;
 
@@ -19,17 +19,19 @@ pub(in crate::api) fn no_op(key: &Bytes) -> TxnRequest {
 }
 
 impl Api {
-    /// Commits a transaction together with the records of its jobs.
+    /// Commits a transaction in one epoch, together with the records of its jobs. An eventual namespace does not store
+    /// them, but one must be given, because that exempts the commit from fences and from the rate quota.
     pub(in crate::api) async fn commit_jobs(
         &self,
         namespace: &str,
         write: Write,
         jobs: Vec<JobRecord>,
+        (epoch, request_id): (u64, Bytes),
         deadline: Instant,
     ) -> Result<TxnResponse, Error> {
         let context = RequestContext::forwarded(deadline);
         let op = self.checked_write(&context, &Principal::Unrestricted, namespace, write)?;
-        let op = WriteOp { jobs, request_id: self.new_request_id(), ..op };
+        let op = WriteOp { jobs, epoch, request_id, ..op };
         let write = Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 });
         // A caller without grants cannot create the namespace again if it has just been deleted.
         let caller = Principal::of(TokenRow::default());
@@ -40,13 +42,19 @@ impl Api {
         }
     }
 
-    /// Waits for a log entry that follows the queued writes and advances the region's time. It may fail unnoticed.
+    /// Waits for a write that follows the queued ones. In a strong namespace, it also advances the region's time. It may
+    /// fail unnoticed.
     pub(in crate::api) async fn flush_writes(
         &self,
         namespace: &str,
         key: &Bytes,
+        is_strong: bool,
         deadline: Instant,
     ) {
-        self.router.write(namespace, vec![(self.txn_op(no_op(key)), 0)], deadline).await;
+        let op = match is_strong {
+            true => self.txn_op(no_op(key)),
+            false => self.collections_op(no_op(key), &CollectionWrites::default()),
+        };
+        self.router.write(namespace, vec![(op, 0)], deadline).await;
     }
 }

@@ -15,13 +15,13 @@ use crate::region::{Read, Snapshot};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::txn_op::Op;
-use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, write_op::Kind};
+use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, collection_write::Row, write_op::Kind};
 use rdb_region::txn::{Entries, Records};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_storage::KeyRange;
 use rdb_types::Reason;
-use rdb_types::collection::row_key;
+use rdb_types::collection::{SORTED_MEMBER, row_key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -262,6 +262,11 @@ struct PlannedPut {
     is_header: bool,
 }
 
+/// The number of stored rows for each of these. An eventual namespace adds the index of a sorted set itself.
+fn copies_of(rows: &[Row]) -> u64 {
+    1 + u64::from(rows.iter().all(|row| row.subkey.first() == Some(&SORTED_MEMBER)))
+}
+
 /// The size of the rows that a write stores.
 fn row_bytes(write: &WriteOp) -> u64 {
     let mut bytes = 0;
@@ -269,9 +274,9 @@ fn row_bytes(write: &WriteOp) -> u64 {
         let prefix = row_key(&collection.key, &[]).len();
         let rows = collection.rows.iter();
         let sizes = rows.filter_map(|it| Some(prefix + it.subkey.len() + it.value.as_ref()?.len()));
-        bytes += sizes.sum::<usize>();
+        bytes += copies_of(&collection.rows) * sizes.sum::<usize>() as u64;
     }
-    bytes as u64
+    bytes
 }
 
 /// A lower bound on the keys that a write of collections deletes, and on the bytes of those keys and of the rows that it
@@ -292,6 +297,7 @@ fn freed_by(write: &WriteOp, stored: &Snapshot, enough_bytes: u64) -> Result<Siz
             freed = plus(freed, [1, old.size_bytes(key)]);
         }
         let Some(header) = old.header() else { continue };
+        let copies = edits.get(key).map_or(1, |rows| copies_of(rows));
         let mut rows: Entries<'_, Error> = match edits.get(key) {
             None => stored.rows(key, &KeyRange::all(), false),
             Some(rows) => Box::new(rows.iter().filter_map(|row| {
@@ -304,7 +310,7 @@ fn freed_by(write: &WriteOp, stored: &Snapshot, enough_bytes: u64) -> Result<Siz
         {
             // An older row belongs to a value that is already removed, and may have offset that write.
             if row.timestamp > header.cleared_at {
-                freed[1] += row.size_bytes(&row_key(key, &subkey));
+                freed[1] += copies * row.size_bytes(&row_key(key, &subkey));
             }
         }
     }

@@ -8,11 +8,12 @@ use crate::region::{self, KeyMark};
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
 use rdb_proto::kv::{Consistency, TxnResponse};
+use rdb_redis::changes::Needs;
 use rdb_region::txn::{Entries, Records};
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::collection::row_key;
-use rdb_types::{Mode, Reason, Record};
+use rdb_types::{Atomics, Mode, Reason, Record};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -92,9 +93,14 @@ impl Snapshot {
         self.caller = caller;
     }
 
-    /// Whether the namespace exists and is strong.
-    pub(in crate::api) fn takes_jobs(&self) -> bool {
-        self.records.as_ref().is_some_and(region::Snapshot::is_strong)
+    /// Whether the namespace exists.
+    pub(in crate::api) fn exists(&self) -> bool {
+        self.records.is_some()
+    }
+
+    /// The epoch of the region that holds a key, or 0 if the namespace does not exist.
+    pub(in crate::api) fn epoch(&self, key: &[u8]) -> u64 {
+        self.records.as_ref().map_or(0, |records| records.epoch(key))
     }
 
     /// See [`region::Snapshot::job_result`].
@@ -110,12 +116,24 @@ impl Snapshot {
         }
     }
 
-    /// Fails with `WRONG_MODE` unless the namespace is strong.
-    pub(crate) fn require_strong(&self) -> Result<(), Error> {
-        match self.is_strong() {
-            true => Ok(()),
-            false => Err(Error::new(Reason::WrongMode, "").with("namespace", &self.namespace)),
+    /// Whether the namespace's mode and policy allow commands of this level. Their commit checks that every store
+    /// supports collections.
+    pub(crate) fn offers(&self, needs: Needs) -> bool {
+        let is_local = || {
+            let tables = self.api.namespaces.tables();
+            tables.namespace(&self.namespace).is_some_and(|row| row.atomics() == Atomics::Local)
+        };
+        needs <= Needs::Merging || self.is_strong() || (needs <= Needs::Atomics && is_local())
+    }
+
+    /// Fails with `WRONG_MODE` unless the namespace [offers](Snapshot::offers) this level. The error has `needs_strong`
+    /// if no policy would help.
+    pub(crate) fn require(&self, needs: Needs) -> Result<(), Error> {
+        if self.offers(needs) {
+            return Ok(());
         }
+        let error = Error::new(Reason::WrongMode, "").with("namespace", &self.namespace);
+        Err(if needs == Needs::Strong { error.with("needs_strong", true) } else { error })
     }
 
     /// The namespace's default time to live.
@@ -179,9 +197,11 @@ impl Snapshot {
         Ok(first.transpose()?.map(|(key, _)| key))
     }
 
-    /// The number of keys now, including expired ones that are about to be removed.
+    /// The number of keys. In a strong namespace, it includes expired ones that are about to be removed.
     pub(crate) fn count(&self) -> Result<u64, Error> {
-        self.check(Operation::Scan, &[])?;
+        if let Some(records) = self.check(Operation::Scan, &[])?.filter(|it| !it.is_strong()) {
+            return records.count_eventual();
+        }
         let tables = self.api.namespaces.tables();
         Ok(tables.namespace(&self.namespace).map_or(0, |row| self.api.count(row).0))
     }
@@ -211,11 +231,11 @@ impl Snapshot {
         checked.map_err(|error| error.with("namespace", &self.namespace))
     }
 
-    /// Applies writes that were computed from this snapshot. A put or delete gets `MODE_CHANGED` after a mode switch.
+    /// Applies writes that were computed from this snapshot. They get `MODE_CHANGED` after a mode switch.
     pub(crate) async fn commit(self, writes: Vec<Write>) -> Vec<Result<TxnResponse, Error>> {
-        let epoch = |write: &Write| match (write, &self.records) {
-            (Write::Put(key, ..) | Write::Delete(key), Some(records)) => records.epoch(key),
-            _ => 0,
+        let epoch = |write: &Write| match write {
+            Write::Put(key, ..) | Write::Delete(key) => self.epoch(key),
+            Write::Txn(request) | Write::Collections(request, _) => self.epoch(&request.bounds().0),
         };
         let writes = writes.into_iter().map(|write| (epoch(&write), write));
         let writes = writes.map(|(epoch, write)| (write, epoch)).collect();

@@ -1,7 +1,8 @@
 //! Runs jobs in order on one snapshot and one set of changes, and commits them together.
 //!
 //! The first attempt needs no read barrier, because the commit compares everything that was read. After a conflict, the
-//! batch fences those keys against other writes and starts over.
+//! batch fences those keys against other writes and starts over. In an eventual namespace, the writes that other stores
+//! push are among those.
 //!
 //! # Invariants
 //!
@@ -13,7 +14,7 @@ use super::executor::{Queued, failed, moved};
 use super::job::too_late;
 use super::limits::{BATCH_CONFLICTS, JOB_TIME};
 use super::local::{commit_succeeded, panicked, too_contended};
-use super::storage::{compares_of, writes_of};
+use super::storage::{Form, compares_of, writes_of};
 use super::{Host, Reservation};
 use crate::api::{Api, Snapshot, Write};
 use crate::region::Claim;
@@ -26,6 +27,7 @@ use rdb_proto::raft::{JobRecord, JobResult};
 use rdb_redis::changes::{Changes, Read};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
+use rdb_types::{Mode, Reason};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +45,9 @@ pub(super) struct Batch {
     conflicts: u32,
     needs_barrier: bool,
     has_advanced_time: bool,
+    /// The mode and epoch of the current attempt's snapshot.
+    mode: Mode,
+    epoch: u64,
 }
 
 impl Batch {
@@ -50,6 +55,8 @@ impl Batch {
         // These depend on more than a commit compares: an error, the request id table, or the history of a missing key.
         let needs_barrier = claim.is_some()
             || jobs.iter().any(|it| it.work.is_resent || !it.work.job.watched.is_empty());
+        // An eventual namespace has no barrier to save, except while it is being sealed.
+        let needs_barrier = needs_barrier || jobs.iter().any(|it| it.work.mode == Mode::Eventual);
         Batch {
             api: api.clone(),
             jobs,
@@ -60,6 +67,8 @@ impl Batch {
             conflicts: 0,
             needs_barrier,
             has_advanced_time: false,
+            mode: Mode::Strong,
+            epoch: 0,
         }
     }
 
@@ -99,10 +108,15 @@ impl Batch {
     async fn attempt(&mut self, namespace: &str, deadline: Instant) -> Result<(), Error> {
         let api = self.api.clone();
         let snapshot = api.leader_snapshot(namespace, self.needs_barrier, deadline).await?;
-        if !snapshot.takes_jobs() {
+        if !snapshot.exists() {
             self.jobs.drain(..).for_each(|queued| queued.answer(moved(Placement::Local, 0)));
             return Ok(());
         }
+        let is_strong = snapshot.is_strong();
+        let mode = if is_strong { Mode::Strong } else { Mode::Eventual };
+        (self.mode, self.epoch) = (mode, snapshot.epoch(&[]));
+        let misplaced = self.jobs.extract_if(.., |queued| queued.work.mode != mode);
+        misplaced.for_each(|queued| queued.answer(failed(&has_switched())));
         let (verdicts, changes) = self.evaluate(snapshot, deadline).await?;
         self.unreached.splice(..0, self.jobs.split_off(verdicts.len()));
         let mut results = Vec::new();
@@ -123,10 +137,11 @@ impl Batch {
         if self.jobs.is_empty() {
             return Ok(());
         }
-        if let Some(key) = changes.overdue.as_ref().filter(|_| !self.has_advanced_time) {
+        if let Some(key) = changes.overdue.as_ref().filter(|_| is_strong && !self.has_advanced_time)
+        {
             self.has_advanced_time = true;
             // If this fails, the key expires a little later.
-            api.flush_writes(namespace, key, deadline).await;
+            api.flush_writes(namespace, key, true, deadline).await;
             return Ok(());
         }
         if self.validate(namespace, changes, &results, deadline).await? {
@@ -171,15 +186,7 @@ impl Batch {
         results: &[JobResult],
         deadline: Instant,
     ) -> Result<bool, Error> {
-        // A job that was sent again is recorded even without writes, so that its earlier attempt cannot apply later.
-        let jobs = self.jobs.iter().map(|queued| &queued.work).zip(results);
-        let records: Vec<_> = jobs
-            .filter(|(work, result)| result.has_written || work.is_resent)
-            .map(|(work, result)| JobRecord {
-                id: work.id.clone(),
-                result: result.encode_to_vec().into(),
-            })
-            .collect();
+        let records = self.records(results);
         if records.is_empty() {
             if std::mem::replace(&mut self.needs_barrier, true) {
                 return Ok(true);
@@ -196,15 +203,39 @@ impl Batch {
         let keys: BTreeSet<Bytes> = changes.reads.keys().cloned().collect();
         let write = match changes.writes.is_empty() {
             true => Some(Write::Txn(TxnRequest::when(compares_of(&changes), []))),
-            false => writes_of(changes, true).pop(),
+            false if self.mode == Mode::Strong => writes_of(changes, Form::Strong).pop(),
+            false => writes_of(changes, Form::Merging).pop(),
         };
         let write = write.ok_or_else(super::unexpected)?;
-        let committed = self.api.commit_jobs(namespace, write, records, deadline).await;
+        let commit = (self.epoch, self.api.new_request_id());
+        let committed = self.api.commit_jobs(namespace, write, records, commit, deadline).await;
         self.fence = None;
+        let is_switch = committed.as_ref().is_err_and(|error| error.reason == Reason::ModeChanged);
         if commit_succeeded(vec![committed])? {
             return Ok(true);
         }
+        if is_switch {
+            self.needs_barrier = true;
+            return Ok(false);
+        }
         self.protect(namespace, keys, deadline).await.map(|()| false)
+    }
+
+    /// The records that the commit carries. There are none if no commit is needed.
+    fn records(&self, results: &[JobResult]) -> Vec<JobRecord> {
+        if self.mode == Mode::Eventual {
+            return Vec::from_iter(
+                results.iter().any(|it| it.has_written).then(JobRecord::default),
+            );
+        }
+        // A job that was sent again is recorded even without writes, so that its earlier attempt cannot apply later.
+        let jobs = self.jobs.iter().map(|queued| &queued.work).zip(results);
+        jobs.filter(|(work, result)| result.has_written || work.is_resent)
+            .map(|(work, result)| JobRecord {
+                id: work.id.clone(),
+                result: result.encode_to_vec().into(),
+            })
+            .collect()
     }
 
     /// Keeps other writers away from the keys of a batch that has had a conflict.
@@ -231,9 +262,15 @@ impl Batch {
             return Ok(());
         };
         self.fence = Some(api.job_region()?.fence(id, keys));
-        api.flush_writes(namespace, &first, deadline).await;
+        api.flush_writes(namespace, &first, self.mode == Mode::Strong, deadline).await;
         Ok(())
     }
+}
+
+/// Makes a job's store send it to the place for the new mode.
+fn has_switched() -> Error {
+    Error::new(Reason::ModeChanged, "the namespace has switched its mode")
+        .outcome(Outcome::NotApplied)
 }
 
 fn reads_hold(changes: &Changes, now: &Snapshot) -> Result<bool, Error> {
@@ -245,5 +282,5 @@ fn reads_hold(changes: &Changes, now: &Snapshot) -> Result<bool, Error> {
             _ => return Ok(false),
         }
     }
-    Ok(changes.counts.is_empty() && now.takes_jobs())
+    Ok(changes.counts.is_empty() && now.exists() && now.is_strong())
 }

@@ -15,6 +15,7 @@ use rdb_redis::changes::Changes;
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::Budget;
 use rdb_runtime::error::Error;
+use rdb_types::Reason;
 use rdb_types::collection::{Header, Kind};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -46,6 +47,10 @@ impl Evaluation {
         for work in works {
             let verdict = self.verdict(work).unwrap_or_else(|error| match self.is_alone {
                 _ if error.is_unknown() => Verdict::Final(failed(&error)),
+                // A job that runs by itself waits for a switch that has begun.
+                _ if error.reason == Reason::WrongMode => {
+                    Verdict::Final(moved(Placement::Local, 0))
+                }
                 true => Verdict::Failed(error),
                 false if error.is_denial() => Verdict::Final(moved(Placement::Local, 0)),
                 false => Verdict::Final(moved(Placement::Alone, 0)),
@@ -64,6 +69,7 @@ impl Evaluation {
 
     fn verdict(&mut self, work: &Work) -> Result<Verdict, Error> {
         if (work.is_resent || self.has_conflicted)
+            && self.snapshot.is_strong()
             && let Some(result) = job::recorded(&self.snapshot, &work.id)?
         {
             return Ok(Verdict::Final(Answer::Result(result)));

@@ -1,4 +1,4 @@
-//! Receives jobs on the leader, and queues them for their namespace's next batch.
+//! Queues jobs for their namespace's next batch: on the leader if it is strong, and otherwise on their own store.
 //!
 //! A job that runs alone claims the keys that it names, so that batches on those keys cannot starve it.
 //!
@@ -22,7 +22,7 @@ use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::{Moved, Outcome as Answer};
 use rdb_proto::raft::{self, JobOutcome, RunJobs, RunJobsReply};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::StoreId;
+use rdb_types::{Mode, StoreId};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -47,10 +47,12 @@ impl Default for Executor {
     }
 }
 
-/// A job that the leader has accepted.
+/// A job that has been accepted.
 pub(super) struct Work {
     pub(super) job: Job,
     pub(super) namespace: String,
+    /// The mode for which it was sent to this store. It does not run in the other.
+    pub(super) mode: Mode,
     pub(super) id: Bytes,
     pub(super) caller: Principal,
     pub(super) is_resent: bool,
@@ -82,7 +84,7 @@ pub(super) fn moved(placement: Placement, result_bytes: usize) -> Answer {
 }
 
 impl Work {
-    fn decode(namespace: &str, sent: raft::Job) -> Result<Work, Error> {
+    fn decode(namespace: &str, mode: Mode, sent: raft::Job) -> Result<Work, Error> {
         let placement = sent.placement();
         let job = Job {
             watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
@@ -93,6 +95,7 @@ impl Work {
         Ok(Work {
             job,
             namespace: namespace.to_owned(),
+            mode,
             id: sent.id,
             caller: sent.caller.map_or(Principal::Unrestricted, Principal::of),
             is_resent: sent.is_resent,
@@ -106,6 +109,7 @@ impl Api {
     pub(super) async fn receive_jobs(
         self: &Arc<Self>,
         from: StoreId,
+        mode: Mode,
         request: RunJobs,
     ) -> Result<RunJobsReply, Error> {
         let bytes = request.encoded_len();
@@ -116,7 +120,7 @@ impl Api {
         }
         let namespace = &request.namespace;
         let run = |job| async move {
-            let answer = match Work::decode(namespace, job) {
+            let answer = match Work::decode(namespace, mode, job) {
                 Ok(work) => self.run_work(from, work).await,
                 // A newer store may know more commands.
                 Err(_) => moved(Placement::Local, 0),

@@ -1,4 +1,5 @@
-//! Sends a job to the leader, and again until its outcome is known.
+//! Sends a job to the leader, and again until its outcome is known. In an eventual namespace, this store stands in for
+//! the leader.
 //!
 //! Admission, the rate quota, metrics and the audit log stay on this store. The leader sends back a job that it would
 //! deny, so that the denial happens here.
@@ -19,7 +20,7 @@ use rdb_proto::raft::{self, Arguments, TokenRow};
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::script;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::Reason;
+use rdb_types::{Atomics, Reason};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -44,6 +45,15 @@ fn is_portable(command: &Command) -> bool {
         }
         _ => matches!(command.name, "echo" | "ping" | "time" | "unwatch"),
     }
+}
+
+/// Whether the command can be no more than puts and deletes in an eventual namespace that rejects atomics.
+fn is_blind(command: &Command) -> bool {
+    !command.writes
+        || matches!(
+            command.name,
+            "set" | "setex" | "psetex" | "mset" | "del" | "unlink" | "flushdb"
+        )
 }
 
 impl LeaderForm {
@@ -92,7 +102,7 @@ impl LeaderForm {
 }
 
 impl Api {
-    /// Returns `None` if the job runs on this store.
+    /// Returns `None` if the job runs by itself on this store.
     pub(super) fn leader_form(&self, client: &Client, job: &Job) -> Option<LeaderForm> {
         let commands = || job.commands.iter().map(|(command, _)| *command);
         if !commands().any(|command| command.writes) || !commands().all(is_portable) {
@@ -100,8 +110,21 @@ impl Api {
         }
         let tables = self.namespaces.tables();
         let row = tables.namespace(&client.namespace)?;
-        let is_led = matches!(&self.regions.data()[..], [region] if region.is_strong(row));
-        (is_led && self.leader_runs_jobs()).then(|| LeaderForm::of(client, job))?
+        let is_batched = !commands().all(is_blind)
+            || row.atomics() == Atomics::Local
+            || !self.is_eventual(&client.namespace);
+        (is_batched && self.has_batches()).then(|| LeaderForm::of(client, job))?
+    }
+
+    /// Whether the cluster has one data region, and all of its stores support jobs and merging.
+    pub(super) fn has_batches(&self) -> bool {
+        self.regions.data().len() == 1 && self.leader_runs_jobs()
+    }
+
+    fn is_eventual(&self, namespace: &str) -> bool {
+        let tables = self.namespaces.tables();
+        let row = tables.namespace(namespace);
+        row.is_some_and(|row| self.job_region().is_ok_and(|region| !region.is_strong(row)))
     }
 
     pub(super) fn leader_runs_jobs(&self) -> bool {
@@ -163,7 +186,14 @@ impl Api {
                 Placement::Alone => left + ANSWER_GRACE + self.config().resp.script_timeout,
                 Placement::Shared | Placement::Separate => left + ANSWER_GRACE,
             };
-            let error = match self.send_job(namespace, form.job.clone(), timeout).await {
+            let is_eventual = self.is_eventual(namespace);
+            let answer = match is_eventual {
+                // A batch here would neither find an earlier attempt nor take a turn.
+                true if form.job.is_resent || form.job.waiter != 0 => return Ok(None),
+                true => self.run_job_here(namespace, form.job.clone()).await,
+                false => self.send_job(namespace, form.job.clone(), timeout).await,
+            };
+            let error = match answer {
                 Ok(Answer::Result(result)) => return Done::from_wire(result).map(Some),
                 Ok(Answer::NeedsScripts(_)) if !form.sources.is_empty() => {
                     form.attach_sources();
@@ -180,7 +210,18 @@ impl Api {
                 Ok(Answer::Error(error)) => Error::from_wire(error),
                 Err(error) => error,
             };
+            if is_eventual && error.is_unknown() {
+                return Err(error);
+            }
             form.job.is_resent |= error.is_unknown();
+            if error.reason == Reason::ModeChanged && Instant::now() < self.last_start(deadline) {
+                // The read barrier brings the switch to this replica. If it fails, the next attempt shows why.
+                drop(self.leader_snapshot(namespace, true, deadline).await);
+                if self.is_eventual(namespace) == is_eventual {
+                    backoff.wait().await;
+                }
+                continue;
+            }
             let error = if form.job.is_resent { error.outcome(Outcome::Unknown) } else { error };
             let may_pass = error.is_transient() || error.reason == Reason::DeadlineExceeded;
             if form.job.waiter != 0 && form.job.is_resent && may_pass {

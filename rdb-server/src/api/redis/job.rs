@@ -5,7 +5,7 @@ use crate::api::{KeyMark, Snapshot, Write};
 use bytes::Bytes;
 use prost::Message as _;
 use rdb_proto::raft::{self, JobResult, job_result::Published};
-use rdb_redis::changes::{Changes, Message};
+use rdb_redis::changes::{Changes, Message, Needs};
 use rdb_redis::command::Command;
 use rdb_redis::db::{Db, Wait};
 use rdb_redis::packed;
@@ -32,6 +32,9 @@ pub(crate) struct Job {
     pub(crate) may_block: bool,
     /// The blocked client whose turn this is, or 0.
     pub(crate) waiter: u64,
+    /// In an eventual namespace, the request id of its commit. That commit compares nothing, because a failed compare
+    /// would use up the id.
+    pub(crate) request_id: Option<Bytes>,
 }
 
 /// The result of a job.
@@ -44,6 +47,8 @@ pub(crate) struct Done {
     /// Set if the caller must wait. The reply is then that of a timeout.
     pub(crate) blocked: Option<raft::Blocked>,
     pub(super) has_written: bool,
+    /// The highest level that its commands asked for.
+    pub(crate) needs: Needs,
 }
 
 /// The surroundings of one evaluation.
@@ -86,7 +91,10 @@ impl Job {
         db.channels = Some(&channels);
         for (key, mark) in &self.watched {
             db.read(key).map_err(from_abort)?;
-            if is_overwritten || !snapshot.is_strong() || snapshot.has_changed(key, *mark)? {
+            if is_overwritten
+                || !snapshot.offers(Needs::Atomics)
+                || snapshot.has_changed(key, *mark)?
+            {
                 return Ok(Done::default());
             }
         }
@@ -111,6 +119,7 @@ impl Job {
             replies,
             blocked: wait.map(|wait| blocked(wait, snapshot, changes)).transpose()?,
             has_written: changes.has_new_writes(),
+            needs: changes.needs,
             published: std::mem::take(&mut changes.published),
         })
     }
@@ -118,7 +127,7 @@ impl Job {
 
 /// The caller sets the arrival.
 fn blocked(wait: Wait, snapshot: &Snapshot, changes: &Changes) -> Result<raft::Blocked, Error> {
-    snapshot.require_strong()?;
+    snapshot.require(Needs::Strong)?;
     let seen = |key: Bytes| {
         let version = match changes.writes.contains_key(&key) {
             true => UNCOMMITTED,
@@ -146,6 +155,7 @@ impl Done {
         JobResult {
             replies: self.replies.map(|it| packed::pack(&Reply::Array(it))).unwrap_or_default(),
             has_written: self.has_written,
+            needs: self.needs as u32,
             published: published
                 .map(|Message { is_shard, channel, payload }| Published {
                     is_shard,
@@ -167,6 +177,7 @@ impl Done {
         Ok(Done {
             replies,
             has_written: result.has_written,
+            needs: Needs::from_number(result.needs),
             published: published
                 .map(|Published { is_shard, channel, payload }| Message {
                     is_shard,

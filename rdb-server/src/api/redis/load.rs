@@ -1,6 +1,7 @@
 //! Loads elements into a collection, as a job whose command is in no table.
 //!
-//! Invariant: the job's id is a digest of the whole request, so a retry on any store is applied at most once.
+//! Invariant: the job's id is a digest of the whole request, so a retry is applied at most once. In an eventual
+//! namespace, that holds on the stores that have received the first attempt.
 
 use super::Job;
 use crate::api::{Api, ApiError, ApiResult, Operation, Principal, RequestContext};
@@ -47,8 +48,8 @@ impl Api {
             if request.expires_at_ms < 0 {
                 return Err(Error::invalid("expires_at_ms", "expires_at_ms is negative"));
             }
-            kind_of(&request).map_err(|text| Error::invalid("type", text))?;
-            self.create_if_missing(context, &caller, &client.namespace, deadline).await
+            let kind = kind_of(&request).map_err(|text| Error::invalid("type", text))?;
+            self.create_if_missing(context, &caller, &client.namespace, kind, deadline).await
         };
         prepare.await.map_err(|error| ApiError::new(error.outcome(Outcome::NotApplied), false))?;
 
@@ -57,6 +58,7 @@ impl Api {
             Bytes::copy_from_slice(ring::digest::digest(&ring::digest::SHA256, &encoded).as_ref())
         });
         let job = Job::of(vec![(&LOAD, vec![LOAD.name.into(), request.key, encoded])]);
+        let job = Job { request_id: id.clone(), ..job };
         let loaded = match (self.run_locally(&client, job, id.clone()).await, &id) {
             (Ok(done), _) => match done.into_reply() {
                 Reply::Error(_) => {
@@ -69,6 +71,13 @@ impl Api {
             (Err(error), Some(id)) if error.reason == Reason::RequestIdExpired => {
                 let snapshot = self.snapshot(context, &client.namespace, false).await;
                 snapshot.and_then(|it| it.job_result(id)).ok().flatten().map(drop).ok_or(error)
+            }
+            // In an eventual namespace, an earlier attempt has used the id for a commit with another header.
+            (Err(error), Some(_))
+                if error.reason == Reason::InvalidArgument
+                    && error.metadata.get("field").is_some_and(|field| field == "request_id") =>
+            {
+                Ok(())
             }
             (Err(error), _) => Err(error),
         };
@@ -84,6 +93,7 @@ impl Api {
         context: &RequestContext,
         caller: &Principal,
         name: &str,
+        kind: Kind,
         deadline: Instant,
     ) -> Result<(), Error> {
         let tables = self.namespaces.tables();
@@ -91,8 +101,8 @@ impl Api {
         if tables.namespace(name).is_some() || !caller.may(&call) {
             return self.namespaces.find(name, deadline).await.map(drop);
         }
-        let is_strong = tables.mode_of_new(name) == Mode::Strong;
-        self.namespaces.find_or_create(name, |_| is_strong, deadline).await?;
+        let is_writable = kind.merges() || tables.mode_of_new(name) == Mode::Strong;
+        self.namespaces.find_or_create(name, |_| is_writable, deadline).await?;
         if self.namespaces.tables().namespace(name).is_some_and(|row| row.from_default) {
             self.access.audit.begin(context, caller.token(), &call).finish(None);
         }

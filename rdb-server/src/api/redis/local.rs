@@ -5,7 +5,7 @@
 //! Invariant: a job is run again only if its commit was certainly not applied.
 
 use super::job::{self, Setting};
-use super::storage::writes_of;
+use super::storage::{Form, writes_of};
 use super::{Client, Done, Job};
 use crate::api::kv::no_op;
 use crate::api::{Api, MAX_TIMEOUT, Snapshot, Write};
@@ -103,19 +103,24 @@ impl Api {
         let _guards = timeout_at(deadline, self.jobs.locks.lock(namespace, &job))
             .await
             .map_err(|_| too_contended())?;
-        let (mut needs_strong, mut has_advanced_time, mut conflicts) = (false, false, 0);
+        let (mut has_advanced_time, mut conflicts) = (false, 0);
+        let mut rejection: Option<Error> = None;
         loop {
-            let snapshot = self.snapshot(context, namespace, needs_strong).await?;
+            let snapshot = self.snapshot(context, namespace, rejection.is_some()).await;
+            // The command's own error has the remedy.
+            let snapshot = snapshot.map_err(|error| {
+                rejection.clone().filter(|_| error.reason == Reason::WrongMode).unwrap_or(error)
+            })?;
             if let Some(id) = &sent_as
                 && let Some(result) = job::recorded(&snapshot, id)?
             {
                 return Done::from_wire(result);
             }
             let (snapshot, evaluated) = self.evaluate(client, &job, snapshot, deadline).await?;
-            let (mut done, changes) = match evaluated {
+            let (mut done, mut changes) = match evaluated {
                 // The router can tell an eventual namespace from one that is about to be strong.
-                Err(error) if error.reason == Reason::WrongMode && !needs_strong => {
-                    needs_strong = true;
+                Err(error) if error.reason == Reason::WrongMode && rejection.is_none() => {
+                    rejection = Some(error);
                     continue;
                 }
                 Err(error) if !job.is_optional => {
@@ -134,12 +139,20 @@ impl Api {
                 self.write_all(context, namespace, vec![Write::Txn(no_op(key))]).await;
                 continue;
             }
-            let mut writes = writes_of(changes, is_strong);
-            let results = match (&sent_as, writes.pop_if(|_| is_strong && sent_as.is_some())) {
+            let request_id = job.request_id.clone().filter(|_| !is_strong);
+            if request_id.is_some() {
+                changes.reads.clear();
+            }
+            let epoch = changes.writes.keys().next().map_or(0, |key| snapshot.epoch(key));
+            let form = Form::of(&changes, &snapshot, self.has_batches());
+            let mut writes = writes_of(changes, form);
+            let has_id = sent_as.is_some() && (is_strong || request_id.is_some());
+            let results = match (&sent_as, writes.pop_if(|_| has_id)) {
                 (Some(id), Some(write)) => {
                     drop(snapshot);
-                    let record = JobRecord { id: id.clone(), result: Bytes::new() };
-                    vec![self.commit_jobs(namespace, write, vec![record], deadline).await]
+                    let records = vec![JobRecord { id: id.clone(), result: Bytes::new() }];
+                    let commit = (epoch, request_id.unwrap_or_else(|| self.new_request_id()));
+                    vec![self.commit_jobs(namespace, write, records, commit, deadline).await]
                 }
                 _ if writes.is_empty() => Vec::new(),
                 _ => snapshot.commit(writes).await,

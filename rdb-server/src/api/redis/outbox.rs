@@ -10,6 +10,7 @@ use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, RunJobs, peer_request, peer_response};
 use rdb_runtime::error::Error;
+use rdb_types::Mode;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,6 +81,17 @@ impl Api {
         }
         let answered = tokio::time::timeout(timeout, answered).await;
         answered.ok().and_then(Result::ok).unwrap_or_else(|| Err(crate::region::no_answer()))
+    }
+
+    /// Makes one attempt in this store's own batches, for an eventual namespace.
+    pub(super) async fn run_job_here(
+        self: &Arc<Self>,
+        namespace: &str,
+        job: raft::Job,
+    ) -> Result<Answer, Error> {
+        let request = RunJobs { namespace: namespace.to_owned(), jobs: vec![job] };
+        let mut reply = self.receive_jobs(self.store_id, Mode::Eventual, request).await?;
+        reply.outcomes.pop().and_then(|it| it.outcome).ok_or_else(super::unexpected)
     }
 
     async fn send_queued(self: Arc<Self>, namespace: String) {

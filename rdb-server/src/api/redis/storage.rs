@@ -5,13 +5,13 @@ use crate::api::{Channels, Snapshot, Write};
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
-use rdb_proto::raft::{CollectionWrite, CollectionWrites, collection_write};
-use rdb_redis::changes::{Changes, Message, Read, Rows};
+use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, collection_write};
+use rdb_redis::changes::{Changes, Message, Needs, Read, Rows};
 use rdb_redis::pubsub;
 use rdb_redis::reply::Abort;
-use rdb_redis::storage::{Budget, Records, Storage, Value};
+use rdb_redis::storage::{Budget, MAX_COMMIT_BYTES, Records, Storage, Value};
 use rdb_runtime::error::Error;
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, SORTED_BY_SCORE};
 use rdb_types::{Expiry, Record};
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ impl Storage for Snapshot {
         self.is_strong()
     }
 
-    fn require_strong(&self) -> Result<(), Abort> {
-        self.require_strong().map_err(to_abort)
+    fn require(&self, needs: Needs) -> Result<(), Abort> {
+        self.require(needs).map_err(to_abort)
     }
 
     fn default_ttl_ms(&self) -> Option<i64> {
@@ -111,28 +111,74 @@ pub(super) fn compares_of(changes: &Changes) -> Vec<Compare> {
     reads.chain(counts).collect()
 }
 
-/// The writes to make: one transaction in a strong namespace, and one for each key in an eventual one.
-pub(super) fn writes_of(mut changes: Changes, is_strong: bool) -> Vec<Write> {
-    if !is_strong || changes.writes.is_empty() {
+/// How changes are committed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// As one transaction in a strong namespace.
+    Strong,
+    /// As one transaction on this replica of an eventual namespace.
+    Merging,
+    /// Like `Merging`, in a namespace that does not exist. Someone may still create it as strong.
+    EitherMode,
+    /// As a put or delete for each key, which every release can replicate.
+    Separate,
+}
+
+impl Form {
+    /// The form for one job. `has_transactions` says whether the cluster can commit one in an eventual namespace.
+    pub(super) fn of(changes: &Changes, snapshot: &Snapshot, has_transactions: bool) -> Form {
+        let has_edits = !changes.edits.is_empty() && changes.written_bytes() <= MAX_COMMIT_BYTES;
+        let is_atomic = changes.needs > Needs::Nothing
+            || (has_transactions && (has_edits || snapshot.offers(Needs::Atomics)));
+        match is_atomic {
+            _ if snapshot.is_strong() => Form::Strong,
+            true if snapshot.exists() => Form::Merging,
+            true => Form::EitherMode,
+            false => Form::Separate,
+        }
+    }
+}
+
+/// The writes to make. There is at most one, unless the form is `Separate`.
+pub(super) fn writes_of(mut changes: Changes, form: Form) -> Vec<Write> {
+    if form == Form::Separate || changes.writes.is_empty() {
         return changes.writes.into_iter().map(|(key, value)| write_of(key, value)).collect();
     }
     let compares = compares_of(&changes);
+    let mut edits = Vec::new();
+    if form != Form::Strong {
+        changes.prepare_to_merge();
+        edits.extend(changes.writes.keys().filter_map(|key| edit_of(&changes, key)));
+    }
     let collections = changes.writes.iter().filter_map(|(key, value)| {
         let kind = value.as_ref().map(|value| value.kind);
-        collection_write(key, kind, changes.rows.remove(key).unwrap_or_default())
+        let mut rows = changes.rows.remove(key).unwrap_or_default();
+        if form == Form::Merging {
+            rows.writes.retain(|subkey, _| subkey.first() != Some(&SORTED_BY_SCORE));
+        }
+        collection_write(key, kind, rows)
     });
     let writes: Vec<_> = collections.collect();
     let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
     let txn = TxnRequest::when(compares, ops);
-    vec![match writes.is_empty() {
+    vec![match writes.is_empty() && form == Form::Strong {
         true => Write::Txn(txn),
-        false => Write::Collections(txn, CollectionWrites { writes }),
+        false => Write::Collections(txn, CollectionWrites { writes, edits }),
     }]
+}
+
+fn edit_of(changes: &Changes, key: &Bytes) -> Option<Edit> {
+    let rows = changes.rows.get(key).into_iter();
+    let incremented: Vec<_> = rows.flat_map(|rows| rows.incremented.iter().cloned()).collect();
+    let edit = changes.edits.get(key).copied();
+    let edit = edit.or_else(|| (!incremented.is_empty()).then(Default::default))?;
+    let (increments, sets_expiry) = (edit.increments, edit.sets_expiry);
+    Some(Edit { key: key.clone(), increments, sets_expiry, incremented })
 }
 
 /// `kind` is `None` for a delete. Returns `None` if an ordinary put or delete does all that is needed.
 fn collection_write(key: &Bytes, kind: Option<Kind>, rows: Rows) -> Option<CollectionWrite> {
-    let Rows { is_new, is_emptied, discarded, writes } = rows;
+    let Rows { is_new, is_emptied, discarded, writes, .. } = rows;
     let discarded =
         discarded.into_iter().map(|Range { start, end }| collection_write::Range { start, end });
     kind.map_or(is_emptied, Kind::is_collection).then(|| CollectionWrite {

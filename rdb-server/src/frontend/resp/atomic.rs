@@ -8,6 +8,7 @@ use crate::api::redis::{Client, Done, Job, is_blocking};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use rdb_redis::changes::Needs;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
@@ -70,8 +71,12 @@ pub(super) async fn run_one(
 
 /// Records the state of keys for `WATCH`.
 pub(super) async fn mark(session: &Session, keys: &[Bytes]) -> Outcome<Vec<Option<KeyMark>>> {
-    let snapshot =
-        session.shared.api.snapshot(&session.context(), &session.namespace, true).await?;
-    snapshot.require_strong()?;
+    let (api, context) = (&session.shared.api, session.context());
+    let mut snapshot = api.snapshot(&context, &session.namespace, false).await?;
+    if !snapshot.offers(Needs::Atomics) {
+        // The router can tell an eventual namespace from one that is about to be strong.
+        snapshot = api.snapshot(&context, &session.namespace, true).await?;
+        snapshot.require(Needs::Atomics)?;
+    }
     Ok(keys.iter().map(|key| snapshot.mark(key)).collect::<Result<_, _>>()?)
 }

@@ -64,9 +64,17 @@ fn describe(error: &Error) -> String {
         (_, Reason::InvalidArgument | Reason::Refused) => format!("ERR {text}"),
         (_, Reason::WrongMode) => {
             let name = error.metadata.get("namespace").map_or("NAME", String::as_str);
-            format!(
-                "WRONGMODE writes to collections, and conditional and read-modify-write commands need a strong namespace, and {name} is eventual: SELECT a strong one, or run `flaredb ns set-mode {name} strong`"
-            )
+            let remedy = format!(
+                "{name} is eventual: SELECT a strong one, or run `flaredb ns set-mode {name} strong`"
+            );
+            match error.metadata.contains_key("needs_strong") {
+                true => format!(
+                    "WRONGMODE writes to lists and streams, pops and blocking commands need a strong namespace, and {remedy}"
+                ),
+                false => format!(
+                    "WRONGMODE increments, conditional and read-modify-write commands need a strong namespace, and {remedy}. To allow them with no coordination between stores, run `flaredb ns update {name} --atomics local`"
+                ),
+            }
         }
         (_, reason) => format!("{} {text}", reason.as_str().replace('_', "")),
     }

@@ -1,7 +1,7 @@
 //! `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL` outside a transaction, where they work in pages and at any size.
 
 use super::databases;
-use super::failure::{Failure, Outcome};
+use super::failure::Outcome;
 use super::session::Session;
 use crate::api::Write;
 use bytes::Bytes;
@@ -118,7 +118,6 @@ impl Session {
             }
             _ => {
                 check_flush_options(args)?;
-                self.check_deletable(&self.namespace).await?;
                 self.flush(&self.namespace).await.map(|()| Reply::ok())
             }
         }
@@ -173,31 +172,11 @@ impl Session {
         let api = &self.shared.api;
         let namespaces = databases::all(api).await?.into_values().collect();
         let namespaces = api.check_flush(&self.context(), namespaces).await?;
-        for namespace in &namespaces {
-            self.check_deletable(namespace).await?;
-        }
         for namespace in namespaces {
             self.used_namespaces.insert(namespace.clone());
             self.flush(&namespace).await?;
         }
         Ok(Reply::ok())
-    }
-
-    /// Fails if the namespace is eventual and has a collection, at which a flush would stop halfway.
-    async fn check_deletable(&self, namespace: &str) -> Outcome<()> {
-        let is_strong =
-            self.shared.api.snapshot(&self.context(), namespace, false).await?.is_strong();
-        let mut next = (!is_strong).then(Bytes::new);
-        while let Some(from) = next {
-            let keys;
-            (keys, next) = self.page(namespace, &Bytes::new(), from, FLUSH_BATCH).await?;
-            if keys.iter().any(|(_, kind)| kind.is_collection()) {
-                return Err(Failure::Command(format!(
-                    "WRONGMODE {namespace} is eventual and has collections, which only a strong namespace can delete; nothing was deleted"
-                )));
-            }
-        }
-        Ok(())
     }
 
     async fn flush(&self, namespace: &str) -> Outcome<()> {

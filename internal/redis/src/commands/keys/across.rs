@@ -4,6 +4,7 @@
 
 use super::{rows_to_copy, store};
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::collection::{Collection, corrupt};
 use crate::command::{Command, ONE, read, write};
 use crate::db::Db;
@@ -76,7 +77,7 @@ fn write_copy(db: &mut Db, args: &[Bytes]) -> Outcome {
     let [_, to, replaces, kind, expires_at_ms, bytes, rows @ ..] = args else {
         return syntax_error();
     };
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     if integer(replaces)? == 0 && db.exists(to)? {
         return Ok(false.into());
     }

@@ -4,12 +4,13 @@ use super::format::{Entry, decode_score};
 use super::set::SortedSet;
 use super::{entries_reply, parse_score, sort};
 use crate::args::{at_least, integer, word};
+use crate::changes::Needs;
 use crate::collection::{Collection, tag};
 use crate::db::Db;
 use crate::members;
 use crate::reply::{Abort, Outcome, err, syntax_error, wrong_type};
 use bytes::Bytes;
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, member_subkey};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,7 +75,7 @@ impl Input {
         let Some(of) = &self.collection else {
             return Ok(None);
         };
-        let row = db.row(of, &members::subkey(member_tag(of), member))?;
+        let row = db.row(of, &member_subkey(member_tag(of), member))?;
         row.map(|row| Ok(score_of(of, &row)? * self.weight)).transpose()
     }
 }
@@ -188,7 +189,7 @@ pub(super) fn reply(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcom
 }
 
 pub(super) fn store(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let entries = Request::parse(db, args, operation, Purpose::Store)?.result(db)?;
     Ok(SortedSet::store(db, &args[1], &entries)?.into())
 }

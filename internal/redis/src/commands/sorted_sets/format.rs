@@ -1,39 +1,32 @@
 //! The stored form of a sorted set.
 //!
 //! ```text
-//! header fields   length of first u8, first, last
-//! member row      the subkey of `members`, with the tag 'z'  ->  score
-//! index row       'i', score, member                         ->  nothing
-//! score           8 bytes: the IEEE 754 bits, big endian, with the sign bit flipped, or all bits if it was set
+//! header fields   length of first u8, first, last; or nothing, if the bounds are unknown
+//! member row      'z', hash, member    ->  score
+//! index row       'i', score, member   ->  nothing
 //! ```
 //!
-//! Scores sort as bytes in that form. None is NaN, and -0 is stored as 0. `first` and `last` are the subkeys of the
-//! lowest and highest index rows, cut to [`MAX_BOUND_BYTES`].
+//! [`rdb_types::collection`] encodes the rows. `first` and `last` are the subkeys of the lowest and highest index rows,
+//! cut to [`MAX_BOUND_BYTES`].
 
 use crate::collection::{corrupt, tag::SORTED_BY_SCORE};
 use crate::reply::Abort;
 use bytes::Bytes;
+use rdb_types::collection::{self, encode_score, index_subkey};
 use std::ops::Range;
 
-const SIGN: u64 = 1 << 63;
 const MEMBER_AT: usize = 1 + size_of::<u64>();
 const MAX_BOUND_BYTES: usize = MEMBER_AT + 128;
 
 /// A member and its score.
 pub(crate) type Entry = (Bytes, f64);
 
-pub(super) fn encode_score(score: f64) -> [u8; 8] {
-    let bits = (score + 0.0).to_bits();
-    if bits & SIGN == 0 { bits | SIGN } else { !bits }.to_be_bytes()
-}
-
 pub(super) fn decode_score(bytes: &[u8]) -> Result<f64, Abort> {
-    let bits = u64::from_be_bytes(bytes.try_into().map_err(|_| corrupt("score"))?);
-    Ok(f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN }))
+    collection::decode_score(bytes).ok_or_else(|| corrupt("score"))
 }
 
 pub(super) fn index_key(score: f64, member: &[u8]) -> Bytes {
-    [&[SORTED_BY_SCORE][..], &encode_score(score), member].concat().into()
+    index_subkey(&encode_score(score), member)
 }
 
 pub(crate) fn entry_of(index_key: &Bytes) -> Result<Entry, Abort> {

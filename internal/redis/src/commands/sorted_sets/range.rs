@@ -4,6 +4,7 @@ use super::entries_reply;
 use super::format::{Entry, after, after_prefix, entry_of, index_key};
 use super::set::SortedSet;
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::commands::ordered::{End, Positions};
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
@@ -202,7 +203,7 @@ pub(super) fn read(db: &mut Db, args: &[Bytes], form: Option<(By, End)>) -> Outc
 }
 
 pub(super) fn store(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Atomics)?;
     let entries = Query::parse(&args[3..], None, true)?.run(db, &args[2])?;
     Ok(SortedSet::store(db, &args[1], &entries)?.into())
 }
@@ -216,13 +217,15 @@ pub(super) fn count(db: &mut Db, args: &[Bytes], by: By) -> Outcome {
 }
 
 pub(super) fn remove(db: &mut Db, args: &[Bytes], by: By) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Merging)?;
     let selection = Selection::parse(by, &args[2], &args[3])?;
     let Some(mut set) = SortedSet::open(db, &args[1])? else {
         return Ok(Reply::Integer(0));
     };
     let len = set.len();
-    let keeps_few = |removed| removed == len || set.is_cheaper_to_rebuild(removed);
+    // Rebuilding replaces the key, which would hide the members that other stores have added.
+    let may_rebuild = !db.merges();
+    let keeps_few = |removed| may_rebuild && (removed == len || set.is_cheaper_to_rebuild(removed));
     // The entries to keep if they are few, and otherwise those to remove.
     let (entries, is_kept) = match selection {
         Selection::Ranks(ranks) => match ranks.within(len) {

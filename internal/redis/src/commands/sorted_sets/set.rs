@@ -4,16 +4,17 @@
 //!
 //! - Each member has one member row and one index row, with the same score.
 //! - In a saved set, the bounds are those of the first and last members. Every read of the index stays within them, so
-//!   it never passes the deleted rows that a queue leaves at either end.
+//!   it never passes the deleted rows that a queue leaves at either end. A header that an eventual write has
+//!   touched has no bounds, and opening it seeks them.
 
-use super::format::{Bounds, Entry, bound, decode_score, encode_score, entry_of, index_key};
-use crate::collection::{Collection, RowIter, corrupt, tag::SORTED_MEMBER};
+use super::format::{Bounds, Entry, bound, decode_score, entry_of, index_key};
+use crate::changes::Intent;
+use crate::collection::{Collection, RowIter, corrupt, tag, tag::SORTED_MEMBER};
 use crate::commands::ordered::End;
 use crate::db::Db;
-use crate::members;
 use crate::reply::{Abort, Outcome};
 use bytes::Bytes;
-use rdb_types::collection::Kind;
+use rdb_types::collection::{Kind, encode_score, member_subkey};
 use std::ops::Range;
 
 /// A count reads this many rows before it also tries the rows outside its range.
@@ -29,9 +30,13 @@ pub(super) struct SortedSet {
 }
 
 impl SortedSet {
-    pub(super) fn of(collection: Collection) -> Result<SortedSet, Abort> {
+    pub(super) fn of(db: &Db, collection: Collection) -> Result<SortedSet, Abort> {
+        let seek = |is_reverse| {
+            first_bound(db.rows(&collection, tag::all(tag::SORTED_BY_SCORE), is_reverse))
+        };
         let bounds = match collection.count {
             0 => Bounds::default(),
+            _ if collection.fields.is_empty() => Bounds { first: seek(false)?, last: seek(true)? },
             _ => Bounds::decode(&collection.fields).ok_or_else(|| corrupt("sorted set header"))?,
         };
         let (is_first_stale, is_last_stale, is_changed) = (false, false, false);
@@ -39,12 +44,13 @@ impl SortedSet {
     }
 
     pub(super) fn open(db: &mut Db, key: &Bytes) -> Outcome<Option<SortedSet>> {
-        Ok(db.open(key, Kind::SortedSet)?.map(SortedSet::of).transpose()?)
+        Ok(db.open(key, Kind::SortedSet)?.map(|it| SortedSet::of(db, it)).transpose()?)
     }
 
     /// Starts a set that replaces the key's value. It must be given a member, and saved.
     pub(super) fn create(db: &mut Db, key: &Bytes) -> Result<SortedSet, Abort> {
-        SortedSet::of(db.create(key, Kind::SortedSet)?)
+        let collection = db.create(key, Kind::SortedSet)?;
+        SortedSet::of(db, collection)
     }
 
     /// Replaces a key's value with distinct entries, and returns their number.
@@ -59,7 +65,9 @@ impl SortedSet {
 
     /// Adds new members, and saves.
     pub(super) fn fill(mut self, db: &mut Db, entries: &[Entry]) -> Result<(), Abort> {
-        entries.iter().try_for_each(|(member, score)| self.put(db, member, None, *score))?;
+        entries.iter().try_for_each(|(member, score)| {
+            self.put(db, member, None, *score, Intent::Overwrite)
+        })?;
         self.save(db)
     }
 
@@ -79,8 +87,7 @@ impl SortedSet {
     }
 
     fn find_bound(&self, db: &Db, end: End) -> Result<Bytes, Abort> {
-        let row = self.index(db, self.whole(), end).next();
-        Ok(bound(&row.ok_or_else(|| corrupt("sorted set"))??.0))
+        first_bound(self.index(db, self.whole(), end))
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -99,8 +106,7 @@ impl SortedSet {
     }
 
     pub(super) fn score(&self, db: &Db, member: &[u8]) -> Result<Option<f64>, Abort> {
-        let row = db.row(&self.collection, &members::subkey(SORTED_MEMBER, member))?;
-        row.map(|score| decode_score(&score)).transpose()
+        score_of(db, &self.collection, member)
     }
 
     /// Sets the score of a member, which had the score `old` or is new.
@@ -110,6 +116,7 @@ impl SortedSet {
         member: &[u8],
         old: Option<f64>,
         score: f64,
+        intent: Intent,
     ) -> Result<(), Abort> {
         db.check_element(member)?;
         if let Some(old) = old {
@@ -127,13 +134,22 @@ impl SortedSet {
         self.is_changed = true;
         db.put_row(&self.collection, key, Bytes::new())?;
         let score = Bytes::copy_from_slice(&encode_score(score));
-        db.put_row(&self.collection, members::subkey(SORTED_MEMBER, member), score)
+        db.write_row(&self.collection, member_subkey(SORTED_MEMBER, member), score, intent)
     }
 
     /// Removes a member that has this score.
     pub(super) fn remove(&mut self, db: &mut Db, member: &[u8], score: f64) -> Result<(), Abort> {
         self.unindex(db, member, score)?;
-        db.delete_row(&self.collection, members::subkey(SORTED_MEMBER, member))
+        db.delete_row(&self.collection, member_subkey(SORTED_MEMBER, member))
+    }
+
+    /// Removes a member that only another store can have.
+    pub(super) fn remove_absent(&mut self, db: &mut Db, member: &[u8]) -> Result<(), Abort> {
+        if !db.merges() {
+            return Ok(());
+        }
+        self.is_changed = true;
+        db.delete_row(&self.collection, member_subkey(SORTED_MEMBER, member))
     }
 
     fn unindex(&mut self, db: &mut Db, member: &[u8], score: f64) -> Result<(), Abort> {
@@ -246,4 +262,13 @@ impl SortedSet {
         new.collection.expiry = self.collection.expiry;
         new.fill(db, kept)
     }
+}
+
+pub(super) fn score_of(db: &Db, set: &Collection, member: &[u8]) -> Result<Option<f64>, Abort> {
+    let row = db.row(set, &member_subkey(SORTED_MEMBER, member))?;
+    row.map(|score| decode_score(&score)).transpose()
+}
+
+fn first_bound(mut index: RowIter<'_>) -> Result<Bytes, Abort> {
+    Ok(bound(&index.next().ok_or_else(|| corrupt("sorted set"))??.0))
 }

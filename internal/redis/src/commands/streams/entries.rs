@@ -4,6 +4,7 @@ use super::format::encode_entry;
 use super::id::{self, StreamId};
 use super::stream::{Keep, Stream, array, entry_reply};
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::db::Db;
 use crate::reply::{Outcome, Reply, err, syntax_error, wrong_arity};
 use bytes::Bytes;
@@ -116,7 +117,7 @@ pub(super) fn xadd(db: &mut Db, args: &[Bytes]) -> Outcome {
     if id == NewId::Exact(StreamId::MIN) {
         return err("The ID specified in XADD must be greater than 0-0");
     }
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     fields.iter().try_for_each(|part| db.check_element(part))?;
     let stream = Stream::open(db, &args[1])?;
     let id = id.after(stream.as_ref().map_or(StreamId::MIN, |it| it.state.last), db.now_ms)?;
@@ -136,7 +137,7 @@ pub(super) fn xadd(db: &mut Db, args: &[Bytes]) -> Outcome {
 
 pub(super) fn xtrim(db: &mut Db, args: &[Bytes]) -> Outcome {
     let trim = parse_options(args, false)?.trim;
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let (Some(mut stream), Some((keep, limit))) = (Stream::open(db, &args[1])?, trim) else {
         return Ok(Reply::Integer(0));
     };
@@ -148,7 +149,7 @@ pub(super) fn xtrim(db: &mut Db, args: &[Bytes]) -> Outcome {
 }
 
 pub(super) fn xdel(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let Some(mut stream) = Stream::open(db, &args[1])? else {
         return Ok(Reply::Integer(0));
     };
@@ -200,7 +201,7 @@ pub(super) fn xsetid(db: &mut Db, args: &[Bytes]) -> Outcome {
             return too_small("the provided max_deleted_entry_id");
         }
     }
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let Some(mut stream) = Stream::open(db, &args[1])? else {
         return err("no such key");
     };

@@ -6,6 +6,7 @@ use super::id::{self, StreamId};
 use super::no_key_or_group;
 use super::stream::{array, entry_reply};
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err, quoted, syntax_error};
 use crate::storage::MAX_BYTES;
@@ -27,7 +28,7 @@ fn idle_ms(db: &Db, entry: &PendingRow) -> i64 {
 }
 
 pub(super) fn xack(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let Some(mut group) = Group::open(db, &args[1], &args[2])? else {
         return Ok(Reply::Integer(0));
     };
@@ -140,7 +141,7 @@ impl Claim {
 }
 
 pub(super) fn xclaim(db: &mut Db, args: &[Bytes]) -> Outcome {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let mut group = open(db, args)?;
     let mut claim = Claim::new(db, args, "XCLAIM")?;
     let ids: Vec<_> = args[5..].iter().map_while(|arg| StreamId::parse(arg)).collect();
@@ -186,7 +187,7 @@ pub(super) fn xautoclaim(db: &mut Db, args: &[Bytes]) -> Outcome {
             _ => return syntax_error(),
         }
     }
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let mut group = open(db, args)?;
     let (mut ids, mut cursor) = (Vec::new(), StreamId::MIN);
     for (attempts, entry) in group.pending(db, start..=StreamId::MAX, false).enumerate() {

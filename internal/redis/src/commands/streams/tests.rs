@@ -1,6 +1,6 @@
 //! The behaviour that the comparison with Valkey cannot show: costs, clocks, waits and limits.
 
-use crate::changes::Changes;
+use crate::changes::{Changes, Needs};
 use crate::db::{Db, Wait};
 use crate::memory::Memory;
 use crate::output::Output;
@@ -29,8 +29,12 @@ impl Storage for Counter {
         !self.is_eventual
     }
 
-    fn require_strong(&self) -> Result<(), Abort> {
-        if self.is_eventual { Err(Abort::Rejected("eventual".into())) } else { Ok(()) }
+    fn require(&self, needs: Needs) -> Result<(), Abort> {
+        if self.is_eventual && needs > Needs::Merging {
+            Err(Abort::Rejected("eventual".into()))
+        } else {
+            Ok(())
+        }
     }
 
     fn default_ttl_ms(&self) -> Option<i64> {

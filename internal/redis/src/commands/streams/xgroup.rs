@@ -5,6 +5,7 @@ use super::id::{self, StreamId};
 use super::stream::Stream;
 use super::{bad_subcommand_options, help, no_group, subcommand};
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::db::Db;
 use crate::reply::{Failure, Outcome, Reply, err};
 use bytes::Bytes;
@@ -54,7 +55,7 @@ pub(super) fn xgroup(db: &mut Db, args: &[Bytes]) -> Outcome {
         return Ok(help("XGROUP", HELP));
     }
     let (may_create, entries_read) = parse_options(args, action == "create")?;
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let (key, name) = (&args[2], &args[3]);
     let stream = Stream::open(db, key)?;
     if stream.is_none() && !may_create {

@@ -5,6 +5,7 @@ use super::id::{self, StreamId};
 use super::stream::{Stream, entry_reply};
 use super::{limit, no_key_or_group};
 use crate::args::{integer, word};
+use crate::changes::Needs;
 use crate::db::{Db, Wait};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
 use crate::storage::{MAX_BYTES, MAX_COMMIT_BYTES};
@@ -173,7 +174,7 @@ fn read_as_group(
     request: &Request,
     (name, consumer): (&Bytes, &Bytes),
 ) -> Outcome<Vec<(Reply, Reply)>> {
-    db.require_strong()?;
+    db.require(Needs::Strong)?;
     let open = |db: &mut Db, key: &Bytes| {
         let missing = || no_key_or_group(key, name, " in XREADGROUP with GROUP option");
         Group::open(db, key, name)?.ok_or_else(missing)
