@@ -195,6 +195,17 @@ interface Conflict extends Pair {
   expires_at_ms: string;
   set_aside: boolean;
   reason: string;
+  element?: ConflictElement;
+}
+
+interface ConflictElement extends Omit<Pair, "version"> {
+  type: string;
+  name?: string;
+  name_base64?: string;
+  deletion: boolean;
+  current_type: string;
+  current_value?: string;
+  current_value_base64?: string;
 }
 
 interface Member {

@@ -49,6 +49,7 @@ mod usage;
 mod walk;
 
 pub(crate) use crate::region::KeyMark;
+pub use conflicts::element_of;
 pub use context::{Caller, RequestContext};
 pub(crate) use context::{Credentials, MAX_TIMEOUT, require_tls};
 pub(crate) use copies::Copies;

@@ -29,6 +29,11 @@ impl Element {
         row_key(&self.owner, &self.subkey)
     }
 
+    /// A hash that tells it from the other elements of its key.
+    pub fn fingerprint(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(&self.subkey)
+    }
+
     /// The field or the member.
     pub fn name(&self) -> Bytes {
         self.subkey.slice(MEMBER_AT.min(self.subkey.len())..)

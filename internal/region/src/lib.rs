@@ -33,7 +33,7 @@ pub mod member_steps;
 pub mod members;
 pub mod meta;
 pub mod modes;
-mod quarantine;
+pub mod quarantine;
 pub mod removals;
 pub mod request_ids;
 pub mod scrub;

@@ -1,7 +1,7 @@
 //! Quarantines writes that can no longer be merged, before a snapshot resync replaces them.
 //!
-//! Finds the writes of any origin beyond the fence that ended an eventual period: in the origin logs or, if those
-//! were truncated, in the records. Writes that the snapshot turns out to contain are released again. The rest stay
+//! Finds the writes of any origin beyond the fence that ended an eventual period, in the origin logs and in the
+//! records ([`writes`]). Writes that the snapshot turns out to contain are released again. The rest stay
 //! on a local list in the conflict log until `rdb_server::peer::quarantine` replicates them through Raft.
 //!
 //! # Invariants
@@ -9,16 +9,18 @@
 //! - This module only reads. The caller writes the returned batches and syncs them before it deletes anything.
 //! - Every step is idempotent, so a crash between batches loses nothing.
 
+pub mod writes;
+
 use crate::eventual::{EventualState, conflicts};
 use crate::layout as rows;
 use crate::layout::eventual as layout;
-use bytes::Bytes;
 use prost::Message;
-use rdb_proto::raft::{ConflictRow, OriginEntry, RegionDescriptor};
+use rdb_proto::raft::{ConflictRow, RegionDescriptor};
 use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
-use rdb_types::{GlobalKey, NamespaceId, Record, RegionId, Timestamp, VersionVector};
+use rdb_types::{GlobalKey, NamespaceId, RegionId, Timestamp, VersionVector};
+use writes::Writes;
 
-/// A batch holds this many bytes of rows, plus at most one row.
+/// A batch holds this many bytes of rows, plus at most those of one write.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// The reason recorded with each quarantined write.
@@ -30,6 +32,7 @@ pub(crate) struct FenceScan {
     region: RegionId,
     namespace: NamespaceId,
     fence: VersionVector,
+    writes: Writes,
     /// Origin log and record ranges still to scan, taken from the end.
     remaining: Vec<(Family, KeyRange)>,
 }
@@ -47,12 +50,16 @@ impl FenceScan {
         applied.join(&local_state.partial);
         let origins_beyond_fence =
             || applied.iter().filter(|(origin, last)| *last > fence.get(*origin));
-        let mut remaining = Vec::new();
-        // Scan the records too if a log was truncated beyond the fence, or if a sync brought records without log
-        // entries.
-        if origins_beyond_fence()
-            .any(|(origin, _)| local_state.truncated.get(origin) > fence.get(origin))
-            || !local_state.partial.is_empty()
+        let logs = origins_beyond_fence().map(|(origin, last)| {
+            let first = fence.get(origin) + 1;
+            (Family::OriginLog, layout::entries(region, namespace, origin, first, last))
+        });
+        let mut remaining: Vec<_> = logs.collect();
+        // Only the records have the totals of increments, the writes of a truncated log, and those that a sync brought.
+        // They are scanned first, so that the row from a log entry, which has the request id, replaces theirs.
+        if origins_beyond_fence().any(|(origin, _)| {
+            local_state.has_merged || local_state.truncated.get(origin) > fence.get(origin)
+        }) || !local_state.partial.is_empty()
         {
             let whole = KeyRange {
                 start: GlobalKey::namespace_start(namespace),
@@ -61,12 +68,8 @@ impl FenceScan {
             // Sequence numbers from another region's logs are meaningless here.
             remaining.push((Family::Data, rows::intersect(descriptor, &whole)));
         }
-        remaining.extend(origins_beyond_fence().map(|(origin, last)| {
-            let first = fence.get(origin) + 1;
-            let range = layout::entries(region, namespace, origin, first, last);
-            (Family::OriginLog, range)
-        }));
-        FenceScan { region, namespace, fence, remaining }
+        let writes = Writes::new(region, namespace, local_state);
+        FenceScan { region, namespace, fence, writes, remaining }
     }
 
     /// Returns the next batch of rows for the list, or `None` at the end.
@@ -81,13 +84,14 @@ impl FenceScan {
         'full: while let Some((family, mut range)) = self.remaining.pop() {
             for item in view.scan(family, &range, false) {
                 let (key, value) = item?;
-                let row = match family {
-                    Family::OriginLog => self.row_from_entry(&key, value)?,
-                    _ => self.row_from_record(&key, value)?,
+                let rows = match family {
+                    Family::OriginLog => self.writes.of_entry(view, &key, value)?,
+                    _ => self.writes.of_record(view, &key, value, |dot| !self.fence.has(dot))?,
                 };
-                let Some(row) = row else { continue };
-                bytes += row.encoded_len();
-                self.add(row, &mut batch);
+                for row in rows {
+                    bytes += row.encoded_len();
+                    self.add(row, &mut batch);
+                }
                 if bytes >= BATCH_BYTES {
                     range.start = layout::key_after(&key);
                     self.remaining.push((family, range));
@@ -96,45 +100,6 @@ impl FenceScan {
             }
         }
         Ok((!batch.is_empty()).then_some(batch))
-    }
-
-    fn row_from_entry(
-        &self,
-        key: &[u8],
-        stored: Bytes,
-    ) -> Result<Option<ConflictRow>, StorageError> {
-        let corrupt = |why: String| {
-            StorageError::corruption(format!("an entry of a log in region {}", self.region), why)
-        };
-        let (_, _, dot) =
-            layout::entry_of(key).ok_or_else(|| corrupt("its key is too short".into()))?;
-        let entry = OriginEntry::decode(stored).map_err(|error| corrupt(error.to_string()))?;
-        Ok((entry.filler_from == 0).then(|| ConflictRow {
-            key: entry.key,
-            timestamp: entry.timestamp,
-            origin: u32::from(dot.origin.get()),
-            sequence: entry.sequence,
-            value: entry.value,
-            deletion: entry.deletion,
-            expires_at_ms: entry.expires_at_ms,
-            request_id: entry.request_id,
-            epoch: entry.epoch,
-            ..ConflictRow::default()
-        }))
-    }
-
-    fn row_from_record(
-        &self,
-        key: &Bytes,
-        stored: Bytes,
-    ) -> Result<Option<ConflictRow>, StorageError> {
-        let record = Record::decode(stored).map_err(|error| {
-            StorageError::corruption(format!("record in region {}", self.region), error.to_string())
-        })?;
-        let is_beyond_fence = conflicts::dot(&record).is_some_and(|dot| !self.fence.has(dot));
-        let global = GlobalKey::from_bytes(key.clone()).filter(|_| is_beyond_fence);
-        let no_winner = Record::default();
-        Ok(global.map(|global| conflicts::row(&global.user_key(), &record, &no_winner, "")))
     }
 
     fn add(&self, row: ConflictRow, batch: &mut WriteBatch) {
@@ -162,8 +127,8 @@ impl SnapshotCheck {
         }
     }
 
-    /// Returns the next batch, or `None` at the end. It releases writes that the snapshot holds with the same
-    /// timestamp, and records the winning write in the other rows.
+    /// Returns the next batch, or `None` at the end. It releases writes that the snapshot
+    /// holds, and records the winning write in the other rows.
     ///
     /// # Errors
     /// Reading failed, or the data is corrupt.
@@ -192,13 +157,8 @@ impl SnapshotCheck {
             let Some(existing) = view.get(Family::Data, global.as_bytes())? else {
                 continue;
             };
-            let existing = Record::decode(existing).map_err(|error| {
-                StorageError::corruption(
-                    format!("record in region {}", self.region),
-                    error.to_string(),
-                )
-            })?;
-            if existing.timestamp.0 == row.timestamp {
+            let existing = writes::decode(self.region, existing)?;
+            if writes::is_part_of(&existing, Timestamp(row.timestamp)) {
                 batch.delete(Family::Conflicts, row_key);
                 continue;
             }

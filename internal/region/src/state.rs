@@ -4,6 +4,7 @@
 //! describes is written.
 
 use crate::checkpoint::{Checkpoint, due_ms};
+use crate::eventual::EventualState;
 use crate::layout;
 use crate::members::{Members, stores_from_wire, stores_to_wire};
 use crate::meta::MetaState;
@@ -315,8 +316,15 @@ pub fn collections(
 ) -> Result<u64, StorageError> {
     let stored = view.get(Family::Region, &layout::region_namespace(region, namespace))?;
     let row = raft::RegionNamespaceRow::decode(stored.unwrap_or_default());
-    row.map(|row| row.collections.unwrap_or(0)).map_err(|error| {
+    let row = row.map_err(|error| {
         StorageError::corruption(format!("state of region {region}"), error.to_string())
+    })?;
+    let count = row.collections.unwrap_or(0);
+    Ok(match convert::mode(row.mode) {
+        Some(Mode::Eventual) => {
+            count.max(EventualState::load(region, namespace, view)?.collections)
+        }
+        _ => count,
     })
 }
 

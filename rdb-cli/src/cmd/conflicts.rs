@@ -7,7 +7,9 @@ use crate::text;
 use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use rdb_proto::raft::{Conflict, DismissConflictsResponse, RestoreConflictResponse};
+use rdb_proto::raft::{
+    Conflict, ConflictElement, DismissConflictsResponse, RestoreConflictResponse,
+};
 use rdb_server::json;
 use rdb_status::text::utc;
 use serde_json::json;
@@ -37,6 +39,7 @@ enum Action {
     ///
     /// The value becomes the newest version, keeps its expiry time, and leaves the conflict log. Any
     /// later write to the key is overwritten and not logged. Use --if-untouched to skip such keys.
+    /// Restoring an element of a hash, a set or a sorted set leaves the other elements as they are.
     Restore {
         /// The conflict's id, as listed
         #[arg(required_unless_present = "all", conflicts_with = "all")]
@@ -141,9 +144,35 @@ impl Conflicts {
     }
 }
 
+/// Names an element in a table cell.
+pub(super) fn describe_element(element: &ConflictElement) -> String {
+    let part = if element.r#type == "hash" { "field" } else { "member" };
+    let (key, name) = (text::cell(&element.key), text::cell(&element.name));
+    format!("{key} ({} {part} {name})", element.r#type)
+}
+
+/// The losing value of an element, and its current one.
+fn element_values(element: &ConflictElement) -> String {
+    let show = |value: &Bytes| match element.r#type.as_str() {
+        "set" => "(a member)".to_owned(),
+        _ => text::cell(value),
+    };
+    let lost = element.value.as_ref().map_or_else(|| "(a removal)".to_owned(), show);
+    let now = match (&element.current_value, element.current_type.as_str()) {
+        (Some(value), _) => show(value),
+        (None, "") => "unknown".to_owned(),
+        (None, kind) if kind == "none" || kind == element.r#type => "absent".to_owned(),
+        (None, kind) => format!("the key is a {kind}"),
+    };
+    format!("{lost} (now: {now})")
+}
+
 fn conflict_item(conflict: &Conflict) -> Item {
-    let mut lost =
-        if conflict.deletion { "(a deletion)".to_owned() } else { text::cell(&conflict.value) };
+    let (key, mut lost) = match &conflict.element {
+        Some(element) => (describe_element(element), element_values(element)),
+        None if conflict.deletion => (text::cell(&conflict.key), "(a deletion)".to_owned()),
+        None => (text::cell(&conflict.key), text::cell(&conflict.value)),
+    };
     let stores: Vec<String> = conflict.stores.iter().map(u32::to_string).collect();
     let why = if conflict.set_aside {
         format!("quarantined: {}", conflict.reason)
@@ -160,7 +189,7 @@ fn conflict_item(conflict: &Conflict) -> Item {
     Item {
         row: vec![
             conflict.id.clone(),
-            text::cell(&conflict.key),
+            key,
             lost,
             conflict.version.to_string(),
             // A write that a switch quarantined has no winner.
@@ -219,5 +248,30 @@ mod tests {
         let item = conflict_item(&Conflict { value: "v".into(), ..Conflict::default() });
         assert_eq!(item.row[2], "v");
         assert_eq!(item.json.get("expires_at_ms"), None);
+    }
+
+    #[test]
+    fn an_element_shows_its_key_its_name_and_what_is_there_now() {
+        for (current_type, current_value, now) in [
+            ("zset", Some("2"), "2"),
+            ("none", None, "absent"),
+            ("list", None, "the key is a list"),
+        ] {
+            let element = ConflictElement {
+                key: "rank".into(),
+                r#type: "zset".into(),
+                name: "ada".into(),
+                value: Some("1.5".into()),
+                current_type: current_type.into(),
+                current_value: current_value.map(Bytes::from),
+            };
+            let item = conflict_item(&Conflict { element: Some(element), ..Conflict::default() });
+            assert_eq!(item.row[1], "rank (zset member ada)");
+            assert_eq!(item.row[2], format!("1.5 (now: {now})"));
+            assert_eq!(
+                [&item.json["key"], &item.json["element"]["key"]],
+                [&json!(""), &json!("rank")]
+            );
+        }
     }
 }

@@ -57,6 +57,8 @@ struct Counts {
     /// Whether the last key was skipped.
     is_skipping: bool,
     has_collections: bool,
+    /// Whether there is a list or a stream.
+    needs_strong: bool,
 }
 
 impl Counts {
@@ -77,6 +79,7 @@ impl Counts {
         self.records += u64::from(alive);
         self.is_skipping = !alive;
         self.has_collections |= alive && record.part.is_some();
+        self.needs_strong |= alive && record.part.as_ref().is_some_and(|it| !it.kind.merges());
         if !alive {
             self.expired += 1;
             self.expired_lines.add(line);
@@ -93,7 +96,7 @@ impl Import {
         let limits = client.inspect_restore(Vec::new()).await.ok();
         let mut counts = self.check(&file, limits.as_ref())?;
         if counts.has_collections && (limits.is_some() || !self.dry_run) {
-            collections::check_target(&client, &shared.namespace).await?;
+            collections::check_target(&client, &shared.namespace, counts.needs_strong).await?;
         }
         if !self.dry_run {
             // The session orders two writes of one key, even in an eventual namespace.

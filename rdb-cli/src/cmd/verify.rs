@@ -165,9 +165,11 @@ fn report(name: &str, comparison: &Comparison, timeout: Duration) -> ExitCode {
                 .regions
                 .iter()
                 .flat_map(|region| region.replicas.iter().map(|it| region.state_of(it)));
-            let away = states.into_iter().any(|state| state == State::Unreachable);
-            let why = if away {
+            let states: Vec<State> = states.collect();
+            let why = if states.contains(&State::Unreachable) {
                 "a store does not answer: start it again, or check the network to it"
+            } else if states.contains(&State::Sweeping) {
+                "a store is still removing the elements of a deleted collection: raise --timeout"
             } else {
                 "replicas have not applied the same writes yet: raise --timeout; `flaredb status` \
                  shows which are behind"

@@ -4,6 +4,9 @@
 #[allow(dead_code, clippy::expect_used, reason = "it is shared with the server's tests")]
 mod resp;
 
+#[path = "collections/merging.rs"]
+mod merging;
+
 /// The names that `resp` uses.
 mod cluster {
     pub(super) use crate::real_stores::TIMEOUT as START;

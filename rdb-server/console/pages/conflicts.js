@@ -1,7 +1,7 @@
 // Lists the writes that lost, each beside the key's current value, and restores or dismisses them.
 
 import { call, readKey, sleep, visible } from "../lib/api.js";
-import { keyOf, label, toUrl, valueOf } from "../lib/bytes.js";
+import { bytesOf, fromText, label, toUrl } from "../lib/bytes.js";
 import { h, show } from "../lib/dom.js";
 import { origin, stores, time } from "../lib/format.js";
 import { may } from "../lib/session.js";
@@ -62,12 +62,22 @@ export function conflictsPage(namespace) {
  * @param {(message: Child) => Promise<void>} finish
  */
 async function conflictCard(namespace, conflict, finish) {
-  const key = keyOf(conflict);
-  const name = () => h("code", { class: "key" }, label(key));
+  const { element } = conflict;
+  const lost = element ?? conflict;
+  const key = bytesOf(lost.key, lost.key_base64);
+  const part = element && `${element.type === "hash" ? "field" : "member"} ${label(bytesOf(element.name, element.name_base64))}`;
+  const name = () => h("span", {}, part && `${part} of `, h("code", { class: "key" }, label(key)));
   // The log keeps only the loser.
-  const current = await readKey(namespace, key).catch((error) => failure(error));
-  const isWinner = !(current instanceof Node) && current.version === conflict.winner_version;
-  const expiresAt = Number(conflict.expires_at_ms);
+  const current = element ? currentElement(element) : await readKey(namespace, key).catch((error) => failure(error));
+  const isWinner = !element && !(current instanceof Node) && current.version === conflict.winner_version;
+  // An element's expiry applies only if the restore creates its key.
+  const expiresAt = element && element.current_type !== "none" ? 0 : Number(conflict.expires_at_ms);
+  const hasChanged = async () => {
+    if (!element) return current instanceof Node || (await readKey(namespace, key)).version !== current.version;
+    /** @type {{ conflicts: Conflict[] }} */
+    const { conflicts } = await call(`/v1/namespaces/${namespace}/conflicts?prefix=${toUrl(key)}`);
+    return JSON.stringify(conflicts.find((it) => it.id === conflict.id)?.element) !== JSON.stringify(element);
+  };
   const expiry = () => expiresAt > 0 && (expiresAt > Date.now()
     ? ` The losing write expires on ${time(expiresAt)}. If you restore it, the key disappears then.`
     : ` The losing write expired on ${time(expiresAt)}, so it cannot be restored.`);
@@ -82,9 +92,9 @@ async function conflictCard(namespace, conflict, finish) {
   const warned = (warnings) => warnings.map((text) => notice("warn", prose(text)));
 
   const restore = async () => {
-    const consequence = [name(), conflict.deletion ? " will be deleted." : " will get the losing value.", " Its current value is not kept.", h("b", {}, expiry())];
+    const consequence = [name(), lost.deletion ? " will be deleted." : " will get the losing value.", " Its current value is not kept.", h("b", {}, expiry())];
     if (!(await confirm("Restore this write?", consequence, "Restore"))) return;
-    if (current instanceof Node || (await readKey(namespace, key)).version !== current.version) {
+    if (await hasChanged()) {
       return finish(notice("warn", name(), " changed after this page loaded, so nothing was restored. Compare the values again."));
     }
     const { restored, warnings } = await send("restore", { if_untouched: isWinner });
@@ -100,7 +110,7 @@ async function conflictCard(namespace, conflict, finish) {
 
   return h("article", { class: "card", "aria-label": `Conflict on ${label(key)}` },
     h("div", { class: "row" },
-      h("h2", { class: "grow" }, h("a", { class: "key", href: `/ui/namespaces/${namespace}/keys?key=${toUrl(key)}` }, label(key))),
+      h("h2", { class: "grow" }, h("a", { class: "key", href: `/ui/namespaces/${namespace}/keys?key=${toUrl(key)}` }, label(key)), part && ` ${part}`),
       may("write", namespace, key)
         ? [button("Restore…", reported(restore), { disabled: current instanceof Node }), button("Dismiss…", reported(dismiss))]
         : h("span", { class: "muted" }, `Restoring needs the grant write:${namespace}.`)),
@@ -110,8 +120,27 @@ async function conflictCard(namespace, conflict, finish) {
     h("div", { class: "columns" },
       current instanceof Node
         ? current
-        : side("good", isWinner ? "Winning value" : "Current value", current.version, current.value, "The key was deleted or has expired."),
-      side("bad", conflict.set_aside ? "Quarantined value" : "Losing value", conflict.version, conflict.deletion ? null : valueOf(conflict), "This write deleted the key.")));
+        : side("good", isWinner ? "Winning value" : "Current value", current.version, current.value, element ? "The key has no such element." : "The key was deleted or has expired."),
+      side("bad", conflict.set_aside ? "Quarantined value" : "Losing value", conflict.version, lost.deletion ? null : shown(bytesOf(lost.value, lost.value_base64), element), element ? "This write removed the element." : "This write deleted the key.")));
+}
+
+/**
+ * A set's member has no value.
+ * @param {Bytes} value
+ * @param {ConflictElement} [element]
+ */
+const shown = (value, element) => (element?.type === "set" ? fromText("(a member)") : value);
+
+/**
+ * The element's state as listed, or a notice if it cannot be restored.
+ * @param {ConflictElement} element
+ */
+function currentElement(element) {
+  const { type, current_type, current_value, current_value_base64 } = element;
+  if (current_type === "") return notice("warn", "This store cannot read the key at the moment.");
+  if (![type, "none"].includes(current_type)) return notice("warn", `The key now holds a ${current_type}. Delete it to restore this element of a ${type}.`);
+  const isPresent = (current_value ?? current_value_base64) !== undefined;
+  return { version: "0", stalenessMs: 0, value: isPresent ? shown(bytesOf(current_value, current_value_base64), element) : null };
 }
 
 /**

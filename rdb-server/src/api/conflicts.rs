@@ -5,13 +5,17 @@
 //!
 //! Invariant: a listing holds at most one page per replica in memory.
 
+mod element;
 mod id;
 mod merge;
 mod remove;
 mod restore;
 mod selection;
 
+pub use element::element_of;
+
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
+use crate::router::Router;
 use crate::stores::Stores;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -20,6 +24,7 @@ use id::ConflictId;
 use merge::{Listing, MergedRow};
 use rdb_proto::raft::{self, NamespaceRow};
 use rdb_runtime::error::Error;
+use rdb_types::element::Element;
 use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
 use selection::Selection;
 use std::collections::BTreeSet;
@@ -46,8 +51,11 @@ impl Api {
             };
             let rows = futures::stream::try_unfold(listing, async |mut listing| {
                 let row = listing.next().await.map_err(ApiError::idempotent)?;
-                Ok(row.map(|row| (to_wire(row), listing)))
+                Ok(row.map(|row| (row, listing)))
             });
+            let (router, namespace) = (self.router.clone(), logs.id());
+            let rows =
+                rows.map(move |row: ApiResult<_>| row.map(|row| to_wire(row, &router, namespace)));
             Ok((rows.take(limit).boxed(), missing))
         };
         let call = Operation::ListConflicts.on(&request.namespace).prefix(&request.prefix);
@@ -161,9 +169,20 @@ impl ConflictLogs {
 }
 
 /// Converts a row to its public form.
-fn to_wire(row: MergedRow) -> raft::Conflict {
+fn to_wire(row: MergedRow, router: &Router, namespace: NamespaceId) -> raft::Conflict {
     let id = ConflictId::from_row(&row).to_string();
-    let MergedRow { row, stores, .. } = row;
+    let MergedRow { mut row, stores, region } = row;
+    let element = Element::of_key(&row.key).zip(element_of(&row)).map(|(element, shown)| {
+        // A released client shows only the reason, and must not write the element's value to the key.
+        let (kind, key) = (&shown.r#type, shown.key.escape_ascii());
+        row.reason = format!("{} (an element of the {kind} {key})", row.reason);
+        (row.key, row.value, row.deletion) = Default::default();
+        let region = router.regions().require(region);
+        let now =
+            region.and_then(|it| element::current(&it, namespace, &element, router.unix_ms()));
+        let (current_type, current_value) = now.unwrap_or_default();
+        raft::ConflictElement { current_type: current_type.to_owned(), current_value, ..shown }
+    });
     raft::Conflict {
         id,
         key: row.key,
@@ -175,5 +194,6 @@ fn to_wire(row: MergedRow) -> raft::Conflict {
         set_aside: row.quarantined,
         reason: row.reason,
         stores: stores.into_iter().map(|store| u32::from(store.get())).collect(),
+        element,
     }
 }

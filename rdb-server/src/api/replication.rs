@@ -142,6 +142,7 @@ impl<'s> Region<'s> {
             keys: namespace.keys,
             expired_through_ms: namespace.expired_through_ms,
             partial: namespace.partial,
+            unswept_rows: namespace.unswept_rows,
             conflicts: namespace.conflicts,
             conflicts_dropped: namespace.conflicts_dropped,
             held: namespace.held,

@@ -7,6 +7,7 @@ use super::backup::COLLECTIONS_FORMAT;
 use super::namespaces::{explicit_name, find_row};
 use super::{Api, ApiResult, Operation, RequestContext};
 use crate::region::Region;
+use bytes::Bytes;
 use rdb_proto::backup::{self, RestoreResponse, restore_request::Step};
 use rdb_proto::raft::{self, NamespaceRow, WriteOp, command};
 use rdb_proto::{WIRE_MINOR_BACKUPS, WIRE_MINOR_COLLECTIONS};
@@ -15,6 +16,7 @@ use rdb_region::meta::MetaState;
 use rdb_region::state::NamespaceState;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::{Kind, row_key};
+use rdb_types::element::{Element, user_key};
 use rdb_types::{GlobalKey, NamespaceId, RegionId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -104,8 +106,7 @@ impl Api {
             }
             let tables = self.namespaces.refresh_versions(deadline).await?;
             tables.require_wire_minor(WIRE_MINOR_BACKUPS, "restore a backup")?;
-            if matches!(&step, Step::Records(batch) if batch.records.iter().any(|it| it.kind != 0))
-            {
+            if has_collections(&step) {
                 require_collections(&tables)?;
             }
             let run = RestoreStep {
@@ -172,7 +173,10 @@ impl RestoreStep<'_> {
         let per_entry = context.max_batch.min(context.max_inflight).max(1);
         // Only the size of the request limits a row, which can be a stream entry with many values.
         let by_region = self.by_region(records, |record| {
-            (&record.key, if record.kind == Kind::String as u32 { &record.value } else { &[] })
+            (
+                record.key.clone(),
+                if record.kind == Kind::String as u32 { &record.value } else { &[] },
+            )
         });
         for (region, records) in by_region? {
             let epoch = self.check_loading(&region).await?.epoch.0;
@@ -202,7 +206,7 @@ impl RestoreStep<'_> {
 
     async fn load_conflicts(&self, conflicts: Vec<backup::Conflict>) -> Result<(), Error> {
         for (region, conflicts) in
-            self.by_region(conflicts, |conflict| (&conflict.key, &conflict.value))?
+            self.by_region(conflicts, |conflict| (user_key(&conflict.key), &conflict.value[..]))?
         {
             self.check_loading(&region).await?;
             let rows = conflicts.into_iter().map(|conflict| raft::ConflictRow {
@@ -266,18 +270,28 @@ impl RestoreStep<'_> {
     fn by_region<T>(
         &self,
         items: Vec<T>,
-        pair: impl Fn(&T) -> (&[u8], &[u8]),
+        pair: impl Fn(&T) -> (Bytes, &[u8]),
     ) -> Result<impl Iterator<Item = (Region, Vec<T>)>, Error> {
         let mut regions = BTreeMap::<RegionId, _>::new();
         for item in items {
             let (key, value) = pair(&item);
-            self.api.check_new_record(key, value)?;
-            let global = GlobalKey::new(NamespaceId(self.row.id), key);
+            self.api.check_new_record(&key, value)?;
+            let global = GlobalKey::new(NamespaceId(self.row.id), &key);
             let region = self.api.regions.of_key(global.as_bytes());
             let region = region.ok_or_else(Error::joining)?;
             regions.entry(region.id()).or_insert((region, Vec::new())).1.push(item);
         }
         Ok(regions.into_values())
+    }
+}
+
+fn has_collections(step: &Step) -> bool {
+    match step {
+        Step::Records(batch) => batch.records.iter().any(|it| it.kind != 0),
+        Step::Conflicts(batch) => {
+            batch.conflicts.iter().any(|it| Element::of_key(&it.key).is_some())
+        }
+        Step::Begin(_) | Step::Finish(_) => false,
     }
 }
 

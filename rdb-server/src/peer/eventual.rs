@@ -45,6 +45,7 @@ use rdb_runtime::error::{Ending, Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_runtime::watch;
 use rdb_storage::{Committer, Engine};
+use rdb_types::element::user_key;
 use rdb_types::{
     Digest, Epoch, Mode, NamespaceId, Policies, Reason, RegionId, StoreId, Timestamp, VersionVector,
 };
@@ -361,7 +362,9 @@ impl Eventual {
                     conflicts_dropped: state.conflicts_dropped,
                     lags,
                     expired_through_ms: state.expired_through_ms,
-                    partial: !state.partial.is_empty(),
+                    // A released client knows only `partial`, and must not compare the digest either.
+                    partial: !state.partial.is_empty() || state.unswept_rows > 0,
+                    unswept_rows: state.unswept_rows,
                     held: held_streams(&held, namespace, now),
                     sealing: !served.open,
                     checkpoint: state.checkpoint.as_ref().map(Checkpoint::to_wire),
@@ -396,7 +399,9 @@ impl Eventual {
             let row = row?;
             page.last =
                 Some(raft::ConflictPosition { timestamp: row.timestamp, key: row.key.clone() });
-            if row.key.starts_with(&read.prefix) && !conflicts::is_within(&row, &already_checked) {
+            if user_key(&row.key).starts_with(&read.prefix)
+                && !conflicts::is_within(&row, &already_checked)
+            {
                 bytes += row.encoded_len();
                 page.rows.push(row);
             }

@@ -9,8 +9,9 @@ use rdb_proto::raft::{ConflictRow, KeptWrites, RegionDescriptor};
 use rdb_region::RegionState;
 use rdb_region::eventual::{EventualState, conflicts};
 use rdb_region::layout::{self, eventual};
+use rdb_region::quarantine::writes::Writes;
 use rdb_storage::{Family, KeyRange, StorageError};
-use rdb_types::{GlobalKey, Mode, NamespaceId, Record, RegionId};
+use rdb_types::{Dot, GlobalKey, Mode, NamespaceId, RegionId};
 
 /// Whether the list of unreplicated writes is exact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +23,8 @@ pub enum Precision {
 }
 
 impl Survivor {
-    /// Calls `visit` with the namespace and the write, for the last unreplicated write of each key.
+    /// Calls `visit` with the namespace and the write, for the last unreplicated write of each key or element. A
+    /// counter can have two: a put, and the result of the increments after it.
     pub fn unreplicated(
         &self,
         mut visit: impl FnMut(&str, ConflictRow),
@@ -59,7 +61,7 @@ impl Survivor {
         Ok(kept.map_or(Precision::UpperBound, |_| Precision::Exact))
     }
 
-    /// Visits the records that this store wrote after those that the cluster is known to have.
+    /// Visits the writes that this store made after those that the cluster is known to have.
     fn own_records(
         &self,
         descriptor: &RegionDescriptor,
@@ -77,20 +79,16 @@ impl Survivor {
         if eventual_state.vector.get(self.me) <= replicated {
             return Ok(());
         }
+        let writes = Writes::new(RegionId(descriptor.id), namespace, &eventual_state);
         let all = KeyRange {
             start: GlobalKey::namespace_start(namespace),
             end: GlobalKey::namespace_end(namespace),
         };
         for row in self.engine.scan(Family::Data, &layout::intersect(descriptor, &all), false) {
             let (key, record) = row?;
-            let record = Record::decode(record)
-                .map_err(|error| StorageError::corruption("a record", error.to_string()))?;
-            if conflicts::dot(&record)
-                .is_some_and(|dot| dot.origin == self.me && dot.sequence > replicated)
-            {
-                let key = key.slice(rdb_types::key::PREFIX_BYTES..);
-                visit(conflicts::row(&key, &record, &Record::default(), ""));
-            }
+            let is_wanted = |dot: Dot| dot.origin == self.me && dot.sequence > replicated;
+            let rows = writes.of_record(self.engine.as_ref(), &key, record, is_wanted)?;
+            rows.into_iter().for_each(&mut visit);
         }
         Ok(())
     }

@@ -49,7 +49,7 @@ use rdb_proto::convert::vector;
 use rdb_proto::raft::OriginEntry;
 use rdb_proto::raft::write_result::Applied;
 use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
-use rdb_types::collection::Kind as RecordKind;
+use rdb_types::collection::{Kind as RecordKind, row_key};
 use rdb_types::key::PREFIX_BYTES;
 use rdb_types::merge::{Winner, winner};
 use rdb_types::{
@@ -311,7 +311,8 @@ impl<'a> EventualApplier<'a> {
         // This write restores a conflict. The request to remove that conflict may have arrived before it was listed
         // here.
         if let Some(restored) = conflicts::restored_by(&entry.request_id) {
-            self.remove_conflict(namespace, &entry.key, restored)?;
+            let element = entry.elements.first().map(|it| row_key(&entry.key, &it.subkey));
+            self.remove_conflict(namespace, element.as_ref().unwrap_or(&entry.key), restored)?;
         }
         let seen = vector(&entry.seen).unwrap_or_default();
         let global = GlobalKey::new(namespace, &entry.key);

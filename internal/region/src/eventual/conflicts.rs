@@ -32,9 +32,14 @@ const DROPPED_PER_BATCH: usize = 256;
 
 const RESTORE: &str = "restore/";
 
-/// The request id for restoring the write with timestamp `lost`. It makes the restore idempotent.
-pub fn restore_id(lost: Timestamp) -> String {
-    format!("{RESTORE}{:016x}", lost.0)
+/// The request id for restoring a write. It makes the restore idempotent.
+pub fn restore_id(row: &ConflictRow) -> String {
+    format!("{}:{:016x}", legacy_restore_id(row), xxhash_rust::xxh3::xxh3_64(&row.key))
+}
+
+/// The [`restore_id`] while a store is older than wire version 1.7. Until then no two writes share a timestamp.
+pub fn legacy_restore_id(row: &ConflictRow) -> String {
+    format!("{RESTORE}{:016x}", row.timestamp)
 }
 
 /// The timestamp of the write that a request restores, or `None` if it is not a restore.
@@ -236,4 +241,25 @@ pub fn decode(region: RegionId, stored: Bytes) -> Result<ConflictRow, StorageErr
     ConflictRow::decode(stored).map_err(|error| {
         StorageError::corruption(format!("the conflict log of region {region}"), error.to_string())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_ids_differ_by_key_and_name_the_timestamp_as_released() {
+        let row = |key: &'static str| ConflictRow {
+            key: key.into(),
+            timestamp: 10,
+            ..Default::default()
+        };
+        assert_ne!(restore_id(&row("a")), restore_id(&row("b")));
+        assert_eq!(legacy_restore_id(&row("a")), "restore/000000000000000a");
+        let with_version = format!("{}/{:016x}", restore_id(&row("a")), u64::MAX);
+        assert!(with_version.len() <= rdb_types::request_id::MAX_BYTES);
+        for id in [restore_id(&row("a")), legacy_restore_id(&row("a")), with_version] {
+            assert_eq!(restored_by(id.as_bytes()), Some(Timestamp(10)));
+        }
+    }
 }

@@ -337,4 +337,21 @@ mod tests {
         assert_eq!(all, BTreeMap::from([(NamespaceId(3), state.clone())]));
         assert_eq!(state.log_entries(), 3);
     }
+
+    #[test]
+    fn a_snapshot_brings_the_merge_progress_of_its_data() {
+        let with = |has_merged, collected_through, unswept_rows| EventualState {
+            has_merged,
+            collected_through: Timestamp(collected_through),
+            unswept_rows,
+            ..EventualState::default()
+        };
+        let me = StoreId::new(1).unwrap();
+        for (local, source) in
+            [(with(false, 9, 0), with(true, 5, 7)), (with(true, 5, 7), with(true, 9, 0))]
+        {
+            assert_eq!(local.replaced_by(me, source.clone(), true), source);
+            assert_eq!(source.clone().for_new_replica(), source);
+        }
+    }
 }

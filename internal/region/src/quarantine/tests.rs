@@ -1,8 +1,13 @@
 //! Tests the scan for writes beyond a fence, with a crash after each batch.
 
 use super::*;
+use bytes::Bytes;
+use rdb_proto::raft::{OriginEntry, origin_entry};
 use rdb_storage::{Engine, MemoryEngine};
-use rdb_types::{Dot, StoreId};
+use rdb_types::collection::{Kind, SORTED_MEMBER, index_subkey, member_subkey, row_key};
+use rdb_types::element::Element;
+use rdb_types::merge::{MergeState, Number, WriteId};
+use rdb_types::{Dot, Epoch, Record, StoreId};
 
 const REGION: RegionId = RegionId(2);
 const NAMESPACE: NamespaceId = NamespaceId(7);
@@ -158,5 +163,101 @@ fn writes_in_the_snapshot_are_released_from_quarantine() {
                 }
             });
         assert_eq!(winners.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    }
+}
+
+fn write(sequence: u64) -> WriteId {
+    WriteId { timestamp: timestamp(sequence), sequence }
+}
+
+fn store(engine: &MemoryEngine, key: &[u8], record: Record) {
+    let mut batch = WriteBatch::new();
+    batch.put(Family::Data, GlobalKey::new(NAMESPACE, key).into_bytes(), record.encode());
+    engine.write(&batch).unwrap();
+}
+
+/// Scans a replica that has merged states, and returns each row as `sequence key.element=value`.
+fn scan_merged(engine: &MemoryEngine) -> Vec<String> {
+    let mut state = EventualState { has_merged: true, ..EventualState::default() };
+    state.vector.raise(origin(), WRITES);
+    let fence = [(origin(), FENCE), (StoreId::new(1).unwrap(), 1)].into_iter().collect();
+    let mut scan = FenceScan::new(&descriptor(), NAMESPACE, fence, &state);
+    finish(engine, || scan.next_batch(engine));
+    let describe = |row: ConflictRow| {
+        let key = Element::of_key(&row.key)
+            .map_or(row.key.to_vec(), |it| [&it.owner[..], &b"."[..], &it.name()[..]].concat());
+        let value = if row.deletion { "removed".into() } else { row.value };
+        format!("{} {}={}", row.sequence, key.escape_ascii(), value.escape_ascii())
+    };
+    let mut rows: Vec<_> = unreported(engine).into_iter().map(describe).collect();
+    rows.sort();
+    rows
+}
+
+#[test]
+fn the_parts_of_a_counter_are_listed_although_its_newest_write_is_within_the_fence() {
+    let engine = MemoryEngine::new();
+    let mut counter = MergeState::default();
+    counter.assign(write(4), Some("100".into()), 0);
+    let other = WriteId { timestamp: Timestamp(9 << 10 | 1), sequence: 1 };
+    for (write, result) in [(write(5), "101"), (write(6), "103"), (other, "110")] {
+        counter.increment(write, Number::Text, result.into());
+        counter.add(write, Kind::String);
+    }
+    store(&engine, b"n", counter.key_record(Epoch(1), 0, Bytes::new()));
+    let mut extended = MergeState::default();
+    extended.assign(write(1), Some("v".into()), 0);
+    extended.note(write(7));
+    (extended.expiry_timestamp, extended.expires_at_ms) = (timestamp(7), 5000);
+    store(&engine, b"s", extended.key_record(Epoch(1), 0, Bytes::new()));
+    assert_eq!(scan_merged(&engine), ["4 n=100", "6 n=103", "7 s=v"]);
+    assert_eq!(unreported(&engine)[2].expires_at_ms, 5000);
+
+    // A snapshot with these same records has all of the writes.
+    let mut check = SnapshotCheck::new(REGION, NAMESPACE);
+    finish(&engine, || check.next_batch(&engine));
+    assert!(unreported(&engine).is_empty());
+}
+
+#[test]
+fn elements_are_listed_without_headers_index_rows_or_hidden_rows() {
+    let engine = MemoryEngine::new();
+    let subkey = |member: &str| member_subkey(SORTED_MEMBER, member.as_bytes());
+    let row = |sequence, value: Option<&'static str>| {
+        let mut state = MergeState::default();
+        state.assign(write(sequence), value.map(Bytes::from), 0);
+        state.element_record(Epoch(1), Number::Score, Timestamp::ZERO)
+    };
+    let mut key = MergeState::default();
+    key.assign(write(5), None, 0);
+    key.add(write(8), Kind::SortedSet);
+    (key.expiry_timestamp, key.expires_at_ms) = (timestamp(8), 4_000_000_000_000);
+    store(&engine, b"z", key.key_record(Epoch(1), 1, Bytes::new()));
+    store(&engine, &row_key(b"z", &subkey("hidden")), row(4, Some("score 04")));
+    store(&engine, &row_key(b"z", &subkey("kept")), row(6, Some("score 06")));
+    store(&engine, &row_key(b"z", &index_subkey(b"score 06", b"kept")), row(6, Some("")));
+    store(&engine, &row_key(b"z", &subkey("gone")), row(7, None));
+    let element = |member, value: Option<&'static str>| origin_entry::Element {
+        subkey: subkey(member),
+        value: value.map(Bytes::from),
+        ..Default::default()
+    };
+    let entry = OriginEntry {
+        sequence: 8,
+        timestamp: timestamp(8).0,
+        key: "z".into(),
+        merge_state: key.encode(None),
+        elements: vec![element("a", Some("score 08")), element("b", None)],
+        ..OriginEntry::default()
+    };
+    let (mut batch, dot) = (WriteBatch::new(), Dot { origin: origin(), sequence: 8 });
+    batch.put(Family::OriginLog, layout::entry(REGION, NAMESPACE, dot), entry.encode_to_vec());
+    engine.write(&batch).unwrap();
+    assert_eq!(
+        scan_merged(&engine),
+        ["5 z=removed", "6 z.kept=score 06", "7 z.gone=removed", "8 z.a=score 08", "8 z.b=removed"]
+    );
+    for row in unreported(&engine) {
+        assert_eq!(row.expires_at_ms, if row.deletion { 0 } else { key.expires_at_ms });
     }
 }

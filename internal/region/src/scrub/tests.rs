@@ -154,3 +154,18 @@ fn a_scrub_waits_for_a_snapshot_install() {
     engine.write(&batch).unwrap();
     assert!(finish(scrub, &engine).0 > 3 * PIECE_BYTES);
 }
+
+#[test]
+fn an_expired_collection_counts_until_it_is_removed() {
+    use rdb_types::collection::{Header, Kind};
+    let value = Header { count: 1, ..Header::default() }.encode();
+    let header = Record { kind: Kind::Hash, value, ..record(0, EXPIRED_MS) };
+    let removed = Record { kind: Kind::Row, tombstone: true, ..Record::default() };
+    for mode in [Mode::Strong, Mode::Eventual] {
+        let engine = replica(mode);
+        put(&engine, Family::Data, key("removed element"), removed.encode());
+        assert!(finish(scrub(), &engine).1.is_empty());
+        put(&engine, Family::Data, key("hash"), header.encode());
+        assert!(finish(scrub(), &engine).1[0].contains("holds 4 keys"));
+    }
+}

@@ -11,6 +11,7 @@ use rdb_status::text::mode;
 use rdb_status::text::utc;
 use rdb_types::NamespaceName;
 use rdb_types::collection::{self, Kind as RecordKind};
+use rdb_types::element::user_key;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -76,7 +77,12 @@ impl Checker {
             (Kind::Conflicts(batch), Some(summary)) => {
                 for conflict in &batch.conflicts {
                     summary.conflicts += 1;
-                    summary.measure(&conflict.key, &conflict.value)?;
+                    let key = user_key(&conflict.key);
+                    if key != conflict.key {
+                        let bytes = conflict.encoded_len() as u64;
+                        summary.max_row_bytes = summary.max_row_bytes.max(bytes);
+                    }
+                    summary.measure(&key, &conflict.value)?;
                 }
             }
             (Kind::Trailer(trailer), _) => {

@@ -150,12 +150,18 @@ fn check_size(key: &[u8], element: &Element, limits: &InspectResponse) -> Result
 }
 
 /// Fails if the cluster or the namespace cannot take collections.
-pub(super) async fn check_target(client: &Client, namespace: &str) -> Result<(), Error> {
+pub(super) async fn check_target(
+    client: &Client,
+    namespace: &str,
+    needs_strong: bool,
+) -> Result<(), Error> {
     let refused =
         |why| Err(Error::Io(format!("the file has collections, {why}. Nothing was imported")));
     match client.describe_namespace(namespace).await {
-        Ok(found) if found.mode == Mode::Eventual as i32 => {
-            return refused(format!("which need a strong namespace, and {namespace} is eventual"));
+        Ok(found) if needs_strong && found.mode == Mode::Eventual as i32 => {
+            return refused(format!(
+                "among them lists or streams, which need a strong namespace, and {namespace} is eventual"
+            ));
         }
         Err(error) if error.reason != Some(Reason::NamespaceNotFound) => return Err(error.into()),
         _ => {}

@@ -1,11 +1,13 @@
 //! `flaredb member unreplicated`: lists the writes that only a stopped store's data directory holds.
 
 use crate::args::{self, Format, Shared};
+use crate::cmd::conflicts::describe_element;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
 use crate::text;
 use clap::Args;
-use rdb_proto::raft::ConflictRow;
+use rdb_proto::raft::{ConflictElement, ConflictRow};
+use rdb_server::api::element_of;
 use rdb_server::server::offline::StoppedStore;
 use rdb_server::store::unreplicated::Precision;
 use rdb_status::text::utc;
@@ -36,24 +38,29 @@ impl Unreplicated {
         let store = StoppedStore::open(&self.dir).map_err(failed)?;
         let format = self.importable.then_some(Format::Jsonl).or(shared.output);
         let (mut out, mut printed) = (Output::list(format, COLUMNS), Ok(()));
-        let (mut writes, mut deletes) = (0, 0);
+        let (mut writes, mut deletes, mut elements) = (0, 0, 0);
         let precision = store.disk.unreplicated(|namespace, row| {
             if only.is_some_and(|only| only != namespace) {
                 return;
             }
             writes += 1;
-            deletes += u64::from(row.deletion);
-            if printed.is_ok() && !(self.importable && row.deletion) {
-                printed = out.add(self.item(namespace, &row));
+            // An import would replace the whole collection with its unreplicated elements.
+            let element = element_of(&row);
+            elements += u64::from(element.is_some());
+            deletes += u64::from(row.deletion && element.is_none());
+            if printed.is_ok() && !(self.importable && (row.deletion || element.is_some())) {
+                printed = out.add(self.item(namespace, row, element));
             }
         });
         let precision = precision.map_err(failed)?;
         printed.and_then(|()| out.end())?;
         exit::note(&format!("flaredb: {writes} unreplicated writes"));
-        if self.importable && deletes > 0 {
-            exit::note(&format!(
-                "flaredb: {deletes} of them are deletes, which only the list without --importable shows"
-            ));
+        for (count, what) in [(deletes, "deletes"), (elements, "elements of collections")] {
+            if self.importable && count > 0 {
+                exit::note(&format!(
+                    "flaredb: {count} of them are {what}, which only the list without --importable shows"
+                ));
+            }
         }
         if precision == Precision::UpperBound && writes > 0 {
             exit::note(
@@ -63,8 +70,20 @@ impl Unreplicated {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn item(&self, namespace: &str, row: &ConflictRow) -> Item {
+    fn item(
+        &self,
+        namespace: &str,
+        mut row: ConflictRow,
+        element: Option<ConflictElement>,
+    ) -> Item {
         let mut object = Map::new();
+        let mut key = text::cell(&row.key);
+        if let Some(element) = element {
+            key = describe_element(&element);
+            object.insert("type".into(), element.r#type.into());
+            text::insert(&mut object, "element", &element.name);
+            (row.key, row.value) = (element.key, element.value.unwrap_or_default());
+        }
         if !self.importable {
             object.insert("namespace".into(), namespace.into());
             object.insert("deletion".into(), row.deletion.into());
@@ -79,12 +98,7 @@ impl Unreplicated {
         }
         let value = if row.deletion { "(deleted)".to_owned() } else { text::cell(&row.value) };
         Item {
-            row: vec![
-                namespace.to_owned(),
-                text::cell(&row.key),
-                value,
-                utc(Timestamp(row.timestamp).unix_ms()),
-            ],
+            row: vec![namespace.to_owned(), key, value, utc(Timestamp(row.timestamp).unix_ms())],
             json: object.into(),
             raw: [&row.key[..], b"\t", &row.value].concat(),
         }

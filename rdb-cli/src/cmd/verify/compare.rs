@@ -30,6 +30,8 @@ pub(crate) enum State {
     Equal,
     Different,
     Behind,
+    /// It still holds hidden elements that the others may have removed.
+    Sweeping,
     /// The only reachable replica, so there is nothing to compare it with.
     Alone,
     Unreachable,
@@ -41,6 +43,7 @@ impl State {
             State::Equal => "equal",
             State::Different => "DIFFERENT",
             State::Behind => "not at the same cut",
+            State::Sweeping => "removing hidden elements",
             State::Alone => "not compared",
             State::Unreachable => "unreachable",
         }
@@ -101,7 +104,7 @@ struct Applied<'r> {
     vector: BTreeMap<u32, u64>,
     expired_through_ms: u64,
     has_digest: bool,
-    /// Set during a snapshot resync. It holds the store id, so it never equals another replica's.
+    /// Set during a sync or a sweep. It holds the store id, so it never equals another replica's.
     partial: Option<&'r u32>,
 }
 
@@ -196,6 +199,9 @@ impl Region {
     pub(crate) fn state_of(&self, replica: &ReplicaStatus) -> State {
         if !replica.reachable {
             return State::Unreachable;
+        }
+        if replica.unswept_rows > 0 {
+            return State::Sweeping;
         }
         let groups = self.groups();
         let digests = groups.get(&self.applied(replica));
@@ -310,6 +316,16 @@ mod tests {
             let comparison = outcome(Mode::Eventual, &[replica(1, 5, 7), other.clone()], false);
             assert_eq!(comparison.outcome, Outcome::Inconclusive, "{other:?}");
         }
+    }
+
+    #[test]
+    fn a_sweeping_replica_is_not_compared() {
+        let sweeping = ReplicaStatus { partial: true, unswept_rows: 9, ..replica(3, 5, 8) };
+        let replicas = [replica(1, 5, 7), replica(2, 5, 7), sweeping];
+        let comparison = outcome(Mode::Eventual, &replicas, true);
+        assert_eq!(comparison.outcome, Outcome::Inconclusive);
+        let states = replicas.map(|it| comparison.regions[0].state_of(&it));
+        assert_eq!(states, [State::Equal, State::Equal, State::Sweeping]);
     }
 
     #[test]

@@ -3,23 +3,28 @@
 use super::merge::MergedRow;
 use bytes::Bytes;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::element::Element;
 use rdb_types::{RegionId, Timestamp};
 use std::fmt;
 
-/// `REGION-TIMESTAMP-KEY`: the region id, the timestamp as 16 hex digits, and the key in hex.
+/// `REGION-TIMESTAMP-KEY`: the region id, the timestamp as 16 hex digits, and the key in hex. The id of an element has
+/// its collection's key, and ends with `-` and 16 hex digits of a hash of the element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ConflictId {
     pub(super) region: RegionId,
     pub(super) timestamp: Timestamp,
     pub(super) key: Bytes,
+    element: Option<u64>,
 }
 
 impl ConflictId {
     pub(super) fn from_row(row: &MergedRow) -> ConflictId {
+        let element = Element::of_key(&row.row.key);
         ConflictId {
             region: row.region,
             timestamp: Timestamp(row.row.timestamp),
-            key: row.row.key.clone(),
+            element: element.as_ref().map(Element::fingerprint),
+            key: element.map_or_else(|| row.row.key.clone(), |it| it.owner),
         }
     }
 
@@ -32,12 +37,15 @@ impl ConflictId {
     /// The text is not a conflict id.
     pub(super) fn parse(text: &str) -> Result<ConflictId, Error> {
         let read = || {
-            let mut parts = text.splitn(3, '-');
+            let mut parts = text.splitn(4, '-');
             let region = RegionId(parts.next()?.parse().ok()?);
-            let timestamp = parts.next().filter(|timestamp| timestamp.len() == 16)?;
-            let timestamp = Timestamp(u64::from_str_radix(timestamp, 16).ok()?);
+            let timestamp = Timestamp(decode_number(parts.next()?)?);
             let key = decode_hex(parts.next()?)?;
-            Some(ConflictId { region, timestamp, key })
+            let element = match parts.next() {
+                Some(element) => Some(decode_number(element)?),
+                None => None,
+            };
+            Some(ConflictId { region, timestamp, key, element })
         };
         read().ok_or_else(|| {
             Error::invalid(
@@ -47,6 +55,10 @@ impl ConflictId {
             .outcome(Outcome::NotApplied)
         })
     }
+}
+
+fn decode_number(hexadecimal: &str) -> Option<u64> {
+    u64::from_str_radix(hexadecimal, 16).ok().filter(|_| hexadecimal.len() == 16)
 }
 
 fn decode_hex(hexadecimal: &str) -> Option<Bytes> {
@@ -62,7 +74,8 @@ fn decode_hex(hexadecimal: &str) -> Option<Bytes> {
 impl fmt::Display for ConflictId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{:016x}-", self.region.0, self.timestamp.0)?;
-        self.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        self.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+        self.element.map_or(Ok(()), |element| write!(f, "-{element:016x}"))
     }
 }
 
@@ -72,11 +85,12 @@ mod tests {
 
     #[test]
     fn ids_round_trip_and_malformed_ones_are_rejected() {
-        for key in [&b""[..], b"k", b"a-b\0\xff"] {
+        for (key, element) in [(&b""[..], None), (&b"k"[..], Some(7)), (&b"a-b\0\xff"[..], None)] {
             let id = ConflictId {
                 region: RegionId(2),
                 timestamp: Timestamp(0x0012_3456_789a_bcde),
                 key: Bytes::copy_from_slice(key),
+                element,
             };
             assert_eq!(ConflictId::parse(&id.to_string()).unwrap(), id);
         }
@@ -88,6 +102,8 @@ mod tests {
             "2-0000000000000005-6",
             "2-0000000000000005-zz",
             "2-0000000000000005-é",
+            "2-0000000000000005-6b-",
+            "2-0000000000000005-6b-7",
             "-1-0000000000000005-6b",
             "x-0000000000000005-6b",
         ] {

@@ -5,6 +5,9 @@
 //!   is acknowledged.
 //! - In a strong namespace, `if_untouched` overwrites only the version that it checked.
 
+mod element_ops;
+mod elements;
+
 use super::ConflictLogs;
 use super::id::ConflictId;
 use super::merge::MergedRow;
@@ -13,11 +16,14 @@ use super::selection::Selection;
 use crate::region::Written;
 use crate::router::Router;
 use bytes::Bytes;
+use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::{ConflictPosition, ConflictRow, RestoreConflictResponse, WriteOp, write_op};
 use rdb_region::eventual::conflicts;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_types::element::{Element, user_key};
 use rdb_types::{Mode, NamespaceId, Record, RegionId, Timestamp};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum writes per restore batch.
@@ -26,6 +32,8 @@ const BATCH_WRITES: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
 /// Maximum warnings per restore. Further ones would be repetitive.
 const MAX_WARNINGS: usize = 20;
+/// A restore needs no quorum, so it waits only this long for the stores' versions.
+const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ConflictLogs {
     /// Writes the selected conflicts again as new writes.
@@ -44,12 +52,16 @@ impl ConflictLogs {
             logs: self,
             router,
             if_untouched,
+            has_legacy_ids: has_older_store(router, deadline).await,
             deadline,
             response: RestoreConflictResponse::default(),
             own_writes: BTreeMap::new(),
+            restored: BTreeMap::new(),
             not_removed: BTreeMap::new(),
         };
         let (mut batch, mut bytes) = (Vec::<MergedRow>::new(), 0);
+        // For each user's key in the batch, whether its rows are elements.
+        let mut keys: BTreeMap<Bytes, bool> = BTreeMap::new();
         while let Some(row) = listing.next().await? {
             if !selection.contains(&row) {
                 continue;
@@ -57,10 +69,15 @@ impl ConflictLogs {
             // A second write to a key needs the version of the first, so it starts a new batch.
             let is_repeated_key =
                 if_untouched && batch.iter().any(|other| other.row.key == row.row.key);
-            if is_repeated_key || batch.len() == BATCH_WRITES || bytes >= BATCH_BYTES {
+            // A batch does not keep the order between a key's elements and its puts and deletes.
+            let key = user_key(&row.row.key);
+            let is_element = key != row.row.key;
+            let is_mixed = keys.get(&key) == Some(&!is_element);
+            if is_repeated_key || is_mixed || batch.len() == BATCH_WRITES || bytes >= BATCH_BYTES {
                 restore.restore_batch(std::mem::take(&mut batch)).await?;
-                bytes = 0;
+                (bytes, keys) = (0, BTreeMap::new());
             }
+            keys.insert(key, is_element);
             bytes += row.row.key.len() + row.row.value.len();
             batch.push(row);
             if selection.is_one() {
@@ -84,10 +101,27 @@ impl ConflictLogs {
     }
 }
 
+/// Whether a store may be older than wire version 1.7.
+async fn has_older_store(router: &Router, deadline: Instant) -> bool {
+    let namespaces = router.namespaces();
+    let is_older = || namespaces.tables().require_wire_minor(WIRE_MINOR_COLLECTIONS, "").is_err();
+    if is_older() {
+        // An upgrade may have been recorded a moment ago. Without a quorum, the local copy decides.
+        let left = deadline.saturating_duration_since(Instant::now());
+        let _ = namespaces.refresh(Instant::now() + VERSIONS_TIMEOUT.min(left / 4)).await;
+    }
+    is_older()
+}
+
 fn warn(warnings: &mut Vec<String>, text: String) {
     if warnings.len() < MAX_WARNINGS {
         warnings.push(text);
     }
+}
+
+/// Whether a write was rejected because its request id belongs to a different one.
+fn is_id_taken(error: &Error) -> bool {
+    error.metadata.get("field").is_some_and(|field| field == "request_id")
 }
 
 /// A restore in progress.
@@ -95,11 +129,15 @@ struct Restore<'r> {
     logs: &'r ConflictLogs,
     router: &'r Router,
     if_untouched: bool,
+    /// Whether request ids must be those that an older store uses.
+    has_legacy_ids: bool,
     deadline: Instant,
     response: RestoreConflictResponse,
     /// This restore's last write to each key, kept only for `if_untouched`. Later writes to a key are checked against
     /// its state before the first.
     own_writes: BTreeMap<(RegionId, Bytes), OwnWrite>,
+    /// The rows of the current batch that are to be removed from the logs.
+    restored: BTreeMap<RegionId, Vec<ConflictPosition>>,
     /// Stores that did not remove their rows, and why.
     not_removed: NotRemoved,
 }
@@ -125,6 +163,54 @@ struct OwnWrite {
 
 impl Restore<'_> {
     async fn restore_batch(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
+        let (mut keys, mut elements) = (Vec::new(), Vec::new());
+        for row in rows {
+            match Element::of_key(&row.row.key) {
+                Some(element) => elements.push((row, element)),
+                None => keys.push(row),
+            }
+        }
+        let mut result = self.restore_keys(keys).await;
+        if result.is_ok() {
+            result = self.restore_elements(elements).await;
+        }
+        // Remove the restored rows from the logs even if other writes failed.
+        for (region, rows) in std::mem::take(&mut self.restored) {
+            self.logs.remove(region, rows, &mut self.not_removed).await;
+        }
+        match result {
+            Err(error) if self.response.restored > 0 => {
+                let message = format!(
+                    "{}; {} writes were applied before the error; retry to restore the rest",
+                    error.message, self.response.restored
+                );
+                // The restore was partly applied. An automatic retry would count only the rest.
+                Err(Error { message, ..error }.outcome(Outcome::Unknown))
+            }
+            result => result,
+        }
+    }
+
+    fn skip(&mut self, row: &MergedRow, why: &str) {
+        self.response.skipped += 1;
+        let id = ConflictId::from_row(row);
+        warn(&mut self.response.warnings, format!("{id} is skipped: {why}"));
+    }
+
+    /// Counts a row as restored. `own_write` is its key's previous record and new version, unless an earlier restore wrote it.
+    fn finish(&mut self, row: MergedRow, own_write: Option<(Option<Record>, u64)>) {
+        let MergedRow { region, row, .. } = row;
+        self.response.restored += 1;
+        if let Some((before, version)) = own_write.filter(|_| self.if_untouched) {
+            let write = OwnWrite { before, version: Timestamp(version), deletion: row.deletion };
+            self.own_writes.insert((region, row.key.clone()), write);
+        }
+        let position = ConflictPosition { timestamp: row.timestamp, key: row.key };
+        self.restored.entry(region).or_default().push(position);
+    }
+
+    /// Restores puts and deletes of whole keys.
+    async fn restore_keys(&mut self, rows: Vec<MergedRow>) -> Result<(), Error> {
         let mut batch = Vec::with_capacity(rows.len());
         for row in rows {
             let uses_cas = self.if_untouched && self.is_strong(row.region)?;
@@ -143,12 +229,11 @@ impl Restore<'_> {
                     }
                     batch.push((row, op, existing.before));
                 }
-                Err(why) => {
-                    self.response.skipped += 1;
-                    let id = ConflictId::from_row(&row);
-                    warn(&mut self.response.warnings, format!("{id} is skipped: {why}"));
-                }
+                Err(why) => self.skip(&row, &why),
             }
+        }
+        if batch.is_empty() {
+            return Ok(());
         }
         let ops: Vec<_> = batch.iter().map(|(_, op, _)| (op.clone(), 0)).collect();
         let lost_swap = |op: &WriteOp, written: &Written| {
@@ -157,65 +242,26 @@ impl Restore<'_> {
         };
         let name = &self.logs.namespace.name;
         let written = self.router.write(name, ops, self.deadline).await;
-        let mut restored_rows: BTreeMap<RegionId, Vec<ConflictPosition>> = BTreeMap::new();
-        let mut write_error = None;
+        let mut result = Ok(());
         for ((row, op, before), written) in batch.into_iter().zip(written) {
             match written {
                 Ok(written) if lost_swap(&op, &written) => {
-                    self.response.skipped += 1;
-                    let id = ConflictId::from_row(&row);
-                    let text = format!("{id} is skipped: the key was written meanwhile");
-                    warn(&mut self.response.warnings, text);
+                    self.skip(&row, "the key was written meanwhile");
                 }
-                Ok(written) => {
-                    self.response.restored += 1;
-                    if self.if_untouched {
-                        let local = OwnWrite {
-                            before,
-                            version: Timestamp(written.applied.version),
-                            deletion: row.row.deletion,
-                        };
-                        self.own_writes.insert((row.region, row.row.key.clone()), local);
-                    }
-                    restored_rows
-                        .entry(row.region)
-                        .or_default()
-                        .push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key });
-                }
-                // An earlier restore already applied this write, with a longer remaining TTL: the request id identifies
-                // only this write. This does not hold for a compare-and-swap, which may have lost.
+                Ok(written) => self.finish(row, Some((before, written.applied.version))),
+                // An earlier restore already applied this write, with a longer remaining TTL. This does not hold for a
+                // compare-and-swap, which may have lost. Without a TTL, a legacy id can only be that of another key.
                 Err(error)
                     if matches!(op.kind(), write_op::Kind::Put | write_op::Kind::Delete)
-                        && error
-                            .metadata
-                            .get("field")
-                            .is_some_and(|field| field == "request_id") =>
+                        && (op.ttl_ms != 0 || !self.has_legacy_ids)
+                        && is_id_taken(&error) =>
                 {
-                    self.response.restored += 1;
-                    restored_rows
-                        .entry(row.region)
-                        .or_default()
-                        .push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key });
+                    self.finish(row, None);
                 }
-                Err(error) => write_error = Some(error),
+                Err(error) => result = Err(error),
             }
         }
-        // Remove the restored rows from the logs even if other writes failed.
-        for (region, rows) in restored_rows {
-            self.logs.remove(region, rows, &mut self.not_removed).await;
-        }
-        match write_error {
-            Some(error) if self.response.restored == 0 => Err(error),
-            Some(error) => {
-                let message = format!(
-                    "{}; {} writes were applied before the error; retry to restore the rest",
-                    error.message, self.response.restored
-                );
-                // The restore was partly applied. An automatic retry would count only the rest.
-                Err(Error { message, ..error }.outcome(Outcome::Unknown))
-            }
-            None => Ok(()),
-        }
+        result
     }
 
     /// Returns the version at which a quarantined write's request was later applied, if this store knows of one.
@@ -287,8 +333,11 @@ impl Restore<'_> {
             at if at > now_ms => i64::try_from(at - now_ms).unwrap_or(i64::MAX),
             _ => return Ok(Err("it has expired".to_owned())),
         };
-        // The timestamp identifies the write permanently, so two restores through one store apply it once.
-        let mut request_id = conflicts::restore_id(Timestamp(row.timestamp));
+        // The id identifies the write permanently, so two restores through one store apply it once.
+        let mut request_id = match self.has_legacy_ids {
+            true => conflicts::legacy_restore_id(row),
+            false => conflicts::restore_id(row),
+        };
         let mut expected_version = 0;
         let kind = match (row.deletion, uses_cas) {
             (true, true) => write_op::Kind::CasDelete,

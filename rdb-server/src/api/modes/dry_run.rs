@@ -283,7 +283,8 @@ impl<'a> Region<'a> {
                 continue;
             }
             let id = self.id;
-            if report.fresh_copy_needed || report.partial {
+            // A switch waits for a sweep by itself.
+            if report.fresh_copy_needed || (report.partial && report.unswept_rows == 0) {
                 let verb = if report.partial { "is receiving" } else { "is waiting for" };
                 obstacles.push(format!(
                     "store {store} {verb} a snapshot resync of region {id}: retry when it is complete"

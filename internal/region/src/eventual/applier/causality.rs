@@ -216,13 +216,12 @@ impl EventualApplier<'_> {
         namespace: NamespaceId,
         row: ConflictRow,
     ) -> Result<(), StorageError> {
-        let (position, id) = (
-            (layout::with_top_bit(self.region), namespace),
-            conflicts::restore_id(Timestamp(row.timestamp)),
-        );
-        if self.ids.contains(self.view, &self.fresh_ids, position, id.as_bytes())? {
-            // The write was already restored on the replica that found the conflict first.
-            return Ok(());
+        let position = (layout::with_top_bit(self.region), namespace);
+        for id in [conflicts::restore_id(&row), conflicts::legacy_restore_id(&row)] {
+            if self.ids.contains(self.view, &self.fresh_ids, position, id.as_bytes())? {
+                // The write was already restored on the replica that found the conflict first.
+                return Ok(());
+            }
         }
         let listed = self.conflicts.of_key(self.view, self.region, namespace, &row.key)?;
         // A listed write may have causally overwritten this one.

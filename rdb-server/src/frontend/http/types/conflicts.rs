@@ -28,6 +28,61 @@ pub struct Conflict {
     reason: String,
     /// The stores whose logs contain the conflict.
     stores: Vec<u32>,
+    /// Present if the write was to one element. `key` and `value` are then empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    element: Option<ConflictElement>,
+}
+
+/// A field of a hash, or a member of a set or a sorted set. A score is decimal text.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ConflictElement {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    /// hash, set or zset.
+    #[serde(rename = "type")]
+    kind: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name_base64: Option<String>,
+    /// Whether the write removed the element.
+    deletion: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    /// The key's type on the responding store, or `none`. Empty if its replica is unreadable.
+    current_type: String,
+    /// Both forms are absent if the key has no such element.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    current_value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    current_value_base64: Option<String>,
+}
+
+impl From<raft::ConflictElement> for ConflictElement {
+    fn from(it: raft::ConflictElement) -> ConflictElement {
+        let ((key, key_base64), (name, name_base64)) =
+            (text_or_base64(&it.key), text_or_base64(&it.name));
+        let (value, value_base64) = it.value.as_deref().map(text_or_base64).unwrap_or_default();
+        let (current_value, current_value_base64) =
+            it.current_value.as_deref().map(text_or_base64).unwrap_or_default();
+        ConflictElement {
+            key,
+            key_base64,
+            kind: it.r#type,
+            name,
+            name_base64,
+            deletion: it.value.is_none(),
+            value,
+            value_base64,
+            current_type: it.current_type,
+            current_value,
+            current_value_base64,
+        }
+    }
 }
 
 impl From<raft::Conflict> for Conflict {
@@ -48,6 +103,7 @@ impl From<raft::Conflict> for Conflict {
             set_aside: it.set_aside,
             reason: it.reason,
             stores: it.stores,
+            element: it.element.map(ConflictElement::from),
         }
     }
 }

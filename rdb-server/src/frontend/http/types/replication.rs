@@ -41,6 +41,8 @@ pub(crate) struct Replica {
     keys: Digits,
     expired_through_ms: Digits,
     partial: bool,
+    /// An estimate of the hidden elements that it has yet to remove. Unless it is 0, `partial` is true.
+    unswept_rows: Digits,
     conflicts: Digits,
     conflicts_dropped: Digits,
     held: Vec<Held>,
@@ -115,6 +117,7 @@ impl From<raft::ReplicaStatus> for Replica {
             keys: it.keys.into(),
             expired_through_ms: it.expired_through_ms.into(),
             partial: it.partial,
+            unswept_rows: it.unswept_rows.into(),
             conflicts: it.conflicts.into(),
             conflicts_dropped: it.conflicts_dropped.into(),
             held: held

@@ -1,0 +1,149 @@
+//! Conflicts, quarantine, backups and imports of the types that merge in an eventual namespace, which is `db1`.
+
+use super::resp::{self, Resp};
+use super::{MANY, run_all};
+use crate::real_stores::{TIMEOUT, endpoints, json, prepare};
+use crate::{run, run_with_input};
+use rdb_testkit::cluster::Cluster;
+use rdb_testkit::mesh::Mesh;
+use rdb_testkit::ports::Port;
+use rdb_testkit::wait::{ensure, eventually};
+use serde_json::Value;
+use std::time::{Duration, Instant};
+
+/// Starts three stores, and connects to the first and the last.
+async fn start() -> (Cluster, Mesh, Vec<Port>, [Resp; 2]) {
+    let mut cluster = prepare(3, &["--namespace-mode", "db1=eventual"]);
+    let ports = resp::add_ports(&mut cluster);
+    let mesh = Mesh::between(&mut cluster.nodes, Duration::ZERO).await.unwrap();
+    cluster.start_all().await.unwrap();
+    let mut both = [Resp::connect(ports[0].addr()).await, Resp::connect(ports[2].addr()).await];
+    for redis in &mut both {
+        run_all(redis, &["SELECT 1"]).await;
+    }
+    (cluster, mesh, ports, both)
+}
+
+async fn reaches(redis: &mut Resp, command: &str, reply: &str) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let found = redis.run(command).await;
+        if found == reply {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{command}: {found}, not {reply}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Waits for these conflicts, each written as `key.element=value`. Returns them in the same order.
+async fn listed(at: &str, args: &[&str], expected: &[&str]) -> Vec<Value> {
+    let describe = |conflict: &Value| {
+        let write = conflict.get("element").unwrap_or(conflict);
+        let text = |name: &str| write[name].as_str().unwrap_or("-");
+        format!("{}.{}={}", text("key"), text("name"), text("value"))
+    };
+    let found = eventually(TIMEOUT, "the conflicts are listed", async || {
+        let mut all = json(at, &[&["conflicts"], args].concat()).as_array().unwrap().clone();
+        all.sort_by_key(describe);
+        let found: Vec<String> = all.iter().map(describe).collect();
+        ensure(found == expected, format!("{found:?}")).map(|()| all)
+    });
+    found.await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_elements_are_listed_backed_up_and_restored_in_either_mode() {
+    let (cluster, mesh, _ports, [mut one, mut alone]) = start().await;
+    let at = endpoints(&cluster);
+    let many = Vec::from_iter((0..MANY).map(|it| it.to_string())).join(" ");
+    let add_many = format!("SADD big {many}");
+    run_all(&mut alone, &[&add_many, "HSET h kept 1 removed 1", "ZADD z 1 a 5 b"]).await;
+    json(&at, &["verify", "db1"]);
+    mesh.isolate(2);
+    run_all(&mut alone, &["HSET h f lost g lost", "ZADD z 1.5 a", "SADD s y"]).await;
+    // This takes long enough for the next writes to be newer.
+    json(&cluster.addr(0).to_string(), &["ns", "list"]);
+    let winners = ["HSET h f won g won", "HDEL h removed", "ZADD z 9 a", "SET s string"];
+    run_all(&mut one, &winners).await;
+    run_all(&mut one, &["DEL big", "SADD big new"]).await;
+    mesh.heal();
+    json(&at, &["verify", "db1", "--deep"]);
+
+    let all = ["h.f=lost", "h.g=lost", "s.y=", "z.a=1.5"];
+    let found = listed(&at, &["db1"], &all).await;
+    assert!(found.iter().all(|it| it["key"] == "" && it["value"] == ""), "{found:?}");
+    assert_eq!(found[0]["version"], found[1]["version"]);
+    assert_eq!(found[2]["element"]["current_type"], "string");
+    assert_eq!(found[3]["element"]["current_value"], "9");
+    listed(&at, &["db1", "--prefix", "h"], &all[..2]).await;
+
+    let file = cluster.dir().join("backup").display().to_string();
+    assert_eq!(json(&at, &["backup", "create", &file, "-n", "db1"])["format"], 2);
+    json(&at, &["backup", "restore", &file, "-n", "db1", "--as", "db2"]);
+    json(&at, &["ns", "set-mode", "db2", "strong"]);
+    json(&at, &["ns", "create", "db3", "--mode", "eventual"]);
+    let exported = run(&at, &["export", "-n", "db1"]).out;
+    assert_eq!(run_with_input(&at, &["import", "-", "-n", "db3"], &exported).code, 0);
+    for database in [2, 3] {
+        run_all(&mut one, &[&format!("SELECT {database}")]).await;
+        reaches(&mut one, "HGETALL h", r#"["f", "won", "g", "won", "kept", "1"]"#).await;
+        reaches(&mut one, "ZRANGE z 0 -1", r#"["b", "a"]"#).await;
+        reaches(&mut one, "SMEMBERS big", r#"["new"]"#).await;
+        one.expect(&[("HLEN h", ":3"), ("SCARD big", ":1")]).await;
+    }
+
+    for (name, select) in [("db1", "SELECT 1"), ("db2", "SELECT 2")] {
+        let found = listed(&at, &[name], &all).await;
+        let restore =
+            |it: &Value| run(&at, &["conflicts", name, "restore", it["id"].as_str().unwrap()]);
+        assert_eq!(restore(&found[0]).code, 0);
+        listed(&at, &[name], &all[1..]).await;
+        assert_eq!(restore(&found[0]).code, 1, "it is no longer listed");
+        let refused = restore(&found[2]);
+        assert!(refused.code == 1 && refused.err.contains("now holds a string"), "{}", refused.err);
+        assert_eq!(json(&at, &["conflicts", name, "restore", "--all"])["restored"], "2");
+        run_all(&mut one, &[select]).await;
+        reaches(&mut one, "HGETALL h", r#"["f", "lost", "g", "lost", "kept", "1"]"#).await;
+        reaches(&mut one, "ZRANGE z 0 -1 WITHSCORES", r#"["a", "1.5", "b", "5"]"#).await;
+        one.expect(&[("GET s", r#""string""#), ("HLEN h", ":3"), ("ZCARD z", ":2")]).await;
+        assert_eq!(
+            json(&at, &["conflicts", name, "--prefix", "s", "dismiss", "--all"])["dismissed"],
+            "1"
+        );
+        json(&at, &["verify", name, "--deep"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_elements_and_increments_of_an_excluded_store_are_quarantined_and_restorable() {
+    let (cluster, mesh, _ports, [mut one, mut late]) = start().await;
+    let at = cluster.addr(0).to_string();
+    json(&at, &["ns", "update", "db1", "--atomics", "local"]);
+    reaches(&mut late, "INCRBY n 100", ":100").await;
+    run_all(&mut late, &["HSET h old 1 kept 1", "SADD gone x"]).await;
+    json(&at, &["verify", "db1"]);
+    mesh.isolate(2);
+    let writes = ["HSET h a 1 b 2", "HDEL h old", "HINCRBY h c 4", "ZADD z 2.5 m", "DEL gone"];
+    run_all(&mut late, &writes).await;
+    run_all(&mut late, &["INCR n", "INCRBY n 2", "PEXPIREAT z 4000000000000"]).await;
+    json(&at, &["ns", "set-mode", "db1", "strong", "--accept-missing", "3"]);
+    run_all(&mut one, &["HSET h b newer"]).await;
+    mesh.heal();
+
+    let all = ["gone.-=-", "h.a=1", "h.b=2", "h.c=4", "h.old=-", "n.-=103", "z.m=2.5"];
+    let found = listed(&at, &["db1"], &all).await;
+    assert!(found.iter().all(|it| it["set_aside"] == true), "{found:?}");
+    reaches(&mut late, "HGET h b", r#""newer""#).await;
+    let restored = json(&at, &["conflicts", "db1", "restore", "--all", "--if-untouched"]);
+    assert!(restored["restored"] == "6" && restored["skipped"] == "1", "{restored}");
+    let steps = [
+        ("HGETALL h", r#"["a", "1", "b", "newer", "c", "4", "kept", "1"]"#),
+        ("HLEN h", ":4"),
+        ("ZRANGE z 0 -1 WITHSCORES", r#"["m", "2.5"]"#),
+        ("PEXPIRETIME z", ":4000000000000"),
+        ("GET n", r#""103""#),
+        ("EXISTS gone", ":0"),
+    ];
+    one.expect(&steps).await;
+}

@@ -1,0 +1,159 @@
+//! Restores writes to single elements, in either mode and under any policy.
+//!
+//! Invariant: a key that holds another type is left as it is. In a strong namespace that check is atomic.
+
+use super::element_ops::{StrongWrite, eventual_op};
+use super::{Restore, is_id_taken};
+use crate::api::conflicts::element::is_visible;
+use crate::api::conflicts::merge::MergedRow;
+use crate::region::Snapshot;
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::kv::TxnResponse;
+use rdb_proto::raft::{ConflictRow, WriteOp};
+use rdb_region::eventual::conflicts::restore_id;
+use rdb_region::txn::Records;
+use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
+use rdb_types::collection::Kind;
+use rdb_types::element::Element;
+use rdb_types::merge::MergeState;
+use rdb_types::{Epoch, Reason, Record, Timestamp};
+use std::collections::BTreeMap;
+
+/// The most attempts to write a collection that others are changing.
+const ATTEMPTS: usize = 32;
+
+type Rows = Vec<(MergedRow, Element)>;
+
+impl Restore<'_> {
+    pub(super) async fn restore_elements(&mut self, mut rows: Rows) -> Result<(), Error> {
+        let (router, logs) = (self.router, self.logs);
+        for _ in 0..ATTEMPTS {
+            if rows.is_empty() {
+                break;
+            }
+            let name = &logs.namespace.name;
+            let snapshot = router.snapshot(name, KeyRange::all(), false, self.deadline).await?;
+            let writes = self.plan(&snapshot, std::mem::take(&mut rows))?;
+            drop(snapshot);
+            if writes.is_empty() {
+                break;
+            }
+            let (ops, groups): (Vec<_>, Vec<_>) =
+                writes.into_iter().map(|(op, group)| ((op, 0), group)).unzip();
+            let mut failure = None;
+            for (group, written) in
+                groups.into_iter().zip(router.write(name, ops, self.deadline).await)
+            {
+                match written.map(|it| TxnResponse::decode(it.applied.txn).unwrap_or_default()) {
+                    Ok(TxnResponse { succeeded: true, version, .. }) => {
+                        group
+                            .into_iter()
+                            .for_each(|(row, _)| self.finish(row, Some((None, version))));
+                    }
+                    // The collection or the mode has changed, or another restore came first.
+                    Ok(_) => rows.extend(group),
+                    Err(error) if error.reason == Reason::ModeChanged || is_id_taken(&error) => {
+                        rows.extend(group);
+                    }
+                    Err(error) => failure = Some(error),
+                }
+            }
+            failure.map_or(Ok(()), Err)?;
+        }
+        for (row, _) in rows {
+            self.skip(&row, "other clients kept changing the key; try again");
+        }
+        Ok(())
+    }
+
+    /// Skips the rows that cannot be restored, and returns the writes of the others.
+    fn plan(&mut self, snapshot: &Snapshot, rows: Rows) -> Result<Vec<(WriteOp, Rows)>, Error> {
+        let mut writes = Vec::new();
+        let mut by_owner: BTreeMap<Bytes, (StrongWrite, Rows)> = BTreeMap::new();
+        // The types of the collections that the earlier rows write.
+        let mut kinds: BTreeMap<Bytes, Kind> = BTreeMap::new();
+        for (merged, element) in rows {
+            let (row, region) = (&merged.row, self.router.regions().require(merged.region)?);
+            if region.applied_at(self.logs.id(), restore_id(row).as_bytes())?.is_some() {
+                self.finish(merged, None);
+                continue;
+            }
+            let owner = snapshot.get(&element.owner)?;
+            let stored = snapshot.get_stored(&row.key)?;
+            let stored = stored
+                .filter(|it| owner.as_ref().is_some_and(|owner| is_visible(it, &element, owner)));
+            let kind = owner.as_ref().map(|it| it.kind).or(kinds.get(&element.owner).copied());
+            let why = match kind {
+                Some(kind) if kind != element.kind => Some(format!(
+                    "it is an element of a {}, and the key now holds a {}: delete the key first",
+                    element.kind.as_str(),
+                    kind.as_str()
+                )),
+                None if (1..=self.router.unix_ms()).contains(&row.expires_at_ms) => {
+                    Some("it has expired".to_owned())
+                }
+                _ if self.if_untouched => self
+                    .element_modification(&merged, &element, stored.as_ref())?
+                    .map(str::to_owned),
+                _ => None,
+            };
+            if let Some(why) = why {
+                self.skip(&merged, &why);
+                continue;
+            }
+            kinds.insert(element.owner.clone(), element.kind);
+            // A write for one mode would do harm in the other.
+            let epoch = snapshot.epoch(&element.owner);
+            if snapshot.is_strong() {
+                let (write, group) = by_owner
+                    .entry(element.owner.clone())
+                    .or_insert_with(|| (StrongWrite::new(&element, owner, epoch), Vec::new()));
+                write.add(&element, row, stored.map(|it| it.value));
+                group.push((merged, element));
+            } else {
+                let op = eventual_op(&element, row, epoch);
+                writes.push((op, vec![(merged, element)]));
+            }
+        }
+        writes.extend(by_owner.into_values().map(|(write, group)| (write.into_op(), group)));
+        Ok(writes)
+    }
+
+    /// Like [`Restore::modification_reason`], for an element whose visible row is `visible`. Writes to the other
+    /// elements of its key do not count.
+    fn element_modification(
+        &self,
+        merged: &MergedRow,
+        element: &Element,
+        visible: Option<&Record>,
+    ) -> Result<Option<&'static str>, Error> {
+        let (id, namespace, row) = (merged.region, self.logs.id(), &merged.row);
+        let own = |key: &Bytes| self.own_writes.get(&(id, key.clone()));
+        let is_own = match visible {
+            Some(visible) => own(&row.key).is_some_and(|it| it.version == visible.timestamp),
+            None => own(&row.key).is_some_and(|it| it.deletion) || own(&element.owner).is_some(),
+        };
+        if is_own {
+            return Ok(None);
+        }
+        let region = self.router.regions().require(id)?;
+        let owner = region.current_record(namespace, &element.owner)?;
+        let state = owner.as_ref().and_then(|owner| MergeState::of(owner, Epoch(0)));
+        let cleared_at = state.map_or(Timestamp::ZERO, |state| state.hidden_through());
+        let stored = region.current_record(namespace, &row.key)?;
+        let stored = stored.filter(|stored| stored.timestamp > cleared_at);
+        if !row.quarantined {
+            // The winner may be a delete of the whole key.
+            let delete = owner.map(|_| Record { timestamp: cleared_at, ..Record::default() });
+            return self.modification_reason(id, namespace, row, stored.or(delete).as_ref());
+        }
+        let why = self.modification_reason(id, namespace, row, stored.as_ref())?;
+        if why.is_some() || owner.as_ref().is_some_and(|it| it.kind == element.kind) {
+            return Ok(why);
+        }
+        let of_owner = ConflictRow { key: element.owner.clone(), ..row.clone() };
+        self.modification_reason(id, namespace, &of_owner, owner.as_ref())
+    }
+}
