@@ -13,6 +13,8 @@ mod blocking;
 mod differential;
 #[path = "test_redis/jobs.rs"]
 mod jobs;
+#[path = "test_redis/merging.rs"]
+mod merging;
 #[path = "test_redis/modes.rs"]
 mod modes;
 #[path = "test_redis/protocol.rs"]

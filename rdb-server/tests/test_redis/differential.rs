@@ -1,4 +1,5 @@
-//! Compares a store with Valkey, with the cases of `rdb-redis`. This adds `WATCH`, `DISCARD` and pipelines.
+//! Compares a store with Valkey, with the cases of `rdb-redis`. This adds `WATCH`, `DISCARD` and pipelines, and an
+//! eventual namespace.
 
 #[path = "../../../internal/redis/tests/differential/harness/mod.rs"]
 mod harness;
@@ -7,7 +8,7 @@ use super::Redis;
 use crate::support::cluster::START;
 use crate::support::process::server;
 use crate::support::wait::eventually;
-use harness::{Connection, Plan};
+use harness::{Connection, Plan, Target};
 use rdb_testkit::node::Node;
 use rdb_testkit::process::find_on_path;
 
@@ -35,6 +36,13 @@ async fn replies_match_those_of_valkey() {
     .await;
 
     let [mut ours, mut theirs] = [flaredb.addr(0), valkey.addr()].map(Connection::open);
-    let plan = Plan { sequences: 64, has_session: true };
+    let plan = Plan { sequences: 64, has_session: true, is_eventual: false };
     tokio::task::block_in_place(|| harness::compare(&mut ours, &mut theirs, plan));
+
+    flaredb.allow_atomics().await;
+    let plan = Plan { sequences: 64, has_session: true, is_eventual: true };
+    tokio::task::block_in_place(|| {
+        ours.send(&[&vec![b"SELECT".to_vec(), b"1".to_vec()]]);
+        harness::compare(&mut ours, &mut theirs, plan);
+    });
 }

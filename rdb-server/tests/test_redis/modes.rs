@@ -2,13 +2,14 @@
 
 use super::Redis;
 use crate::support::cluster::{DATA, START};
+use crate::support::resp::Resp;
 use crate::support::wait::eventually;
 use rdb_testkit::wait::ensure;
 use rdb_testkit::workload::switching::Switching;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 impl Redis {
-    async fn converges(&self, command: &str, reply: &str) {
+    pub(super) async fn converges(&self, command: &str, reply: &str) {
         for store in 0..self.ports.len() {
             eventually(START, command, async || {
                 let found = self.select(store, "cart").await.run(command).await;
@@ -17,6 +18,15 @@ impl Redis {
             .await;
         }
     }
+}
+
+/// Waits until a write on any store is newer than all writes so far.
+pub(super) async fn tick(connection: &mut Resp) {
+    let before = connection.run("TIME").await;
+    eventually(START, "the clock moves on", async || {
+        ensure(connection.run("TIME").await != before, &before)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,21 +72,17 @@ async fn an_isolated_store_serves_unconditional_commands_of_an_eventual_namespac
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changing_an_expiry_undoes_a_concurrent_write_or_delete() {
+async fn changing_an_expiry_keeps_a_concurrent_write_or_delete() {
     let redis = Redis::start(3, &[]).await;
     let (mut isolated, mut other) = (redis.select(0, "cart").await, redis.select(1, "cart").await);
     other.expect(&[("MSET written old deleted old", "+OK")]).await;
     redis.converges("EXISTS written deleted", ":2").await;
     redis.cluster.mesh().isolate(0);
     other.expect(&[("SET written new", "+OK"), ("DEL deleted", ":1")]).await;
-    let after = other.run("TIME").await;
-    eventually(START, "the clock moves on", async || {
-        ensure(other.run("TIME").await != after, &after)
-    })
-    .await;
+    tick(&mut other).await;
     isolated.expect(&[("EXPIRE written 1000", ":1"), ("EXPIRE deleted 1000", ":1")]).await;
     redis.cluster.mesh().heal();
-    redis.converges("MGET written deleted", r#"["old", "old"]"#).await;
+    redis.converges("MGET written deleted", r#"["new", $-1]"#).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -141,12 +141,7 @@ async fn collections_survive_switches_and_a_snapshot_and_their_rows_are_swept() 
     fill(&mut resp, "expires").await;
     resp.expect(&[("PEXPIRE expires 2000", ":1")]).await;
     switch(&client, "default", Mode::Eventual).await.unwrap();
-    for write in ["HSET kept b 2", "SET kept 1", "DEL kept", "MSET a 1 kept 1", "EXPIRE kept 9"] {
-        resp.expect(&[(write, "-WRONGMODE writes to collections")]).await;
-    }
-    resp.expect(&[("FLUSHDB", "-WRONGMODE default is eventual and has collections")]).await;
-    let plain = Plain::on(&redis.cluster, 1).await;
-    refused(plain.delete("kept", "").await).is(Code::FailedPrecondition, "WRONG_MODE");
+    resp.expect(&[("HSET kept c 3", ":1"), ("HDEL kept c", ":1")]).await;
     resp.expect(&[("HGETALL kept", r#"["a", "1"]"#)]).await;
     redis.holds(1, |bytes| bytes == small).await;
     redis.scrub(1).await;

@@ -114,7 +114,11 @@ fn replies_match_those_of_valkey() {
     let time = valkey.send(&[&vec!["TIME".into()]]).remove(0);
     let mut ours = Session::default();
     ours.memory.now_ms = time.items()[0].number().unwrap() * 1000;
-    harness::compare(&mut ours, &mut valkey, harness::Plan { sequences: 400, has_session: false });
+    harness::compare(
+        &mut ours,
+        &mut valkey,
+        harness::Plan { sequences: 400, has_session: false, is_eventual: false },
+    );
 }
 
 #[test]

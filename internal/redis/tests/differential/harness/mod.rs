@@ -57,6 +57,8 @@ pub(crate) struct Plan {
     pub(crate) sequences: u64,
     /// Whether the target has `WATCH` and `DISCARD`.
     pub(crate) has_session: bool,
+    /// Whether the target is an eventual namespace, which has no writes of lists and streams, and no pops.
+    pub(crate) is_eventual: bool,
 }
 
 #[derive(Clone)]
@@ -92,6 +94,12 @@ fn draw(rng: &mut StdRng, file: &Cases) -> (Step, bool) {
     (commands.into_iter().map(|args| Command { args, normalize }).collect(), !text.starts_with('!'))
 }
 
+/// Covers the files other than those of lists and streams.
+fn needs_strong(command: &Command) -> bool {
+    let name = String::from_utf8_lossy(&command.args[0]);
+    name.contains("POP") || matches!(&*name, "RPUSH" | "LTRIM" | "XADD" | "XTRIM")
+}
+
 fn through_script(command: Command) -> Command {
     match command.args[0].starts_with(b"EVAL") {
         true => command,
@@ -105,7 +113,12 @@ fn through_script(command: Command) -> Command {
 fn step(rng: &mut StdRng, focus: &Cases, files: &[&Cases], plan: &Plan) -> Step {
     let next = |rng: &mut StdRng| {
         let file = if rng.random_ratio(5, 6) { focus } else { files.choose(rng).unwrap() };
-        draw(rng, file)
+        loop {
+            let drawn = draw(rng, file);
+            if !plan.is_eventual || !drawn.0.iter().any(needs_strong) {
+                break drawn;
+            }
+        }
     };
     let session = |rng: &mut StdRng, text: &str| {
         let commands = template::expand(rng, text, &[]).into_iter();
@@ -122,8 +135,11 @@ fn step(rng: &mut StdRng, focus: &Cases, files: &[&Cases], plan: &Plan) -> Step 
                 ),
                 false => ("MULTI", "EXEC"),
             };
+            // In an eventual namespace, deleting a missing key is a write that `WATCH` notices.
+            let start =
+                if plan.is_eventual { start.replace("DEL $key|", "") } else { start.to_owned() };
             let more = Vec::from_iter((0..rng.random_range(0..4)).flat_map(|_| next(rng).0));
-            [session(rng, start), first, more, session(rng, end)].concat()
+            [session(rng, &start), first, more, session(rng, end)].concat()
         }
     }
 }
@@ -247,6 +263,8 @@ pub(crate) fn compare(ours: &mut dyn Target, valkey: &mut dyn Target, plan: Plan
     let chosen = std::env::var("CASES").ok();
     let is_chosen = |name| chosen.as_ref().is_none_or(|it| it.split(',').any(|it| it == name));
     let files = FILES.iter().filter(|file| !file.templates.is_empty() && is_chosen(file.name));
+    let files =
+        files.filter(|file| !(plan.is_eventual && matches!(file.name, "lists" | "streams")));
     let (files, mut pair) = (Vec::from_iter(files), Pair { ours, valkey });
     let (mut reports, mut failures) = (BTreeMap::new(), 0);
     for seed in 0..std::env::var("SEEDS").map_or(plan.sequences, |seeds| seeds.parse().unwrap()) {
