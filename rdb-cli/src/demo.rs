@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`scenario`] | the sequence of steps |
 //! | [`cluster`], [`node`] | the embedded stores, with real TCP and disks |
-//! | [`load`], [`partition`], [`cart`], [`switching`], [`replacement`], [`view`] | workloads and observations |
+//! | [`load`], [`partition`], [`cart`], [`hash`], [`switching`], [`replacement`], [`view`] | workloads and observations |
 //! | [`checks`] | the results table |
 //! | [`screen`], [`prompt`] | output, and the prompt of `--keep` |
 //!
@@ -17,6 +17,7 @@
 mod cart;
 mod checks;
 mod cluster;
+mod hash;
 mod load;
 mod node;
 mod partition;

@@ -1,6 +1,7 @@
 //! Writes to the eventual namespace on both sides of a partition, and observes convergence.
 
 use super::cluster::{Cluster, TIMEOUT};
+use super::hash::{self, Merged};
 use super::screen::{Screen, grouped, spent};
 use crate::cmd::verify::compare::{self, Comparison};
 use crate::cmd::verify::hexadecimal;
@@ -39,10 +40,12 @@ pub(super) struct Cart {
     pub(super) sides: Vec<Side>,
     /// The time from healing until all stores had applied the same writes, or the reason why they did not.
     pub(super) converged: Result<Duration, String>,
-    /// The key and value of each entry in the conflict log.
+    /// The key and value of each conflict of a string.
     pub(super) conflicts: Vec<(Bytes, Bytes)>,
     /// Each store's local replica.
     pub(super) replicas: Vec<Replica<Digests, Bytes, Bytes>>,
+    /// The hash that both sides added to.
+    pub(super) hash: Merged,
 }
 
 /// The writes on one side of the partition.
@@ -80,7 +83,7 @@ pub(super) async fn write_without_leader(
     Ok(write(store, &client, Instant::now() + how_long, key).await)
 }
 
-/// Waits for the partition, then writes on both sides of it for `how_long`.
+/// Waits for the partition, then writes on both sides of it: to the hash once, and to strings for `how_long`.
 pub(super) async fn write_on_both_sides(
     cluster: &Cluster,
     alone: StoreId,
@@ -94,6 +97,9 @@ pub(super) async fn write_on_both_sides(
         .collect::<Result<Vec<_>, ClientError>>()?;
     while cluster.partitioned_from(alone).is_empty() {
         sleep(Duration::from_millis(1)).await;
+    }
+    for ((_, client), fields) in clients.iter().zip(hash::WRITES) {
+        hash::set(client, fields).await?;
     }
     let until = Instant::now() + how_long;
     let sides = clients
@@ -157,7 +163,7 @@ pub(super) async fn converge(client: &Client, healed: Instant) -> Result<Duratio
     converged.await.map_err(|error| error.to_string())
 }
 
-/// Reads the conflict log and each store's replica.
+/// Reads the conflict log and each store's replica, then restores the hash's conflict.
 pub(super) async fn gather(
     screen: &Screen,
     cluster: &Cluster,
@@ -166,10 +172,13 @@ pub(super) async fn gather(
     sides: Vec<Side>,
     converged: Result<Duration, String>,
 ) -> Result<Cart, Error> {
-    let mut conflicts = Vec::new();
+    let (mut conflicts, mut elements) = (Vec::new(), Vec::new());
     let mut listing = client.list_conflicts(NAMESPACE, "", 0).await?;
     while let Some(conflict) = listing.next().await? {
-        conflicts.push((conflict.key, conflict.value));
+        match conflict.element {
+            Some(element) => elements.push((conflict.id, element)),
+            None => conflicts.push((conflict.key, conflict.value)),
+        }
     }
     let status = client.replication_status(NAMESPACE).await?;
     let comparison = Comparison::of(status, None);
@@ -192,19 +201,29 @@ pub(super) async fn gather(
         conflicts.len(),
         shown.collect::<Vec<_>>().join(", ")
     ))?;
-    Ok(Cart { leaderless, sides, converged, conflicts, replicas })
+    let hash = hash::observe(screen, cluster, client, elements).await?;
+    Ok(Cart { leaderless, sides, converged, conflicts, replicas, hash })
 }
 
-/// Prints each side's number of writes.
+/// Prints each side's number of writes, and what it added to the hash.
 pub(super) fn report(screen: &Screen, sides: &[Side]) -> Result<(), Error> {
-    let sides: Vec<String> = sides
+    let counts: Vec<String> = sides
         .iter()
         .map(|side| format!("store {} accepted {}", side.store, grouped(side.writes)))
         .collect();
     screen.say(format!(
         "{NAMESPACE}, eventual, is written on both sides of the partition meanwhile: {}",
-        sides.join(", ")
-    ))
+        counts.join(", ")
+    ))?;
+    for (side, fields) in sides.iter().zip(hash::WRITES) {
+        let fields = hash::show(&hash::fields(fields));
+        screen.say(format!(
+            "{NAMESPACE}: store {} added {fields} to the hash {}",
+            side.store,
+            hash::KEY
+        ))?;
+    }
+    Ok(())
 }
 
 /// Prints the convergence time.

@@ -3,8 +3,8 @@
 use super::failed;
 use super::node::Node;
 use crate::exit::Error;
+use crate::text;
 use bytes::Bytes;
-use futures::TryStreamExt;
 use futures::future::try_join_all;
 use rdb_check::convergence::Replica;
 use rdb_client::{Client, ClientError, ClientOptions, ReadOptions, RetryPolicy, ScanOptions};
@@ -130,7 +130,7 @@ impl Cluster {
         Client::new(self.options(stores))
     }
 
-    /// Scans a store's local replica of a namespace.
+    /// Scans a store's local replica of a namespace. The value of a collection is its type and size.
     pub(super) async fn replica<D>(
         &self,
         store: StoreId,
@@ -138,12 +138,18 @@ impl Cluster {
         digest: Result<D, String>,
     ) -> Result<Replica<D, Bytes, Bytes>, ClientError> {
         let options = ScanOptions { read: ReadOptions::stale(), ..ScanOptions::default() };
-        let scan = self.probe(store)?.scan(namespace, options);
-        let scan = scan.map_ok(|it| (it.key, it.value)).try_collect().await;
+        let mut pages = self.probe(store)?.scanner(namespace, options).with_collections();
+        let scan = async {
+            let mut found = Vec::new();
+            while let Some(page) = pages.next().await {
+                found.extend(page?.entries.iter().map(|it| (it.key.clone(), text::value_of(it))));
+            }
+            Ok::<_, ClientError>(found)
+        };
         Ok(Replica {
             name: format!("store {store}"),
             digest,
-            scan: scan.map_err(|error| error.to_string()),
+            scan: scan.await.map_err(|error| error.to_string()),
         })
     }
 

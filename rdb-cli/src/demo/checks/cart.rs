@@ -1,6 +1,7 @@
 //! Findings for the eventual namespace.
 
 use super::super::cart::{Cart, Side};
+use super::super::hash::{self, CONTESTED, Merged, WRITES};
 use super::super::screen::{grouped, spent};
 use super::{Finding, finding};
 use bytes::Bytes;
@@ -11,8 +12,15 @@ use std::time::Duration;
 /// The time limit for all replicas to be equal after healing.
 const CONVERGENCE_LIMIT: Duration = Duration::from_secs(10);
 
-pub(super) fn check(cart: &Cart) -> [Finding; 4] {
-    [needs_no_leader(&cart.leaderless), both_sides_write(cart), converges(cart), newest_wins(cart)]
+pub(super) fn check(cart: &Cart) -> [Finding; 6] {
+    [
+        needs_no_leader(&cart.leaderless),
+        both_sides_write(cart),
+        converges(cart),
+        newest_wins(cart),
+        hash_merges(&cart.hash),
+        loser_is_restored(&cart.hash),
+    ]
 }
 
 fn needs_no_leader(side: &Side) -> Finding {
@@ -84,6 +92,40 @@ fn newest_wins(cart: &Cart) -> Finding {
         cart.conflicts.len()
     );
     let broken = lww::verify(writes, &held, &cart.conflicts).err();
+    finding(PROMISE, seen, broken)
+}
+
+fn hash_merges(merged: &Merged) -> Finding {
+    const PROMISE: &str = "eventual: a hash keeps the fields of both sides";
+    let Some((_, first)) = merged.found.first() else {
+        let why = "no store could be read".to_owned();
+        return finding(PROMISE, why.clone(), Some(why));
+    };
+    // Either side may have won the contested field.
+    let [one, other] = WRITES;
+    let is_union = [[one, other], [other, one]]
+        .into_iter()
+        .any(|order| hash::fields(order.into_iter().flatten()) == *first);
+    let wrong = merged.found.iter().find(|(_, fields)| !is_union || fields != first);
+    let broken = wrong.map(|(store, fields)| format!("store {store} has {}", hash::show(fields)));
+    finding(PROMISE, format!("{} on {} stores", hash::show(first), merged.found.len()), broken)
+}
+
+fn loser_is_restored(merged: &Merged) -> Finding {
+    const PROMISE: &str = "eventual: a field that lost is listed and can be restored";
+    let mut expected = merged.found.first().map(|(_, it)| it.clone()).unwrap_or_default();
+    let winner = expected.get(CONTESTED).map(String::as_str);
+    let contested = WRITES.into_iter().flatten().filter(|(name, _)| *name == CONTESTED);
+    let lost = hash::fields(contested.filter(|(_, value)| Some(*value) != winner));
+    let (seen, listed) = (hash::show(&lost), hash::show(&merged.listed));
+    let is_listed = merged.listed == lost;
+    expected.extend(lost);
+    let broken = match &merged.restored {
+        _ if !is_listed => Some(format!("{seen} lost, but {listed} is listed")),
+        Ok(fields) if *fields == expected => None,
+        Ok(fields) => Some(format!("after the restore, the hash is {}", hash::show(fields))),
+        Err(why) => Some(why.clone()),
+    };
     finding(PROMISE, seen, broken)
 }
 

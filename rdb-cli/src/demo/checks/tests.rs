@@ -1,6 +1,7 @@
 //! Plants each kind of violation in valid evidence and expects the checks to report it.
 
 use super::super::cart::Side;
+use super::super::hash::{self, Fields, Merged};
 use super::super::partition::Rejection;
 use super::super::switching::Switch;
 use super::*;
@@ -23,6 +24,10 @@ fn replica(store: u64, digest: &str) -> Replica<Digests, Bytes, Bytes> {
         digest: Ok(vec![(2, 77, digest.to_owned())]),
         scan: Ok(scan),
     }
+}
+
+fn cart_for(day: &'static str) -> Fields {
+    hash::fields([("apples", "3"), ("pears", "2"), ("delivery", day)])
 }
 
 /// Both sides wrote `shared/00`, and the second side's write is newer.
@@ -58,13 +63,20 @@ fn good_cart() -> Cart {
         converged: Ok(MS * 300),
         conflicts: vec![(bytes("shared/00"), bytes("first"))],
         replicas: vec![replica(1), replica(2), replica(3)],
+        hash: Merged {
+            found: [1, 2, 3]
+                .map(|id| (rdb_types::StoreId::new(id).unwrap(), cart_for("Friday")))
+                .into(),
+            listed: hash::fields([("delivery", "Monday")]),
+            restored: Ok(cart_for("Monday")),
+        },
     }
 }
 
 #[test]
 fn every_eventual_violation_is_found() {
     type Break = fn(&mut Cart);
-    let ways: [(&str, Break); 10] = [
+    let ways: [(&str, Break); 16] = [
         ("a dead leader stopped it", |cart| cart.leaderless.writes = 0),
         ("took no part", |cart| cart.sides[0].writes = 0),
         ("rejected", |cart| {
@@ -91,6 +103,19 @@ fn every_eventual_violation_is_found() {
         ("another value is listed", |cart| {
             cart.conflicts[0].1 = Bytes::from_static(b"other");
         }),
+        ("one side's item is gone", |cart| {
+            for (_, fields) in &mut cart.hash.found {
+                fields.remove("pears");
+            }
+            cart.hash.restored.as_mut().unwrap().remove("pears");
+        }),
+        ("one store has another hash", |cart| cart.hash.found[2].1 = cart_for("Monday")),
+        ("the field that lost is not listed", |cart| cart.hash.listed.clear()),
+        ("the field that won is listed", |cart| {
+            cart.hash.listed = hash::fields([("delivery", "Friday")]);
+        }),
+        ("the restore changed nothing", |cart| cart.hash.restored = Ok(cart_for("Friday"))),
+        ("the restore replaced the hash", |cart| cart.hash.restored = Ok(cart.hash.listed.clone())),
     ];
     assert!(broken(&good()).is_empty());
     for (way, change) in ways {
