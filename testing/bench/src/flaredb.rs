@@ -54,6 +54,8 @@ pub(crate) struct Setup {
     pub(crate) apart: Duration,
     /// Whether the stores serve the Redis protocol.
     pub(crate) resp: bool,
+    /// Replaces [`NAMESPACE`] as database 0. Needs `resp`.
+    pub(crate) database_0: Option<&'static str>,
     /// Replaces the default `limits.max_connections`. Needs `resp`.
     pub(crate) max_connections: Option<u32>,
 }
@@ -85,6 +87,9 @@ impl FlareDb {
             let port = Port::take()?;
             node.set_flag("--resp-addr", &port.addr().to_string());
             node.add_args(&[format!("--resp-db=1={RELAXED}")]);
+            if let Some(name) = setup.database_0 {
+                node.add_args(&[format!("--resp-db=0={name}")]);
+            }
             if let Some(limit) = setup.max_connections {
                 node.set_flag("--max-connections", &limit.to_string());
             }

@@ -137,6 +137,23 @@ fn the_types_section_reports_its_floors() {
 }
 
 #[test]
+fn the_merging_part_compares_each_write_with_set() {
+    if find_on_path("valkey-benchmark").is_none() {
+        return;
+    }
+    let flags = "--sections=types --parts=merging --target=flaredb --callers=3";
+    let (out, json, _) = short_run(flags, &std::env::var_os("PATH").unwrap());
+    let names = ["HSET, one hash", "HSET, many hashes", "INCR, one key", "INCR, many keys"];
+    let expected = names.map(|name| {
+        ["FlareDB", "FlareDB SET*"]
+            .map(|system| format!("eventual {name}, 3 connections: {system}"))
+    });
+    assert_eq!(rows(&json), expected.concat());
+    let floors = json["floors"].as_array().unwrap();
+    assert_eq!(floors.iter().filter(|it| it["value"].is_f64()).count(), 4, "{out}");
+}
+
+#[test]
 fn startup_failure_is_reported_and_exits_with_1() {
     let missing = bench(&["--target=flaredb", "--rdb-server=/no/such/rdb-server"]);
     let err = String::from_utf8_lossy(&missing.stderr);

@@ -1,4 +1,4 @@
-//! The types section: Redis collections, scripts, pub/sub and BullMQ in a strong namespace.
+//! The types section: Redis collections, scripts, pub/sub and BullMQ, in a strong namespace but for one part.
 //!
 //! Each part starts its own servers, so that one part's compactions do not slow the next.
 
@@ -6,6 +6,7 @@ mod bullmq;
 mod commands;
 mod connections;
 mod data;
+mod merging;
 mod removal;
 
 use super::Suite;
@@ -51,6 +52,8 @@ enum Part {
     Delete,
     /// The memory of --waiters blocked connections, and of as many subscribed ones
     Memory,
+    /// HSET and INCR in an eventual namespace through all three stores, against SET there, Valkey and Kvrocks
+    Merging,
 }
 
 /// The servers and the driver of one part.
@@ -103,8 +106,10 @@ async fn measure_part(
     peers: bool,
     record: &mut Record,
 ) -> Result<(), Error> {
-    let peers = peers && matches!(part, Part::Commands | Part::Bullmq | Part::Pubsub);
-    let testbed = Testbed::start(suite, driver.clone(), peers).await?;
+    let peers =
+        peers && matches!(part, Part::Commands | Part::Bullmq | Part::Pubsub | Part::Merging);
+    let database_0 = (part == Part::Merging).then_some(merging::NAMESPACE);
+    let testbed = Testbed::start(suite, driver.clone(), peers, database_0).await?;
     match part {
         Part::Commands => commands::against_peers(&testbed, record).await,
         Part::Bullmq => bullmq::measure(&testbed, record).await,
@@ -113,19 +118,26 @@ async fn measure_part(
         Part::Size => commands::by_size(&testbed, record).await,
         Part::Queue => removal::aged_queue(&testbed, record).await,
         Part::Delete => removal::large_delete(&testbed, record).await,
+        Part::Merging => merging::measure(&testbed, record).await,
         Part::Memory => {
             connections::blocked(&testbed, record).await?;
             // New processes, because an allocator would reuse the memory of the closed connections.
             drop(testbed);
-            connections::subscribed(&Testbed::start(suite, driver, false).await?, record).await
+            connections::subscribed(&Testbed::start(suite, driver, false, None).await?, record)
+                .await
         }
     }
 }
 
 impl<'a> Testbed<'a> {
-    async fn start(suite: &'a Suite, driver: Driver, peers: bool) -> Result<Testbed<'a>, Error> {
+    async fn start(
+        suite: &'a Suite,
+        driver: Driver,
+        peers: bool,
+        database_0: Option<&'static str>,
+    ) -> Result<Testbed<'a>, Error> {
         let max_connections = Some(suite.types.waiters + 2 * driver.connections as u32 + 100);
-        let setup = Setup { resp: true, max_connections, ..Setup::default() };
+        let setup = Setup { resp: true, database_0, max_connections, ..Setup::default() };
         let stores = FlareDb::start_with(&suite.server, setup).await?;
         let ours = System { servers: stores.servers("FlareDB"), addrs: stores.resp_addrs().await? };
         let mut primaries = Vec::new();

@@ -122,7 +122,11 @@ fn expand(args: &str, size: u64, round: u32) -> String {
 }
 
 /// Divides the connections among `addrs`. The rates add up, and the latencies are those of the slowest address.
-async fn spread(driver: &Driver, addrs: &[SocketAddr], args: &str) -> Result<Measurement, Error> {
+pub(super) async fn spread(
+    driver: &Driver,
+    addrs: &[SocketAddr],
+    args: &str,
+) -> Result<Measurement, Error> {
     let share = async |(index, addr): (usize, &SocketAddr)| {
         let connections = ((driver.connections + index) / addrs.len()).max(1);
         Driver { connections, ..driver.clone() }.timed(*addr, args).await
