@@ -27,7 +27,8 @@ want_conda grpcio=1.83.1 python=python-grpcio
 # The Redis protocol.
 want_conda valkey-server=9.1.0 valkey-server valkey-cli valkey-benchmark redis-cli redis-benchmark
 want_pypi python-redis "${python_clients[@]}"
-want_npm node-ioredis "${node_clients[@]}" bullmq@6.9.0 socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0
+want_npm node-ioredis "${node_clients[@]}" bullmq@6.9.0 socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0 \
+  express-session@1.19.0 connect-redis@9.0.0 redis@6.4.0
 # The web console.
 have "${CHROMIUM:-chromium}" || want_apt chromium fonts-dejavu-core
 want_npm node-browser playwright-core@1.66.1 axe-core@4.14.1
@@ -44,9 +45,9 @@ have grpcurl || skipped "grpcurl is not tested" "it is not installed"
 have python-grpcio || skipped "Python's grpcio is not tested" "it is not installed"
 have valkey-server && have redis-cli \
   || skipped "replies are not compared with Valkey's, and redis-cli and redis-benchmark are not tested" "Valkey is not installed"
-have python-redis || skipped "redis-py, Django, Celery, RQ, the Python examples and failover through redis-py are not tested" \
+have python-redis || skipped "redis-py, Django, django-redis, limits, Celery, RQ, the Python examples and failover through redis-py are not tested" \
   "the Python packages are not installed (they need Python 3.10 with venv)"
-have node-ioredis || skipped "ioredis, BullMQ, socket.io, the Node example and job queues under failover are not tested" \
+have node-ioredis || skipped "ioredis, BullMQ, socket.io, connect-redis, the Node example and job queues under failover are not tested" \
   "the Node.js packages are not installed (they need Node.js 20 and npm)"
 have node-playwright || skipped "the web console is not tested in a browser" \
   "Chromium or Playwright is not installed (Playwright needs Node.js 20 and npm)"

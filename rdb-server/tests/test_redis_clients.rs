@@ -15,6 +15,8 @@ mod command_line;
 mod failover;
 #[path = "test_redis_clients/libraries.rs"]
 mod libraries;
+#[path = "test_redis_clients/partition.rs"]
+mod partition;
 #[path = "../../examples/rust/shop.rs"]
 #[allow(dead_code, reason = "the test calls `run`, not `main`")]
 mod shop;
@@ -26,9 +28,9 @@ use support::cluster::Cluster;
 use support::resp;
 use support::tool::{TIMEOUT, Tool};
 
-/// A Python that can import redis-py, Django, Celery and RQ.
+/// A Python that can import redis-py, Django, django-redis, limits, Celery and RQ.
 const PYTHON: &str = "python-redis";
-/// A Node.js that can require ioredis, BullMQ and socket.io.
+/// A Node.js that can require ioredis, BullMQ, socket.io, express-session and connect-redis.
 const NODE: &str = "node-ioredis";
 
 /// Three stores that serve the Redis protocol. Database 1 is the eventual namespace `cart`.
