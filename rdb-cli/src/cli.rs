@@ -56,18 +56,18 @@ enum Command {
     Del(cmd::del::Del),
     /// Change a key only if it has the expected version (compare-and-swap)
     ///
-    /// Requires a strong namespace. If the version differs, changes nothing, prints the current
-    /// version and exits with code 5.
+    /// Requires a strong namespace, or --atomics local. If the version differs, changes nothing,
+    /// prints the current version and exits with code 5.
     Cas(cmd::cas::Cas),
     /// Add to a counter
     ///
-    /// Requires a strong namespace. The value is a decimal 64-bit integer, and a missing key counts
-    /// as 0. Prints the new value.
+    /// Requires a strong namespace, or --atomics local. The value is a decimal 64-bit integer, and
+    /// a missing key counts as 0. Prints the new value.
     Incr(cmd::incr::Incr),
     /// Run a transaction from a JSON file or standard input
     ///
-    /// Requires a strong namespace. If a compare does not hold, runs the failure list and exits
-    /// with code 5.
+    /// Requires a strong namespace, or --atomics local. If a compare does not hold, runs the
+    /// failure list and exits with code 5.
     #[command(after_help = cmd::txn::EXAMPLE)]
     Txn(cmd::txn::Txn),
     /// Run a command while holding a lock

@@ -133,6 +133,15 @@ impl ModeCache {
         epochs.min().unwrap_or(0)
     }
 
+    /// Like [`ModeCache::seen_epoch`], for a transaction or a compare-and-swap. An eventual region rejects those if the
+    /// epoch is below its own, so this never reports the epoch of a region that the client has not seen lately.
+    pub(crate) fn seen_epoch_of_atomic(&self, namespace: &str) -> u64 {
+        match self.may_be_eventual(namespace) {
+            true => self.common_epoch(namespace),
+            false => self.seen_epoch(namespace),
+        }
+    }
+
     /// The epoch that all known regions share. 0 if they differ or none is known.
     pub(crate) fn common_epoch(&self, namespace: &str) -> u64 {
         let namespaces = self.0.read();

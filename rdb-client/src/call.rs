@@ -55,6 +55,9 @@ pub(crate) struct AttemptParams {
     /// It is set for a write that may have been applied and is retried under the rules of strong namespaces. In another
     /// epoch, an eventual replica may have accepted the write without any other store knowing.
     pub(crate) only_epoch: u64,
+    /// An earlier attempt may have been applied, and the namespace is not known to be eventual. This attempt may
+    /// therefore go to any store, which is safe only in a strong namespace.
+    pub(crate) is_blind_retry: bool,
 }
 
 /// Runs one attempt against a store, until a deadline. The closure stores the response itself.
@@ -150,7 +153,10 @@ impl Client {
                 None => self.route(call.namespace, &state.tried, began),
             };
             state.attempts += 1;
-            let params = AttemptParams { only_epoch: state.only_epoch };
+            let params = AttemptParams {
+                only_epoch: state.only_epoch,
+                is_blind_retry: state.is_blind_retry,
+            };
             state.tried.push(position);
             let attempt = attempt(node.clone(), deadline, params);
             let failure =
@@ -252,6 +258,7 @@ impl Client {
             // Computed before the sleep. A mode that other calls learn during the backoff does not make a retry
             // elsewhere safe.
             state.only_epoch = self.only_epoch(call.namespace, &state);
+            state.is_blind_retry = !state.maybe_applied.is_empty() && !state.eventual;
             if !wait.is_zero() {
                 sleep(wait).await;
             }
@@ -332,6 +339,7 @@ struct CallState {
     exempt_attempts: u32,
     /// See [`AttemptParams`].
     only_epoch: u64,
+    is_blind_retry: bool,
     /// The endpoints at which an attempt may have been applied.
     maybe_applied: Vec<(usize, Arc<Node>)>,
     /// The namespace is known to be eventual in at least one region.

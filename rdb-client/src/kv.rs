@@ -264,7 +264,6 @@ impl Client {
         let is_stale = |read: &kv::ReadOptions| read.consistency == kv::Consistency::Stale as i32;
         match op {
             Op::Get(get) if get.read.as_ref().is_some_and(is_stale) => false,
-            Op::CompareAndSwap(_) => true,
             _ => !self.cache().is_eventual(namespace),
         }
     }
@@ -282,7 +281,10 @@ impl Client {
                 delete.only_epoch = params.only_epoch;
                 &mut delete.seen_epoch
             }
-            Op::CompareAndSwap(swap) => &mut swap.seen_epoch,
+            Op::CompareAndSwap(swap) => {
+                swap.seen_epoch = cache.seen_epoch_of_atomic(namespace);
+                return;
+            }
         };
         *seen = cache.seen_epoch(namespace).max(*seen);
     }

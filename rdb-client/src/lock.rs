@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! - Fencing tokens increase with every acquisition, because they are versions.
+//! - Every request needs a strong namespace. Under local atomics, a lock would exclude nobody on another store.
 //! - The holder counts its lease from before it sent a request, and gives up at two thirds of it. It therefore reports a
 //!   loss before anybody else can acquire the lock, unless it is paused or the stores' clocks jump.
 
@@ -168,7 +169,7 @@ impl Lease {
 
     async fn acquire(&self, condition: Compare) -> Result<Option<Lock>, ClientError> {
         let put = TxnOp::put(self.key.clone(), self.owner.clone(), Some(self.ttl));
-        let request = TxnRequest::when([condition], [put]);
+        let request = TxnRequest { only_strong: true, ..TxnRequest::when([condition], [put]) };
         let mut sent = Instant::now();
         let response = self.client.txn(&self.namespace, request, WriteOptions::default()).await?;
         let mut is_held = response.succeeded;
@@ -196,7 +197,7 @@ impl Lease {
         op: TxnOp,
         options: WriteOptions,
     ) -> Result<bool, ClientError> {
-        let request = TxnRequest::when([self.is_ours()], [op]);
+        let request = TxnRequest { only_strong: true, ..TxnRequest::when([self.is_ours()], [op]) };
         let response = client.txn(&self.namespace, request, options).await?;
         Ok(response.succeeded)
     }

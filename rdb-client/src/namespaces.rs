@@ -11,7 +11,7 @@ use crate::error::{ClientError, ErrorKind};
 use rdb_proto::admin::{self, admin_client::AdminClient};
 use rdb_proto::raft::{self, raft_service_client::RaftServiceClient};
 use rdb_proto::{convert, kv};
-use rdb_types::{Durability, Mode, Policies};
+use rdb_types::{Atomics, Durability, Mode, Policies, Reason};
 use tonic::{Request, Response, Status};
 
 /// Changes to some of a namespace's policies. Start from `PolicyChange::default()`, which changes
@@ -51,6 +51,27 @@ impl PolicyChange {
     }
 }
 
+/// Detects a store that ignored the atomics policy of a request.
+fn require_atomics(
+    operation: &'static str,
+    namespace: raft::Namespace,
+    atomics: Atomics,
+) -> Result<raft::Namespace, ClientError> {
+    if convert::atomics(namespace.policies.as_ref()) == atomics {
+        return Ok(namespace);
+    }
+    let text = format!(
+        "namespace {} exists, but the store is too old for the atomics policy; upgrade every store, then set it",
+        namespace.name
+    );
+    Err(ClientError {
+        kind: ErrorKind::Refused,
+        reason: Some(Reason::Unimplemented),
+        code: tonic::Code::Unimplemented,
+        ..ClientError::usage(operation, text)
+    })
+}
+
 impl Client {
     /// Creates a namespace. Without a `mode`, it gets the cluster's default.
     pub async fn create_namespace(
@@ -59,10 +80,34 @@ impl Client {
         mode: Option<Mode>,
         policies: Option<Policies>,
     ) -> Result<raft::Namespace, ClientError> {
+        self.create_with(name, mode, policies.as_ref().map(convert::policies_to_wire)).await
+    }
+
+    /// Like [`Client::create_namespace`], with an atomics policy. [`Atomics::Local`] needs every store to be newer than
+    /// 0.2.0.
+    pub async fn create_namespace_with_atomics(
+        &self,
+        name: &str,
+        mode: Option<Mode>,
+        policies: Policies,
+        atomics: Atomics,
+    ) -> Result<raft::Namespace, ClientError> {
+        let policies =
+            raft::Policies { atomics: atomics.to_string(), ..convert::policies_to_wire(&policies) };
+        let made = self.create_with(name, mode, Some(policies)).await?;
+        require_atomics("creating a namespace", made, atomics)
+    }
+
+    async fn create_with(
+        &self,
+        name: &str,
+        mode: Option<Mode>,
+        policies: Option<raft::Policies>,
+    ) -> Result<raft::Namespace, ClientError> {
         let request = raft::CreateNamespaceRequest {
             name: name.to_owned(),
             mode: mode.map_or(kv::Mode::Unspecified as i32, convert::mode_to_wire),
-            policies: policies.as_ref().map(convert::policies_to_wire),
+            policies,
         };
         let call = Call::declaration("creating a namespace", name);
         self.raft(call, request, |mut client, request| async move {
@@ -71,13 +116,13 @@ impl Client {
         .await
     }
 
-    /// Replaces all of a namespace's policies. To change only some, use [`Client::change_policies`].
+    /// Replaces all of a namespace's policies except atomics. To change only some, use [`Client::change_policies`].
     pub async fn update_namespace(
         &self,
         name: &str,
         policies: Policies,
     ) -> Result<raft::Namespace, ClientError> {
-        self.update_policies(name, policies, Vec::new()).await
+        self.update_policies(name, convert::policies_to_wire(&policies), Vec::new()).await
     }
 
     /// Changes the policies that are set in `change`. The others keep their values, even if a
@@ -97,20 +142,35 @@ impl Client {
             let text = format!("cannot read the policies of a newer store: {field}: {why}");
             ClientError::usage("updating a namespace", text)
         })?;
-        self.update_policies(name, change.apply_to(policies), only).await
+        let changed = convert::policies_to_wire(&change.apply_to(policies));
+        self.update_policies(name, changed, only).await
+    }
+
+    /// Sets a namespace's atomics policy, and keeps the others. [`Atomics::Local`] needs every store to be newer than
+    /// 0.2.0.
+    pub async fn set_atomics(
+        &self,
+        name: &str,
+        atomics: Atomics,
+    ) -> Result<raft::Namespace, ClientError> {
+        let current = self.describe_namespace(name).await?;
+        if convert::atomics(current.policies.as_ref()) == atomics {
+            return Ok(current);
+        }
+        let policies =
+            raft::Policies { atomics: atomics.to_string(), ..current.policies.unwrap_or_default() };
+        let updated = self.update_policies(name, policies, vec!["atomics".to_owned()]).await?;
+        require_atomics("updating a namespace", updated, atomics)
     }
 
     async fn update_policies(
         &self,
         name: &str,
-        policies: Policies,
+        policies: raft::Policies,
         only: Vec<String>,
     ) -> Result<raft::Namespace, ClientError> {
-        let request = raft::UpdateNamespaceRequest {
-            name: name.to_owned(),
-            policies: Some(convert::policies_to_wire(&policies)),
-            only,
-        };
+        let request =
+            raft::UpdateNamespaceRequest { name: name.to_owned(), policies: Some(policies), only };
         let call = Call::declaration("updating a namespace", name);
         self.raft(call, request, |mut client, request| async move {
             client.update_namespace(request).await

@@ -2,14 +2,14 @@
 
 use crate::batch::MAX_ANSWER_BYTES;
 use crate::call::{Call, LONGEST_TIMEOUT, random_fraction};
-use crate::client::Client;
+use crate::client::{Client, with_deadline};
 use crate::error::{ClientError, ErrorKind};
-use crate::options::{ScanOptions, WriteOptions};
+use crate::options::{ReadOptions, ScanOptions, WriteOptions};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use rdb_proto::kv::kv_client::KvClient;
-use rdb_proto::kv::{Compare, KeyValue, TxnOp, TxnRequest, TxnResponse};
-use rdb_types::Reason;
+use rdb_proto::kv::{self, Compare, KeyValue, TxnOp, TxnRequest, TxnResponse};
+use rdb_types::{Mode, Reason};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
@@ -21,8 +21,11 @@ const DELETES_PER_TXN: u32 = 5000;
 const CONCURRENT_DELETES: usize = 256;
 
 impl Client {
-    /// Runs a transaction in a strong namespace. A compare that does not hold is not an error: `succeeded` is false.
+    /// Runs a transaction. A compare that does not hold is not an error: `succeeded` is false.
     /// The arguments replace the request's namespace and request id.
+    ///
+    /// An eventual namespace needs [local atomics](Client::set_atomics). The transaction is then atomic on the store that
+    /// receives it, and is retried only there.
     ///
     /// ```no_run
     /// # async fn example(client: rdb_client::Client) -> Result<(), rdb_client::ClientError> {
@@ -41,32 +44,51 @@ impl Client {
             true => self.identified("transaction", namespace, options),
             false => Call::read("transaction", namespace, options.timeout),
         };
+        let read = match call.idempotency.is_write() {
+            true => kv::ReadOptions::default(),
+            false => self.read_options_with_session(namespace, &ReadOptions::default(), None),
+        };
+        let request = &TxnRequest {
+            namespace: namespace.to_owned(),
+            after_version: self.newest_version(namespace),
+            session: read.session.clone(),
+            ..request
+        };
         let response =
             self.with_usable_id(Call { expects_prompt_response: true, ..call }, |call| {
-                let request = TxnRequest {
-                    namespace: namespace.to_owned(),
-                    request_id: call.request_id.clone().unwrap_or_default(),
-                    ..request.clone()
-                };
-                let connect =
-                    |channel| KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
-                self.call_service(
-                    call,
-                    connect,
-                    request,
-                    |mut client, mut request: tonic::Request<TxnRequest>| {
-                        request.get_mut().seen_epoch = self.cache().seen_epoch(namespace);
-                        async move { client.txn(request).await }
-                    },
-                )
+                let request_id = call.request_id.clone().unwrap_or_default();
+                self.run(call, move |node, deadline, params| {
+                    let seen_epoch = self.cache().seen_epoch_of_atomic(namespace);
+                    // With an epoch of the strong period, an eventual namespace answers `MODE_CHANGED` instead.
+                    let is_unguarded = params.is_blind_retry
+                        && (seen_epoch == 0 || self.cache().mode(namespace) != Some(Mode::Strong));
+                    let request = TxnRequest {
+                        request_id: request_id.clone(),
+                        seen_epoch,
+                        only_strong: request.only_strong || is_unguarded && !request_id.is_empty(),
+                        ..request.clone()
+                    };
+                    async move {
+                        node.unary(deadline, async move |channel| {
+                            let mut client =
+                                KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+                            client.txn(with_deadline(request, deadline)).await
+                        })
+                        .await
+                    }
+                })
             });
-        let response = response.await?;
-        self.record_write_receipt(namespace, response.receipt.as_ref());
+        let response = self.handle_session_lost(namespace, &read, response.await)?;
+        self.record_read_receipt(namespace, response.receipt.as_ref(), &read);
+        for entry in response.results.iter().flat_map(|result| &result.entries) {
+            self.record_version(namespace, entry.version);
+        }
         self.record_version(namespace, response.version);
         Ok(response)
     }
 
-    /// Adds to a decimal integer in a strong namespace and returns the sum. A missing key counts as 0.
+    /// Adds to a decimal integer and returns the sum. A missing key counts as 0. In an eventual namespace with local
+    /// atomics, increments on different stores merge by addition.
     pub async fn increment(
         &self,
         namespace: &str,
@@ -154,7 +176,10 @@ impl Client {
             ));
         }
         loop {
-            let request = TxnRequest::of([TxnOp::delete_prefix(prefix.clone(), DELETES_PER_TXN)]);
+            let request = TxnRequest {
+                only_strong: true,
+                ..TxnRequest::of([TxnOp::delete_prefix(prefix.clone(), DELETES_PER_TXN)])
+            };
             let result = match self.txn(namespace, request, WriteOptions::default()).await {
                 Ok(mut response) => response.results.pop().unwrap_or_default(),
                 Err(error) if error.is_rate_limited() => {

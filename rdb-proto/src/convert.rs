@@ -43,7 +43,7 @@ pub fn key_value(key: Bytes, record: Record) -> kv::KeyValue {
     }
 }
 
-/// Decodes policies. An empty durability selects the default. A negative number or an unknown durability is an error
+/// Decodes policies. An empty durability selects the default. A negative number or an unknown word is an error
 /// that names the field.
 pub fn policies(wire: Option<&raft::Policies>) -> Result<Policies, (&'static str, String)> {
     let Some(wire) = wire else {
@@ -53,6 +53,9 @@ pub fn policies(wire: Option<&raft::Policies>) -> Result<Policies, (&'static str
         "" => Default::default(),
         text => text.parse().map_err(|why| ("policies.durability", why))?,
     };
+    if !wire.atomics.is_empty() {
+        wire.atomics.parse::<Atomics>().map_err(|why| ("policies.atomics", why))?;
+    }
     let natural = |field, number: i64| {
         u64::try_from(number).map_err(|_| (field, format!("{number} is negative")))
     };

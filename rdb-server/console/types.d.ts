@@ -77,7 +77,7 @@ interface Namespace {
   mode: string;
   keys: string;
   bytes: string;
-  policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string };
+  policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string };
   quota: { max_bytes: string; max_keys: string; max_rate: string };
 }
 

@@ -10,10 +10,10 @@ use rdb_proto::convert;
 use rdb_proto::raft::{
     self, CreateNamespaceCommand, MemberState, NamespaceRow, command, command_outcome,
 };
-use rdb_region::meta::{self, MetaState};
+use rdb_region::meta::{self, MetaState, WriteRules};
 use rdb_region::modes::data_regions;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Mode, NamespaceId, NamespaceName, Policies, Reason, RegionId, StoreId};
+use rdb_types::{Atomics, Mode, NamespaceId, NamespaceName, Policies, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +29,8 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
 )]
 pub(crate) enum Lookup {
     Found(NamespaceRow),
-    /// The namespace has never existed. A write that stores a value would create it in this mode.
-    Absent(Mode),
+    /// The namespace has never existed. A write that stores a value would create it with these rules.
+    Absent(WriteRules),
 }
 
 /// Finds, creates and installs namespaces.
@@ -210,11 +210,11 @@ impl Namespaces {
     }
 
     /// The namespace of a write. An unknown one is created only if `stores_value` holds for
-    /// the mode that it would get.
+    /// the rules that it would get.
     pub(crate) async fn find_or_create(
         &self,
         name: &str,
-        stores_value: impl Fn(Mode) -> bool,
+        stores_value: impl Fn(WriteRules) -> bool,
         deadline: Instant,
     ) -> Result<Lookup, Error> {
         let parsed = Self::parse(name)?;
@@ -227,7 +227,8 @@ impl Namespaces {
         {
             return self.find(name, deadline).await.map(Lookup::Found);
         }
-        if !(stores_value(Mode::Strong) && stores_value(Mode::Eventual)) {
+        let stores_in = |mode| stores_value(WriteRules { mode, atomics: Atomics::Reject });
+        if !(stores_in(Mode::Strong) && stores_in(Mode::Eventual)) {
             let tables = self.refresh(deadline).await?;
             tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
             if let Some(row) = tables.namespace(name) {
@@ -237,9 +238,9 @@ impl Namespaces {
             if was_deleted {
                 return Err(meta::not_found(name));
             }
-            let mode = tables.mode_of_new(name);
-            if !stores_value(mode) {
-                return Ok(Lookup::Absent(mode));
+            let rules = tables.rules_of_new(name);
+            if !stores_value(rules) {
+                return Ok(Lookup::Absent(rules));
             }
         }
         self.create(
@@ -279,21 +280,32 @@ impl Namespaces {
     pub async fn update(
         &self,
         name: &str,
-        policies: &Policies,
+        policies: raft::Policies,
         only: &[String],
         deadline: Instant,
     ) -> Result<NamespaceRow, Error> {
         let mut update = raft::UpdateNamespaceCommand {
             name: Self::parse(name)?.as_str().to_owned(),
-            policies: Some(convert::policies_to_wire(policies)),
+            policies: Some(policies.clone()),
             only: only.to_vec(),
         };
+        let selects_atomics = only.is_empty() || only.iter().any(|name| name == "atomics");
+        if selects_atomics && convert::atomics(Some(&policies)) == Atomics::Local {
+            self.require_local_atomics(deadline).await?;
+        }
         if !only.is_empty() {
             let tables = self.refresh_versions(deadline).await;
             let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
             let row = tables.namespace(&update.name);
             let row = row.ok_or_else(|| meta::not_found(&update.name))?;
             update.policies = Some(meta::updated_policies(row, &update)?);
+            if tables.require_local_atomics().is_err() && row.atomics() == Atomics::Reject {
+                // The policy stays `reject`, and an older replica would reject its name.
+                update.only.retain(|name| name != "atomics");
+                if update.only.is_empty() {
+                    return Ok(row.clone());
+                }
+            }
             // An older replica would ignore `only` and diverge, so until all are upgraded the
             // update replaces all policies.
             let minor = rdb_proto::WIRE_MINOR_PARTIAL_UPDATES;
@@ -304,6 +316,14 @@ impl Namespaces {
         let row = self.change(command::Kind::UpdateNamespace(update), deadline).await?;
         tracing::info!(namespace = %row.name, id = row.id, ?policies, ?only, "namespace policies changed");
         Ok(row)
+    }
+
+    async fn require_local_atomics(&self, deadline: Instant) -> Result<(), Error> {
+        if self.tables().require_local_atomics().is_ok() {
+            return Ok(());
+        }
+        let tables = self.refresh_versions(deadline).await;
+        tables.map_err(|error| error.outcome(Outcome::NotApplied))?.require_local_atomics()
     }
 
     /// Records a namespace's target mode. Its regions then switch on their own, even if the caller fails.
@@ -355,8 +375,14 @@ impl Namespaces {
             create.mode = mode;
             let requested = convert::policies(create.policies.as_ref());
             if requested.is_ok_and(|requested| requested == Policies::default()) {
-                create.policies = policies;
+                let given = std::mem::replace(&mut create.policies, policies).unwrap_or_default();
+                if !given.atomics.is_empty() {
+                    create.policies.get_or_insert_default().atomics = given.atomics;
+                }
             }
+        }
+        if convert::atomics(create.policies.as_ref()) == Atomics::Local {
+            self.require_local_atomics(deadline).await?;
         }
         let row = self
             .change(command::Kind::CreateNamespace(create), deadline)

@@ -25,7 +25,7 @@ use rdb_runtime::disk_space;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::host::{DiskWatch, Process, memory_limit_bytes};
 use rdb_storage::KeyRange;
-use rdb_types::{ClusterTag, NamespaceId, Policies, Reason, RegionId, StoreId};
+use rdb_types::{Atomics, ClusterTag, NamespaceId, Policies, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -285,8 +285,16 @@ impl PeerManager {
         }
     }
 
-    /// The namespaces declared in the current configuration.
+    /// The namespaces declared in the current configuration. `atomics` is left out until every member can store it.
     pub fn declared(&self) -> Vec<raft::DeclaredNamespace> {
+        let meta = self.peer(RegionId::META);
+        let tables = meta.and_then(|meta| meta.cell().with(|summary| summary.meta.clone()));
+        self.declared_with(tables.is_some_and(|tables| tables.require_local_atomics().is_ok()))
+    }
+
+    /// Like [`PeerManager::declared`], for a caller that knows whether every member supports `atomics`.
+    pub(crate) fn declared_with(&self, has_atomics: bool) -> Vec<raft::DeclaredNamespace> {
+        let atomics = |declared| if has_atomics { declared } else { Atomics::Reject };
         let config = self.context.config.load();
         let with_mode = config
             .namespaces
@@ -296,12 +304,15 @@ impl PeerManager {
             .map(|(name, namespace, mode)| raft::DeclaredNamespace {
                 name: name.clone(),
                 mode: convert::mode_to_wire(mode),
-                policies: Some(convert::policies_to_wire(&Policies {
-                    durability: namespace.durability,
-                    max_lag_ms: namespace.max_lag.map_or(0, |lag| lag.as_millis() as u64),
-                    ttl_ms: namespace.ttl.map_or(0, |ttl| ttl.as_millis() as u64),
-                    conflict_log_bytes: namespace.conflict_log.as_bytes(),
-                })),
+                policies: Some(raft::Policies {
+                    atomics: convert::atomics_to_row(atomics(namespace.atomics)),
+                    ..convert::policies_to_wire(&Policies {
+                        durability: namespace.durability,
+                        max_lag_ms: namespace.max_lag.map_or(0, |lag| lag.as_millis() as u64),
+                        ttl_ms: namespace.ttl.map_or(0, |ttl| ttl.as_millis() as u64),
+                        conflict_log_bytes: namespace.conflict_log.as_bytes(),
+                    })
+                }),
             })
             .collect()
     }

@@ -32,7 +32,7 @@ pub(crate) use crate::peer::admission::AdmissionLimiter;
 pub(crate) use crate::peer::claims::{Claim, Claims};
 pub(crate) use leader::{ChangedKeys, no_answer};
 pub(crate) use read::{Found, Read, Waits, is_stale};
-pub(crate) use route::{needs_strong_text, strong_only};
+pub(crate) use route::{local_atomics_hint, needs_strong_text, strong_only};
 pub(crate) use scan::{Part, ScanCursor, ScanShape};
 pub(crate) use snapshot::{KeyMark, Snapshot};
 pub(crate) use table::Regions;

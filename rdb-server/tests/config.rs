@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use rdb_server::config::{
-    ByteSize, Cli, Config, ConfigErrors, Durability, EngineKind, Loaded, LogFormat, Mode,
+    Atomics, ByteSize, Cli, Config, ConfigErrors, Durability, EngineKind, Loaded, LogFormat, Mode,
     NamespaceConfig, SplitKey, load, load_on,
 };
 
@@ -95,6 +95,7 @@ const ALL_KEYS: &[&str] = &[
     "namespaces.logs.max_lag",
     "namespaces.logs.ttl",
     "namespaces.logs.conflict_log",
+    "namespaces.logs.atomics",
     "storage.memory",
     "storage.reserve",
     "storage.scrub_interval",
@@ -208,6 +209,7 @@ durability = "relaxed"
 max_lag = "5s"
 ttl = "7d"
 conflict_log = "1MiB"
+atomics = "local"
 
 [namespaces."bank.eu-1"]
 mode = "strong"
@@ -291,6 +293,7 @@ fn every_key_can_be_set_in_a_file() {
             max_lag: Some(Duration::from_secs(5)),
             ttl: Some(Duration::from_secs(7 * 86_400)),
             conflict_log: ByteSize::from_mib(1),
+            atomics: Atomics::Local,
         }
     );
     assert_eq!(config.namespaces["plain"], NamespaceConfig::default());

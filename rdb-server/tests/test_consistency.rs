@@ -10,6 +10,8 @@
 
 #[path = "test_consistency/anti_entropy.rs"]
 mod anti_entropy;
+#[path = "test_consistency/atomics.rs"]
+mod atomics;
 #[path = "test_consistency/basic.rs"]
 mod basic;
 #[path = "test_consistency/clocks.rs"]

@@ -19,7 +19,7 @@ use prost::Message;
 use rdb_proto::{convert, raft};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError, View};
-use rdb_types::{GlobalKey, Mode, NamespaceId, NamespaceName, Reason, Record, StoreId};
+use rdb_types::{Atomics, GlobalKey, Mode, NamespaceId, NamespaceName, Reason, Record, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -46,6 +46,15 @@ pub struct MetaState {
 
 /// Rows to write, by user key in namespace 0.
 pub type Rows = Vec<(Bytes, Bytes)>;
+
+/// The settings that decide which writes a namespace accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteRules {
+    /// The consistency mode.
+    pub mode: Mode,
+    /// The policy for conditions, increments and transactions while the mode is eventual.
+    pub atomics: Atomics,
+}
 
 impl MetaState {
     /// Loads the tables from their rows.
@@ -191,7 +200,7 @@ impl MetaState {
     }
 
     /// Creates a namespace. If it exists, a first write (`from_default`) gets the existing one, and an explicit request
-    /// fails unless its settings match.
+    /// fails unless its settings match. A request that does not name the atomics policy matches either value.
     pub fn create_namespace(
         &mut self,
         command: &raft::CreateNamespaceCommand,
@@ -207,11 +216,14 @@ impl MetaState {
             Some(mode) => mode,
             None => convert::mode(cluster.default_mode).unwrap_or_default(),
         };
+        let atomics = convert::atomics(command.policies.as_ref());
+        let names_atomics = command.policies.as_ref().is_some_and(|it| !it.atomics.is_empty());
         match known {
             Some(row) if !row.deleted => {
                 if command.from_default
                     || row.mode == convert::mode_to_wire(mode)
                         && same_policies(row.policies.as_ref(), command.policies.as_ref())
+                        && (!names_atomics || row.atomics() == atomics)
                 {
                     return Ok((row.clone(), Rows::new()));
                 }
@@ -240,7 +252,10 @@ impl MetaState {
             name: name.as_str().to_owned(),
             mode: convert::mode_to_wire(mode),
             target: convert::mode_to_wire(mode),
-            policies: command.policies.clone(),
+            policies: command.policies.clone().map(|policies| raft::Policies {
+                atomics: convert::atomics_to_row(atomics),
+                ..policies
+            }),
             from_default: convert::mode(command.mode).is_none(),
             first_epoch,
             // Otherwise its admin could escape the quota by recreating it.
@@ -275,7 +290,9 @@ impl MetaState {
         let known = self.namespace(&command.name).cloned();
         let known = known.ok_or_else(|| not_found(&command.name))?;
         let policies = Some(updated_policies(&known, command)?);
-        if same_policies(known.policies.as_ref(), policies.as_ref()) {
+        if same_policies(known.policies.as_ref(), policies.as_ref())
+            && known.atomics() == convert::atomics(policies.as_ref())
+        {
             return Ok((known, Rows::new()));
         }
         let row = raft::NamespaceRow { policies, ..known };
@@ -331,6 +348,18 @@ impl MetaState {
         let declared = self.declared_by_all(name).map(|(mode, _)| mode);
         let mode = declared.or(self.cluster.as_ref().map(|cluster| cluster.default_mode));
         mode.and_then(convert::mode).unwrap_or_default()
+    }
+
+    /// The rules that a namespace would get from its first write.
+    pub fn rules_of_new(&self, name: &str) -> WriteRules {
+        let policies = self.declared_by_all(name).and_then(|(_, policies)| policies);
+        WriteRules { mode: self.mode_of_new(name), atomics: convert::atomics(policies.as_ref()) }
+    }
+
+    /// Checks that every store supports [`Atomics::Local`]. An older one would drop the field from its rows.
+    pub fn require_local_atomics(&self) -> Result<(), Error> {
+        self.cluster.as_ref().ok_or_else(not_initialised)?;
+        self.require_wire_minor(rdb_proto::WIRE_MINOR_COLLECTIONS, "use `--atomics local`")
     }
 
     /// Checks that every store supports a command of this wire version. Call it before proposing, because a store
@@ -439,13 +468,13 @@ pub fn updated_policies(
     let new = update.policies.clone().unwrap_or_default();
     convert::merge_policies(old, &new, &update.only).map_err(|name| {
         let text = format!(
-            "{name:?} is not a policy: use durability, max_lag_ms, ttl_ms or conflict_log_bytes"
+            "{name:?} is not a policy: use durability, max_lag_ms, ttl_ms, conflict_log_bytes or atomics"
         );
         Error::invalid("only", text).outcome(Outcome::NotApplied)
     })
 }
 
-/// Whether two sets of policies are equivalent. `None` means the defaults.
+/// Whether two sets of policies are equivalent, apart from atomics. `None` means the defaults.
 fn same_policies(a: Option<&raft::Policies>, b: Option<&raft::Policies>) -> bool {
     match (convert::policies(a), convert::policies(b)) {
         (Ok(a), Ok(b)) => a == b,
@@ -561,6 +590,71 @@ mod tests {
             state.update_namespace(&update("none", 7)).unwrap_err().reason,
             Reason::NamespaceNotFound
         );
+    }
+
+    fn with_atomics(atomics: &str) -> Option<raft::Policies> {
+        Some(raft::Policies { atomics: atomics.into(), ..Default::default() })
+    }
+
+    #[test]
+    fn an_update_changes_atomics_only_if_it_names_them() {
+        let mut state = MetaState::default();
+        state.init_cluster(&bootstrap_config());
+        // `reject` is stored as the empty string, which is what an older store has.
+        for (atomics, only, stored) in [
+            ("local", None, "local"),
+            ("", None, "local"),
+            ("reject", Some("ttl_ms"), "local"),
+            ("reject", None, ""),
+            ("local", Some("ttl_ms"), ""),
+            ("local", Some("atomics"), "local"),
+            ("", Some("atomics"), ""),
+        ] {
+            let update = raft::UpdateNamespaceCommand {
+                name: "logs".into(),
+                policies: with_atomics(atomics),
+                only: only.into_iter().map(String::from).collect(),
+            };
+            state.update_namespace(&update).unwrap();
+            let policies = state.namespace("logs").unwrap().policies.clone();
+            assert_eq!(policies, with_atomics(stored), "{atomics:?} with only {only:?}");
+        }
+    }
+
+    #[test]
+    fn a_repeated_creation_compares_atomics_only_if_it_names_them() {
+        let mut state = MetaState::default();
+        state.init_cluster(&bootstrap_config());
+        let mut make = |name: &str, atomics: &str| {
+            let policies = with_atomics(atomics);
+            let command = raft::CreateNamespaceCommand { policies, ..create(name, false) };
+            let made = state.create_namespace(&command);
+            made.map(|(row, _)| row.policies).map_err(|error| error.reason)
+        };
+        assert_eq!(make("a", "local"), Ok(with_atomics("local")));
+        assert_eq!(make("a", ""), Ok(with_atomics("local")));
+        assert_eq!(make("a", "reject"), Err(Reason::AlreadyExists));
+        assert_eq!(make("b", "reject"), Ok(with_atomics("")));
+        assert_eq!(make("b", "local"), Err(Reason::AlreadyExists));
+    }
+
+    #[test]
+    fn local_atomics_need_every_member_upgraded() {
+        let mut state = MetaState::default();
+        assert_eq!(state.require_local_atomics().unwrap_err().reason, Reason::NotReady);
+        state.init_cluster(&bootstrap_config());
+        register_with_version(&mut state, 6);
+        assert_eq!(state.require_local_atomics().unwrap_err().reason, Reason::Unimplemented);
+        register_with_version(&mut state, 7);
+        state.require_local_atomics().unwrap();
+
+        assert_eq!(state.rules_of_new("new").atomics, Atomics::Reject);
+        for row in state.stores.values_mut() {
+            let policies = with_atomics("local");
+            row.declared = vec![raft::DeclaredNamespace { name: "new".into(), mode: 2, policies }];
+        }
+        let declared = WriteRules { mode: Mode::Eventual, atomics: Atomics::Local };
+        assert_eq!(state.rules_of_new("new"), declared);
     }
 
     /// Registers the only store with this wire version.

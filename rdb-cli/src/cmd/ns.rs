@@ -11,11 +11,11 @@ use crate::output::{Item, Output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use rdb_client::{Client, PolicyChange};
-use rdb_proto::raft;
+use rdb_proto::{convert, raft};
 use rdb_server::config::{ByteSize, show_duration};
 use rdb_server::json;
 use rdb_status::text::mode;
-use rdb_types::{Durability, Mode, Policies};
+use rdb_types::{Atomics, Durability, Mode, Policies};
 use serde_json::{Value, json};
 use set_mode::SetMode;
 use std::process::ExitCode;
@@ -75,6 +75,12 @@ fn log_size(text: &str) -> Result<ByteSize, String> {
 /// Like [`mode_parser`], for a durability.
 pub(super) fn durability_parser() -> impl TypedValueParser<Value = Durability> {
     let words = [Durability::Sync, Durability::Relaxed].map(|durability| durability.as_str());
+    PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
+}
+
+/// Like [`mode_parser`], for an atomics policy.
+fn atomics_parser() -> impl TypedValueParser<Value = Atomics> {
+    let words = [Atomics::Reject, Atomics::Local].map(Atomics::as_str);
     PossibleValuesParser::new(words).try_map(|word| word.to_ascii_lowercase().parse())
 }
 
@@ -143,6 +149,10 @@ pub(crate) struct PolicyArgs {
     /// Size limit of the conflict log in each region: 512KiB, 1GiB or bytes (64MiB unless set)
     #[arg(long, value_name = "SIZE", value_parser = log_size)]
     conflict_log: Option<ByteSize>,
+    /// While eventual, fail conditions, increments and transactions (reject), or run them
+    /// atomically on the store that receives them (local)
+    #[arg(long, value_parser = atomics_parser())]
+    atomics: Option<Atomics>,
     /// Quota on the size of keys and values: 512MiB, 10GiB, or none
     #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
     max_bytes: Option<u64>,
@@ -194,8 +204,13 @@ impl Ns {
             Ns::List => show_namespaces(shared, client.list_namespaces().await?)?,
             Ns::Create(create) => {
                 let policies = create.policies.change().apply_to(Policies::default());
-                let made =
-                    client.create_namespace(&create.name, create.mode, Some(policies)).await?;
+                let (name, mode) = (&create.name, create.mode);
+                let made = match create.policies.atomics {
+                    Some(atomics) => {
+                        client.create_namespace_with_atomics(name, mode, policies, atomics).await?
+                    }
+                    None => client.create_namespace(name, mode, Some(policies)).await?,
+                };
                 show_namespace(shared, &create.policies.set_quota(&client, made).await?)?;
             }
             Ns::Describe { name } => {
@@ -203,6 +218,9 @@ impl Ns {
             }
             Ns::Modes => show_modes(shared, client.list_modes().await?)?,
             Ns::Update { name, policies } => {
+                if let Some(atomics) = policies.atomics {
+                    client.set_atomics(&name, atomics).await?;
+                }
                 let updated = client.change_policies(&name, policies.change()).await?;
                 show_namespace(shared, &policies.set_quota(&client, updated).await?)?;
             }
@@ -220,7 +238,7 @@ impl Ns {
 }
 
 const NAMESPACE: &[&str] =
-    &["NAME", "MODE", "STATE", "KEYS", "BYTES", "REGIONS", "TTL", "DURABILITY", "QUOTA"];
+    &["NAME", "MODE", "STATE", "KEYS", "BYTES", "REGIONS", "TTL", "DURABILITY", "QUOTA", "ATOMICS"];
 
 fn show_namespaces(shared: &Shared, namespaces: Vec<raft::Namespace>) -> Result<(), Error> {
     let mut out = Output::list(shared.output, NAMESPACE);
@@ -261,6 +279,7 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
             ttl,
             policies.durability.clone(),
             if limits.is_empty() { "none".to_owned() } else { limits.join(", ") },
+            convert::atomics(Some(&policies)).to_string(),
         ],
         json,
         raw: namespace.name.clone().into_bytes(),

@@ -55,6 +55,10 @@ async fn a_backup_restores_everything_into_a_cluster_of_another_size() {
     // Records written before this update still have no expiry.
     json(&from, &["ns", "update", "bank", "--ttl", "7d"]);
     json(&from, &["ns", "update", "cart", "--durability", "relaxed", "--max-lag", "5s"]);
+    // The restore creates `empty`, and finds that `cart` exists.
+    for namespace in ["cart", "empty"] {
+        json(&from, &["ns", "update", namespace, "--atomics", "local"]);
+    }
     for store in 0..2 {
         put(&source.on_endpoint(store), "cart", "deleted", "v").await;
     }

@@ -26,4 +26,19 @@ async fn transactions_counters_and_prefix_deletes() {
     assert_eq!(json(at, &["del", "--prefix", "a/"])["deleted"], "2");
     json(at, &["-n", "cart", "put", "a/item", "1"]);
     assert_eq!(json(at, &["-n", "cart", "del", "--prefix", "a/"])["deleted"], "1");
+
+    assert!(run(at, &["-n", "cart", "incr", "n"]).err.contains("ns update cart --atomics local"));
+    let atomics = |args: &[&str]| json(at, args)["policies"]["atomics"].clone();
+    assert_eq!(atomics(&["ns", "describe", "cart"]), "reject");
+    assert_eq!(
+        atomics(&["ns", "create", "hits", "--mode", "eventual", "--atomics", "local"]),
+        "local"
+    );
+    assert_eq!(atomics(&["ns", "update", "hits", "--ttl", "1h"]), "local");
+    assert_eq!(run(at, &["-n", "hits", "incr", "n", "5"]).out(), "5\n");
+    let lock = run(at, &["-n", "hits", "lock", "job", "--", "true"]);
+    assert!(lock.code != 0 && lock.err.contains("WRONG_MODE"), "{}", lock.err);
+    assert_eq!(atomics(&["ns", "update", "hits", "--atomics", "reject"]), "reject");
+    assert!(run(at, &["-n", "hits", "incr", "n"]).err.contains("WRONG_MODE"));
+    assert_eq!(run(at, &["ns", "update", "hits", "--atomics", "global"]).code, 2);
 }

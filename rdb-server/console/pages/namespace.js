@@ -100,6 +100,7 @@ function modesView({ stores, mismatch, given_up }) {
 const policiesView = ({ policies }) =>
   facts([
     ["Durability", policies.durability],
+    ["Atomics while eventual", policies.atomics],
     ["Lag objective", Number(policies.max_lag_ms) ? duration(policies.max_lag_ms) : "none"],
     ["Default time to live", Number(policies.ttl_ms) ? duration(policies.ttl_ms) : "none"],
     ["Conflict log", Number(policies.conflict_log_bytes) ? size(policies.conflict_log_bytes) : "default size"],

@@ -28,6 +28,7 @@ use crate::usage::Kind;
 use futures::stream::{self, StreamExt};
 use group::{Group, OpOutput, OpResult, call_of, usage_of};
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
+use rdb_proto::raft::write_op;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Level, Reason};
 use std::time::Duration;
@@ -285,6 +286,14 @@ impl Api {
         group: Group,
         deadline: Instant,
     ) -> Vec<OpResult> {
+        // Origin logs bypass Raft, so nothing later would keep such a write from an older store.
+        if let Group::Writes { ids, ops, .. } = &group
+            && ops.iter().any(|(op, _)| op.kind() == write_op::Kind::Collections)
+            && let Err(error) =
+                Box::pin(self.await_support(write_op::Kind::Collections, deadline)).await
+        {
+            return ids.iter().map(|id| (*id, Err(ApiError::idempotent(error.clone())))).collect();
+        }
         let (tables, name) = (self.namespaces.tables(), name_of(group.namespace()));
         let is_read = matches!(group, Group::Reads { .. });
         let mut results = match tables.namespace(name) {

@@ -13,7 +13,7 @@ use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_MEMBERSHIP, admin};
 use rdb_region::meta::members::{refused, store_id};
 use rdb_region::meta::{self, MetaState};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Reason, RegionId};
+use rdb_types::{Atomics, Reason, RegionId};
 use std::sync::Arc;
 use tokio::time::Instant;
 use view::{View, recorded_info};
@@ -205,6 +205,11 @@ impl Api {
         let mut after = tables.clone();
         after.change_member(&change)?;
         after.require_wire_minor(WIRE_MINOR_MEMBERSHIP, "change the members")?;
+        let is_local = |row: &raft::NamespaceRow| !row.deleted && row.atomics() == Atomics::Local;
+        if matches!(change.change, Some(Change::Add(_))) && after.namespaces.values().any(is_local)
+        {
+            after.require_local_atomics()?;
+        }
         let Some(deadline) = commit_deadline else {
             return Ok(after);
         };

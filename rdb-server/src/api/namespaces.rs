@@ -7,7 +7,7 @@ use rdb_region::meta::modes::is_switching;
 use rdb_region::meta::{self, MetaState};
 use rdb_region::modes;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Mode, NamespaceId, NamespaceName, Policies, RegionId};
+use rdb_types::{Mode, NamespaceId, NamespaceName, RegionId};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -30,7 +30,7 @@ impl Api {
                 name: name.as_str().to_owned(),
                 mode: request.mode,
                 // Defaults are stored explicitly so that descriptions show them.
-                policies: Some(convert::policies_to_wire(&policies)),
+                policies: Some(policies),
                 from_default: false,
             };
             let row = self.namespaces.create(command, deadline).await?;
@@ -57,7 +57,7 @@ impl Api {
         let raft::UpdateNamespaceRequest { name, policies, only } = request;
         let work = |deadline| async move {
             let policies = policies_of(policies.as_ref()).map_err(not_applied)?;
-            let row = self.namespaces.update(name, &policies, only, deadline).await?;
+            let row = self.namespaces.update(name, policies, only, deadline).await?;
             Ok(self.describe(&row))
         };
         let call = Operation::UpdateNamespace.on(name).detail(format!(
@@ -184,7 +184,10 @@ impl Api {
             // The round trip fills in defaults that an older row omits.
             policies: Some(
                 convert::policies(row.policies.as_ref())
-                    .map(|policies| convert::policies_to_wire(&policies))
+                    .map(|policies| raft::Policies {
+                        atomics: convert::atomics_to_row(row.atomics()),
+                        ..convert::policies_to_wire(&policies)
+                    })
                     .unwrap_or_else(|_| row.policies.clone().unwrap_or_default()),
             ),
             keys,
@@ -232,23 +235,25 @@ pub(super) fn explicit_name(name: &str) -> Result<NamespaceName, Error> {
         .map_err(|error| not_applied(Error::invalid("name", error.to_string())))
 }
 
-/// Validates the policies of a request and fills in the defaults.
-fn policies_of(wire: Option<&raft::Policies>) -> Result<Policies, Error> {
+/// Validates the policies of a request and fills in the defaults. An unnamed atomics policy stays unnamed.
+fn policies_of(wire: Option<&raft::Policies>) -> Result<raft::Policies, Error> {
     let policies = convert::policies(wire).map_err(|(field, why)| Error::invalid(field, why))?;
     policies.check().map_err(|error| {
         let field = format!("policies.{}", error.field);
         let text = format!("policies.{error}");
         Error::invalid(&field, text).with("limit", error.limit)
     })?;
-    Ok(policies)
+    let atomics = wire.map(|wire| wire.atomics.clone()).unwrap_or_default();
+    Ok(raft::Policies { atomics, ..convert::policies_to_wire(&policies) })
 }
 
 /// Formats policies for the audit log.
 fn format_policies(policies: Option<&raft::Policies>) -> String {
-    let raft::Policies { durability, max_lag_ms, ttl_ms, conflict_log_bytes } =
+    let raft::Policies { durability, max_lag_ms, ttl_ms, conflict_log_bytes, atomics } =
         policies.cloned().unwrap_or_default();
+    let atomics = if atomics.is_empty() { atomics } else { format!(" atomics={atomics}") };
     format!(
-        "durability={durability} max_lag_ms={max_lag_ms} ttl_ms={ttl_ms} conflict_log_bytes={conflict_log_bytes}"
+        "durability={durability} max_lag_ms={max_lag_ms} ttl_ms={ttl_ms} conflict_log_bytes={conflict_log_bytes}{atomics}"
     )
 }
 

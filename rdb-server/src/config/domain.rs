@@ -4,7 +4,7 @@
 
 use std::ops::RangeInclusive;
 
-pub use rdb_types::{Durability, Mode};
+pub use rdb_types::{Atomics, Durability, Mode};
 use rdb_types::{NamespaceName, StoreId};
 
 /// Valid store ids: nonzero values that fit in the ten bits of a timestamp.
@@ -17,6 +17,11 @@ pub(crate) fn parse_mode(text: &str) -> Option<Mode> {
 
 /// The durability that is spelled `text`, if there is one.
 pub(crate) fn parse_durability(text: &str) -> Option<Durability> {
+    text.parse().ok()
+}
+
+/// The atomics policy that is spelled `text`, if there is one.
+pub(crate) fn parse_atomics(text: &str) -> Option<Atomics> {
     text.parse().ok()
 }
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::cli::{Cli, Flag};
-use super::domain::{Mode, STORE_IDS, parse_durability, parse_mode};
+use super::domain::{Mode, STORE_IDS, parse_atomics, parse_durability, parse_mode};
 use super::error::Problem;
 use super::schema::{Config, EngineKind, LogFormat, NamespaceConfig};
 use super::units::{ByteSize, show_duration};
@@ -232,6 +232,11 @@ pub(crate) static NAMESPACE_KEYS: &[Key<NamespaceConfig>] = &[
     namespace_key!(max_lag, |v: &Value| v.duration(MS..=MONTH).map(Some), optional_duration),
     namespace_key!(ttl, |v: &Value| v.duration(MS..=CENTURY).map(Some), optional_duration),
     namespace_key!(conflict_log, |v: &Value| v.size(KIB..=TIB), text),
+    namespace_key!(
+        atomics,
+        |v: &Value| v.word(parse_atomics, "an atomics policy (reject or local)"),
+        text
+    ),
 ];
 
 /// The key `name` of `section`.

@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::domain::{Durability, Mode};
+use super::domain::{Atomics, Durability, Mode};
 use super::units::ByteSize;
 
 /// Everything that can be configured about one store.
@@ -153,6 +153,8 @@ pub struct NamespaceConfig {
     pub ttl: Option<Duration>,
     /// The size limit of the conflict log in each region.
     pub conflict_log: ByteSize,
+    /// Whether an eventual namespace runs conditions, increments and transactions on the receiving store.
+    pub atomics: Atomics,
 }
 
 /// The smallest `storage.memory`.
@@ -368,6 +370,7 @@ impl Default for NamespaceConfig {
             max_lag: None,
             ttl: None,
             conflict_log: ByteSize::from_mib(64),
+            atomics: Atomics::Reject,
         }
     }
 }

@@ -8,7 +8,7 @@
 //! - A write for one epoch is never applied in another.
 //! - A request is given up before its deadline, so that its caller learns that it was not applied.
 
-use super::route::{Route, resolve_route};
+use super::route::{Route, SEEN_EPOCH, resolve_route};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
@@ -37,7 +37,9 @@ pub(super) fn hold_limit(now: Instant, deadline: Instant) -> Instant {
 /// waits for a seal too, and then gets `MODE_CHANGED`.
 pub(super) fn is_interrupted(op: &WriteOp, error: &Error) -> bool {
     let is_switch = error.reason == Reason::ModeSwitching
-        || (error.reason == Reason::ModeChanged && op.epoch == 0);
+        || (error.reason == Reason::ModeChanged
+            && op.epoch == 0
+            && !error.metadata.contains_key(SEEN_EPOCH));
     is_switch && error.outcome == Some(Outcome::NotApplied)
 }
 

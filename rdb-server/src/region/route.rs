@@ -11,7 +11,7 @@ use rdb_proto::raft::{NamespaceRow, WriteOp, write_op};
 use rdb_region::apply::restore;
 use rdb_region::session::SessionToken;
 use rdb_runtime::error::{Error, Kind, Outcome};
-use rdb_types::{Epoch, Mode, NamespaceId, Reason, Timestamp, VersionVector};
+use rdb_types::{Atomics, Epoch, Mode, NamespaceId, Reason, Timestamp, VersionVector};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -22,6 +22,9 @@ pub(super) const EPOCH_WAIT: Duration = Duration::from_millis(150);
 
 /// How long the leader may take to confirm that there is no later epoch. That needs two round trips.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// Marks a `MODE_CHANGED` that must reach the client, because it changes the client's retry rule.
+pub(super) const SEEN_EPOCH: &str = "seen_epoch";
 
 /// A region, with the mode and epoch in which it serves a namespace.
 #[derive(Clone)]
@@ -156,7 +159,7 @@ pub(super) fn not_installed(peer: &Peer, row: &NamespaceRow) -> Error {
     .with("region", peer.id())
 }
 
-/// Checks that an operation is allowed in the namespace's mode and epoch.
+/// Checks that an operation is allowed in the namespace's mode, atomics policy and epoch.
 pub(super) fn check_mode_and_epoch(
     route: &Route,
     row: &NamespaceRow,
@@ -176,22 +179,50 @@ pub(super) fn check_mode_and_epoch(
         .with("state", route.state())
         .outcome(Outcome::NotApplied));
     }
-    match strong_only(op) {
-        Some(what) if route.mode == Mode::Eventual => {
-            let hint = "use a strong namespace, or switch this one";
-            Err(not_strong(route, row, what, hint).outcome(Outcome::NotApplied))
-        }
-        _ => Ok(()),
+    if route.mode == Mode::Strong {
+        return Ok(());
     }
+    if let Some(what) = strong_only(op, row.atomics()) {
+        let mut hint = "use a strong namespace, or switch this one".to_owned();
+        if !op.only_strong {
+            hint += &local_atomics_hint("update", &row.name);
+        }
+        return Err(not_strong(route, row, what, &hint).outcome(Outcome::NotApplied));
+    }
+    // A client that takes the namespace for strong would retry on another store, which would apply the write again.
+    let is_atomic = strong_only(op, Atomics::Reject).is_some();
+    if is_atomic && !op.request_id.is_empty() && (1..route.epoch).contains(&op.seen_epoch) {
+        let text = format!(
+            "namespace {:?} is eventual in epoch {}, and this write was sent for epoch {}; send it again, and from then on retry it only on the same store",
+            row.name, route.epoch, op.seen_epoch
+        );
+        return Err(Error::new(Reason::ModeChanged, text)
+            .with("namespace", &row.name)
+            .with("region", route.peer.id())
+            .with("epoch", route.epoch)
+            .with("state", route.state())
+            .with(SEEN_EPOCH, op.seen_epoch)
+            .outcome(Outcome::NotApplied));
+    }
+    Ok(())
 }
 
-/// The name of a write that needs a strong namespace.
-pub(crate) fn strong_only(op: &WriteOp) -> Option<&'static str> {
-    match op.kind() {
-        write_op::Kind::CasPut | write_op::Kind::CasDelete => Some("compare-and-swap"),
-        write_op::Kind::Txn | write_op::Kind::Collections => Some("a transaction"),
-        write_op::Kind::Put | write_op::Kind::Delete => None,
-    }
+/// The name of a write that needs a strong namespace under this policy. The Redis layer has already checked the
+/// commit of a job, because some of its commands need no policy.
+pub(crate) fn strong_only(op: &WriteOp, atomics: Atomics) -> Option<&'static str> {
+    let what = match op.kind() {
+        write_op::Kind::CasPut | write_op::Kind::CasDelete => "compare-and-swap",
+        write_op::Kind::Txn => "a transaction",
+        write_op::Kind::Put | write_op::Kind::Delete | write_op::Kind::Collections => return None,
+    };
+    (atomics == Atomics::Reject || op.only_strong).then_some(what)
+}
+
+/// The end of a hint for an operation that `--atomics local` allows. `verb` is the `ns` subcommand.
+pub(crate) fn local_atomics_hint(verb: &str, name: &str) -> String {
+    format!(
+        "; if it need only be atomic on one store, run `flaredb ns {verb} {name} --atomics local`"
+    )
 }
 
 /// The error for an operation that needs a strong namespace. It is retryable while the namespace is being sealed.

@@ -54,6 +54,7 @@ impl Region {
         let mut checked_epochs = BTreeMap::new();
         for (position, (mut op, seen_epoch)) in ops.into_iter().enumerate() {
             op.namespace_id = id.0;
+            op.seen_epoch = seen_epoch;
             if op.ttl_ms == 0 {
                 op.ttl_ms = default_ttl_ms;
             }
@@ -119,7 +120,12 @@ impl Region {
                 Ok(()) => {
                     positions.push(*position);
                     // The copy shares the key and the value.
-                    ops.push(WriteOp { epoch: route.epoch, ..op.clone() });
+                    ops.push(WriteOp {
+                        epoch: route.epoch,
+                        only_strong: false,
+                        seen_epoch: 0,
+                        ..op.clone()
+                    });
                 }
             }
         }

@@ -3,12 +3,12 @@
 //! Invariant: in a strong namespace, a snapshot that is not stale holds every write that was acknowledged before it was requested.
 
 use super::{Router, ScanSpec};
-use crate::region::{Snapshot, Waits, needs_strong_text};
+use crate::region::{Snapshot, Waits, local_atomics_hint, needs_strong_text};
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::KeyRange;
-use rdb_types::NamespaceId;
+use rdb_types::{Atomics, NamespaceId, Reason};
 use tokio::time::Instant;
 
 impl Router {
@@ -67,18 +67,33 @@ impl Router {
         Snapshot::take_all(all)
     }
 
-    /// Evaluates a transaction that writes nothing. It does not enter the log.
+    /// Evaluates a transaction that writes nothing. It does not enter the log. In an eventual namespace with local
+    /// atomics, it reads a snapshot of this store.
     pub(crate) async fn read_txn(
         &self,
         request: &kv::TxnRequest,
         deadline: Instant,
     ) -> Result<kv::TxnResponse, Error> {
         let (start, end) = request.bounds();
-        let snapshot = self.snapshot(&request.namespace, KeyRange { start, end }, true, deadline);
+        let row = self.namespaces.find(&request.namespace, deadline).await;
+        let row = row.map_err(|error| error.outcome(Outcome::NotApplied))?;
+        let mut spec = ScanSpec { start, end, ..ScanSpec::default() };
+        if request.only_strong || row.atomics() == Atomics::Reject {
+            spec.options.set_consistency(kv::Consistency::Linearizable);
+        } else {
+            spec.options.session = request.session.clone();
+        }
+        let snapshot = self.snapshot_of(&request.namespace, &spec, deadline);
         let snapshot = snapshot.await.map_err(|mut error| {
             if error.kind == Some(Kind::NeedsStrong) {
-                error.message =
-                    needs_strong_text(&error, "a transaction", "use a strong namespace");
+                let mut hint = "use a strong namespace".to_owned();
+                if !request.only_strong {
+                    hint += &local_atomics_hint("update", &row.name);
+                }
+                error.message = needs_strong_text(&error, "a transaction", &hint);
+                if error.reason == Reason::WrongMode {
+                    error = error.with("hint", hint);
+                }
             }
             error.outcome(Outcome::NotApplied)
         })?;

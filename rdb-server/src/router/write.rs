@@ -24,12 +24,12 @@ impl Router {
     ) -> Vec<Result<Written, Error>> {
         let count = ops.len();
         let fail_all = |error: Error| (0..count).map(|_| Err(error.clone())).collect();
-        let stores = |mode| ops.iter().any(|(op, _)| absent::stores(op, mode));
+        let stores = |rules| ops.iter().any(|(op, _)| absent::stores(op, rules));
         let row = match self.namespaces.find_or_create(namespace, stores, deadline).await {
             Ok(Lookup::Found(row)) => row,
-            Ok(Lookup::Absent(mode)) => {
+            Ok(Lookup::Absent(rules)) => {
                 let answer =
-                    |(op, _): &(WriteOp, u64)| absent::answer(self.me, namespace, mode, op);
+                    |(op, _): &(WriteOp, u64)| absent::answer(self.me, namespace, rules, op);
                 return ops.iter().map(answer).collect();
             }
             // The namespace lookup failed, so nothing was written.

@@ -195,7 +195,7 @@ impl StoreCore {
                         recoveries: Vec::new(),
                         numbered_databases: !self.cluster.has_met_older_store(),
                         regions: first_regions(&self.config.load()),
-                        namespaces: self.manager.declared(),
+                        namespaces: self.manager.declared_with(!self.cluster.has_met_older_store()),
                         default_mode: convert::mode_to_wire(
                             self.config.load().consistency.default_mode,
                         ),

@@ -41,7 +41,7 @@ run(async (open) => {
   await link(page, "cart").click();
   await sees(card(page, "Replication lag"), /Store 3\s+unreachable.*\s+2 writes/);
   await sees(card(page, "Modes"), /Store 1\s+eventual\s+eventual/);
-  await sees(card(page, "Policies"), /Durability\s+sync/);
+  await sees(card(page, "Policies"), /Durability\s+sync\s+Atomics while eventual\s+reject/);
   await api(1, "PATCH", "/v1/namespaces/cart/quota", { max_keys: 10 });
   await sees(card(page, "Quota"), /2 of 10/);
   await inspect(page, "namespace");

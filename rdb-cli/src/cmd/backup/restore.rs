@@ -311,8 +311,12 @@ impl Job<'_> {
     ) -> Result<u64, Error> {
         let (namespace, run) = (&self.summary.namespace, &self.run);
         let policies = convert::policies(namespace.policies.as_ref()).unwrap_or_default();
+        let atomics = convert::atomics(namespace.policies.as_ref());
         if convert::mode(run.target.mode).is_none() {
-            client.create_namespace(&run.name, Some(Mode::Strong), Some(policies.clone())).await?;
+            let mode = Some(Mode::Strong);
+            client
+                .create_namespace_with_atomics(&run.name, mode, policies.clone(), atomics)
+                .await?;
         } else if !run.target.restoring {
             let existing = client.describe_namespace(&run.name).await?;
             if (existing.mode, &existing.policies) != (namespace.mode, &namespace.policies) {
@@ -331,6 +335,7 @@ impl Job<'_> {
         let records = std::iter::from_fn(|| steps.next_if(is_records));
         let mut expired = run.load(client, records).await?;
         client.update_namespace(&run.name, policies).await?;
+        client.set_atomics(&run.name, atomics).await?;
         if let Some(quota) = namespace.quota {
             let request = rdb_proto::raft::SetQuota {
                 namespace: run.name.clone(),

@@ -45,7 +45,7 @@ impl Api {
         &self,
         context: &RequestContext,
         caller: &Principal,
-        request: TxnRequest,
+        mut request: TxnRequest,
         deadline: Instant,
     ) -> Result<TxnResponse, Error> {
         self.check_txn(context, caller, &request.namespace, &request)?;
@@ -55,6 +55,9 @@ impl Api {
         };
         if !request.ops().any(Op::writes) {
             self.check_rate(&request.namespace)?;
+            if request.session.is_empty() {
+                request.session = context.session().clone();
+            }
             let response = self.router.read_txn(&request, deadline).await?;
             self.access.recheck(context, Operation::Txn, caller)?;
             return admit(response.encoded_len()).map(|()| response);
@@ -64,6 +67,12 @@ impl Api {
             admit(MAX_RESULT_BYTES)?;
         }
         self.await_support(Kind::Txn, deadline).await?;
+        if !context.session().is_empty() {
+            let (namespace, key) = (&request.namespace, request.bounds().0);
+            let ordered =
+                self.router.order_after_session(namespace, &key, context.session(), deadline);
+            ordered.await.map_err(|error| error.outcome(Outcome::NotApplied))?;
+        }
         let (namespace, seen_epoch) = (request.namespace.clone(), request.seen_epoch);
         let group = Group::Writes {
             namespace,
@@ -96,7 +105,9 @@ impl Api {
     /// The log entry's form of a checked transaction.
     pub(super) fn txn_op(&self, request: TxnRequest) -> WriteOp {
         let key = request.bounds().0;
-        let TxnRequest { compare, success, failure, request_id, .. } = request;
+        let TxnRequest {
+            compare, success, failure, request_id, only_strong, after_version, ..
+        } = request;
         let logged = TxnRequest { compare, success, failure, ..TxnRequest::default() };
         WriteOp {
             kind: Kind::Txn.into(),
@@ -104,6 +115,8 @@ impl Api {
             value: logged.encode_to_vec().into(),
             request_id: request_id::of_client(request_id),
             max_value_bytes: self.max_value_bytes(),
+            only_strong,
+            after_version,
             ..WriteOp::default()
         }
     }

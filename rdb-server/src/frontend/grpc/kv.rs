@@ -46,7 +46,9 @@ impl Kv for KvService {
     }
 
     async fn txn(&self, request: Request<kv::TxnRequest>) -> Reply<kv::TxnResponse> {
-        let (context, request) = accept(request);
+        let (context, mut request) = accept(request);
+        // Such a client cannot say that a lock which is atomic on one store is of no use to it.
+        request.only_strong |= request.is_released_lock();
         reply(self.api.txn(&context, request).await)
     }
 

@@ -153,7 +153,7 @@ pub(super) async fn get(
 /// Write a value
 ///
 /// The body is the raw value. A precondition makes the write a compare-and-swap,
-/// which requires a strong namespace. `FlareDB-Request-Id` makes retries idempotent.
+/// which requires a strong namespace or local atomics. `FlareDB-Request-Id` makes retries idempotent.
 #[utoipa::path(
     put,
     path = "/v1/kv/{ns}/{key}",

@@ -17,7 +17,7 @@ const ITEM_BYTES: usize = 320;
 
 /// Run a transaction
 ///
-/// If every compare holds, `success` runs, and otherwise `failure`. It is atomic and needs a strong namespace.
+/// If every compare holds, `success` runs, and otherwise `failure`. It needs a strong namespace or local atomics.
 /// `FlareDB-Request-Id` makes retries idempotent.
 #[utoipa::path(
     post,

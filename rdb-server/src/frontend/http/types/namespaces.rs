@@ -1,7 +1,7 @@
 //! JSON types for namespaces and their policies.
 
 use super::{Digits, Mode, Number, Object, mode_name, state_name};
-use rdb_proto::raft;
+use rdb_proto::{convert, raft};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -15,8 +15,18 @@ pub(crate) enum Durability {
     Relaxed,
 }
 
+/// What an eventual namespace does with conditions, increments and transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Atomics {
+    /// They fail with `WRONG_MODE`.
+    Reject,
+    /// They are atomic on the store that receives them.
+    Local,
+}
+
 /// Policies to set. An omitted or null policy keeps its value (PATCH) or gets its default (POST,
-/// PUT).
+/// PUT). PUT keeps `atomics` too.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PoliciesChange {
@@ -30,6 +40,7 @@ pub(crate) struct PoliciesChange {
     /// The size limit of the conflict log; 0 for the default.
     #[schema(value_type = Option<u64>, maximum = 1_099_511_627_776u64)]
     conflict_log_bytes: Option<Number>,
+    atomics: Option<Atomics>,
 }
 
 impl PoliciesChange {
@@ -46,6 +57,11 @@ impl PoliciesChange {
             max_lag_ms: signed(self.max_lag_ms),
             ttl_ms: signed(self.ttl_ms),
             conflict_log_bytes: self.conflict_log_bytes.map_or(0, |number| number.0),
+            atomics: match self.atomics {
+                None => String::new(),
+                Some(Atomics::Reject) => "reject".to_owned(),
+                Some(Atomics::Local) => "local".to_owned(),
+            },
         }
     }
 
@@ -56,6 +72,7 @@ impl PoliciesChange {
             self.max_lag_ms.map(|_| "max_lag_ms"),
             self.ttl_ms.map(|_| "ttl_ms"),
             self.conflict_log_bytes.map(|_| "conflict_log_bytes"),
+            self.atomics.map(|_| "atomics"),
         ];
         given.into_iter().flatten().map(str::to_owned).collect()
     }
@@ -124,6 +141,9 @@ pub(crate) struct Policies {
     max_lag_ms: Digits,
     ttl_ms: Digits,
     conflict_log_bytes: Digits,
+    /// reject or local
+    #[schema(example = "reject")]
+    atomics: &'static str,
 }
 
 /// A namespace. The counts come from the responding store.
@@ -154,6 +174,7 @@ impl From<raft::Namespace> for Namespace {
             mode: mode_name(it.mode),
             state: state_name(it.state),
             policies: Policies {
+                atomics: convert::atomics(Some(&policies)).as_str(),
                 durability: policies.durability,
                 max_lag_ms: policies.max_lag_ms.into(),
                 ttl_ms: policies.ttl_ms.into(),
