@@ -101,6 +101,7 @@ sim-others: sim-build
 	"$(bin)/rdb-sim" search --first 1 --seeds 60 --members --seconds 15 --minutes $(or $(MINUTES),8)
 	"$(bin)/rdb-sim" search --first 1 --seeds 30 --bank --seconds 15 --minutes $(or $(MINUTES),8)
 	"$(bin)/rdb-sim" search --first 1 --seeds 20 --collections --seconds 15 --minutes $(or $(MINUTES),8)
+	"$(bin)/rdb-sim" search --first 1 --seeds 20 --merging --seconds 15 --minutes $(or $(MINUTES),8)
 	"$(bin)/rdb-sim" tonic --seeds 24
 
 sim-bugs: sim-build ## check that the simulator catches every planted bug

@@ -21,6 +21,7 @@ use rdb_region::layout::region_namespace;
 use rdb_runtime::store_keys;
 use rdb_server::peer::Peer;
 use rdb_storage::{Family, KeyRange, StorageError, View};
+use rdb_types::collection::Kind;
 use rdb_types::{Digest, GlobalKey, Mode, NamespaceId, Record, RegionId, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -226,8 +227,7 @@ impl EventualObserver {
         ledger: &EventualLedger,
         most_clocks_correct: bool,
     ) {
-        let mut all: BTreeMap<(RegionId, NamespaceId), (StoreId, BTreeMap<Bytes, Record>)> =
-            BTreeMap::new();
+        let mut all: BTreeMap<_, (StoreId, BTreeMap<Bytes, Record>)> = BTreeMap::new();
         // A record counts as expired if any replica has expired it.
         let mut expired_through: BTreeMap<(RegionId, NamespaceId), u64> = BTreeMap::new();
         for (_, process) in running {
@@ -256,7 +256,7 @@ impl EventualObserver {
                     let scope = (peer.id(), namespace);
                     let through_ms = expired_through.get(&scope).copied().unwrap_or(0);
                     let rows = match self.count(*store, &peer, namespace, disk.engine.as_ref()) {
-                        Ok(rows) => rows,
+                        Ok(rows) => convergence::comparable(rows),
                         Err(why) => {
                             self.findings
                                 .report(convergence::NAME, format!("store {store}: {why}"));
@@ -265,19 +265,22 @@ impl EventualObserver {
                     };
                     let live: BTreeMap<Bytes, Record> = rows
                         .into_iter()
-                        .filter(|(_, record)| {
-                            !record.tombstone
-                                && (record.expires_at_ms == 0 || record.expires_at_ms > through_ms)
-                        })
+                        .filter(|(_, record)| record.is_counted(through_ms))
                         .collect();
                     if let Some(name) = names.get(&namespace) {
                         for (key, record) in &live {
                             found.insert((*store, (*name, key.clone())), record.clone());
                         }
                     }
-                    match all.get(&scope) {
+                    let state = peer.eventual().state(namespace);
+                    if state.unswept_rows > 0 {
+                        continue;
+                    }
+                    // An idle store still writes when it finalizes the expiry of a collection.
+                    let version = (scope, state.has_merged.then(|| state.vector.to_string()));
+                    match all.get(&version) {
                         None => {
-                            all.insert(scope, (*store, live));
+                            all.insert(version, (*store, live));
                         }
                         Some((other, known)) if *known != live => {
                             self.findings.report(
@@ -463,7 +466,9 @@ impl EventualObserver {
                 continue;
             };
             let newest = on_disk.and_then(|stored| Record::decode(stored).ok());
-            let dead = record.tombstone || record.expires_at_ms > 0;
+            // A sweep, or a change of score, removes a row without a tombstone.
+            let is_swept = record.kind == Kind::Row && newest.is_none();
+            let dead = record.tombstone || record.expires_at_ms > 0 || is_swept;
             if newest.is_none_or(|newest| newest.timestamp < record.timestamp) && !dead {
                 let why = format!(
                     "store {} sent an unsynced record of namespace {namespace} during anti-entropy",
@@ -528,7 +533,7 @@ impl Tap for EventualObserver {
                     else {
                         continue;
                     };
-                    if report.partial {
+                    if report.partial || report.is_sweeping {
                         continue;
                     }
                     let namespace = NamespaceId(report.namespace_id);

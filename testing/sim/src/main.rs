@@ -163,6 +163,9 @@ struct RunArgs {
     /// Also run Redis commands on collections.
     #[arg(long)]
     collections: bool,
+    /// Also run Redis commands that merge in eventual namespaces.
+    #[arg(long)]
+    merging: bool,
 }
 
 impl RunArgs {
@@ -177,6 +180,7 @@ impl RunArgs {
             members: self.members || self.bug.is_some_and(Bug::is_about_members),
             bank: self.bank || self.bug.is_some_and(Bug::is_about_transactions),
             collections: self.collections || self.bug.is_some_and(Bug::is_about_collections),
+            merging: self.merging || self.bug.is_some_and(Bug::is_about_merging),
             fault_s: self.seconds,
             rate: self.rate,
             ..defaults
@@ -471,6 +475,7 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &RunArgs) -> std::io:
         members: bug.is_about_members(),
         bank: bug.is_about_transactions(),
         collections: bug.is_about_collections(),
+        merging: bug.is_about_merging(),
         ..*size
     };
     let base = RunOptions { bug: Some(bug), ..size.options(1) };
@@ -509,6 +514,8 @@ fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &RunArgs) -> std::io:
                     " --bank"
                 } else if size.collections {
                     " --collections"
+                } else if size.merging {
+                    " --merging"
                 } else {
                     ""
                 }
@@ -552,6 +559,9 @@ fn replay_command(seed: u64, without: &BTreeSet<usize>, size: &RunArgs) -> Strin
     if size.collections {
         command.push_str(" --collections");
     }
+    if size.merging {
+        command.push_str(" --merging");
+    }
     if size.strong {
         command.push_str(" --strong");
     }
@@ -591,6 +601,12 @@ fn print(report: &Report, took: Duration) {
         println!(
             "collections in {namespace}: {} pushes, {} moves, {} increments, {} large sets, {} audits",
             counts.pushes, counts.moves, counts.increments, counts.large_sets, counts.audits
+        );
+    }
+    for (namespace, counts) in &report.merging {
+        println!(
+            "merging in {namespace}: {} increments, {} elements added, {} removed; {} final reads checked",
+            counts.increments, counts.added, counts.removed, counts.checked
         );
     }
     let eventual = &report.eventual;

@@ -54,7 +54,7 @@ pub fn search(
         searched.seeds += 1;
         searched.simulated += Duration::from_millis(report.simulated_ms);
         let changes = report.switches.opened + report.switches.sealed;
-        searched.switches += changes / Layout::of_run(report.seed, base.collections).regions();
+        searched.switches += changes / Layout::of_run(&options).regions();
         searched.aborted += report.switches.aborted;
         searched.snapshots += report.coverage.snapshots;
         let members = [report.members.0, report.members.1, report.switches.fenced];

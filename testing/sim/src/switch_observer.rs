@@ -6,6 +6,7 @@
 use crate::clock::{ANY_TIME_MS, EPOCH_MS};
 use crate::crash_trigger::CrashTrigger;
 use crate::disk::Disk;
+use crate::invariants::merging::Seal;
 use crate::invariants::sealed_alike::{self, Sealed};
 use crate::invariants::{
     Findings, convergence, digests, done_or_undone, kept, listed_by_all, one_mode,
@@ -14,6 +15,7 @@ use crate::invariants::{old_times, promises_bind, sealed_linearizable, survives_
 use crate::plan::Step;
 use crate::process::Process;
 use crate::trace::Trace;
+use crate::workload::merging::KEY_PREFIX;
 use crate::workload::requests::number_of;
 use crate::workload::switched::{SWITCHED, SwitchedLedger};
 use bytes::{Buf, Bytes};
@@ -165,6 +167,18 @@ impl SwitchObserver {
         self.observations.lock().count
     }
 
+    /// Returns each region's seals of a namespace, in order.
+    pub fn seals(&self, namespace: NamespaceId) -> BTreeMap<RegionId, Vec<Seal>> {
+        let mut seals: BTreeMap<RegionId, Vec<Seal>> = BTreeMap::new();
+        let observations = self.observations.lock();
+        for ((region, sealed_namespace, _), sealed) in &observations.sealed {
+            if *sealed_namespace == namespace {
+                seals.entry(*region).or_default().push((sealed.at_ms, sealed.participants.clone()));
+            }
+        }
+        seals
+    }
+
     /// Checks a namespace row that is about to be written. `before` is the replica's current state, including the old
     /// row.
     fn step(
@@ -235,6 +249,7 @@ impl SwitchObserver {
             };
             let records =
                 in_range(before, &held_range(descriptor, namespace), |record| new.counts(record))?;
+            let records = convergence::comparable(records);
             let fence = new.fences.last().map(|fence| fence.vector.clone());
             let scope = (region, namespace, new.last_seal().0);
             let sealed = observations.sealed.entry(scope).or_insert_with(|| Sealed {
@@ -423,15 +438,17 @@ impl SwitchObserver {
                     continue;
                 };
                 let rows = match live_records(&peer, namespace, &state, disk.engine.as_ref()) {
-                    Ok(rows) => rows,
+                    Ok(rows) => convergence::comparable(rows),
                     Err(error) => {
                         let why = format!("store {store}: {error}");
                         self.findings.report(convergence::NAME, why);
                         continue;
                     }
                 };
-                // Collections have their own history.
-                held.extend(rows.clone().into_iter().filter(|(_, row)| row.kind == Kind::String));
+                // Collections and counters have their own histories.
+                held.extend(rows.clone().into_iter().filter(|(key, row)| {
+                    row.kind == Kind::String && !key.starts_with(KEY_PREFIX.as_bytes())
+                }));
                 if state.mode != Mode::Strong {
                     continue;
                 }

@@ -5,6 +5,7 @@
 //! | [`strong`] | registers and write-once keys in strong namespaces |
 //! | [`bank`] | transfers in transactions |
 //! | [`collections`] | Redis commands on lists, hashes and sets |
+//! | [`merging`] | Redis commands that merge in eventual namespaces |
 //! | [`eventual`] | sessions in eventual namespaces |
 //! | [`switched`] | a namespace that switches modes |
 //! | [`ledger`], [`registers`] | the history of strong clients, which TCP runs also use |
@@ -20,6 +21,7 @@ pub(crate) mod bank;
 pub mod collections;
 pub mod eventual;
 pub mod ledger;
+pub mod merging;
 pub(crate) mod registers;
 pub(crate) mod requests;
 pub(crate) mod strong;

@@ -6,6 +6,7 @@
 mod collections;
 mod faults;
 mod members;
+mod merging;
 mod setup;
 mod verdict;
 
@@ -31,6 +32,7 @@ use crate::workload::bank::Bank;
 use crate::workload::collections::{self as jobs, Collections, Counts, History, LostResults};
 use crate::workload::eventual::{self, Eventual, EventualLedger};
 use crate::workload::ledger::{Ledger, Tally};
+use crate::workload::merging::{self as merges, MERGED, Merging};
 use crate::workload::strong::{self, SteadyWrites, Strong};
 use crate::workload::switched::{self, SWITCHED, Switched, SwitchedLedger};
 use futures::FutureExt;
@@ -76,6 +78,8 @@ pub struct RunOptions {
     pub bank: bool,
     /// Whether clients also run Redis commands on collections.
     pub collections: bool,
+    /// Whether clients also run Redis commands that merge in eventual namespaces.
+    pub merging: bool,
     /// The number of strong clients.
     pub clients: u64,
     /// Total operations per second of the strong clients, assuming zero latency.
@@ -104,6 +108,7 @@ impl RunOptions {
             members: false,
             bank: false,
             collections: false,
+            merging: false,
             clients: 8,
             rate: 200,
             only_writes: false,
@@ -148,6 +153,8 @@ pub struct Report {
     pub tally: Tally,
     /// Counts of Redis jobs, by namespace.
     pub collections: BTreeMap<&'static str, Counts>,
+    /// Counts of merging commands, by namespace.
+    pub merging: BTreeMap<&'static str, merges::Counts>,
     /// Counts of the Raft state that was checked.
     pub coverage: Coverage,
     /// Counts of what was checked in eventual namespaces.
@@ -204,6 +211,8 @@ struct World {
     switched_ledger: SwitchedLedger,
     /// One for each namespace that has collections.
     histories: Vec<History>,
+    /// One for each namespace that gets merging commands.
+    merging: Vec<merges::History>,
     /// Stores whose clock ever jumped by more than a second, and those of them whose clock jumped forward.
     skewed: BTreeSet<StoreId>,
     far_ahead: BTreeSet<StoreId>,
@@ -254,13 +263,21 @@ impl World {
             vec![Arc::new(observer.clone()), Arc::new(eventual.clone())];
         taps.extend(bugs.taps());
         taps.push(crash_trigger.clone());
-        let mut histories = Vec::new();
+        // A collection and its rows must be in one region.
+        let uses_switched = options.switched.0 > 0 && Layout::of_run(options) == Layout::OneRegion;
+        let (mut histories, mut merging) = (Vec::new(), Vec::new());
         if options.collections {
             taps.push(Arc::new(LostResults::default()));
             histories.push(History::new(jobs::WORK, findings.clone()));
-            // A collection and its rows must be in one region.
-            if options.switched.0 > 0 && Layout::of_run(options.seed, true) == Layout::OneRegion {
+            // This history assumes that an eventual namespace rejects increments.
+            if uses_switched && !options.merging {
                 histories.push(History::new(SWITCHED, findings.clone()));
+            }
+        }
+        if options.merging {
+            merging.push(merges::History::new(MERGED, findings.clone()));
+            if uses_switched {
+                merging.push(merges::History::new(SWITCHED, findings.clone()));
             }
         }
         let network = Network::new(seed ^ 0x2e7, trace.clone(), taps);
@@ -270,6 +287,7 @@ impl World {
         World {
             operator,
             histories,
+            merging,
             options: options.clone(),
             stores,
             network,
@@ -356,6 +374,7 @@ impl World {
             members: (self.ids.len() as u64 + departed - self.options.stores, departed),
             tally: self.ledger.tally(),
             collections: self.histories.iter().map(|it| (it.namespace, it.counts())).collect(),
+            merging: self.merging.iter().map(|it| (it.namespace, it.counts())).collect(),
             coverage: self.observer.coverage(),
             eventual,
             switches: self.switches.switches(),
@@ -393,17 +412,25 @@ impl World {
             let workload = Bank::new(&mut client, self.ledger.clone());
             tasks.spawn(client.run(workload));
         }
-        let namespaces = self.histories.len() as u64;
-        let all = (REDIS_CLIENTS.0 * namespaces, REDIS_CLIENTS.1 * namespaces);
+        let redis_clients = |namespaces: usize| {
+            (REDIS_CLIENTS.0 * namespaces as u64, REDIS_CLIENTS.1 * namespaces as u64)
+        };
+        let all = redis_clients(self.histories.len());
         for (client, history) in clients(&jobs::PROFILE, all).zip(self.histories.iter().cycle()) {
             tasks.spawn(client.run(Collections::new(history.clone())));
+        }
+        let all = redis_clients(self.merging.len());
+        for (client, history) in clients(&merges::PROFILE, all).zip(self.merging.iter().cycle()) {
+            let workload = Merging::new(&client, history.clone());
+            tasks.spawn(client.run(workload));
         }
         for client in clients(&eventual::PROFILE, self.options.eventual) {
             let workload = Eventual::new(&client, self.eventual_ledger.clone());
             tasks.spawn(client.run(workload));
         }
         for client in clients(&switched::PROFILE, self.options.switched) {
-            let workload = Switched::new(&client, self.switched_ledger.clone());
+            let workload =
+                Switched::new(&client, self.switched_ledger.clone(), !self.options.merging);
             tasks.spawn(client.run(workload));
         }
         tasks

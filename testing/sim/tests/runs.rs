@@ -91,6 +91,26 @@ fn collections_are_consistent_and_deterministic_under_faults() {
     }
 }
 
+/// Seed 4 has short origin logs. Seed 7 has relaxed durability. Both have one region, so the switched namespace merges too.
+#[test]
+fn merging_types_converge_and_are_deterministic_under_faults() {
+    for (seed, members) in [(4, false), (7, true)] {
+        let options = RunOptions { merging: true, members, fault_s: 8, ..RunOptions::new(seed) };
+        let (first, second) = (run(&options).unwrap(), run(&options).unwrap());
+        assert!(first.violations.is_empty(), "seed {seed}: {:#?}", first.violations);
+        for namespace in ["tally", "switched"] {
+            let counts = first.merging[namespace];
+            assert!(
+                counts.increments > 10 && counts.added > 10 && counts.removed > 0,
+                "{counts:?}"
+            );
+            // Only runs with membership changes are free of clock faults, which can skip the final reads.
+            assert!(counts.checked > 0 || !members, "{counts:?}");
+        }
+        assert_eq!((first.trace, first.merging), (second.trace, second.merging));
+    }
+}
+
 #[test]
 fn the_speed_run_writes_at_its_stated_rate() {
     let options = RunOptions { fault_s: 8, ..RunOptions::steady() };

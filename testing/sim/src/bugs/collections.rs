@@ -39,14 +39,14 @@ pub(super) fn rewrite(bug: Bug, disk: &dyn View, batch: &WriteBatch) -> WriteBat
 }
 
 /// Returns `None` unless the record is a header.
-fn without_cleared_at(stored: &[u8]) -> Option<Bytes> {
+pub(super) fn without_cleared_at(stored: &[u8]) -> Option<Bytes> {
     let record = Record::decode(Bytes::copy_from_slice(stored)).ok()?;
     let value = Header { cleared_at: Timestamp::ZERO, ..record.header()? }.encode();
     Some(Record { value, ..record }.encode())
 }
 
 /// The range of the marker that `op` removes, if it removes one.
-fn swept_range(disk: &dyn View, op: Op<'_>) -> Option<KeyRange> {
+pub(super) fn swept_range(disk: &dyn View, op: Op<'_>) -> Option<KeyRange> {
     let Op::Delete { family: Family::Data, key } = op else {
         return None;
     };

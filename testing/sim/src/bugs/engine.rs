@@ -111,6 +111,9 @@ impl Engine for FaultyEngine {
         if self.bug.is_about_collections() {
             passed = super::collections::rewrite(self.bug, self.real.as_ref(), &passed);
         }
+        if self.bug.is_about_merging() {
+            passed = super::merging::rewrite(self.bug, self.real.as_ref(), &passed);
+        }
         self.real.write(&passed)?;
         let mut unsynced = self.unsynced.lock();
         unsynced.entry(self.store).or_default().push(passed);

@@ -2,7 +2,8 @@
 //!
 //! Adapters inject the bugs into the storage engine (`engine`), the network (`wire`) and crashed disks (`crash`).
 //! Bugs in eventual namespaces are in `eventual`. Bugs in mode switches are in `switching`, `promises` and `votes`.
-//! Bugs in membership changes are in `members`, and those in Redis jobs in `collections`. The server has no hooks for them.
+//! Bugs in membership changes are in `members`, those in Redis jobs in `collections`, and those in merging types in
+//! `merging`. The server has no hooks for them.
 //!
 //! Invariant: if no bug is selected, every adapter passes its input through unchanged.
 
@@ -11,6 +12,7 @@ mod crash;
 mod engine;
 mod eventual;
 mod members;
+mod merging;
 mod promises;
 mod switching;
 mod votes;
@@ -120,6 +122,18 @@ pub enum Bug {
     SweepIgnoresCutoff,
     /// A sweep ends without removing its rows.
     SweepSkipsRows,
+    /// An increment replicates as a put of its result.
+    IncrementSentAsPut,
+    /// The removal of an element does not replicate.
+    ElementRemovalNotSent,
+    /// An eventual delete neither hides nor removes the older elements.
+    DeleteKeepsElements,
+    /// A merge leaves the index row of a member's old score.
+    StaleIndexRowKept,
+    /// A sweep removes all elements that eventual writes added, including those after its cutoff.
+    SweepRemovesNewerElements,
+    /// An anti-entropy sync transfers records without their merge states.
+    SyncDropsMergeStates,
     /// A store that is still fetching its first snapshot counts as caught up.
     PromotedEarly,
     /// A new store's snapshot lacks the records of eventual namespaces.
@@ -143,6 +157,11 @@ impl Bug {
     /// Whether the bug needs a run with Redis commands on collections.
     pub fn is_about_collections(self) -> bool {
         (Bug::JobRunTwice..=Bug::SweepSkipsRows).contains(&self)
+    }
+
+    /// Whether the bug needs a run with Redis commands that merge.
+    pub fn is_about_merging(self) -> bool {
+        (Bug::IncrementSentAsPut..=Bug::SyncDropsMergeStates).contains(&self)
     }
 
     /// Whether the bug needs a run with membership changes.
@@ -190,6 +209,7 @@ impl Bugs {
                 vec![Arc::new(members::Forger::new(bug, self.disks.clone()))]
             }
             Some(bug) if bug.is_about_collections() => vec![Arc::new(collections::Forger(bug))],
+            Some(bug) if bug.is_about_merging() => vec![Arc::new(merging::Forger(bug))],
             Some(bug) => vec![Arc::new(wire::Forger::new(bug, self.disks.clone()))],
         }
     }

@@ -1,9 +1,11 @@
 //! Eventual replicas converge.
 //!
-//! Equal version vectors always imply equal data. Soon after all faults heal, the vectors are equal, and the
-//! digests, stored records and reported statistics agree.
+//! Equal version vectors imply equal data, unless a replica has hidden rows to sweep. Soon after all faults heal, the
+//! vectors are equal, and the digests, stored records and reported statistics agree.
 
-use rdb_types::{Digest, NamespaceId, RegionId, StoreId, VersionVector};
+use bytes::Bytes;
+use rdb_types::collection::{Header, Kind};
+use rdb_types::{Digest, Epoch, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector};
 use std::collections::BTreeMap;
 
 /// The invariant's name in reports.
@@ -49,6 +51,19 @@ impl Reported {
     }
 }
 
+/// Erases the fields of merged records that depend on when a replica swept or collected garbage. Digests omit them too.
+pub fn comparable(mut records: BTreeMap<Bytes, Record>) -> BTreeMap<Bytes, Record> {
+    for record in records.values_mut() {
+        if let Some(header) = record.header() {
+            record.value = Header { cleared_at: Timestamp::ZERO, ..header }.encode();
+        }
+        if record.kind != Kind::String || !record.merge_state.is_empty() {
+            (record.merge_state, record.epoch) = (Bytes::new(), Epoch(0));
+        }
+    }
+    records
+}
+
 /// Checks the time that the replicas took to converge. `None` means that they never did.
 ///
 /// # Errors
@@ -63,6 +78,19 @@ pub fn in_time(took_ms: Option<u64>, why_not: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn headers_may_differ_in_what_they_have_cleared_but_not_in_their_counts() {
+        let replica = |cleared_at: u8, count| {
+            let merge_state = Bytes::from(vec![cleared_at]);
+            let cleared_at = Timestamp(cleared_at.into());
+            let value = Header { cleared_at, count, ..Header::default() }.encode();
+            let header = Record { kind: Kind::Set, value, merge_state, ..Record::default() };
+            comparable([(Bytes::from("set"), header)].into())
+        };
+        assert_eq!(replica(1, 5), replica(2, 5));
+        assert_ne!(replica(1, 5), replica(1, 6));
+    }
 
     #[test]
     fn detects_different_data_at_one_vector() {

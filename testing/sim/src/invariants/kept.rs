@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use rdb_types::{Record, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 /// The invariant's name in reports.
 pub const NAME: &str = "no acknowledged eventual write lost";
@@ -172,11 +173,14 @@ impl Writes {
         let WriteOutcome::Acknowledged { timestamp, at_ms } = write.ended else {
             return true;
         };
-        let crashes = timestamp.store().and_then(|store| self.crashes.get(&store));
         write.relaxed
-            && crashes.is_some_and(|all| {
-                all.iter().any(|crash| *crash >= at_ms && *crash <= at_ms + RELAXED_MS)
-            })
+            && timestamp.store().is_some_and(|store| self.crashed_before_sync(store, at_ms..=at_ms))
+    }
+
+    /// Whether a crash may have lost a relaxed write that the store accepted within `accepted_ms`.
+    pub fn crashed_before_sync(&self, store: StoreId, accepted_ms: RangeInclusive<u64>) -> bool {
+        let unsynced_ms = *accepted_ms.start()..=*accepted_ms.end() + RELAXED_MS;
+        self.crashes.get(&store).is_some_and(|all| all.iter().any(|at| unsynced_ms.contains(at)))
     }
 
     /// Whether a delete or expiry can explain the key's absence.

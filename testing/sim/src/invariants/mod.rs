@@ -49,7 +49,8 @@
 //! | [`voted_by_all`] | all config files declare the target of an unrequested switch |
 //!
 //! [`members`] covers membership changes. The bank's audits (`workload/bank.rs`) cover transactions.
-//! [`collections`] and [`no_leaked_rows`] cover Redis jobs.
+//! [`collections`] and [`no_leaked_rows`] cover Redis jobs, and [`merging`] the counters and collections of eventual
+//! namespaces.
 
 pub mod accepted;
 pub mod answered_once;
@@ -68,6 +69,7 @@ pub mod linearizable;
 pub mod listed_by_all;
 pub mod liveness;
 pub mod members;
+pub mod merging;
 pub mod no_leaked_rows;
 pub mod no_panic;
 pub mod nothing_lost;

@@ -1,9 +1,10 @@
-//! Once the sweeps have ended, a namespace holds one row for each element and no others.
+//! Once the sweeps have ended, a namespace holds one row for each element, an index row for each member of a sorted set,
+//! and no others.
 
 use bytes::Bytes;
 use rdb_types::Record;
-use rdb_types::collection::{Kind, parse_row_key};
-use std::collections::BTreeMap;
+use rdb_types::collection::{Kind, MEMBER_AT, SORTED_BY_SCORE, index_subkey, parse_row_key};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The invariant's name in reports.
 pub const NAME: &str = "no leaked rows";
@@ -13,19 +14,33 @@ pub fn is_marker(key: &Bytes, record: &Record) -> bool {
     record.kind == Kind::Row && parse_row_key(key).is_none()
 }
 
-/// Checks a replica's live records, by user key. Its collections must be hashes, lists or sets.
+/// Checks a replica's live records, by user key. It must hold no streams.
 ///
 /// # Errors
-/// A row belongs to no collection, or a header has the wrong count.
+/// A row belongs to no collection, a header has the wrong count, or an index does not match its members.
 pub fn check(records: &BTreeMap<Bytes, Record>) -> Result<(), String> {
     let mut rows: BTreeMap<Bytes, u64> = BTreeMap::new();
+    let (mut indexed, mut scored) = (BTreeSet::new(), BTreeSet::new());
     for (key, row) in records {
-        let Some((owner, _)) = parse_row_key(key) else { continue };
+        let Some((owner, subkey)) = parse_row_key(key) else { continue };
         let header = records.get(&owner).and_then(Record::header);
         if header.is_none_or(|header| row.timestamp <= header.cleared_at) {
             return Err(format!("a row of an earlier value of {} remains", owner.escape_ascii()));
         }
+        if records.get(&owner).is_some_and(|header| header.kind == Kind::SortedSet) {
+            if subkey.first() == Some(&SORTED_BY_SCORE) {
+                indexed.insert((owner, subkey));
+                continue;
+            }
+            let member = subkey.get(MEMBER_AT..).unwrap_or_default();
+            scored.insert((owner.clone(), index_subkey(&row.value, member)));
+        }
         *rows.entry(owner).or_default() += 1;
+    }
+    if let Some(row) = indexed.symmetric_difference(&scored).next() {
+        let (owner, subkey) = (row.0.escape_ascii(), row.1.escape_ascii());
+        let state = if indexed.contains(row) { "stale" } else { "missing" };
+        return Err(format!("index row {subkey} of {owner} is {state}"));
     }
     for (key, record) in records {
         let found = rows.get(key).copied().unwrap_or(0);
@@ -41,7 +56,7 @@ pub fn check(records: &BTreeMap<Bytes, Record>) -> Result<(), String> {
 mod tests {
     use super::*;
     use rdb_types::Timestamp;
-    use rdb_types::collection::{Header, row_key};
+    use rdb_types::collection::{Header, SORTED_MEMBER, encode_score, member_subkey, row_key};
 
     #[test]
     fn detects_an_old_orphaned_or_missing_row() {
@@ -55,5 +70,25 @@ mod tests {
         assert!(check(&[header.clone(), row(4)].into()).is_err());
         assert!(check(&[row(5)].into()).is_err());
         assert!(check(&[header].into()).is_err());
+    }
+
+    #[test]
+    fn detects_a_stale_or_missing_index_row() {
+        let value = Header { count: 1, ..Header::default() }.encode();
+        let header =
+            (Bytes::from("z"), Record { kind: Kind::SortedSet, value, ..Record::default() });
+        let row = |subkey: Bytes, value: &[u8]| {
+            let value = Bytes::copy_from_slice(value);
+            let row =
+                Record { kind: Kind::Row, timestamp: Timestamp(5), value, ..Record::default() };
+            (row_key(b"z", &subkey), row)
+        };
+        let member = row(member_subkey(SORTED_MEMBER, b"m"), &encode_score(2.0));
+        let passes = |scores: &[f64]| {
+            let index = scores.iter().map(|it| row(index_subkey(&encode_score(*it), b"m"), &[]));
+            check(&index.chain([header.clone(), member.clone()]).collect()).is_ok()
+        };
+        assert!(passes(&[2.0]));
+        assert!(!passes(&[]) && !passes(&[1.0]) && !passes(&[1.0, 2.0]));
     }
 }

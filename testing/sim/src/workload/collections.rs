@@ -24,6 +24,7 @@ use rdb_proto::raft::peer_response;
 use rdb_raft::transport::TransportError;
 use rdb_redis::reply::Reply;
 use rdb_server::api::{Caller, RequestContext};
+use rdb_types::StoreId;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -120,18 +121,44 @@ impl Collections {
     }
 
     async fn call(&self, client: &mut Client, what: &str, job: &str) -> JobResult {
-        let (store, began, namespace) =
-            (client.pick_store(), Instant::now(), self.history.namespace);
-        let result = client.env.net.call(store, CALL_TIMEOUT * 3, run(namespace, job)).await;
-        let error = result.as_ref().err();
-        // A blocked client waits until the outcome of its pop is known.
-        if !job.starts_with("BLMOVE") && !error.is_some_and(|error| error.disconnected) {
-            client.check_deadline(what, began, CALL_TIMEOUT + ANSWER_GRACE + SCRIPT_TIMEOUT);
-        }
-        let call = format_args!("{what} in {namespace} at store {store}");
-        client.trace_call(call, error.map(|error| &*error.reason));
+        let store = client.pick_store();
+        let result = send(client, (self.history.namespace, store), what, job).await;
         result.map(|replies| self.history.numbers(&replies))
     }
+}
+
+/// Runs a job once, and checks that the store responds by its deadline.
+pub(super) async fn send(
+    client: &Client,
+    (namespace, store): (&'static str, StoreId),
+    what: &str,
+    job: &str,
+) -> Result<Vec<Reply>, CallError> {
+    let began = Instant::now();
+    let result = client.env.net.call(store, CALL_TIMEOUT * 3, run(namespace, job)).await;
+    let error = result.as_ref().err();
+    // A blocked client waits until the outcome of its pop is known.
+    if !job.starts_with("BLMOVE") && !error.is_some_and(|error| error.disconnected) {
+        client.check_deadline(what, began, CALL_TIMEOUT + ANSWER_GRACE + SCRIPT_TIMEOUT);
+    }
+    let call = format_args!("{what} in {namespace} at store {store}");
+    client.trace_call(call, error.map(|error| &*error.reason));
+    result
+}
+
+/// Extracts the numbers from each reply, or describes a reply that holds anything else.
+pub(super) fn numbers_of(replies: &[Reply]) -> Result<Vec<Vec<u64>>, String> {
+    let numbers = |reply: &Reply| match reply {
+        Reply::Nil | Reply::NilArray => Some(Vec::new()),
+        Reply::Integer(number) => Some(vec![u64::try_from(*number).ok()?]),
+        Reply::Double(number) => Some(vec![number.to_string().parse().ok()?]),
+        Reply::Bulk(text) => Some(vec![std::str::from_utf8(text).ok()?.parse().ok()?]),
+        Reply::Array(replies) | Reply::Set(replies) => Some(numbers_of(replies).ok()?.concat()),
+        _ => None,
+    };
+    let checked =
+        |reply: &Reply| numbers(reply).ok_or_else(|| format!("unexpected reply {reply:?}"));
+    replies.iter().map(checked).collect()
 }
 
 /// The numbers in each command's reply.

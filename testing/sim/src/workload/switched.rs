@@ -194,6 +194,8 @@ pub(crate) struct Switched {
     ledger: SwitchedLedger,
     /// Every second client sends the highest epoch that it has seen.
     sends_epoch: bool,
+    /// Whether it swaps. The history assumes that an eventual namespace rejects swaps.
+    swaps: bool,
     /// The last known version and value of each key.
     known: BTreeMap<Bytes, (u64, Option<u64>)>,
     /// The highest epoch seen for each key prefix.
@@ -235,7 +237,7 @@ impl Workload for Switched {
             0..38 => self.read(client).await,
             38..68 => self.put(client, 0).await,
             68..80 => self.delete(client).await,
-            80..88 => self.swap(client).await,
+            80..88 if self.swaps => self.swap(client).await,
             _ => {
                 let ttl_ms = client.rng.random_range(200..6_000);
                 self.put(client, ttl_ms).await;
@@ -245,9 +247,15 @@ impl Workload for Switched {
 }
 
 impl Switched {
-    pub(crate) fn new(client: &Client, ledger: SwitchedLedger) -> Switched {
+    pub(crate) fn new(client: &Client, ledger: SwitchedLedger, swaps: bool) -> Switched {
         let sends_epoch = client.number.is_multiple_of(2);
-        Switched { ledger, sends_epoch, known: BTreeMap::new(), seen_epochs: BTreeMap::new() }
+        Switched {
+            ledger,
+            sends_epoch,
+            swaps,
+            known: BTreeMap::new(),
+            seen_epochs: BTreeMap::new(),
+        }
     }
 
     fn value(&self) -> u64 {

@@ -8,7 +8,7 @@ use crate::switch_observer::live_records;
 use crate::workload::audit::call_with_retries;
 use crate::workload::collections::{self, History, WORK};
 use bytes::Bytes;
-use rdb_types::{NamespaceId, Record, StoreId};
+use rdb_types::{Mode, NamespaceId, Record, StoreId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -21,10 +21,7 @@ impl World {
             if history.namespace == WORK || self.skewed.is_empty() {
                 for id in self.ids.clone() {
                     self.audit_collections(&history, id).await;
-                    let verdict = self.check_rows(history.namespace, id).await;
-                    let place = format!("{} at store {id}", history.namespace);
-                    let verdict = verdict.map_err(|why| format!("{place}: {why}"));
-                    self.findings.check(no_leaked_rows::NAME, verdict);
+                    self.check_rows(history.namespace, id, None).await;
                 }
             }
         }
@@ -43,34 +40,52 @@ impl World {
         }
     }
 
-    /// Waits for the store's sweeps to end, and checks its rows.
-    async fn check_rows(&mut self, namespace: &str, id: StoreId) -> Result<(), String> {
+    /// Waits until the store's sweeps have ended and the keys that start with `expiring` are gone, and checks its rows.
+    pub(super) async fn check_rows(
+        &mut self,
+        namespace: &str,
+        id: StoreId,
+        expiring: Option<&str>,
+    ) {
         let give_up = Instant::now() + Duration::from_millis(liveness::WITHIN_MS);
-        loop {
-            let records = records(self.stores.get(&id).ok_or("the store is gone")?, namespace)?;
-            if !records.iter().any(|(key, record)| no_leaked_rows::is_marker(key, record)) {
-                return no_leaked_rows::check(&records);
-            }
+        let verdict = loop {
+            let store = self.stores.get(&id).ok_or_else(|| "the store is gone".to_owned());
+            let (records, is_sweeping) = match store.and_then(|store| records(store, namespace)) {
+                Ok(found) => found,
+                Err(why) => break Err(why),
+            };
+            let must_expire =
+                |key: &&Bytes| expiring.is_some_and(|it| key.starts_with(it.as_bytes()));
+            let pending = match records.keys().find(must_expire) {
+                Some(key) => format!("{} never expires", key.escape_ascii()),
+                None if is_sweeping => "a sweep never ends".to_owned(),
+                None => break no_leaked_rows::check(&records),
+            };
             if Instant::now() >= give_up {
                 // A marker that was written with a skewed clock is not due yet.
-                return (!self.skewed.is_empty()).then_some(()).ok_or("a sweep never ends".into());
+                break if self.skewed.is_empty() { Err(pending) } else { Ok(()) };
             }
             self.advance_until(Instant::now() + OBSERVE_INTERVAL).await;
-        }
+        };
+        let verdict = verdict.map_err(|why| format!("{namespace} at store {id}: {why}"));
+        self.findings.check(no_leaked_rows::NAME, verdict);
     }
 }
 
-/// Reads a store's live records of a namespace, by user key.
-fn records(store: &SimStore, namespace: &str) -> Result<BTreeMap<Bytes, Record>, String> {
+/// Reads a store's live records of a namespace by user key, and whether it has hidden rows left to sweep.
+fn records(store: &SimStore, namespace: &str) -> Result<(BTreeMap<Bytes, Record>, bool), String> {
     let core = &store.process().ok_or("the store is down")?.core;
     let tables = core.namespaces().tables();
     let id = NamespaceId(tables.namespace(namespace).ok_or("the namespace is unknown")?.id);
-    let mut records = BTreeMap::new();
+    let (mut records, mut is_sweeping) = (BTreeMap::new(), false);
     for peer in core.manager().data_peers() {
         if let Some(state) = peer.cell().with(|summary| summary.namespaces.get(&id).cloned()) {
             let live = live_records(&peer, id, &state, store.disk.engine.as_ref());
             records.extend(live.map_err(|error| error.to_string())?);
+            is_sweeping |=
+                state.mode == Mode::Eventual && peer.eventual().state(id).unswept_rows > 0;
         }
     }
-    Ok(records)
+    is_sweeping |= records.iter().any(|(key, record)| no_leaked_rows::is_marker(key, record));
+    Ok((records, is_sweeping))
 }

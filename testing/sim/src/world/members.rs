@@ -127,7 +127,7 @@ impl World {
     }
 
     /// The newest tables of any running store.
-    fn tables(&self) -> Arc<MetaState> {
+    pub(super) fn tables(&self) -> Arc<MetaState> {
         let running = self.stores.values().filter_map(SimStore::process);
         let newest = running.map(|it| it.core.namespaces()).max_by_key(|it| it.applied_index());
         newest.map(|it| it.tables()).unwrap_or_default()

@@ -6,10 +6,11 @@ use super::RunOptions;
 use crate::client::CALL_TIMEOUT;
 use crate::workload::collections::{SCRIPT_TIMEOUT, WORK};
 use crate::workload::eventual::{RELAXED, SYNCED};
+use crate::workload::merging::{self, MERGED};
 use crate::workload::registers::{PUTS_NAMESPACE, REGISTER_NAMESPACE};
 use crate::workload::switched::SWITCHED;
 use rdb_server::config::{ByteSize, Config, NamespaceConfig, SplitKey};
-use rdb_types::{Durability, Mode, NamespaceId};
+use rdb_types::{Atomics, Durability, Mode, NamespaceId};
 
 /// How namespaces are distributed across data regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,9 +30,9 @@ impl Layout {
     }
 
     /// Returns the layout of a run. Runs with collections favour one region, where the leader runs the jobs.
-    pub fn of_run(seed: u64, has_collections: bool) -> Layout {
-        match Layout::of(seed) {
-            Layout::TwoRegions if has_collections => Layout::OneRegion,
+    pub fn of_run(options: &RunOptions) -> Layout {
+        match Layout::of(options.seed) {
+            Layout::TwoRegions if options.collections || options.merging => Layout::OneRegion,
             layout => layout,
         }
     }
@@ -63,8 +64,11 @@ pub(super) fn tune(config: &mut Config, options: &RunOptions) {
     }
     config.resp.script_timeout = SCRIPT_TIMEOUT;
     let mut declare = |name: &str, mode, durability| {
-        let namespace =
+        let mut namespace =
             NamespaceConfig { mode: Some(mode), durability, ..NamespaceConfig::default() };
+        if options.merging && [MERGED, SWITCHED].contains(&name) {
+            namespace.atomics = Atomics::Local;
+        }
         config.namespaces.insert(name.to_owned(), namespace);
     };
     declare(PUTS_NAMESPACE, Mode::Strong, Durability::Sync);
@@ -72,13 +76,16 @@ pub(super) fn tune(config: &mut Config, options: &RunOptions) {
     if options.collections {
         declare(WORK, Mode::Strong, Durability::Sync);
     }
+    if options.merging {
+        declare(MERGED, Mode::Eventual, merging::durability(options.seed));
+    }
     if options.eventual.0 + options.switched.0 == 0 {
         return;
     }
     declare(RELAXED, Mode::Eventual, Durability::Relaxed);
     declare(SYNCED, Mode::Eventual, Durability::Sync);
     declare(SWITCHED, Mode::Strong, Durability::Sync);
-    let layout = Layout::of_run(options.seed, options.collections);
+    let layout = Layout::of_run(options);
     // Ids are assigned in name order, after that of `default`. Keys begin with `b` or `y`.
     config.cluster.bootstrap_split = (NamespaceId::DEFAULT.0 + 1..)
         .zip(config.namespaces.keys())

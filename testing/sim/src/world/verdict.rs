@@ -48,6 +48,9 @@ impl World {
             self.account_for_left_out_writes();
         }
         self.check_collections().await;
+        if eventual.held == 0 {
+            self.check_merging().await;
+        }
         self.compare_data(eventual.held == 0).await;
         let (running, most_clocks_correct) = (self.client_net.running(), self.far_ahead.len() < 2);
         let disks = self.stores.iter();

@@ -1,6 +1,6 @@
 //! Records the outcomes of the jobs in one namespace, and checks audits against them.
 
-use super::{JobResult, WORK};
+use super::{JobResult, WORK, numbers_of};
 use crate::invariants::Findings;
 use crate::invariants::collections::{ELEMENTS, ONCE, Outcomes, QUEUE, check_members, check_moves};
 use parking_lot::Mutex;
@@ -152,6 +152,10 @@ impl History {
 
     fn check_set(&self, written: &[u64], count: &[u64], members: &[u64]) {
         self.check_count("set", count, members);
+        // In an eventual period, concurrent replacements merge, and the hash replicates apart from the set.
+        if self.namespace != WORK {
+            return;
+        }
         let written = match *written {
             [_, _, 1] if members.is_empty() => 0..0,
             [start, end, _] => start..end,
@@ -182,13 +186,10 @@ impl History {
 
     /// Extracts the numbers from each reply. Anything else, such as a command's error, is a violation.
     pub(crate) fn numbers(&self, replies: &[Reply]) -> Vec<Vec<u64>> {
-        let checked = |reply| {
-            numbers_of(reply).unwrap_or_else(|| {
-                self.verdict(ELEMENTS, Err(format!("unexpected reply {reply:?}")));
-                Vec::new()
-            })
-        };
-        replies.iter().map(checked).collect()
+        numbers_of(replies).unwrap_or_else(|why| {
+            self.verdict(ELEMENTS, Err(why));
+            Vec::new()
+        })
     }
 
     fn verdict(&self, invariant: &'static str, verdict: Result<(), String>) {
@@ -201,16 +202,4 @@ fn record(outcomes: &mut Outcomes, id: u64, result: &JobResult) {
         Ok(_) => outcomes.acknowledged.insert(id),
         Err(error) => !error.maybe_applied && outcomes.rejected.insert(id),
     };
-}
-
-fn numbers_of(reply: &Reply) -> Option<Vec<u64>> {
-    match reply {
-        Reply::Nil | Reply::NilArray => Some(Vec::new()),
-        Reply::Integer(number) => Some(vec![u64::try_from(*number).ok()?]),
-        Reply::Bulk(text) => Some(vec![std::str::from_utf8(text).ok()?.parse().ok()?]),
-        Reply::Array(replies) | Reply::Set(replies) => {
-            Some(replies.iter().map(numbers_of).collect::<Option<Vec<_>>>()?.concat())
-        }
-        _ => None,
-    }
 }
