@@ -57,8 +57,9 @@ pub fn comparable(mut records: BTreeMap<Bytes, Record>) -> BTreeMap<Bytes, Recor
         if let Some(header) = record.header() {
             record.value = Header { cleared_at: Timestamp::ZERO, ..header }.encode();
         }
-        if record.kind != Kind::String || !record.merge_state.is_empty() {
-            (record.merge_state, record.epoch) = (Bytes::new(), Epoch(0));
+        record.merge_state = Bytes::new();
+        if record.kind != Kind::String {
+            record.epoch = Epoch(0);
         }
     }
     records
