@@ -25,6 +25,8 @@ const MAX_TRACKED_KEYS: usize = 57_000;
 struct KeyVersion {
     timestamp: Timestamp,
     is_live: bool,
+    /// Whether the newer timestamp does not decide a merge with this version.
+    is_joined: bool,
     /// Empty unless the record is live.
     digest: Digest,
 }
@@ -35,7 +37,8 @@ impl KeyVersion {
         if is_live {
             digest.add(&global.as_bytes()[PREFIX_BYTES..], record);
         }
-        KeyVersion { timestamp: record.timestamp, is_live, digest }
+        let is_joined = record.kind.is_collection() || !record.merge_state.is_empty();
+        KeyVersion { timestamp: record.timestamp, is_live, is_joined, digest }
     }
 }
 
@@ -132,7 +135,7 @@ impl Checkpoints {
             return;
         };
         let is_next = open.checkpoint.vector.get(dot.origin) + 1 == dot.sequence;
-        if is_next && incoming.timestamp.unix_ms() < open.checkpoint.at_ms {
+        if is_next && !existing.is_joined && incoming.timestamp.unix_ms() < open.checkpoint.at_ms {
             open.checkpoint.vector.raise(dot.origin, dot.sequence);
             if incoming.timestamp > existing.timestamp {
                 let new = KeyVersion::of(global, incoming, open.is_live(incoming));

@@ -38,7 +38,8 @@ pub(super) struct Moment {
 
 impl Moment {
     fn new(state: &EventualState, epoch: Epoch, timestamp: Timestamp, now_ms: u64) -> Moment {
-        let time = timestamp.at_unix_ms_or_later(state.expired_through_ms);
+        // A transaction writes at the next timestamp, and an element added after the deadline would cancel the expiry.
+        let time = timestamp.next().at_unix_ms_or_later(state.expired_through_ms);
         Moment { epoch, timestamp, time, ttl_start_ms: time.unix_ms().max(now_ms) }
     }
 
@@ -183,15 +184,19 @@ impl EventualApplier<'_> {
         let namespace = global.namespace();
         let mut seen = self.state(namespace).map(|it| it.vector.clone()).unwrap_or_default();
         // The write overwrites the stored record, even one that a sync delivered ahead of the vector.
-        if let Some(dot) = current.as_ref().and_then(conflicts::dot) {
+        let (newest, mut assigned) = (current.as_ref().and_then(conflicts::dot), None);
+        if current.as_ref().is_some_and(|record| !is_plain(record)) {
+            let state = self.merge_state_of(namespace, current.as_ref())?;
+            seen.join(&state.writes);
+            // The entry repeats the last put or delete, and may reach a replica before it.
+            assigned = state.assigned.write.dot().filter(|dot| Some(*dot) != newest);
+        }
+        for dot in newest.into_iter().chain(assigned) {
             seen.raise(dot.origin, dot.sequence);
             // It also overwrites everything that record had seen, which may still be in flight.
             if dot.origin != self.me && !self.is_truncated(namespace, dot) {
                 seen.join(&self.seen_by(namespace, dot)?.unwrap_or_default());
             }
-        }
-        if current.as_ref().is_some_and(|record| !is_plain(record)) {
-            seen.join(&self.merge_state_of(namespace, current.as_ref())?.writes);
         }
         entry.seen = vector_to_wire(&seen);
         let dot = Dot { origin: self.me, sequence: entry.sequence };

@@ -155,17 +155,18 @@ impl EventualApplier<'_> {
         if let Some(state) = self.change(namespace) {
             state.has_merged = true;
         }
-        let hider = Hider { key: &new, element: None };
+        let hider = Hider { key: &new, incoming: &incoming.state, element: None };
         self.list_losers(&global, (&old, &incoming.state), hider, source)?;
 
         let mut count = header.as_ref().map_or(0, |header| header.count);
         count = match (&current, source) {
             // A repair may bring back a lost header.
-            (None, Source::Sync { .. }) => self.recount(&global, (&new, &new), source)?,
-            _ => self.hide_elements(&global, (&old, &new), count, source)?,
+            (None, Source::Sync { .. }) => self.recount(&global, (&new, hider), source)?,
+            _ => self.hide_elements(&global, (&old, hider), count, source)?,
         };
         for (subkey, element) in &incoming.elements {
-            let added = self.join_element(&global, &new, (subkey, element), incoming.epoch, source);
+            let added =
+                self.join_element(&global, hider, (subkey, element), incoming.epoch, source);
             count = count.saturating_add_signed(added?);
         }
         self.track_provisional_expiry(&global, &old, &new);
@@ -202,18 +203,18 @@ impl EventualApplier<'_> {
     fn join_element(
         &mut self,
         owner: &GlobalKey,
-        key: &MergeState,
+        hider: Hider<'_>,
         (subkey, incoming): (&Bytes, &MergeState),
         epoch: Epoch,
         source: &Source<'_>,
     ) -> Result<i64, StorageError> {
-        let global = row_of(owner, subkey);
+        let (key, global) = (hider.key, row_of(owner, subkey));
         let current = self.record(&global)?;
         let mut old = self.merge_state_of(owner.namespace(), current.as_ref())?;
         old.clear(key.hidden_through());
         let mut new = old.clone();
         new.join(incoming);
-        let hider = Hider { key, element: Kind::of_member(subkey).map(|kind| (kind, &new)) };
+        let hider = Hider { element: Kind::of_member(subkey).map(|kind| (kind, &new)), ..hider };
         self.list_losers(&global, (&old, incoming), hider, source)?;
         if new == old || new.newest.timestamp <= key.hidden_through() {
             return Ok(0);
@@ -252,10 +253,11 @@ impl EventualApplier<'_> {
     fn hide_elements(
         &mut self,
         owner: &GlobalKey,
-        (old, new): (&MergeState, &MergeState),
+        (old, hider): (&MergeState, Hider<'_>),
         count: u64,
         source: &Source<'_>,
     ) -> Result<u64, StorageError> {
+        let new = hider.key;
         let is_cleared = new.hidden_through() > old.hidden_through();
         let has_changed = is_cleared || new.visible_above() != old.visible_above();
         let Some(kind) = old.collection().filter(|_| has_changed) else {
@@ -268,7 +270,7 @@ impl EventualApplier<'_> {
         // Only a delete that is concurrent with other writes has to read the rows.
         let left = match !kind.merges() || (is_gone && source.seen().covers(&old.writes)) {
             true => 0,
-            false => self.recount(owner, (old, new), source)?,
+            false => self.recount(owner, (old, hider), source)?,
         };
         if is_cleared {
             self.remove_hidden(owner, new.hidden_through(), count)?;
@@ -276,13 +278,14 @@ impl EventualApplier<'_> {
         Ok(left)
     }
 
-    /// Reads all member rows. Lists those that `new` hides as conflicts, updates sums, and counts the visible ones.
+    /// Reads all member rows. Lists those that are now hidden as conflicts, updates sums, and counts the visible ones.
     fn recount(
         &mut self,
         owner: &GlobalKey,
-        (old, new): (&MergeState, &MergeState),
+        (old, hider): (&MergeState, Hider<'_>),
         source: &Source<'_>,
     ) -> Result<u64, StorageError> {
+        let new = hider.key;
         let (namespace, visible_above) = (owner.namespace(), new.visible_above());
         let Some((kind, tag)) = old.collection().and_then(|it| Some((it, it.member_tag()?))) else {
             return Ok(0);
@@ -294,7 +297,7 @@ impl EventualApplier<'_> {
             let (key, mut row) = found?;
             let mut state = self.merge_state_of(namespace, Some(&row))?;
             state.clear(old.hidden_through());
-            let hider = Hider { key: new, element: Some((kind, &state)) };
+            let hider = Hider { element: Some((kind, &state)), ..hider };
             for (loser, winner) in self.unseen_losers(&state, hider, source) {
                 match lost.len() < MAX_HIDDEN_CONFLICTS {
                     true => lost.push((key.clone(), loser, winner)),

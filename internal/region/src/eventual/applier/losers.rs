@@ -12,6 +12,8 @@ use rdb_types::{GlobalKey, Record, Timestamp};
 #[derive(Clone, Copy)]
 pub(super) struct Hider<'a> {
     pub(super) key: &'a MergeState,
+    /// The key's incoming state. Its kind hides older elements even if it loses to newer ones.
+    pub(super) incoming: &'a MergeState,
     /// For the writes of an element: the kind of its collection, and its own state.
     pub(super) element: Option<(Kind, &'a MergeState)>,
 }
@@ -31,8 +33,15 @@ impl Hider<'_> {
         if loser.tombstone {
             return None;
         }
-        let is_other_kind = self.key.added_kind != kind && self.key.added.timestamp > began;
-        newer(self.key).or_else(|| is_other_kind.then(|| record(self.key.added, None)))
+        let other_kind = [self.key, self.incoming]
+            .into_iter()
+            .find(|it| it.added_kind != kind && it.added.timestamp > began);
+        // Increments count a value that is not a number as 0.
+        let increment = state.increments.iter().max_by_key(|it| it.write).filter(|_| {
+            kind != Kind::SortedSet && began > state.cleared_at && !is_number(&loser.value)
+        });
+        let added = other_kind.map(|it| it.added).or(increment.map(|it| it.write));
+        newer(self.key).or_else(|| added.map(|write| record(write, None)))
     }
 
     /// The puts, deletes and totals that are visible in `state` and hidden now, each with the write that hides it.
@@ -45,6 +54,10 @@ impl Hider<'_> {
             self.winner_over(&loser, began).map(|winner| (loser, winner))
         })
     }
+}
+
+fn is_number(value: &[u8]) -> bool {
+    str::from_utf8(value).is_ok_and(|text| text.parse().is_ok_and(|it: f64| !it.is_nan()))
 }
 
 fn assignment(assigned: &Assignment) -> Option<Record> {

@@ -159,7 +159,9 @@ impl EventualApplier<'_> {
         let has_expired = current.as_ref().is_some_and(|record| {
             record.kind.is_collection() && (1..=through_ms).contains(&record.expires_at_ms)
         });
-        if !has_expired && !is_provisional(&state) {
+        // A sync may have delivered an element, but not yet the header that extends the deadline.
+        let is_syncing = self.state(namespace).is_some_and(|it| !it.partial.is_empty());
+        if is_syncing || !(has_expired || is_provisional(&state)) {
             return Ok(false);
         }
         // Clearing no further than the last element spares a new value from a store whose clock is behind.

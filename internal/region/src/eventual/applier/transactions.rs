@@ -21,7 +21,7 @@ use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::collection::{Kind, PREFIX, SORTED_BY_SCORE};
 use rdb_types::merge::{MergeState, Number, WriteId};
-use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record};
+use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An entry must fit in a message between stores.
@@ -239,9 +239,13 @@ impl EventualApplier<'_> {
         moment: Moment,
     ) -> Result<MergeState, Failure> {
         let mut state = self.merge_state_of(namespace, current)?;
+        let collected = self.state(namespace).map_or(Timestamp::ZERO, |it| it.collected_through);
+        // A sync has delivered elements before their header. Other replicas may still hold an earlier value's expiry.
+        if state.collection().is_some() && state.expiry_timestamp == Timestamp::ZERO {
+            state.expiry_timestamp = Timestamp(collected.0.saturating_add(1));
+        }
         match current {
-            None => state
-                .clear(self.state(namespace).map_or(state.cleared_at, |it| it.collected_through)),
+            None => state.clear(collected),
             Some(record) if record.is_expired(moment.time) => state.clear_expired(moment.timestamp),
             Some(_) if state.collection().is_some() => state.clear(state.visible_above()),
             Some(_) => {}
