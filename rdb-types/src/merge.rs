@@ -12,6 +12,8 @@
 mod format;
 mod increment;
 mod state;
+#[cfg(test)]
+mod state_tests;
 
 pub use increment::{Increment, Number};
 pub use state::{Assignment, MergeState, WriteId};

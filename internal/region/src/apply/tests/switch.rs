@@ -639,3 +639,4 @@ fn a_reused_name_starts_at_the_given_epoch() {
 }
 
 mod collections;
+mod merging;
