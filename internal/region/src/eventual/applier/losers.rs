@@ -47,12 +47,21 @@ impl Hider<'_> {
     /// The puts, deletes and totals that are visible in `state` and hidden now, each with the write that hides it.
     fn losers(self, state: &MergeState) -> impl Iterator<Item = (Record, Record)> {
         let assigned = assignment(&state.assigned).filter(|it| it.timestamp > state.cleared_at);
-        let assigned = assigned.map(|it| (it.timestamp, it));
-        let totals =
-            state.increments.iter().map(|it| (it.began, record(it.write, Some(it.result.clone()))));
-        assigned.into_iter().chain(totals).filter_map(move |(began, loser)| {
-            self.winner_over(&loser, began).map(|winner| (loser, winner))
-        })
+        let assigned = assigned.and_then(|loser| {
+            let winner = self.winner_over(&loser, loser.timestamp).or(self.clearer_of(&loser))?;
+            Some((loser, winner))
+        });
+        let totals = state.increments.iter().filter_map(move |total| {
+            let loser = record(total.write, Some(total.result.clone()));
+            self.winner_over(&loser, total.began).map(|winner| (loser, winner))
+        });
+        assigned.into_iter().chain(totals)
+    }
+
+    /// The write that hides the put of a key by clearing an expired value that was newer.
+    fn clearer_of(self, put: &Record) -> Option<Record> {
+        let is_cleared = self.element.is_none() && put.timestamp <= self.key.cleared_at;
+        (is_cleared && !put.tombstone).then(|| record(self.key.newest, None))
     }
 }
 

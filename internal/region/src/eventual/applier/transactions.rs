@@ -188,7 +188,8 @@ impl EventualApplier<'_> {
         let write = WriteId { timestamp: moment.timestamp.next(), sequence: entry.sequence };
         let is_live = current.is_some_and(|record| moment.sees(record));
         let mut state = self.state_to_update(global.namespace(), current, moment)?;
-        if written.is_new && is_live && !written.is_emptied {
+        // A collection that fills a missing key is marked as emptied, so that it merges with those of other stores.
+        if written.is_new && !written.is_emptied {
             state.assign(WriteId { timestamp: moment.timestamp, ..write }, None, 0);
         }
         state.note(write);

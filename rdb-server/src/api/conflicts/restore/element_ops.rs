@@ -80,7 +80,8 @@ impl StrongWrite {
         if header.is_some() || count > 0 {
             let (header_ops, write) = header_write(&key, kind, count, expiry);
             ops = header_ops;
-            writes.push(CollectionWrite { rows, is_new: header.is_none(), ..write });
+            let (is_new, is_emptied) = (header.is_none(), header.is_none() || write.is_emptied);
+            writes.push(CollectionWrite { rows, is_new, is_emptied, ..write });
         }
         let txn = TxnRequest::when([Compare::version(key.clone(), version)], ops);
         WriteOp { epoch, jobs, ..op(&key, txn, writes) }

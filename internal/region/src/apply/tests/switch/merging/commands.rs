@@ -142,7 +142,7 @@ fn write_elements(
         key: key.into(),
         r#type: if is_emptied { 0 } else { kind as i32 },
         is_new: is_missing && !is_emptied,
-        is_emptied,
+        is_emptied: is_emptied || is_missing,
         rows,
         ..CollectionWrite::default()
     };
