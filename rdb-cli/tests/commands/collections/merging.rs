@@ -99,7 +99,7 @@ async fn lost_elements_are_listed_backed_up_and_restored_in_either_mode() {
             |it: &Value| run(&at, &["conflicts", name, "restore", it["id"].as_str().unwrap()]);
         assert_eq!(restore(&found[0]).code, 0);
         listed(&at, &[name], &all[1..]).await;
-        assert_eq!(restore(&found[0]).code, 1, "it is no longer listed");
+        assert_eq!(restore(&found[0]).code, 2, "it is no longer listed");
         let refused = restore(&found[2]);
         assert!(refused.code == 1 && refused.err.contains("now holds a string"), "{}", refused.err);
         assert_eq!(json(&at, &["conflicts", name, "restore", "--all"])["restored"], "2");

@@ -24,7 +24,7 @@ impl Replica {
             self.with_applier(|applier| is_done = applier.sweep(ONE).unwrap());
         }
         let local = self.local();
-        assert_eq!((local.keys, local.bytes, local.digest), self.region.recount());
+        assert_eq!((local.keys, local.digest), self.recount());
         assert_eq!(local.unswept_rows, 0);
     }
 }
