@@ -7,13 +7,15 @@
 use super::Peer;
 use super::corruption::ReadKind;
 use rdb_proto::raft::{WriteOp, write_result::Applied};
-use rdb_region::eventual::state::load_ids;
+use rdb_region::eventual::state::{EventualState, load_ids};
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::removals;
 use rdb_region::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
 use rdb_runtime::error::Error;
 use rdb_storage::Family;
-use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RequestId, Timestamp};
+use rdb_types::{
+    Epoch, GlobalKey, Mode, NamespaceId, Reason, Record, RequestId, Timestamp, VersionVector,
+};
 
 impl Peer {
     /// Reads a record of an eventual namespace. This keeps working while a snapshot replaces the rest of the region.
@@ -81,6 +83,14 @@ impl Peer {
     pub(crate) fn has_any_rows(&self) -> bool {
         let all: Vec<_> = self.cell.with(|summary| summary.namespaces.keys().copied().collect());
         all.into_iter().any(|namespace| self.has_rows(namespace))
+    }
+
+    /// The GC watermark on disk. Unlike the one in memory, it covers every tombstone that an earlier read has missed.
+    pub(crate) fn stored_gc_watermark(
+        &self,
+        namespace: NamespaceId,
+    ) -> Result<VersionVector, Error> {
+        Ok(EventualState::load(self.id(), namespace, self.engine.as_ref())?.gc_watermark)
     }
 
     /// Calls [`removals::removed_in`] for a key for which [`Peer::current_record`] finds nothing.

@@ -135,7 +135,7 @@ impl Region {
         row: &ConflictRow,
         existing: Option<&Record>,
     ) -> Result<bool, Error> {
-        let eventual_state = self.peer.eventual().state(namespace);
+        let gc_watermark = self.peer.stored_gc_watermark(namespace)?;
         let removed = match existing {
             Some(_) => None,
             None => self.peer.removed_in(&GlobalKey::new(namespace, &row.key))?,
@@ -143,12 +143,7 @@ impl Region {
         Ok(self.peer.cell().with(|summary| {
             summary.namespaces.get(&namespace).is_none_or(|state| {
                 let quarantined_at = (Epoch(row.epoch), Timestamp(row.timestamp));
-                state.is_touched_since(
-                    quarantined_at,
-                    existing,
-                    removed,
-                    &eventual_state.gc_watermark,
-                )
+                state.is_touched_since(quarantined_at, existing, removed, &gc_watermark)
             })
         }))
     }
