@@ -101,7 +101,8 @@ async fn lost_elements_are_listed_backed_up_and_restored_in_either_mode() {
         listed(&at, &[name], &all[1..]).await;
         assert_eq!(restore(&found[0]).code, 2, "it is no longer listed");
         let refused = restore(&found[2]);
-        assert!(refused.code == 1 && refused.out.contains("now holds a string"), "{}", refused.out);
+        let printed = String::from_utf8_lossy(&refused.out);
+        assert!(refused.code == 1 && printed.contains("now holds a string"), "{printed}");
         assert_eq!(json(&at, &["conflicts", name, "restore", "--all"])["restored"], "2");
         run_all(&mut one, &[select]).await;
         reaches(&mut one, "HGETALL h", r#"["f", "lost", "g", "lost", "kept", "1"]"#).await;
