@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - A write that replaces or removes a header also removes its rows, or leaves a [sweep](crate::sweep) for them.
+//! - A write that replaces or removes a header also removes its rows, or leaves a [sweep] for them.
 //! - The work of removing rows is bounded for each log entry, however entries are batched.
 //! - A namespace has either rows or users' keys under the rows' prefix, never both.
 
