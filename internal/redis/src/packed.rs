@@ -11,7 +11,8 @@ const MAX_DEPTH: usize = 256;
 
 /// Encodes a reply.
 pub fn pack(reply: &Reply) -> Bytes {
-    let mut packed = Vec::new();
+    // Growing a large buffer would hold it twice.
+    let mut packed = Vec::with_capacity(reply.size());
     put(&mut packed, reply);
     packed.into()
 }

@@ -2,7 +2,7 @@
 
 use super::executor::{Work, failed, moved};
 use super::job::{self, Setting, too_late};
-use super::limits::{JOB_TIME, is_full, placement_for};
+use super::limits::{JOB_TIME, MAX_JOB_BYTES, is_full, placement_for};
 use super::storage::to_abort;
 use super::{Done, Host, Reservation};
 use crate::api::Snapshot;
@@ -12,7 +12,7 @@ use rdb_proto::raft::JobResult;
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_redis::changes::Changes;
-use rdb_redis::reply::Abort;
+use rdb_redis::reply::{Abort, Reply};
 use rdb_redis::storage::Budget;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
@@ -85,16 +85,20 @@ impl Evaluation {
             None => (self.evaluate(work)?, false),
         };
         self.host.api.set_arrival(&mut done);
-        let result = done.into_wire();
         let written = self.changes.written_bytes().saturating_sub(written_before);
-        let placement = placement_for(result.encoded_len(), written);
-        if placement <= work.placement {
-            return Ok(Verdict::Tentative(result));
+        let mut result_bytes: usize = done.replies.iter().flatten().map(Reply::size).sum();
+        // Encoding copies the replies, which the reservation does not cover if they are too large to travel.
+        if result_bytes <= MAX_JOB_BYTES {
+            let result = done.into_wire();
+            result_bytes = result.encoded_len();
+            if placement_for(result_bytes, written) <= work.placement {
+                return Ok(Verdict::Tentative(result));
+            }
         }
         if !is_behind_others {
             self.changes.roll_back();
         }
-        Ok(Verdict::Final(moved(placement, result.encoded_len())))
+        Ok(Verdict::Final(moved(placement_for(result_bytes, written), result_bytes)))
     }
 
     fn evaluate(&mut self, work: &Work) -> Result<Done, Error> {
