@@ -3,12 +3,12 @@
 //! A command opens a [`Collection`], changes rows and `count`, and saves it. It must report its own errors before its
 //! first write, because they undo nothing.
 
-use crate::changes::{Intent, Needs};
-use crate::db::Db;
+use crate::changes::{Intent, Needs, WRITE_OVERHEAD_BYTES};
+use crate::db::{Db, commit_too_large};
 use crate::reply::{Abort, Outcome};
-use crate::storage::Value;
+use crate::storage::{MAX_COMMIT_BYTES, Value};
 use bytes::Bytes;
-use rdb_types::collection::{Header, Kind, member_subkey};
+use rdb_types::collection::{Header, Kind, MEMBER_AT, member_subkey};
 use rdb_types::{Expiry, Timestamp};
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -49,6 +49,26 @@ pub(crate) struct Collection {
 /// The error for a header or row that cannot be decoded.
 pub(crate) fn corrupt(what: &str) -> Abort {
     Abort::Rejected(format!("the stored {what} is corrupt"))
+}
+
+/// The least that a commit counts for `count` elements under `key`, if the elements have `bytes` in all.
+pub(crate) fn commit_bytes(key: &[u8], kind: Kind, count: u64, bytes: usize) -> usize {
+    let row = WRITE_OVERHEAD_BYTES + key.len();
+    let (overhead, copies) = match kind {
+        Kind::Hash | Kind::Set => (row + MEMBER_AT, 1),
+        // The member's row and its index row each hold the score.
+        Kind::SortedSet => (2 * (row + size_of::<f64>()) + MEMBER_AT + 1, 2),
+        _ => (row, 1),
+    };
+    (count as usize).saturating_mul(overhead).saturating_add(copies * bytes)
+}
+
+/// Fails if one commit cannot write the elements. A command that stores its result calls this before and while it reads.
+pub(crate) fn check_result(key: &[u8], kind: Kind, count: u64, bytes: usize) -> Result<(), Abort> {
+    match commit_bytes(key, kind, count, bytes) <= MAX_COMMIT_BYTES {
+        true => Ok(()),
+        false => Err(commit_too_large()),
+    }
 }
 
 impl Collection {

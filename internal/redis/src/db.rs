@@ -79,9 +79,7 @@ impl<'a> Db<'a> {
         let is_one_commit =
             || self.changes.needs > Needs::Nothing || self.storage.require(Needs::Atomics).is_ok();
         if written > MAX_COMMIT_BYTES && is_one_commit() {
-            let limit = MAX_COMMIT_BYTES >> 20;
-            let text = format!("the command or transaction writes more than {limit} MiB: split it");
-            return Err(Abort::Rejected(text));
+            return Err(commit_too_large());
         }
         let bytes = bytes + self.held_bytes + written.saturating_sub(self.inherited_bytes);
         if bytes > MAX_BYTES
@@ -277,4 +275,9 @@ impl<'a> Db<'a> {
 /// A string with the expiry of `old`.
 fn successor(old: Option<&Value>, bytes: Bytes) -> Value {
     Value { kind: Kind::String, bytes, expiry: old.map_or(Expiry::Default, |old| old.expiry) }
+}
+
+pub(crate) fn commit_too_large() -> Abort {
+    let limit = MAX_COMMIT_BYTES >> 20;
+    Abort::Rejected(format!("the command or transaction writes more than {limit} MiB: split it"))
 }

@@ -7,7 +7,7 @@ pub(crate) mod random;
 use super::lists::list::List;
 use super::streams::{format::State, id::StreamId};
 use crate::changes::{Intent, Needs, WRITE_OVERHEAD_BYTES};
-use crate::collection::{Collection, tag};
+use crate::collection::{Collection, commit_bytes, tag};
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err};
 use crate::storage::{MAX_COMMIT_BYTES, Value};
@@ -63,9 +63,8 @@ fn rows_to_copy(db: &Db, of: &Collection, to: &Bytes) -> Result<Vec<(Bytes, Byte
             MAX_COMMIT_BYTES >> 20
         ))),
     };
-    let overhead = WRITE_OVERHEAD_BYTES + to.len();
-    check((of.count as usize).saturating_mul(overhead))?;
-    let mut bytes = 0;
+    check(commit_bytes(to, of.kind, of.count, 0))?;
+    let (overhead, mut bytes) = (WRITE_OVERHEAD_BYTES + to.len(), 0);
     let rows = live_ranges(of)?.into_iter().flat_map(|subkeys| db.rows(of, subkeys, false));
     let rows = rows.map(|row| {
         let (subkey, value) = row?;

@@ -2,13 +2,13 @@
 
 use crate::args::{at_least, negatable, word};
 use crate::changes::Needs;
-use crate::collection::{Collection, tag, tag::SET_MEMBER};
+use crate::collection::{Collection, check_result, tag, tag::SET_MEMBER};
 use crate::command::{ALL, Command, NONE, ONE, TWO, counted_keys, read, write};
 use crate::db::Db;
 use crate::members::{self, Member, Scan};
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
 use bytes::Bytes;
-use rdb_types::collection::{Kind, member_subkey};
+use rdb_types::collection::{Kind, MEMBER_AT, member_subkey};
 use std::collections::BTreeSet;
 
 pub(crate) static COMMANDS: &[Command] = &[
@@ -26,7 +26,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     write("srem", -3, ONE, |db, args| Ok(remove(db, &args[1], SET, &args[2..])?.into())),
     write("smove", 4, TWO, smove),
     write("spop", -2, ONE, spop),
-    write("sunionstore", -3, ALL, |db, args| store(db, args, union)),
+    write("sunionstore", -3, ALL, sunionstore),
     write("sinterstore", -3, ALL, |db, args| store(db, args, intersection)),
     write("sdiffstore", -3, ALL, |db, args| store(db, args, difference)),
 ];
@@ -217,23 +217,30 @@ fn difference<'a>(db: &'a Db, sets: &'a [Option<Collection>]) -> Subkeys<'a> {
     }
 }
 
-/// The distinct subkeys of an operation's result, within the memory limit.
-fn compute(db: &mut Db, keys: &[Bytes], operation: Operation) -> Outcome<BTreeSet<Bytes>> {
+/// The distinct subkeys of an operation's result, within the memory limit, and within a commit if it has a destination.
+fn compute(
+    db: &mut Db,
+    keys: &[Bytes],
+    operation: Operation,
+    destination: Option<&Bytes>,
+) -> Outcome<BTreeSet<Bytes>> {
     let sets = open_all(db, keys)?;
     let (mut result, mut bytes) = (BTreeSet::new(), 0);
     for subkey in operation(db, &sets) {
         let subkey = subkey?;
-        let size = subkey.len() + size_of::<Bytes>();
+        let size = subkey.len().saturating_sub(MEMBER_AT);
         if result.insert(subkey) {
             bytes += size;
-            db.check_size(bytes)?;
+            db.check_size(bytes + result.len() * (MEMBER_AT + size_of::<Bytes>()))?;
+            destination
+                .map_or(Ok(()), |key| check_result(key, Kind::Set, result.len() as u64, bytes))?;
         }
     }
     Ok(result)
 }
 
 fn reply(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
-    let rows = compute(db, &args[1..], operation)?.into_iter().map(|it| (it, Bytes::new()));
+    let rows = compute(db, &args[1..], operation, None)?.into_iter().map(|it| (it, Bytes::new()));
     let mut names = Vec::from_iter(rows.map(|row| members::member_of(row).0));
     names.sort_unstable();
     Ok(set_reply(names))
@@ -241,7 +248,7 @@ fn reply(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
 
 fn store(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
     db.require(Needs::Atomics)?;
-    let result = compute(db, &args[2..], operation)?;
+    let result = compute(db, &args[2..], operation, Some(&args[1]))?;
     let count = result.len() as u64;
     if count > 0 {
         let mut set = db.create(&args[1], Kind::Set)?;
@@ -252,6 +259,14 @@ fn store(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
         db.delete(&args[1])?;
     }
     Ok(count.into())
+}
+
+fn sunionstore(db: &mut Db, args: &[Bytes]) -> Outcome {
+    db.require(Needs::Atomics)?;
+    for set in open_all(db, &args[2..])?.into_iter().flatten() {
+        check_result(&args[1], Kind::Set, set.count, 0)?;
+    }
+    store(db, args, union)
 }
 
 fn sintercard(db: &mut Db, args: &[Bytes]) -> Outcome {

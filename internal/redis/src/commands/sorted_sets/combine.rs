@@ -5,7 +5,7 @@ use super::set::SortedSet;
 use super::{entries_reply, parse_score, sort};
 use crate::args::{at_least, integer, word};
 use crate::changes::Needs;
-use crate::collection::{Collection, tag};
+use crate::collection::{Collection, check_result, tag};
 use crate::db::Db;
 use crate::members;
 use crate::reply::{Abort, Outcome, err, syntax_error, wrong_type};
@@ -163,11 +163,21 @@ impl Request {
         })
     }
 
-    fn result(&self, db: &Db) -> Result<Vec<Entry>, Abort> {
+    /// Stops as soon as the result cannot be stored at `destination`.
+    fn result(&self, db: &Db, destination: Option<&Bytes>) -> Result<Vec<Entry>, Abort> {
+        let check = |count, bytes| {
+            destination.map_or(Ok(()), |key| check_result(key, Kind::SortedSet, count, bytes))
+        };
+        if self.operation == Operation::Union {
+            self.inputs
+                .iter()
+                .flat_map(|it| &it.collection)
+                .try_for_each(|it| check(it.count, 0))?;
+        }
         let (mut scores, mut bytes) = (BTreeMap::new(), 0);
         for entry in self.entries(db) {
             let (member, score) = entry?;
-            let size = member.len() + size_of::<Entry>();
+            let size = member.len();
             scores
                 .entry(member)
                 .and_modify(|it| *it = (self.aggregate)(*it, score))
@@ -175,7 +185,8 @@ impl Request {
                     bytes += size;
                     score
                 });
-            db.check_size(bytes)?;
+            db.check_size(bytes + scores.len() * size_of::<Entry>())?;
+            check(scores.len() as u64, bytes)?;
         }
         Ok(scores.into_iter().collect())
     }
@@ -183,14 +194,15 @@ impl Request {
 
 pub(super) fn reply(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
     let request = Request::parse(db, args, operation, Purpose::Reply)?;
-    let mut entries = request.result(db)?;
+    let mut entries = request.result(db, None)?;
     sort(&mut entries);
     Ok(entries_reply(entries, request.has_scores))
 }
 
 pub(super) fn store(db: &mut Db, args: &[Bytes], operation: Operation) -> Outcome {
     db.require(Needs::Atomics)?;
-    let entries = Request::parse(db, args, operation, Purpose::Store)?.result(db)?;
+    let entries =
+        Request::parse(db, args, operation, Purpose::Store)?.result(db, Some(&args[1]))?;
     Ok(SortedSet::store(db, &args[1], &entries)?.into())
 }
 

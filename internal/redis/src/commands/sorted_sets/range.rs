@@ -5,10 +5,12 @@ use super::format::{Entry, after, after_prefix, entry_of, index_key};
 use super::set::SortedSet;
 use crate::args::{integer, word};
 use crate::changes::Needs;
+use crate::collection::check_result;
 use crate::commands::ordered::{End, Positions};
 use crate::db::Db;
 use crate::reply::{Abort, Outcome, Reply, err, syntax_error};
 use bytes::Bytes;
+use rdb_types::collection::Kind;
 use std::ops::Range;
 
 const EVERY: Range<u64> = 0..u64::MAX;
@@ -204,7 +206,13 @@ pub(super) fn read(db: &mut Db, args: &[Bytes], form: Option<(By, End)>) -> Outc
 
 pub(super) fn store(db: &mut Db, args: &[Bytes]) -> Outcome {
     db.require(Needs::Atomics)?;
-    let entries = Query::parse(&args[3..], None, true)?.run(db, &args[2])?;
+    let query = Query::parse(&args[3..], None, true)?;
+    if let (Selection::Ranks(ranks), Some(set)) = (&query.selection, SortedSet::open(db, &args[2])?)
+    {
+        let Range { start, end } = ranks.within(set.len());
+        check_result(&args[1], Kind::SortedSet, end - start, 0)?;
+    }
+    let entries = query.run(db, &args[2])?;
     Ok(SortedSet::store(db, &args[1], &entries)?.into())
 }
 
