@@ -190,7 +190,7 @@ impl Api {
             let answer = match is_eventual {
                 // A batch here would neither find an earlier attempt nor take a turn.
                 true if form.job.is_resent || form.job.waiter != 0 => return Ok(None),
-                true => self.run_job_here(namespace, form.job.clone()).await,
+                true => self.run_job_here(namespace, form.job.clone(), timeout).await,
                 false => self.send_job(namespace, form.job.clone(), timeout).await,
             };
             let error = match answer {

@@ -9,8 +9,8 @@ use prost::Message;
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, RunJobs, peer_request, peer_response};
-use rdb_runtime::error::Error;
-use rdb_types::Mode;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Mode, Reason};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,9 +88,15 @@ impl Api {
         self: &Arc<Self>,
         namespace: &str,
         job: raft::Job,
+        timeout: Duration,
     ) -> Result<Answer, Error> {
         let request = RunJobs { namespace: namespace.to_owned(), jobs: vec![job] };
-        let mut reply = self.receive_jobs(self.store_id, Mode::Eventual, request).await?;
+        // A batch runs until the latest deadline of its jobs.
+        let running = self.receive_jobs(self.store_id, Mode::Eventual, request);
+        let mut reply = tokio::time::timeout(timeout, running).await.map_err(|_| {
+            let text = "the command ran past the request timeout";
+            Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::Unknown)
+        })??;
         reply.outcomes.pop().and_then(|it| it.outcome).ok_or_else(super::unexpected)
     }
 
