@@ -92,7 +92,10 @@ impl Settings {
         // Each WAL file records where its predecessor ended. Recovery can then detect that a power loss truncated one
         // file while a later one survived. Skipping such a hole would apply writes without their predecessors. The
         // option has no setter.
-        let mut db = Options::default().get_options_from_string("track_and_verify_wals=true")?;
+        //
+        // Files are not preallocated. Together with the small `bytes_per_sync`, that shortens the WAL syncs during a flush.
+        let mut db = Options::default()
+            .get_options_from_string("track_and_verify_wals=true;allow_fallocate=false")?;
         // The manifest records the length of each closed WAL file once it is synced. This distinguishes such a hole,
         // which holds nothing acknowledged, from the loss of synced data.
         db.set_track_and_verify_wals_in_manifest(true);
@@ -111,7 +114,7 @@ impl Settings {
         db.set_allow_concurrent_memtable_write(false);
         db.set_enable_write_thread_adaptive_yield(false);
         // Write large files back incrementally, or WAL syncs would wait behind them.
-        db.set_bytes_per_sync(1 << 20);
+        db.set_bytes_per_sync(256 << 10);
         db.set_max_total_wal_size(MIN_TOTAL_WAL_BYTES.max(2 * options.write_buffer_bytes as u64));
         db.set_write_buffer_manager(&WriteBufferManager::new_write_buffer_manager(
             options.write_buffer_bytes,
