@@ -2,15 +2,18 @@
 
 pub(crate) use rdb_testkit::node::Node;
 use rdb_testkit::process::clean;
+use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The program under test.
+/// The program under test. `TESTED_SERVER` can name an optimized build of the same source, to save time.
 pub(crate) fn server() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_rdb-server"))
+    static OTHER: LazyLock<Option<OsString>> = LazyLock::new(|| std::env::var_os("TESTED_SERVER"));
+    Path::new(OTHER.as_deref().unwrap_or(env!("CARGO_BIN_EXE_rdb-server").as_ref()))
 }
 
 /// The result of a process that exited by itself.
