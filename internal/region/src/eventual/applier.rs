@@ -445,7 +445,7 @@ impl<'a> EventualApplier<'a> {
             }
             // A sync may resend a write that was applied here. Its conflicts were checked when it was overwritten.
             (Winner::Current, Some(current)) if !self.was_applied(namespace, &incoming, source) => {
-                self.arrived_late(namespace, key, &incoming, current)?;
+                self.arrived_late(namespace, key, &incoming, current, false)?;
             }
             _ => {}
         }
@@ -568,6 +568,18 @@ const REASON_ARRIVED_LATE: &str = "it arrived after a newer write that had not s
 const REASON_LOST_IN_SYNC: &str = "a newer write won, in a copy of a replica that lacked this one: whether its writer had seen it is not known";
 const REASON_ENTRY_TRUNCATED: &str =
     "it arrived after a newer write whose log entry is gone: whether that had seen it is not known";
+const REASON_INCREMENT: &str =
+    "a concurrent write replaced or deleted the value that it incremented";
+const REASON_INCREMENT_UNORDERED: &str = "another write replaced or deleted the value that it incremented: whether that had seen the increment is not known";
+
+/// Adapts a reason to the loser. An increment is discarded even if it is newer than the winner.
+fn reason_for(reason: &'static str, is_increment: bool) -> &'static str {
+    match reason {
+        _ if !is_increment => reason,
+        REASON_OVERWRITTEN | REASON_ARRIVED_LATE => REASON_INCREMENT,
+        _ => REASON_INCREMENT_UNORDERED,
+    }
+}
 
 fn record_of(entry: &OriginEntry) -> Record {
     Record {

@@ -8,8 +8,14 @@ use crate::request_ids::{IdTable, MAX_IDS_PER_GENERATION};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::convert::vector_to_wire;
-use rdb_proto::raft::{OriginEntry, WriteOp, write_op::Kind};
+use rdb_proto::kv::txn_op::{Increment, Op, Put};
+use rdb_proto::kv::{TxnOp, TxnRequest};
+use rdb_proto::raft::collection_write::Row;
+use rdb_proto::raft::{
+    CollectionWrite, CollectionWrites, ConflictRow, OriginEntry, WriteOp, write_op::Kind,
+};
 use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View, WriteBatch};
+use rdb_types::collection::{self, HASH_FIELD, Header, member_subkey};
 use rdb_types::{
     Digest, Dot, Epoch, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector,
 };
@@ -418,5 +424,66 @@ fn a_sources_conflict_is_adopted_unless_resolved_locally() {
                 .unwrap()
         });
         assert_eq!(replica.state().conflicts, listed, "{case}");
+    }
+}
+
+/// Regression: the type was checked only before the write, so a restored field replaced a string written in between.
+#[test]
+fn restoring_an_element_to_another_type_is_rejected_and_can_be_repeated() {
+    let header = Header { count: 1, ..Header::default() }.encode();
+    let header: TxnOp = Op::Put(Put { key: "k".into(), value: header, ttl_ms: 0 }).into();
+    let write = CollectionWrite {
+        key: "k".into(),
+        r#type: collection::Kind::Hash as i32,
+        rows: vec![Row { subkey: member_subkey(HASH_FIELD, b"f"), value: Some("lost".into()) }],
+        ..CollectionWrite::default()
+    };
+    let writes = CollectionWrites { writes: vec![write], edits: Vec::new() };
+    let txn = TxnRequest::when([], vec![header]);
+    let restore = WriteOp {
+        kind: Kind::Collections as i32,
+        value: [txn.encode_to_vec(), writes.encode_to_vec()].concat().into(),
+        request_id: conflicts::restore_id(&ConflictRow::default()).into(),
+        ..put("k", 0)
+    };
+    let replica = Replica::new(1);
+    replica.batch(|applier| {
+        accept(applier, &put("k", 0), timestamp(0, 1));
+        let rejected = applier.accept(&restore, Epoch(1), (timestamp(1, 1), 0), RETENTION_MS);
+        assert!(rejected.unwrap().unwrap_err().metadata.contains_key("type"));
+    });
+    assert_eq!(replica.record("k").unwrap().value, "value");
+    replica.batch(|applier| {
+        accept(applier, &WriteOp { kind: Kind::Delete as i32, ..put("k", 0) }, timestamp(2, 1));
+        accept(applier, &restore, timestamp(3, 1));
+    });
+    assert_eq!(replica.record("k").unwrap().kind, collection::Kind::Hash);
+}
+
+/// Regression: the reason spoke of a newer write, although the increment was the newer one.
+#[test]
+fn a_discarded_increment_is_listed_with_its_own_reason() {
+    let increment: TxnOp = Op::Increment(Increment { key: "k".into(), by: 1 }).into();
+    let value = TxnRequest::when([], vec![increment]).encode_to_vec().into();
+    let increment = WriteOp { kind: Kind::Txn as i32, value, ..put("k", 0) };
+    let (counting, putting) = (Replica::new(1), Replica::new(2));
+    counting.batch(|applier| accept(applier, &increment, timestamp(0, 1)));
+    putting.batch(|applier| accept(applier, &put("k", 0), timestamp(10, 2)));
+    counting.batch(|applier| accept(applier, &increment, timestamp(20, 1)));
+    for (from, to, entries) in [(&counting, &putting, 2), (&putting, &counting, 1)] {
+        for sequence in 1..=entries {
+            let key = layout::entry(REGION, NAMESPACE, Dot { origin: from.me, sequence });
+            let encoded = from.engine.get(Family::OriginLog, &key).unwrap().unwrap();
+            let entry = OriginEntry::decode(encoded.clone()).unwrap();
+            to.batch(|applier| {
+                applier.merge(NAMESPACE, from.me, &entry, encoded, RETENTION_MS).unwrap();
+            });
+        }
+        let rows = super::listing::listed(&to.engine, REGION, NAMESPACE, None);
+        let reasons: Vec<String> = rows.map(|row| row.unwrap().reason).collect();
+        assert_eq!(
+            reasons,
+            ["a concurrent write replaced or deleted the value that it incremented"]
+        );
     }
 }

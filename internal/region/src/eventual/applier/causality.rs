@@ -4,7 +4,9 @@
 //!
 //! Invariant: a causally overwritten write is not in the conflict log.
 
-use super::{EventualApplier, REASON_ARRIVED_LATE, REASON_ENTRY_TRUNCATED, Source, corrupt};
+use super::{
+    EventualApplier, REASON_ARRIVED_LATE, REASON_ENTRY_TRUNCATED, Source, corrupt, reason_for,
+};
 use crate::eventual::conflicts;
 use crate::layout::eventual as layout;
 use bytes::Bytes;
@@ -185,13 +187,14 @@ impl EventualApplier<'_> {
         key: &Bytes,
         loser: &Record,
         winner: &Record,
+        is_increment: bool,
     ) -> Result<(), StorageError> {
         let reason = match self.stored_had_seen(namespace, winner, loser)? {
             Some(true) => return Ok(()),
             Some(false) => REASON_ARRIVED_LATE,
             None => REASON_ENTRY_TRUNCATED,
         };
-        self.conflict(namespace, key, loser, winner, reason)
+        self.conflict(namespace, key, loser, winner, reason_for(reason, is_increment))
     }
 
     pub(super) fn conflict(

@@ -6,8 +6,8 @@
 //! - Each live member row of a sorted set has one index row, with its timestamp. Index rows are never replicated.
 //! - Rows that a merge hides for good are removed, or left to a sweep.
 
-use super::losers::Hider;
-use super::{EventualApplier, Source, corrupt};
+use super::losers::{Hider, is_increment};
+use super::{EventualApplier, Source, corrupt, reason_for};
 use crate::change::{At, Kind as ChangeKind};
 use crate::layout;
 use bytes::Bytes;
@@ -299,8 +299,9 @@ impl EventualApplier<'_> {
             state.clear(old.hidden_through());
             let hider = Hider { element: Some((kind, &state)), ..hider };
             for (loser, winner) in self.unseen_losers(&state, hider, source) {
+                let reason = reason_for(source.reason(), is_increment(&state, &loser));
                 match lost.len() < MAX_HIDDEN_CONFLICTS {
-                    true => lost.push((key.clone(), loser, winner)),
+                    true => lost.push((key.clone(), loser, winner, reason)),
                     false => unlisted += 1,
                 }
             }
@@ -316,8 +317,8 @@ impl EventualApplier<'_> {
         for (subkey, old, new) in changed {
             self.replace_member(owner, &subkey, Some(old), new)?;
         }
-        for (key, loser, winner) in lost {
-            self.conflict(namespace, &key, &loser, &winner, source.reason())?;
+        for (key, loser, winner, reason) in lost {
+            self.conflict(namespace, &key, &loser, &winner, reason)?;
         }
         if let Some(state) = self.change(namespace) {
             state.conflicts_dropped += unlisted;

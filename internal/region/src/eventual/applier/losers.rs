@@ -1,6 +1,6 @@
 //! Finds the writes that a join of [`MergeState`]s hides, and lists those that lost to a concurrent write.
 
-use super::{EventualApplier, Source};
+use super::{EventualApplier, Source, reason_for};
 use crate::eventual::conflicts;
 use bytes::Bytes;
 use rdb_storage::StorageError;
@@ -65,6 +65,12 @@ impl Hider<'_> {
     }
 }
 
+/// Whether `loser`, one of the writes in `state`, is a store's total of increments.
+pub(super) fn is_increment(state: &MergeState, loser: &Record) -> bool {
+    let write = WriteId { timestamp: loser.timestamp, sequence: loser.origin_sequence };
+    state.increments.iter().any(|total| total.write == write)
+}
+
 fn is_number(value: &[u8]) -> bool {
     str::from_utf8(value).is_ok_and(|text| text.parse().is_ok_and(|it: f64| !it.is_nan()))
 }
@@ -119,10 +125,11 @@ impl EventualApplier<'_> {
             self.supersede(namespace, &key, &record(incoming.newest, None), source)?;
         }
         for (loser, winner) in overwritten {
-            self.conflict(namespace, &key, &loser, &winner, source.reason())?;
+            let reason = reason_for(source.reason(), is_increment(stored, &loser));
+            self.conflict(namespace, &key, &loser, &winner, reason)?;
         }
         for (loser, winner) in late {
-            self.arrived_late(namespace, &key, &loser, &winner)?;
+            self.arrived_late(namespace, &key, &loser, &winner, is_increment(incoming, &loser))?;
         }
         Ok(())
     }

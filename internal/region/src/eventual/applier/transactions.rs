@@ -7,6 +7,7 @@ use super::EventualApplier;
 use super::accepting::{KeyWrite, Moment, entry};
 use super::joining::{number_in, row_of};
 use crate::apply::prefix_in_use;
+use crate::eventual::conflicts::restored_by;
 use crate::layout;
 use crate::txn::{self, Commit, Entries, Failure, Records};
 use bytes::Bytes;
@@ -108,6 +109,16 @@ fn edits_of(ops: &[TxnOp]) -> Vec<Edit> {
     edits.into_iter().map(|(key, edit)| Edit { key, ..edit }).collect()
 }
 
+/// Rejects a write of elements to a key that holds another type. Unlike a compare that fails, a rejection does not use
+/// up the request id.
+fn check_type(records: &Current<'_>, write: &CollectionWrite) -> Result<(), Failure> {
+    let kind = write.rows.first().and_then(|row| Kind::of_member(&row.subkey));
+    match records.get(&write.key)? {
+        Some(held) if Some(held.kind) != kind => Err(Error::wrong_type(held.kind).into()),
+        _ => Ok(()),
+    }
+}
+
 fn needs_strong() -> Failure {
     let hint = "switch the namespace to strong";
     let text = format!("lists and streams are read-only in an eventual namespace: {hint}");
@@ -141,6 +152,9 @@ impl EventualApplier<'_> {
                 CollectionWrites { writes: Vec::new(), edits: edits_of(ops) }
             }
         };
+        if restored_by(&op.request_id).is_some() {
+            collections.iter().try_for_each(|write| check_type(&records, write))?;
+        }
         let mut collections: BTreeMap<_, _> =
             collections.into_iter().map(|it| (it.key.clone(), it)).collect();
         let mut edits: BTreeMap<_, _> = edits.into_iter().map(|it| (it.key.clone(), it)).collect();

@@ -16,8 +16,8 @@ use rdb_types::collection::{Header, Kind, MEMBER_AT, index_subkey};
 use rdb_types::element::Element;
 use std::collections::BTreeMap;
 
-/// Writes one element in an eventual namespace, whose applier derives the header and the index. It has no condition,
-/// because a compare that fails would use up the request id.
+/// Writes one element in an eventual namespace, whose applier derives the header and the index. The applier also
+/// checks the key's type, because a compare that fails would use up the request id.
 pub(super) fn eventual_op(element: &Element, row: &ConflictRow, epoch: u64) -> WriteOp {
     let (key, count) = (&element.owner, u64::from(!row.deletion));
     let rows = vec![Row { subkey: element.subkey.clone(), value: value_of(row) }];

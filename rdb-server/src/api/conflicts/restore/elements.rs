@@ -1,6 +1,6 @@
 //! Restores writes to single elements, in either mode and under any policy.
 //!
-//! Invariant: a key that holds another type is left as it is. In a strong namespace that check is atomic.
+//! Invariant: a key that holds another type is left as it is. The check is atomic with the write.
 
 use super::element_ops::{StrongWrite, eventual_op};
 use super::{Restore, is_id_taken};
@@ -57,6 +57,8 @@ impl Restore<'_> {
                     Err(error) if error.reason == Reason::ModeChanged || is_id_taken(&error) => {
                         rows.extend(group);
                     }
+                    // The key's type has changed. The next plan skips the element.
+                    Err(error) if error.metadata.contains_key("type") => rows.extend(group),
                     Err(error) => failure = Some(error),
                 }
             }
@@ -146,7 +148,11 @@ impl Restore<'_> {
         let stored = stored.filter(|stored| stored.timestamp > cleared_at);
         if !row.quarantined {
             // The winner may be a delete of the whole key.
-            let delete = owner.map(|_| Record { timestamp: cleared_at, ..Record::default() });
+            let delete = owner.map(|_| Record {
+                timestamp: cleared_at,
+                tombstone: true,
+                ..Record::default()
+            });
             return self.modification_reason(id, namespace, row, stored.or(delete).as_ref());
         }
         let why = self.modification_reason(id, namespace, row, stored.as_ref())?;
