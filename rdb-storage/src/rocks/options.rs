@@ -92,10 +92,7 @@ impl Settings {
         // Each WAL file records where its predecessor ended. Recovery can then detect that a power loss truncated one
         // file while a later one survived. Skipping such a hole would apply writes without their predecessors. The
         // option has no setter.
-        //
-        // Files are not preallocated. Together with the small `bytes_per_sync`, that shortens the WAL syncs during a flush.
-        let mut db = Options::default()
-            .get_options_from_string("track_and_verify_wals=true;allow_fallocate=false")?;
+        let mut db = Options::default().get_options_from_string("track_and_verify_wals=true")?;
         // The manifest records the length of each closed WAL file once it is synced. This distinguishes such a hole,
         // which holds nothing acknowledged, from the loss of synced data.
         db.set_track_and_verify_wals_in_manifest(true);
