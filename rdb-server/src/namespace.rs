@@ -227,13 +227,14 @@ impl Namespaces {
         {
             return self.find(name, deadline).await.map(Lookup::Found);
         }
+        // The namespace may exist: the local metadata can lag, or be missing while this store starts.
+        let tables = self.refresh(deadline).await.map_err(write_not_applied)?;
+        tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
+        if let Some(row) = tables.namespace(name) {
+            return Ok(Lookup::Found(row.clone()));
+        }
         let stores_in = |mode| stores_value(WriteRules { mode, atomics: Atomics::Reject });
         if !(stores_in(Mode::Strong) && stores_in(Mode::Eventual)) {
-            let tables = self.refresh(deadline).await?;
-            tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
-            if let Some(row) = tables.namespace(name) {
-                return Ok(Lookup::Found(row.clone()));
-            }
             let was_deleted = tables.namespaces.values().any(|row| row.name == name);
             if was_deleted {
                 return Err(meta::not_found(name));
@@ -517,11 +518,12 @@ fn add_switch_hint(mut error: Error) -> Error {
 /// The error for a write whose namespace could not be created automatically. The write is not applied, even if the
 /// outcome of the creation is unknown.
 fn auto_create_error(name: &str, mut error: Error) -> Error {
-    error.message = format!(
-        "could not create namespace {name:?} automatically: {}; {}",
-        error.message,
-        Outcome::NotApplied.clause("the write")
-    );
+    error.message = format!("could not create namespace {name:?} automatically: {}", error.message);
+    write_not_applied(error)
+}
+
+fn write_not_applied(mut error: Error) -> Error {
+    error.message = format!("{}; {}", error.message, Outcome::NotApplied.clause("the write"));
     error.outcome(Outcome::NotApplied)
 }
 

@@ -84,8 +84,8 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         assert!(store.get(&acknowledged[0]).await.unwrap().found);
         cluster.kill_all(&dead);
         let killed = Instant::now();
-        // A read in flight when the quorum loss is detected fails as soon as a write does. A write that must first
-        // create its namespace reports its own outcome, not the creation's.
+        // A read in flight when the quorum loss is detected fails as soon as a write does. A store that cannot
+        // tell whether a write's namespace exists does not claim to be creating it.
         let (reader, key) = (store.clone(), acknowledged[0].clone());
         let read = tokio::spawn(async move {
             tokio::time::sleep(quorum_timeout - Duration::from_millis(250)).await;
@@ -116,10 +116,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         let unborn = unborn.await.unwrap();
         unborn.is(Code::Unavailable, "NO_QUORUM").outcome("not_applied");
         let says = |part: &str| unborn.message.contains(part);
-        assert!(
-            says("could not create namespace") && says("the write was not applied"),
-            "{unborn:?}"
-        );
+        assert!(!says("create") && says("the write was not applied"), "{unborn:?}");
         assert!(!says("whether"), "{unborn:?}");
 
         let may_be_repeated = !id.is_empty() || first.meta("outcome") == "not_applied";
