@@ -190,19 +190,22 @@ fn collections_warning(regions: &[Region<'_>]) -> Option<String> {
 
 /// The features that stop and start working after a switch to `target`.
 fn differences(target: Mode, atomics: Atomics) -> (Vec<String>, Vec<String>) {
-    let atomic = [
-        "compare-and-swap, and HTTP writes with a precondition",
-        "transactions, and the atomicity of prefix deletes",
-        "locks, including the renewal of those that are held",
-        "counters and appends",
-        "Redis scripts (EVAL) and WATCH, and the atomicity of MULTI, MSET and DEL",
-        "Redis commands that depend on the old value, such as SET NX, GETSET, INCR and RENAME",
-    ];
-    let atomic = atomic.map(|feature| match atomics {
-        Atomics::Reject => feature.to_owned(),
-        Atomics::Local => format!("across stores: {feature}"),
-    });
+    let atomic: &[&str] = match atomics {
+        Atomics::Reject => &[
+            "compare-and-swap, and HTTP writes with a precondition",
+            "transactions, and the atomicity of prefix deletes",
+            "counters and appends",
+            "Redis scripts (EVAL) and WATCH, and the atomicity of MULTI, MSET and DEL",
+            "Redis commands that depend on the old value, such as SET NX, EXPIRE NX, GETSET, INCR and RENAME",
+        ],
+        Atomics::Local => &[
+            "atomicity across stores of compare-and-swap, HTTP preconditions, transactions, prefix deletes and appends",
+            "atomicity across stores of Redis scripts (EVAL), WATCH, MULTI, MSET and DEL",
+            "atomicity across stores of Redis commands such as SET NX, EXPIRE NX, GETSET and RENAME",
+        ],
+    };
     let strong = [
+        "locks (`flaredb lock`, `Client::lock`), including the renewal of those that are held",
         "linearizable reads: every read sees all writes acknowledged before it",
         "watches from a revision, and their exactly-once delivery",
         "Redis list and stream writes, pops and blocking commands",
@@ -211,7 +214,7 @@ fn differences(target: Mode, atomics: Atomics) -> (Vec<String>, Vec<String>) {
         "writes at a store that is partitioned from the majority",
         "reads from such a store without requesting stale consistency",
     ];
-    let strong: Vec<_> = atomic.into_iter().chain(strong.map(str::to_owned)).collect();
+    let strong: Vec<_> = atomic.iter().copied().chain(strong).map(str::to_owned).collect();
     let eventual = eventual.map(str::to_owned).to_vec();
     match target {
         Mode::Strong => (eventual, strong),
@@ -479,6 +482,13 @@ mod tests {
         for feature in features.split(' ') {
             assert!(lost.concat().contains(feature), "{feature}: {lost:?}");
         }
+    }
+
+    #[test]
+    fn local_atomics_keep_counters_but_not_locks() {
+        let (lost, _) = differences(Mode::Eventual, Atomics::Local);
+        assert!(!lost.iter().any(|it| it.contains("counters") || it.contains("INCR")), "{lost:?}");
+        assert!(lost.iter().any(|it| it.starts_with("locks")), "{lost:?}");
     }
 
     #[test]

@@ -108,6 +108,13 @@ fn in_eventual(kind: Kind, atomics: Atomics) -> (&'static str, &'static str) {
         (Kind::Increment, Atomics::Local) => {
             (WEAKENED, "merged by addition, so two stores may return the same number")
         }
+        (Kind::Transaction, Atomics::Reject) => (
+            REJECTED,
+            "rejected; with `--atomics local`, atomic only on the receiving store, but locks are still rejected",
+        ),
+        (Kind::Transaction, Atomics::Local) => {
+            (WEAKENED, "atomic only on the receiving store, but locks are rejected")
+        }
         (_, Atomics::Reject) => {
             (REJECTED, "rejected; with `--atomics local`, atomic only on the receiving store")
         }
@@ -185,6 +192,10 @@ mod tests {
         );
         assert_eq!(effects(Some(Mode::Strong), Atomics::Local).matches(NEEDS_QUORUM).count(), 4);
         assert_eq!(effects(None, Atomics::Reject), "");
+        for atomics in [Atomics::Reject, Atomics::Local] {
+            let (_, consequence) = in_eventual(Kind::Transaction, atomics);
+            assert!(consequence.contains("locks are") && consequence.ends_with("rejected"));
+        }
     }
 
     #[test]
