@@ -31,6 +31,9 @@ mod write;
 pub(crate) use crate::peer::admission::AdmissionLimiter;
 pub(crate) use crate::peer::claims::{Claim, Claims};
 pub(crate) use leader::{ChangedKeys, no_answer};
+#[cfg(test)]
+pub(crate) use pause::announce_hold;
+pub(crate) use pause::notify_on_hold;
 pub(crate) use read::{Found, Read, Waits, is_stale};
 pub(crate) use route::{local_atomics_hint, needs_strong_text, strong_only};
 pub(crate) use scan::{Part, ScanCursor, ScanShape};

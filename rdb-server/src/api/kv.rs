@@ -7,6 +7,7 @@
 mod batch;
 mod collections;
 mod group;
+mod held;
 mod jobs;
 mod quota;
 mod retrying;

@@ -12,11 +12,27 @@ use super::route::{Route, SEEN_EPOCH, resolve_route};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 /// The time that is left to serve or reject a held request. The batch stream rounds timeouts up by as much as 100 ms.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(150);
+
+tokio::task_local! {
+    static ON_HOLD: Arc<Notify>;
+}
+
+/// Runs `work`, and notifies `listener` whenever a seal holds one of its requests.
+pub(crate) async fn notify_on_hold<T>(listener: Arc<Notify>, work: impl Future<Output = T>) -> T {
+    ON_HOLD.scope(listener, work).await
+}
+
+/// Notifies the listener of the enclosing [`notify_on_hold`], if there is one.
+pub(crate) fn announce_hold() {
+    let _ = ON_HOLD.try_with(|listener| listener.notify_one());
+}
 
 /// Why a hold ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +67,7 @@ pub(super) async fn hold(
     limit: Instant,
 ) -> Hold {
     let peer = &route.peer;
+    announce_hold();
     let mut applied = peer.cell().subscribe();
     loop {
         let now = Instant::now();

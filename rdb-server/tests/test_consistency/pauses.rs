@@ -138,6 +138,43 @@ async fn begin_stuck_seal(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn held_writes_do_not_delay_the_other_requests_of_their_batch_stream() {
+    /// More than a stream's window.
+    const HELD: u64 = 100;
+    let declared = format!("{NAME}=eventual");
+    let args = [
+        ["--namespace-mode", declared.as_str(), "--request-timeout", "20s"],
+        ["--seal-timeout", "60s", "--switch-timeout", "120s"],
+        SLOW_ELECTIONS,
+    ];
+    let cluster = Cluster::start_delayed(3, &args.concat(), Duration::from_millis(75)).await;
+    settles(&cluster, 0, "all stores know the namespace", |mode| {
+        mode.stores.iter().all(|store| store.applied == EVENTUAL)
+    })
+    .await;
+    let leader = begin_stuck_seal(&cluster).await;
+    let plain = Plain::on(&cluster, leader).await;
+
+    let get = kv::GetRequest { namespace: NAME.to_owned(), key: "k".into(), ..Default::default() };
+    let elsewhere = kv::PutRequest { namespace: "default".to_owned(), ..put("k", "v") };
+    let mut ops = vec![batch_request::Op::Put(put("held", "v")); HELD as usize];
+    ops.extend([batch_request::Op::Get(get), batch_request::Op::Put(elsewhere)]);
+    let messages = (1..).zip(ops);
+    let messages: Vec<_> = messages
+        .map(|(id, op)| kv::BatchRequest { id, op: Some(op), ..Default::default() })
+        .collect();
+    let mut answers = plain.kv.clone().batch(stream::iter(messages)).await.unwrap().into_inner();
+    for received in 1..=HELD + 2 {
+        let answer = answers.message().await.unwrap().unwrap();
+        assert!(!matches!(answer.result, Some(batch_response::Result::Failure(_))), "{answer:?}");
+        assert_eq!(answer.id > HELD, received <= 2, "{answer:?}");
+        if received == 2 {
+            cluster.mesh().heal();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stuck_seal_fails_a_request_only_for_its_deadline_epoch_quorum_or_the_queue_limit() {
     const MAX_HELD: usize = 16;
     let (declared, max_held) = (format!("{NAME}=eventual"), MAX_HELD.to_string());

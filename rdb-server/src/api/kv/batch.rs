@@ -3,11 +3,12 @@
 //! Invariants:
 //! - Every operation of an accepted message gets exactly one result, under its own id, before the
 //!   stream ends.
-//! - No message is read while [`BATCH_WINDOW`] groups of the stream are in flight.
+//! - No message is read while [`BATCH_WINDOW`] groups of the stream are in flight, not counting its [`HeldGroups`].
 //! - A message is charged to the connection's [`Account`] before it is split, and a response until the
 //!   front end takes it.
 
 use super::group::{Group, GroupKey, OpOutput, OpResult, call_of};
+use super::held::HeldGroups;
 use crate::api::{Api, ApiError, ApiResult, MAX_TIMEOUT, Operation, Principal, RequestContext};
 use crate::client_buffers::{Account, Charge, SMALL_BYTES};
 use crate::telemetry::metrics::Timed;
@@ -15,7 +16,7 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use prost::Message;
-use rdb_proto::kv::{self, batch_response};
+use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,6 +72,7 @@ impl Api {
         let (responses, reader) = mpsc::channel(BATCH_WINDOW);
         tokio::spawn(async move {
             let mut work = FuturesUnordered::new();
+            let held = Arc::new(HeldGroups::new());
             let mut open = true;
             let mut end = None;
             let (mut groups, mut message_charge): (Groups, _) =
@@ -84,9 +86,11 @@ impl Api {
                         context.account.clone(),
                     ))
                 };
-                let free = MAX_STARTED - work.len();
+                let outside_window = held.count();
+                let free = (MAX_STARTED + outside_window).saturating_sub(work.len());
                 work.extend(groups.by_ref().take(free).map(start));
-                if work.len() < MAX_STARTED {
+                let in_flight = work.len().saturating_sub(outside_window);
+                if in_flight < MAX_STARTED {
                     message_charge = None;
                 }
                 if !open && work.is_empty() {
@@ -102,9 +106,10 @@ impl Api {
                             return;
                         }
                     }
-                    message = requests.next(), if open && work.len() < BATCH_WINDOW => match message {
+                    () = held.added(), if in_flight >= BATCH_WINDOW => {}
+                    message = requests.next(), if open && in_flight < BATCH_WINDOW => match message {
                         Some(Ok((message, charge))) => {
-                            (groups, message_charge) = (self.split(&context, &caller, message), charge);
+                            (groups, message_charge) = (self.split(&context, &caller, &held, message), charge);
                         }
                         Some(Err(error)) => {
                             end = Some(error);
@@ -126,8 +131,12 @@ impl Api {
         self: &Arc<Self>,
         context: &RequestContext,
         caller: &Principal,
+        held: &Arc<HeldGroups>,
         mut message: kv::BatchRequest,
     ) -> Groups {
+        let is_get = |it: &kv::BatchRequest| matches!(it.op, Some(batch_request::Op::Get(_)));
+        let only_reads = is_get(&message) && message.also.iter().all(is_get);
+        let message_bytes = if only_reads { 0 } else { message.encoded_len() };
         let mut rejected = Vec::new();
         let mut groups: BTreeMap<GroupKey, Group> = BTreeMap::new();
         let also = std::mem::take(&mut message.also);
@@ -161,8 +170,15 @@ impl Api {
         }
         let rejected = (!rejected.is_empty()).then(|| async { response_of(rejected) }.boxed());
         let (api, context, caller) = (self.clone(), context.clone(), caller.clone());
-        let execute = move |(key, group)| {
-            api.clone().execute_group(context.clone(), caller.clone(), key, group).boxed()
+        let held = held.clone();
+        let execute = move |(key, group): (GroupKey, Group)| {
+            let writes = matches!(group, Group::Writes { .. }).then(|| group.ids().len());
+            let work =
+                api.clone().execute_group(context.clone(), caller.clone(), key, group).boxed();
+            match writes {
+                Some(writes) => held.clone().run(writes, message_bytes, work).boxed(),
+                None => work,
+            }
         };
         Box::new(rejected.into_iter().chain(groups.into_iter().map(execute)))
     }
