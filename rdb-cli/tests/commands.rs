@@ -533,6 +533,30 @@ fn set_mode_resumes_after_store_failures() {
     assert_eq!((followed.code, followed.out()), (0, "done\n"), "{}", followed.err);
 }
 
+#[test]
+fn an_interrupted_set_mode_says_that_the_switch_continues() {
+    use std::os::unix::process::ExitStatusExt;
+    let running = Store::start();
+    // A test that runs in the background inherits an ignored SIGINT.
+    let mut child = Command::new("env")
+        .args(["--default-signal", env!("CARGO_BIN_EXE_flaredb")])
+        .args(["ns", "set-mode", "headless", "strong", "--timeout", "60s", "-o", "raw"])
+        .env("FLAREDB_ENDPOINTS", &running.address)
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let (mut stderr, mut said) = (child.stderr.take().unwrap(), String::new());
+    // The first progress line has begun.
+    stderr.read_exact(&mut [0]).unwrap();
+    Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap();
+    stderr.read_to_string(&mut said).unwrap();
+    assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGINT), "{said}");
+    for part in ["the switch continues", "flaredb ns modes", "set-mode headless --cancel"] {
+        assert!(said.contains(part), "no {part}: {said}");
+    }
+}
+
 /// A later request that was not applied says nothing about a switch that is already recorded.
 #[test]
 fn set_mode_reports_that_the_switch_continues_when_no_store_responds() {

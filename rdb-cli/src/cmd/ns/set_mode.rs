@@ -5,12 +5,13 @@
 //! periodically.
 //!
 //! If the store fails, the command sends the same request to another store, which joins the switch
-//! in progress.
+//! in progress. Ctrl-C ends only the command, which says so.
 
 use super::{mode, mode_parser, state};
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{self, Item, Output};
+use crate::signals;
 use clap::Args;
 use indicatif::ProgressBar;
 use rdb_client::{Client, ClientError, ErrorKind, ModeChanges, Outcome};
@@ -22,6 +23,7 @@ use serde_json::json;
 use std::cmp::Reverse;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
@@ -60,11 +62,44 @@ const CHANGE: &[&str] = &["STATE", "MODE", "EPOCH", "STEP", "REGIONS", "WRITE PA
 
 impl SetMode {
     pub(super) async fn run(self, shared: &Shared, client: &Client) -> Result<ExitCode, Error> {
+        let is_accepted = AtomicBool::new(false);
+        let listens = !self.dry_run && !signals::is_ignored(libc::SIGINT);
+        tokio::select! {
+            // The handler is installed before the request is sent.
+            biased;
+            Ok(()) = tokio::signal::ctrl_c(), if listens => {}
+            ended = self.follow(shared, client, &is_accepted) => return ended,
+        }
+        exit::note(&self.interruption_note(is_accepted.load(Relaxed)));
+        // Ending by the signal also stops a calling shell script.
+        let _ = signal_hook::low_level::emulate_default_handler(libc::SIGINT);
+        Ok(ExitCode::from(130))
+    }
+
+    fn interruption_note(&self, is_accepted: bool) -> String {
+        let state = if is_accepted { "continues" } else { "may have started" };
+        let progress = "`flaredb ns modes` shows its progress";
+        match self.cancel {
+            true => format!("flaredb: interrupted, but the cancellation {state}: {progress}"),
+            false => format!(
+                "flaredb: interrupted, but the switch {state}: {progress}, and `flaredb ns set-mode {} --cancel` cancels it",
+                self.name
+            ),
+        }
+    }
+
+    /// Sends the request and reports its progress. Sets `is_accepted` at the first reply.
+    async fn follow(
+        &self,
+        shared: &Shared,
+        client: &Client,
+        is_accepted: &AtomicBool,
+    ) -> Result<ExitCode, Error> {
         let request = UpdateNamespaceModeRequest {
-            namespace: self.name,
+            namespace: self.name.clone(),
             mode: self.mode.map_or(0, convert::mode_to_wire),
             dry_run: self.dry_run,
-            accept_missing: self.accept_missing,
+            accept_missing: self.accept_missing.clone(),
             wait: !self.no_wait,
             cancel: self.cancel,
         };
@@ -73,7 +108,7 @@ impl SetMode {
             return show_plan(shared, &mut changes).await;
         }
         let mut screen = Screen::new(shared);
-        let (mut last_reply, mut is_accepted) = (Instant::now(), false);
+        let mut last_reply = Instant::now();
         let ended = loop {
             // The store sends each change only once. A change that was debounced is reported once it has lasted.
             let next = tokio::select! {
@@ -85,13 +120,14 @@ impl SetMode {
             };
             let lost = match next {
                 Ok(Some(mut change)) => {
-                    if change.nothing_to_cancel && is_accepted {
+                    if change.nothing_to_cancel && is_accepted.load(Relaxed) {
                         // This command's first request cancelled it, before its store failed.
                         (change.nothing_to_cancel, change.why) = (false, String::new());
                     } else if change.nothing_to_cancel {
                         change.step = "nothing to cancel".to_owned();
                     }
-                    (last_reply, is_accepted) = (Instant::now(), true);
+                    last_reply = Instant::now();
+                    is_accepted.store(true, Relaxed);
                     screen.add(change)?;
                     continue;
                 }
@@ -113,7 +149,7 @@ impl SetMode {
                     // The last progress report is not a result, so do not print it as one.
                     screen.last = None;
                     let is_lost = is_store_lost(&error);
-                    let error = match is_accepted && is_lost {
+                    let error = match is_accepted.load(Relaxed) && is_lost {
                         true => goes_on(error),
                         false => note_may_have_started(error),
                     };
@@ -339,7 +375,7 @@ fn plan_rows(change: &ModeChange, plan: &Plan) -> Vec<Vec<String>> {
         ("writes to exchange", plan.writes_to_exchange.to_string()),
         ("estimated write pause", pause_text(pause)),
         ("conflicts so far", plan.conflicts.to_string()),
-        ("largest clock skew", format!("{:.1} ms", plan.clock_skew_us as f64 / 1e3)),
+        ("largest clock skew", format!("{:.1} ms", plan.clock_skew_us.unsigned_abs() as f64 / 1e3)),
         ("stops working", listed(&plan.stops_working)),
         ("starts working", listed(&plan.starts_working)),
         ("operations affected", usage_summary(plan.usage.as_ref())),
@@ -406,6 +442,13 @@ fn change_item(change: &ModeChange) -> Item {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_clock_that_is_behind_has_a_positive_skew() {
+        let plan = Plan { clock_skew_us: -20_000, ..Plan::default() };
+        let rows = plan_rows(&ModeChange::default(), &plan);
+        assert!(rows.iter().any(|row| *row == ["largest clock skew", "20.0 ms"]), "{rows:?}");
+    }
 
     #[test]
     fn progress_line_shows_progress_and_blockers() {
