@@ -261,14 +261,16 @@ impl Api {
 
     async fn execute_one(&self, context: &RequestContext, op: Op) -> ApiResult<Response> {
         let call = call_of(&op);
-        let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
+        let started = Instant::now();
+        let timed = Timed::since(&self.metrics, call.operation.name(), call.name(), started);
         let admitted = self.admit(context, &call);
         let (namespace, kind) = (call.name().to_owned(), usage_of(&op));
         let result = match admitted.and_then(|admitted| Ok((self.validate(op)?, admitted))) {
             Ok((op, (caller, deadline))) => {
                 match self.execute(context, &caller, op.into_group(), deadline).await.pop() {
                     Some((_, result)) => result.and_then(OpOutput::into_response).inspect(|_| {
-                        self.count_usage(&caller, &namespace, kind.filter(|_| !context.is_probe));
+                        let kind = kind.filter(|_| !context.is_probe);
+                        self.count_usage_at(&caller, &namespace, kind, started);
                     }),
                     None => Err(ApiError::idempotent(Error::new(Reason::NotReady, "no response"))),
                 }

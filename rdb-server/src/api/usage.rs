@@ -18,12 +18,23 @@ impl Api {
         namespace: &str,
         kinds: impl IntoIterator<Item = Kind>,
     ) {
+        self.count_usage_at(caller, namespace, kinds, Instant::now());
+    }
+
+    /// Like [`Api::count_usage`], for the hot paths, which have already read the clock.
+    pub(super) fn count_usage_at(
+        &self,
+        caller: &Principal,
+        namespace: &str,
+        kinds: impl IntoIterator<Item = Kind>,
+        started: Instant,
+    ) {
         let counts: Counts = kinds.into_iter().collect();
         if counts != Counts::default()
             && let Some(row) = self.namespaces.tables().namespace(name_of(namespace))
         {
             let token = caller.token().map(|token| token.row.name.as_str());
-            self.store.usage().add(row.id, token, &counts, Instant::now());
+            self.store.usage().add(row.id, token, &counts, started);
         }
     }
 

@@ -211,7 +211,8 @@ impl Api {
             reject_unless_admitted(&mut results, account);
         }
         let succeeded = usage.into_iter().zip(&results).filter(|(_, (_, result))| result.is_ok());
-        self.count_usage(&caller, &key.namespace, succeeded.filter_map(|(kind, _)| kind));
+        let succeeded = succeeded.filter_map(|(kind, _)| kind);
+        self.count_usage_at(&caller, &key.namespace, succeeded, started);
         // Every operation is counted. The group's latency is recorded once per kind.
         for kind in kinds {
             let errors = results

@@ -112,9 +112,7 @@ impl Api {
             Err(Error { reason: Reason::NamespaceNotFound, .. }) => Ok(None),
             Err(error) => Err(error),
         };
-        let records: Vec<_> = results.await.into_iter().map(record).collect();
-        self.count_usage_of(context, namespace, records.iter().flatten().map(|_| UsageKind::Read));
-        records
+        results.await.into_iter().map(record).collect()
     }
 
     /// Applies writes in order, but not atomically. A put or delete reports `existed` as its only result.
@@ -244,7 +242,12 @@ impl Api {
         let started = Instant::now();
         let results = match self.admit_retrying(context, namespace).await {
             Ok((caller, deadline)) => {
-                self.attempt_all(context, &caller, namespace, check(&caller), deadline).await
+                let results =
+                    self.attempt_all(context, &caller, namespace, check(&caller), deadline).await;
+                // Reads count here, where the caller is known, to avoid a second authentication.
+                let reads = results.iter().filter(|it| matches!(it, Ok(OpOutput::Read(_))));
+                self.count_usage_at(&caller, namespace, reads.map(|_| UsageKind::Read), started);
+                results
             }
             Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
         };
