@@ -116,7 +116,7 @@ impl Region {
         let mut ops = Vec::with_capacity(pending.len());
         for (position, op) in pending {
             match check_mode_and_epoch(route, row, op).and_then(|()| check_keys(route, id, op)) {
-                Err(error) => results_by_position[*position] = Some(replay(route, op, error)),
+                Err(error) => results_by_position[*position] = Some(replay(route, op, error).await),
                 Ok(()) => {
                     positions.push(*position);
                     // The copy shares the key and the value.
@@ -296,9 +296,18 @@ fn changed_to<T>(result: Result<T, &Error>) -> Option<u64> {
     (rejection.reason == Reason::ModeChanged).then(|| epoch.parse().ok())?
 }
 
-/// Answers the retry of a transaction that was applied before its namespace became eventual. Otherwise returns `error`.
-fn replay(route: &Route, op: &WriteOp, error: Error) -> Result<Written, Error> {
-    if !op.is_txn() || error.reason != Reason::WrongMode {
+/// Answers the retry of a write that was applied under local atomics, or of a transaction that was applied before its
+/// namespace became eventual. Otherwise returns `error`.
+async fn replay(route: &Route, op: &WriteOp, error: Error) -> Result<Written, Error> {
+    if error.reason != Reason::WrongMode {
+        return Err(error);
+    }
+    let earlier = route.peer.eventual().earlier_response(op).await;
+    if let Some(applied) = earlier.map_err(|error| error.outcome(Outcome::Unknown))? {
+        let token = capture_visibility(route, NamespaceId(op.namespace_id), None).token;
+        return Ok(Written { receipt: route.receipt(&token, 0), applied });
+    }
+    if !op.is_txn() {
         return Err(error);
     }
     let applied = route.peer.logged_response(op)?.ok_or(error)?;

@@ -19,6 +19,10 @@ async fn add(client: &Client, by: i64) -> i64 {
     client.increment(NAME, "n", by, WriteOptions::default()).await.unwrap()
 }
 
+fn with_id(id: &'static str) -> WriteOptions {
+    WriteOptions { request_id: Some(id.into()), ..WriteOptions::default() }
+}
+
 async fn send_json(cluster: &Cluster, method: &str, path: &str, body: &str) {
     let json = [("content-type".to_owned(), "application/json".to_owned())];
     let response = http::send(cluster.http_addr(0), method, path, &json, body.as_bytes());
@@ -31,8 +35,12 @@ async fn increments_on_both_sides_of_a_partition_add_up() {
     let id =
         create(&cluster, raft::Policies { atomics: "local".into(), ..Default::default() }).await;
     let stores = [0, 1, 2].map(|store| cluster.client().on_endpoint(store));
-    stores[0].put(NAME, "n", "100", PutOptions::default()).await.unwrap();
-    converge(&cluster, id).await;
+    stores[0].put(NAME, "n", "90", PutOptions::default()).await.unwrap();
+    // Once the first attempt has replicated, a retry on any store gets its response.
+    for store in &stores {
+        assert_eq!(store.increment(NAME, "n", 10, with_id("once")).await.unwrap(), 100);
+        converge(&cluster, id).await;
+    }
     cluster.mesh().isolate(0);
     assert_eq!((add(&stores[0], 3).await, add(&stores[1], 4).await), (103, 104));
     let read = stores[0].txn(NAME, TxnRequest::of([TxnOp::get("n")]), WriteOptions::default());
@@ -121,4 +129,26 @@ async fn an_increment_sent_for_a_strong_epoch_is_not_applied_in_an_eventual_one(
     switch(&client, NAME, Mode::Strong).await.unwrap();
     assert_eq!(kv.txn(request(2)).await.unwrap().into_inner().results[0].value, 12);
     assert_eq!(add(&client, 1).await, 13);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_gets_its_response_after_the_policy_has_become_reject() {
+    let cluster = Cluster::start(1, &[]).await;
+    create(&cluster, raft::Policies { atomics: "local".into(), ..Default::default() }).await;
+    let client = cluster.client();
+    let increment = async |id| client.increment(NAME, "n", 10, with_id(id)).await;
+    let swap = async |id: &'static str| {
+        let options = PutOptions { request_id: Some(id.into()), ..PutOptions::default() };
+        client.compare_and_swap(NAME, "k", 0, Change::Put("a".into()), options).await
+    };
+    assert_eq!(increment("add").await.unwrap(), 10);
+    let first = swap("swap").await.unwrap();
+    client.set_atomics(NAME, Atomics::Reject).await.unwrap();
+
+    assert_eq!(increment("new").await.unwrap_err().reason, Some(Reason::WrongMode));
+    assert_eq!(swap("new").await.unwrap_err().reason, Some(Reason::WrongMode));
+    assert_eq!(increment("add").await.unwrap(), 10);
+    let second = swap("swap").await.unwrap();
+    assert_eq!((second.success, second.new_version), (true, first.new_version));
+    assert_eq!(client.get(NAME, "n", ReadOptions::default()).await.unwrap().value, "10");
 }

@@ -1,4 +1,4 @@
-//! Deduplicates retries of eventual writes after the namespace has become strong.
+//! Deduplicates retries of eventual writes after the namespace has become strong, or has stopped allowing them.
 //!
 //! A retry is answered from this replica's local request-id table, so it does not overwrite later writes.
 //!
@@ -6,12 +6,13 @@
 
 use super::Eventual;
 use crate::peer::quorum::QuorumWatch;
+use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{WriteOp, WriteResult, write_result};
 use rdb_region::eventual::state::load_ids;
 use rdb_region::layout::eventual as layout;
 use rdb_region::request_ids::{FreshIds, IdTable, IdentifiedWrite, Known, fingerprint};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_storage::Engine;
+use rdb_storage::{Durability, Engine, WriteBatch};
 use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
 use std::sync::Arc;
 
@@ -29,6 +30,31 @@ pub(crate) struct PastResponses {
 }
 
 impl Eventual {
+    /// Returns the response to an eventual write that this replica has applied, once that write is synced.
+    ///
+    /// # Errors
+    /// Reading or syncing failed.
+    pub(crate) async fn earlier_response(&self, op: &WriteOp) -> Result<Option<Applied>, Error> {
+        let Some(id) = RequestId::new(op.request_id.clone()) else {
+            return Ok(None);
+        };
+        let write = IdentifiedWrite {
+            region: layout::with_top_bit(self.0.region),
+            namespace: NamespaceId(op.namespace_id),
+            fingerprint: fingerprint(op),
+            id: &id,
+            now: Timestamp::ZERO,
+        };
+        let core = &self.0.core;
+        let ids = load_ids(self.0.region, core.engine.as_ref())?;
+        let known = ids.look_up(core.engine.as_ref(), &FreshIds::default(), write, u64::MAX)?;
+        let Ok(Known::AlreadyApplied(applied)) = known else {
+            return Ok(None);
+        };
+        core.committer.commit(WriteBatch::new(), Durability::Synced).await?;
+        Ok(Some(applied))
+    }
+
     /// Returns this replica's recorded responses for a namespace, or `None` if it was never eventual.
     ///
     /// # Errors
