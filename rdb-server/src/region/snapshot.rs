@@ -163,6 +163,12 @@ impl Snapshot {
         Ok(self.parts[0].peer.logged_response(&write)?.map(|applied| applied.txn))
     }
 
+    /// Whether a write with this request id was applied in an earlier eventual period.
+    pub(crate) fn was_applied_while_eventual(&self, id: &[u8]) -> Result<bool, Error> {
+        let past = self.parts[0].peer.eventual().past_responses(self.namespace)?;
+        past.map_or(Ok(false), |past| past.contains(id))
+    }
+
     pub(crate) fn mark(&self, key: &[u8]) -> Result<KeyMark, Error> {
         let (global, part) = self.part(key);
         let (revision, version) = if self.is_strong() {

@@ -4,8 +4,10 @@ use super::eventual::{NAME, converge, create};
 use crate::support::calls::{channel, refused};
 use crate::support::cluster::Cluster;
 use rdb_client::{
-    Change, Client, Compare, LockOptions, PutOptions, ReadOptions, TxnOp, TxnRequest, WriteOptions,
+    Change, Client, Compare, LockOptions, PageOptions, PutOptions, ReadOptions, TxnOp, TxnRequest,
+    WriteOptions,
 };
+use rdb_proto::collections::{Element, LoadRequest, element};
 use rdb_proto::kv::kv_client::KvClient;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::{convert, raft};
@@ -151,4 +153,28 @@ async fn a_retry_gets_its_response_after_the_policy_has_become_reject() {
     let second = swap("swap").await.unwrap();
     assert_eq!((second.success, second.new_version), (true, first.new_version));
     assert_eq!(client.get(NAME, "n", ReadOptions::default()).await.unwrap().value, "10");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_that_is_retried_across_a_switch_is_applied_once() {
+    let cluster = Cluster::start(1, &[]).await;
+    create(&cluster, raft::Policies::default()).await;
+    let client = cluster.client();
+    let load = async |member: &'static str, replace: bool| {
+        let request = LoadRequest {
+            key: "s".into(),
+            r#type: "set".into(),
+            elements: vec![Element { kind: Some(element::Kind::Member(member.into())) }],
+            replace,
+            ..LoadRequest::default()
+        };
+        client.load_collection(NAME, request, with_id(member)).await.unwrap();
+        client.read_collection(NAME, "s", PageOptions::default()).await.unwrap().elements.len()
+    };
+    assert_eq!((load("a", true).await, load("b", false).await), (1, 2));
+    switch(&client, NAME, Mode::Strong).await.unwrap();
+    assert_eq!(load("a", true).await, 2, "the retry replaces nothing");
+    assert_eq!((load("c", true).await, load("d", false).await), (1, 2));
+    switch(&client, NAME, Mode::Eventual).await.unwrap();
+    assert_eq!(load("c", true).await, 2, "the retry replaces nothing");
 }

@@ -108,6 +108,11 @@ impl Snapshot {
         self.records.as_ref().map_or(Ok(None), |records| records.job_result(id))
     }
 
+    /// See [`region::Snapshot::was_applied_while_eventual`].
+    pub(in crate::api) fn was_applied_while_eventual(&self, id: &[u8]) -> Result<bool, Error> {
+        self.records.as_ref().map_or(Ok(false), |records| records.was_applied_while_eventual(id))
+    }
+
     /// For a namespace that does not exist, whether a first write would create it as strong.
     pub(crate) fn is_strong(&self) -> bool {
         match &self.records {

@@ -116,6 +116,13 @@ impl Api {
             {
                 return Done::from_wire(result);
             }
+            // A strong commit has another request id, so the region would not recognize the retry.
+            if let Some(id) = &job.request_id
+                && snapshot.is_strong()
+                && snapshot.was_applied_while_eventual(id)?
+            {
+                return Ok(Done::default());
+            }
             let (snapshot, evaluated) = self.evaluate(client, &job, snapshot, deadline).await?;
             let (mut done, mut changes) = match evaluated {
                 // The router can tell an eventual namespace from one that is about to be strong.

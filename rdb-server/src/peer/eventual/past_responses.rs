@@ -85,6 +85,15 @@ impl Eventual {
 }
 
 impl PastResponses {
+    /// Whether a write of any kind was applied under this id.
+    ///
+    /// # Errors
+    /// Reading failed.
+    pub(crate) fn contains(&self, id: &[u8]) -> Result<bool, Error> {
+        let region = layout::with_top_bit(self.region);
+        Ok(self.ids.applied_at(self.engine.as_ref(), region, self.namespace, id)?.is_some())
+    }
+
     /// Returns the earlier response to a write, or `None` if the write is new as far as this replica knows.
     ///
     /// # Errors
