@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::Code;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for probing a namespace's mode.
@@ -84,6 +85,29 @@ impl Client {
                 return;
             }
         }
+    }
+
+    /// Asks one store for a namespace's mode, unless that is known. Fails if the store cannot answer now.
+    pub(crate) async fn learn_mode_from(
+        &self,
+        node: &Arc<Node>,
+        namespace: &str,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        if self.cache().mode(namespace).is_some() {
+            return Ok(());
+        }
+        match probe(node, namespace, deadline).await.map(|answer| answer.receipt) {
+            Ok(Some(receipt)) => self.cache().record_receipt(namespace, &receipt),
+            Err(failure)
+                if failure.kind != ErrorKind::Refused || failure.code == Code::Unavailable =>
+            {
+                return Err(Failure { may_be_applied: false, ..failure });
+            }
+            // For example, the namespace does not exist yet.
+            Ok(None) | Err(_) => {}
+        }
+        Ok(())
     }
 
     /// Measures each store's latency and prefers the nearest, if any namespace is eventual.

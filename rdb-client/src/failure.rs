@@ -85,6 +85,15 @@ impl Failure {
         Failure::local(ErrorKind::Broken, Code::Unavailable, message, false)
     }
 
+    /// A retry was not sent, because this store might apply the write a second time.
+    pub(crate) fn unsafe_retry(address: &str) -> Failure {
+        let message = format!("the namespace is eventual, so this was not retried at {address}");
+        Failure {
+            reason: Some(Reason::ModeChanged),
+            ..Failure::local(ErrorKind::Refused, Code::Unavailable, message, false)
+        }
+    }
+
     /// The store has stopped responding to all requests. The operation was a read, or was not sent.
     pub(crate) fn silent(address: &str, silence_timeout: Duration) -> Failure {
         let message = format!(

@@ -243,6 +243,14 @@ impl Client {
                 && encoded_bytes <= node.max_batch_bytes(options);
             let waits = self.may_wait_for_others(namespace, &op);
             async move {
+                // Only the epoch of a strong period keeps an eventual namespace from applying this a second time.
+                if params.is_blind_retry && matches!(op, Op::CompareAndSwap(_)) {
+                    Box::pin(self.learn_mode_from(&node, namespace, deadline)).await?;
+                    self.set_epoch(namespace, &mut op, params);
+                    if self.cache().may_be_eventual(namespace) {
+                        return Err(Failure::unsafe_retry(node.address()));
+                    }
+                }
                 let answer = if batched {
                     let session = node.session(options, waits, deadline).await?;
                     session.call(op, deadline).await.inspect_err(|failure| {

@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use rdb_client::proto::kv::batch_request::Op;
-use rdb_client::proto::kv::{GetRequest, Receipt};
-use rdb_client::{Client, ClientOptions, Outcome, PutOptions, ReadOptions, RetryPolicy};
-use rdb_testkit::mock::{Act, Net, reject};
+use rdb_client::proto::kv::{GetRequest, GetResponse, Receipt};
+use rdb_client::{Change, Client, ClientOptions, Outcome, PutOptions, ReadOptions, RetryPolicy};
+use rdb_testkit::mock::{Act, Net, failure, reject, status};
 use rdb_types::{Epoch, NamespaceId, RegionId, SessionToken, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -99,6 +99,21 @@ async fn uncertain_write_is_retried_only_at_the_same_store() {
     // Later writes go to the other store.
     put(&client).await.unwrap();
     assert_eq!(net.asked().last().unwrap(), "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn uncertain_swap_stays_at_its_store_when_the_first_probe_fails() {
+    let (net, client) = Net::with(&["a", "b"], options());
+    let ready_at = Instant::now() + Duration::from_millis(500);
+    net.on("Get", move |_: GetRequest| match Instant::now() < ready_at {
+        true => Err(status(failure(Code::Unavailable, "NOT_READY", &[], 0))),
+        false => Ok(GetResponse { receipt: Some(receipt(2, &[])), ..Default::default() }),
+    });
+    net.script("a", [reject(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown", 1000)]);
+    let change = Change::Put("v".into());
+    let swapped = client.compare_and_swap("n", "k", 0, change, PutOptions::default()).await;
+    assert!(swapped.unwrap().success);
+    assert_eq!(net.asked(), ["a", "a"]);
 }
 
 #[tokio::test(start_paused = true)]
