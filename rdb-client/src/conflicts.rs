@@ -6,10 +6,13 @@ use crate::client::{Client, with_deadline};
 use crate::error::ClientError;
 use bytes::Bytes;
 use rdb_proto::raft::{self, raft_service_client::RaftServiceClient};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::{Response, Streaming};
 
 /// The response header that lists the stores whose conflict logs are missing from the listing.
 const MISSING_STORES: &str = "flaredb-missing-stores";
+/// The header that divides a restore or a dismissal into steps.
+const CURSOR: &str = "flaredb-cursor";
 const LISTING: &str = "listing conflicts";
 
 /// A stream of a namespace's conflicts, oldest first within each region.
@@ -140,6 +143,53 @@ impl Client {
         self.dismiss(request).await
     }
 
+    /// Does a part of [`Client::restore_conflicts`] that fits in the request timeout. Start without a cursor, and repeat
+    /// with the returned one until there is none. A store of release 0.2.0 does everything in the first step.
+    pub async fn restore_conflicts_step(
+        &self,
+        namespace: &str,
+        prefix: impl Into<Bytes>,
+        if_untouched: bool,
+        cursor: Option<&str>,
+    ) -> Result<(raft::RestoreConflictResponse, Option<String>), ClientError> {
+        let (call, prefix) = (Call::anonymous("restoring conflicts", namespace), prefix.into());
+        let cursor = cursor_header(call.operation, cursor)?;
+        let request = raft::RestoreConflictRequest {
+            namespace: namespace.to_owned(),
+            all: prefix.is_empty(),
+            prefix,
+            if_untouched,
+            ..Default::default()
+        };
+        self.raft(call, request, |mut client, mut request| {
+            request.metadata_mut().insert(CURSOR, cursor.clone());
+            async move { client.restore_conflict(request).await.map(with_cursor) }
+        })
+        .await
+    }
+
+    /// Like [`Client::restore_conflicts_step`], for [`Client::dismiss_conflicts`].
+    pub async fn dismiss_conflicts_step(
+        &self,
+        namespace: &str,
+        prefix: impl Into<Bytes>,
+        cursor: Option<&str>,
+    ) -> Result<(raft::DismissConflictsResponse, Option<String>), ClientError> {
+        let (call, prefix) = (Call::anonymous("dismissing conflicts", namespace), prefix.into());
+        let cursor = cursor_header(call.operation, cursor)?;
+        let request = raft::DismissConflictsRequest {
+            namespace: namespace.to_owned(),
+            all: prefix.is_empty(),
+            prefix,
+            ..Default::default()
+        };
+        self.raft(call, request, |mut client, mut request| {
+            request.metadata_mut().insert(CURSOR, cursor.clone());
+            async move { client.dismiss_conflicts(request).await.map(with_cursor) }
+        })
+        .await
+    }
+
     async fn dismiss(
         &self,
         request: raft::DismissConflictsRequest,
@@ -163,4 +213,17 @@ impl Client {
         })
         .await
     }
+}
+
+fn cursor_header(
+    operation: &'static str,
+    cursor: Option<&str>,
+) -> Result<AsciiMetadataValue, ClientError> {
+    let invalid = |_| ClientError::usage(operation, "the cursor is not one that a step returned");
+    cursor.unwrap_or("start").parse().map_err(invalid)
+}
+
+fn with_cursor<T>(response: Response<T>) -> Response<(T, Option<String>)> {
+    let cursor = response.metadata().get(CURSOR).and_then(|it| it.to_str().ok()).map(str::to_owned);
+    response.map(|message| (message, cursor))
 }

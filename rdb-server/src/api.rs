@@ -91,6 +91,7 @@ pub struct Api {
     access: Arc<Access>,
     quotas: kv::Quotas,
     jobs: redis::Jobs,
+    paused_restores: conflicts::PausedRestores,
     buffers: Arc<ClientBuffers>,
     /// The counter in the request ids that this store makes. It starts at a random number.
     next_request: AtomicU64,
@@ -108,6 +109,7 @@ impl Api {
             access,
             quotas: kv::Quotas::default(),
             jobs: redis::Jobs::default(),
+            paused_restores: conflicts::PausedRestores::default(),
             buffers: ClientBuffers::new(budget_for(rdb_runtime::host::memory_limit_bytes())),
             next_request: AtomicU64::new(rand::random()),
             store_id: core.me(),

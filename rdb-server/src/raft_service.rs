@@ -18,6 +18,20 @@ use tonic::{Request, Response};
 
 /// Response header of a conflict listing: the stores whose logs are missing, such as `1,3`.
 const MISSING_STORES: &str = "flaredb-missing-stores";
+/// The header that divides a restore or a dismissal of conflicts into steps.
+const CURSOR: &str = "flaredb-cursor";
+
+fn cursor_of<T>(request: &Request<T>) -> Option<String> {
+    request.metadata().get(CURSOR).map(|it| String::from_utf8_lossy(it.as_bytes()).into_owned())
+}
+
+fn with_cursor<T>((message, cursor): (T, Option<String>)) -> Response<T> {
+    let mut response = Response::new(message);
+    if let Some(value) = cursor.and_then(|it| MetadataValue::try_from(it).ok()) {
+        response.metadata_mut().insert(CURSOR, value);
+    }
+    response
+}
 
 /// The options for both ends of the peer stream.
 pub(crate) fn peer_options(config: &Config) -> GrpcOptions {
@@ -140,15 +154,17 @@ impl RaftService for ModeService {
         &self,
         request: Request<raft::RestoreConflictRequest>,
     ) -> Reply<raft::RestoreConflictResponse> {
+        let cursor = cursor_of(&request);
         let (context, request) = accept(request);
-        reply(self.api.restore_conflicts(&context, &request).await)
+        Ok(with_cursor(self.api.restore_conflicts(&context, &request, cursor.as_deref()).await?))
     }
 
     async fn dismiss_conflicts(
         &self,
         request: Request<raft::DismissConflictsRequest>,
     ) -> Reply<raft::DismissConflictsResponse> {
+        let cursor = cursor_of(&request);
         let (context, request) = accept(request);
-        reply(self.api.dismiss_conflicts(&context, &request).await)
+        Ok(with_cursor(self.api.dismiss_conflicts(&context, &request, cursor.as_deref()).await?))
     }
 }

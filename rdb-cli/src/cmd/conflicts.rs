@@ -1,5 +1,7 @@
 //! `flaredb conflicts`: lists, restores and dismisses writes that lost to concurrent writes.
 
+mod steps;
+
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
@@ -14,6 +16,7 @@ use rdb_server::json;
 use rdb_status::text::utc;
 use serde_json::json;
 use std::process::ExitCode;
+use steps::Totals;
 
 /// Arguments of `conflicts`.
 #[derive(Args, Debug)]
@@ -21,10 +24,10 @@ pub(crate) struct Conflicts {
     /// The namespace
     name: String,
     /// Only keys with this prefix
-    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, global = true, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     prefix: Option<String>,
     /// Decode --prefix from base64
-    #[arg(long)]
+    #[arg(long, global = true)]
     base64_key: bool,
     /// Maximum number of conflicts, or 0 for all
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
@@ -74,10 +77,27 @@ impl Conflicts {
             None => self.list(shared).await?,
             Some(Action::Restore { id, if_untouched, .. }) => {
                 let (prefix, client) = (self.selected_prefix(id.is_some())?, shared.client()?);
-                let restored = match id {
+                let mut restored = match id {
                     Some(id) => client.restore_conflict(&self.name, id, *if_untouched).await?,
-                    None => client.restore_conflicts(&self.name, prefix, *if_untouched).await?,
+                    None => {
+                        let step = async |cursor: Option<String>| {
+                            let step = client.restore_conflicts_step(
+                                &self.name,
+                                prefix.clone(),
+                                *if_untouched,
+                                cursor.as_deref(),
+                            );
+                            step.await.map(|(done, next)| (Totals::from(done), next))
+                        };
+                        match steps::run("restored", step).await? {
+                            Ok(Totals { done, skipped, warnings }) => {
+                                RestoreConflictResponse { restored: done, skipped, warnings }
+                            }
+                            Err(code) => return Ok(code),
+                        }
+                    }
                 };
+                restored.warnings.iter_mut().for_each(|it| *it = with_flag_names(it));
                 show(shared, RESTORED, restored_item(&restored), &restored.warnings)?;
                 // Skipping a conflict that was named explicitly is an error.
                 if id.is_some() && restored.restored == 0 {
@@ -88,7 +108,22 @@ impl Conflicts {
                 let (prefix, client) = (self.selected_prefix(id.is_some())?, shared.client()?);
                 let dismissed = match id {
                     Some(id) => client.dismiss_conflict(&self.name, id).await?,
-                    None => client.dismiss_conflicts(&self.name, prefix).await?,
+                    None => {
+                        let step = async |cursor: Option<String>| {
+                            let step = client.dismiss_conflicts_step(
+                                &self.name,
+                                prefix.clone(),
+                                cursor.as_deref(),
+                            );
+                            step.await.map(|(done, next)| (Totals::from(done), next))
+                        };
+                        match steps::run("dismissed", step).await? {
+                            Ok(Totals { done, warnings, .. }) => {
+                                DismissConflictsResponse { dismissed: done, warnings }
+                            }
+                            Err(code) => return Ok(code),
+                        }
+                    }
                 };
                 show(shared, DISMISSED, dismissed_item(&dismissed), &dismissed.warnings)?;
             }
@@ -142,6 +177,11 @@ impl Conflicts {
         }
         Ok(())
     }
+}
+
+/// Replaces the name of a request's field in a store's warning with that of the flag.
+fn with_flag_names(warning: &str) -> String {
+    warning.replace("without if_untouched", "without --if-untouched")
 }
 
 /// Names an element in a table cell.

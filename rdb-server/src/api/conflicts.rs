@@ -11,8 +11,10 @@ mod merge;
 mod remove;
 mod restore;
 mod selection;
+mod step;
 
 pub use element::element_of;
+pub(super) use step::PausedRestores;
 
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
 use crate::router::Router;
@@ -29,6 +31,7 @@ use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
 use selection::Selection;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use step::Step;
 use tokio::time::Instant;
 
 /// Timeout for a replica to return a page or remove rows.
@@ -44,7 +47,7 @@ impl Api {
     ) -> ApiResult<(ApiStream<raft::Conflict>, BTreeSet<StoreId>)> {
         let work = |deadline| async move {
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
-            let (listing, missing) = logs.list(request.prefix.clone()).await?;
+            let (listing, missing) = logs.list(request.prefix.clone(), None).await?;
             let limit = match request.limit {
                 0 => usize::MAX,
                 limit => limit as usize,
@@ -63,18 +66,21 @@ impl Api {
         Ok((self.access.guard(context, (Operation::ListConflicts, caller), rows).boxed(), missing))
     }
 
-    /// Writes the selected conflicts again as new writes.
+    /// Writes the selected conflicts again as new writes. With a `cursor`, it does one [`step`] and returns the next
+    /// cursor, if any.
     pub(crate) async fn restore_conflicts(
         &self,
         context: &RequestContext,
         request: &raft::RestoreConflictRequest,
-    ) -> ApiResult<raft::RestoreConflictResponse> {
+        cursor: Option<&str>,
+    ) -> ApiResult<(raft::RestoreConflictResponse, Option<String>)> {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
-            let selection = selection?;
+            let (selection, step) = (selection?, Step::parse(cursor, deadline)?);
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
-            logs.restore(&self.router, &selection, request.if_untouched, deadline).await
+            let steps = (&step, &self.paused_restores);
+            logs.restore(&self.router, &selection, request.if_untouched, steps, deadline).await
         };
         let call = Operation::RestoreConflict
             .on(&request.namespace)
@@ -83,18 +89,19 @@ impl Api {
         self.run(context, call, work).await
     }
 
-    /// Removes the selected conflicts from the logs without changing any key.
+    /// Removes the selected conflicts from the logs without changing any key. `cursor` is as in a restore.
     pub(crate) async fn dismiss_conflicts(
         &self,
         context: &RequestContext,
         request: &raft::DismissConflictsRequest,
-    ) -> ApiResult<raft::DismissConflictsResponse> {
+        cursor: Option<&str>,
+    ) -> ApiResult<(raft::DismissConflictsResponse, Option<String>)> {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
-            let selection = selection?;
+            let (selection, step) = (selection?, Step::parse(cursor, deadline)?);
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
-            logs.dismiss(&selection).await
+            logs.dismiss(&selection, &step).await
         };
         let call = Operation::DismissConflicts
             .on(&request.namespace)
@@ -144,7 +151,7 @@ impl ConflictLogs {
         skipped: &BTreeSet<StoreId>,
     ) -> Result<BoxStream<'static, Result<raft::ConflictRow, Error>>, Error> {
         self.members.retain(|store| !skipped.contains(store));
-        let (listing, missing) = self.list(Bytes::new()).await?;
+        let (listing, missing) = self.list(Bytes::new(), None).await?;
         if let Some(store) = missing.first() {
             let text = format!("store {store} did not return its conflict log; try again");
             return Err(Error::new(Reason::NotReady, text));
@@ -159,12 +166,16 @@ impl ConflictLogs {
     ///
     /// # Errors
     /// No replica responds.
-    async fn list(&self, prefix: Bytes) -> Result<(Listing, BTreeSet<StoreId>), Error> {
+    async fn list(
+        &self,
+        prefix: Bytes,
+        after: Option<&ConflictId>,
+    ) -> Result<(Listing, BTreeSet<StoreId>), Error> {
         let sources = self.regions.iter().flat_map(|region| {
             let stores = self.members.iter();
             stores.map(move |store| (*region, *store))
         });
-        Listing::open(self.stores.clone(), self.id(), prefix, sources.collect()).await
+        Listing::open(self.stores.clone(), self.id(), prefix, sources.collect(), after).await
     }
 }
 

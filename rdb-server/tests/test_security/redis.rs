@@ -1,10 +1,11 @@
 //! Tests that the Redis port has the TLS, grants and quotas of the others.
 
-use super::Secure;
+use super::{Client, ClientError, START, Secure, ensure, eventually};
 use crate::support::resp::{self, Resp};
 use rdb_proto::raft::SetQuota;
 use rdb_testkit::security::ROOT_TOKEN;
 use rdb_tls::Files;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::process::Stdio;
 use tokio::io::Join;
@@ -160,4 +161,56 @@ async fn channels_databases_and_the_client_list_are_under_grants() {
     root.run("PUBLISH news withheld").await;
     assert!(subscriber.reply().await.starts_with("-NOAUTH"));
     assert_eq!(subscriber.reply().await, "closed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prefix_grants_apply_to_the_conflicts_of_elements() {
+    let mut secure = Secure::prepare(3, &["--resp-db", "0=cart"]);
+    secure.cluster.nodes.iter_mut().for_each(|node| secure.ca.require_token(node));
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.cluster.add_mesh(std::time::Duration::ZERO).await;
+    secure.start(0..3).await;
+    let app = secure.with_token(0, &secure.token("app", "write:cart/app:").await);
+    let root = secure.with_token(0, ROOT_TOKEN);
+    let mut writers = [0, 2].map(|store| connect(&secure, ports[store].addr()));
+    for redis in &mut writers {
+        redis.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK"), ("SET warm up", "+OK")]).await;
+    }
+    secure.cluster.mesh().isolate(2);
+    for (value, redis) in writers.iter_mut().enumerate() {
+        for key in ["app:1", "secret"] {
+            // A field's name grants nothing.
+            redis.expect(&[(&format!("HSET {key} app: {value}"), ":1")]).await;
+        }
+    }
+    secure.cluster.mesh().heal();
+
+    // The id of each key's element conflict.
+    let list = async |client: &Client, prefix: &'static str| {
+        let (mut listing, mut ids) =
+            (client.list_conflicts("cart", prefix, 0).await?, BTreeMap::new());
+        while let Some(conflict) = listing.next().await? {
+            ids.extend(conflict.element.map(|element| (element.key, conflict.id)));
+        }
+        Ok::<_, ClientError>(ids)
+    };
+    let ids = eventually(START, "both conflicts are listed", async || {
+        let ids = list(&root, "").await.map_err(|error| error.to_string())?;
+        ensure(ids.len() == 2, format!("{ids:?}")).map(|()| ids)
+    })
+    .await;
+    assert_eq!(Vec::from_iter(list(&app, "app:").await.unwrap().into_keys()), ["app:1"]);
+    for prefix in ["", "secret"] {
+        assert!(list(&app, prefix).await.unwrap_err().is_denied());
+        assert!(app.restore_conflicts("cart", prefix, false).await.unwrap_err().is_denied());
+    }
+    let (own, foreign) = (&ids[&b"app:1"[..]], &ids[&b"secret"[..]]);
+    assert!(app.restore_conflict("cart", foreign, false).await.unwrap_err().is_denied());
+    assert!(app.dismiss_conflict("cart", foreign).await.unwrap_err().is_denied());
+    // The other conflict's id with the token's own key selects nothing.
+    let mut parts: Vec<&str> = foreign.split('-').collect();
+    parts[2] = own.split('-').nth(2).unwrap();
+    assert!(app.restore_conflict("cart", &parts.join("-"), false).await.is_err());
+    assert_eq!(app.restore_conflicts("cart", "app:", false).await.unwrap().restored, 1);
+    assert!(list(&root, "").await.unwrap().contains_key(&b"secret"[..]));
 }

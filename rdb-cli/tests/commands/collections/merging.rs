@@ -109,7 +109,7 @@ async fn lost_elements_are_listed_backed_up_and_restored_in_either_mode() {
         reaches(&mut one, "ZRANGE z 0 -1 WITHSCORES", r#"["a", "1.5", "b", "5"]"#).await;
         one.expect(&[("GET s", r#""string""#), ("HLEN h", ":3"), ("ZCARD z", ":2")]).await;
         assert_eq!(
-            json(&at, &["conflicts", name, "--prefix", "s", "dismiss", "--all"])["dismissed"],
+            json(&at, &["conflicts", name, "dismiss", "--all", "--prefix", "s"])["dismissed"],
             "1"
         );
         json(&at, &["verify", name, "--deep"]);
@@ -147,4 +147,33 @@ async fn the_elements_and_increments_of_an_excluded_store_are_quarantined_and_re
         ("EXISTS gone", ":0"),
     ];
     one.expect(&steps).await;
+}
+
+/// Regression: `--all` was one request, which timed out halfway through a long log. A step has 2,048 conflicts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_log_is_restored_and_dismissed_in_steps() {
+    let (cluster, mesh, _ports, [mut one, mut alone]) = start().await;
+    let at = cluster.addr(0).to_string();
+    let fields = |count: usize, value: &str| {
+        (0..count).map(|it| format!(" f{it:04} {value}")).collect::<String>()
+    };
+    json(&at, &["verify", "db1"]);
+    mesh.isolate(2);
+    run_all(&mut alone, &[&format!("HSET h{}", fields(2600, "lost"))]).await;
+    // This takes long enough for the next write to be newer.
+    json(&at, &["ns", "list"]);
+    run_all(&mut one, &[&format!("HSET h{}", fields(2600, "won"))]).await;
+    mesh.heal();
+    json(&at, &["verify", "db1"]);
+    // The skipped conflicts fill more than a step, and stay in the log.
+    run_all(&mut one, &[&format!("HDEL h{}", fields(2300, "").replace("  ", " ").trim_end())])
+        .await;
+    let restored =
+        json(&at, &["conflicts", "db1", "restore", "--all", "--if-untouched", "--prefix", "h"]);
+    assert!(restored["restored"] == "300" && restored["skipped"] == "2300", "{restored}");
+    let warning = restored["warnings"][0].as_str().unwrap();
+    assert!(warning.contains("removed since") && warning.ends_with("--if-untouched"), "{warning}");
+    one.expect(&[("HLEN h", ":300"), ("HGET h f2599", r#""lost""#)]).await;
+    assert_eq!(json(&at, &["conflicts", "db1", "dismiss", "--all"])["dismissed"], "2300");
+    listed(&at, &["db1"], &[]).await;
 }

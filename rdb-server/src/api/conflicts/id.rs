@@ -7,9 +7,12 @@ use rdb_types::element::Element;
 use rdb_types::{RegionId, Timestamp};
 use std::fmt;
 
+/// A cursor travels in a header, so it holds only this much of a key.
+const CURSOR_KEY_BYTES: usize = 512;
+
 /// `REGION-TIMESTAMP-KEY`: the region id, the timestamp as 16 hex digits, and the key in hex. The id of an element has
 /// its collection's key, and ends with `-` and 16 hex digits of a hash of the element.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConflictId {
     pub(super) region: RegionId,
     pub(super) timestamp: Timestamp,
@@ -25,6 +28,17 @@ impl ConflictId {
             timestamp: Timestamp(row.row.timestamp),
             element: element.as_ref().map(Element::fingerprint),
             key: element.map_or_else(|| row.row.key.clone(), |it| it.owner),
+        }
+    }
+
+    /// The row's position in the logs, or a position shortly before it if its key is long.
+    pub(super) fn cursor_at(row: &MergedRow) -> ConflictId {
+        let key = row.row.key.slice(..row.row.key.len().min(CURSOR_KEY_BYTES));
+        ConflictId {
+            region: row.region,
+            timestamp: Timestamp(row.row.timestamp),
+            key,
+            element: None,
         }
     }
 

@@ -6,6 +6,7 @@
 //! Invariant: a row is returned only after every log has been read up to it, so it names all
 //! replicas that hold it.
 
+use super::id::ConflictId;
 use super::{PAGE_ROWS, PEER_TIMEOUT};
 use crate::stores::Stores;
 use bytes::Bytes;
@@ -51,16 +52,22 @@ impl Log {
 }
 
 impl Listing {
-    /// Fetches the first page of every log. Also returns the stores that did not respond.
+    /// Fetches the first page of every log, or the first after a cursor. Also returns the stores that did not respond.
     pub(super) async fn open(
         stores: Stores,
         namespace: NamespaceId,
         prefix: Bytes,
         replicas: Vec<(RegionId, StoreId)>,
+        after: Option<&ConflictId>,
     ) -> Result<(Listing, BTreeSet<StoreId>), Error> {
         let mut listing = Listing { stores, namespace, prefix, logs: Vec::new() };
         let requests = replicas.iter().map(|(region, store)| {
-            let page = listing.page(*region, *store, None);
+            let after =
+                after.filter(|it| it.region >= *region).map(|it| match it.region == *region {
+                    true => ConflictPosition { timestamp: it.timestamp.0, key: it.key.clone() },
+                    false => ConflictPosition { timestamp: u64::MAX, key: Bytes::new() },
+                });
+            let page = listing.page(*region, *store, after);
             async move { (*region, *store, page.await) }
         });
         let (mut missing, mut last_error) = (BTreeSet::new(), String::new());

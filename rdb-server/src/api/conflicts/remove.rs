@@ -3,6 +3,7 @@
 //! A store that is unreachable keeps its rows, and lists them again when it returns.
 
 use super::selection::Selection;
+use super::step::Step;
 use super::{ConflictLogs, PAGE_ROWS, PEER_TIMEOUT};
 use rdb_proto::raft::{
     self, ConflictPosition, DismissConflictsResponse, peer_request, peer_response,
@@ -22,29 +23,31 @@ pub(super) fn unreachable(missing: BTreeSet<StoreId>) -> NotRemoved {
 }
 
 impl ConflictLogs {
-    /// Removes the selected conflicts.
+    /// Removes the selected conflicts. Also returns the next step's cursor.
     ///
     /// # Errors
     /// The id is not listed, or no store removed the rows.
     pub(super) async fn dismiss(
         &self,
         selection: &Selection,
-    ) -> Result<DismissConflictsResponse, Error> {
-        let (mut listing, missing) = self.list(selection.prefix()).await?;
+        step: &Step,
+    ) -> Result<(DismissConflictsResponse, Option<String>), Error> {
+        let (mut listing, missing) = self.list(selection.prefix(), step.after.as_ref()).await?;
         let mut not_removed = unreachable(missing);
         let mut pending: BTreeMap<RegionId, Vec<ConflictPosition>> = BTreeMap::new();
-        let mut dismissed = 0;
+        let (mut dismissed, mut next) = (0, None);
         while let Some(row) = listing.next().await? {
             if !selection.contains(&row) {
                 continue;
             }
             dismissed += 1;
             let rows = pending.entry(row.region).or_default();
-            rows.push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key });
+            rows.push(ConflictPosition { timestamp: row.row.timestamp, key: row.row.key.clone() });
             if rows.len() >= PAGE_ROWS as usize {
                 self.remove(row.region, std::mem::take(rows), &mut not_removed).await;
+                next = step.end_with(&row, dismissed);
             }
-            if selection.is_one() {
+            if selection.is_one() || next.is_some() {
                 break;
             }
         }
@@ -61,7 +64,8 @@ impl ConflictLogs {
         let warnings = not_removed.into_iter().map(|(store, why)| {
             format!("store {store} may still list the dismissed conflicts ({why}); dismiss them again when it is available")
         });
-        Ok(DismissConflictsResponse { dismissed, warnings: warnings.collect() })
+        let response = DismissConflictsResponse { dismissed, warnings: warnings.collect() };
+        Ok((response, next.map(|cursor| cursor.to_string())))
     }
 
     /// Removes rows from every store, and adds those that fail to `not_removed`.

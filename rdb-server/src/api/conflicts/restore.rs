@@ -13,6 +13,7 @@ use super::id::ConflictId;
 use super::merge::MergedRow;
 use super::remove::{NotRemoved, unreachable};
 use super::selection::Selection;
+use super::step::{PausedRestores, Step};
 use crate::region::Written;
 use crate::router::Router;
 use bytes::Bytes;
@@ -36,7 +37,7 @@ const MAX_WARNINGS: usize = 20;
 const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ConflictLogs {
-    /// Writes the selected conflicts again as new writes.
+    /// Writes the selected conflicts again as new writes. Also returns the next step's cursor.
     ///
     /// # Errors
     /// The id is not listed, or a write was rejected.
@@ -45,9 +46,10 @@ impl ConflictLogs {
         router: &Router,
         selection: &Selection,
         if_untouched: bool,
+        (step, paused): (&Step, &PausedRestores),
         deadline: Instant,
-    ) -> Result<RestoreConflictResponse, Error> {
-        let (mut listing, missing) = self.list(selection.prefix()).await?;
+    ) -> Result<(RestoreConflictResponse, Option<String>), Error> {
+        let (mut listing, missing) = self.list(selection.prefix(), step.after.as_ref()).await?;
         let mut restore = Restore {
             logs: self,
             router,
@@ -55,13 +57,14 @@ impl ConflictLogs {
             has_legacy_ids: has_older_store(router, deadline).await,
             deadline,
             response: RestoreConflictResponse::default(),
-            own_writes: BTreeMap::new(),
+            own_writes: paused.take(self.id(), step),
             restored: BTreeMap::new(),
             not_removed: BTreeMap::new(),
         };
         let (mut batch, mut bytes) = (Vec::<MergedRow>::new(), 0);
         // For each user's key in the batch, whether its rows are elements.
         let mut keys: BTreeMap<Bytes, bool> = BTreeMap::new();
+        let (mut handled, mut next) = (0, None);
         while let Some(row) = listing.next().await? {
             if !selection.contains(&row) {
                 continue;
@@ -74,6 +77,11 @@ impl ConflictLogs {
             let is_element = key != row.row.key;
             let is_mixed = keys.get(&key) == Some(&!is_element);
             if is_repeated_key || is_mixed || batch.len() == BATCH_WRITES || bytes >= BATCH_BYTES {
+                handled += batch.len() as u64;
+                next = batch.last().and_then(|last| step.end_with(last, handled));
+                if next.is_some() {
+                    break;
+                }
                 restore.restore_batch(std::mem::take(&mut batch)).await?;
                 (bytes, keys) = (0, BTreeMap::new());
             }
@@ -85,6 +93,9 @@ impl ConflictLogs {
             }
         }
         restore.restore_batch(batch).await?;
+        if let Some(cursor) = next.clone().filter(|_| if_untouched) {
+            paused.keep(self.id(), cursor, restore.own_writes);
+        }
         let mut response = restore.response;
         selection.check_found(response.restored + response.skipped)?;
         let mut not_removed = restore.not_removed;
@@ -97,7 +108,7 @@ impl ConflictLogs {
                 ),
             );
         }
-        Ok(response)
+        Ok((response, next.map(|cursor| cursor.to_string())))
     }
 }
 
@@ -135,7 +146,7 @@ struct Restore<'r> {
     response: RestoreConflictResponse,
     /// This restore's last write to each key, kept only for `if_untouched`. Later writes to a key are checked against
     /// its state before the first.
-    own_writes: BTreeMap<(RegionId, Bytes), OwnWrite>,
+    own_writes: OwnWrites,
     /// The rows of the current batch that are to be removed from the logs.
     restored: BTreeMap<RegionId, Vec<ConflictPosition>>,
     /// Stores that did not remove their rows, and why.
@@ -153,8 +164,10 @@ struct KeyState {
     is_own: bool,
 }
 
+pub(super) type OwnWrites = BTreeMap<(RegionId, Bytes), OwnWrite>;
+
 /// A restore's last write to a key.
-struct OwnWrite {
+pub(super) struct OwnWrite {
     /// The record before the restore first wrote the key.
     before: Option<Record>,
     version: Timestamp,
@@ -375,9 +388,14 @@ impl Restore<'_> {
             ));
         }
         let region = self.router.regions().require(region)?;
-        let why = match existing {
-            Some(_) => "the key was written since",
-            None => {
+        let is_written = existing.is_some_and(|record| !record.tombstone);
+        let why = match (Element::of_key(&row.key).is_some(), is_written) {
+            (true, true) => "the element was written since",
+            (true, false) => {
+                "the element was removed since, or may have been: to restore it anyway, select it by id without if_untouched"
+            }
+            (false, true) => "the key was written since",
+            (false, false) => {
                 "the key was deleted since, or may have been: to restore it anyway, select it by id without if_untouched"
             }
         };

@@ -134,7 +134,7 @@ pub(super) async fn restore(
         prefix,
         if_untouched: restore.if_untouched,
     };
-    let restored = api.restore_conflicts(&call.context(), &message).await?;
+    let (restored, _) = api.restore_conflicts(&call.context(), &message, None).await?;
     Ok(Json(Restored::from(restored)).into_response())
 }
 
@@ -170,7 +170,7 @@ pub(super) async fn dismiss(
         all: dismiss.all,
         prefix,
     };
-    let dismissed = api.dismiss_conflicts(&call.context(), &message).await?;
+    let (dismissed, _) = api.dismiss_conflicts(&call.context(), &message, None).await?;
     Ok(Json(Dismissed::from(dismissed)).into_response())
 }
 
