@@ -296,8 +296,8 @@ fn changed_to<T>(result: Result<T, &Error>) -> Option<u64> {
     (rejection.reason == Reason::ModeChanged).then(|| epoch.parse().ok())?
 }
 
-/// Answers the retry of a write that was applied under local atomics, or of a transaction that was applied before its
-/// namespace became eventual. Otherwise returns `error`.
+/// Answers the retry of a write that was applied under local atomics, or before its namespace became eventual. Otherwise
+/// returns `error`.
 async fn replay(route: &Route, op: &WriteOp, error: Error) -> Result<Written, Error> {
     if error.reason != Reason::WrongMode {
         return Err(error);
@@ -306,9 +306,6 @@ async fn replay(route: &Route, op: &WriteOp, error: Error) -> Result<Written, Er
     if let Some(applied) = earlier.map_err(|error| error.outcome(Outcome::Unknown))? {
         let token = capture_visibility(route, NamespaceId(op.namespace_id), None).token;
         return Ok(Written { receipt: route.receipt(&token, 0), applied });
-    }
-    if !op.is_txn() {
-        return Err(error);
     }
     let applied = route.peer.logged_response(op)?.ok_or(error)?;
     let route = Route { mode: Mode::Strong, epoch: applied.epoch, ..route.clone() };

@@ -167,6 +167,13 @@ async fn a_retry_gets_its_response_after_the_policy_has_become_reject() {
     let second = swap("swap").await.unwrap();
     assert_eq!((second.success, second.new_version), (true, first.new_version));
     assert_eq!(client.get(NAME, "n", ReadOptions::default()).await.unwrap().value, "10");
+
+    switch(&client, NAME, Mode::Strong).await.unwrap();
+    client.delete(NAME, "k", Default::default()).await.unwrap();
+    let first = swap("strong").await.unwrap();
+    switch(&client, NAME, Mode::Eventual).await.unwrap();
+    let second = swap("strong").await.unwrap();
+    assert_eq!((second.success, second.new_version), (true, first.new_version));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
