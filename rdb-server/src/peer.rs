@@ -13,6 +13,7 @@ pub mod corruption;
 pub mod desired_state;
 mod disk_space;
 pub mod eventual;
+pub mod fair_queue;
 mod fences;
 mod members;
 mod monitor;
