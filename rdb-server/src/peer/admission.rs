@@ -1,15 +1,22 @@
 //! Admission limiter for a region's write queue and a store's reads. Counts operations and bytes.
 //!
-//! Invariant: a request over the limit is rejected with `OVERLOADED`, except that one large request is admitted
-//! when nothing else is waiting.
+//! # Invariants
+//!
+//! - A request over the limit is rejected with `OVERLOADED`, except that one large request is admitted when nothing
+//!   else is waiting, and that a namespace with little in the queue may use a reserve.
+//! - The reserve is a quarter of the limit, on top of it. A namespace that fills the queue cannot use it.
 
+use parking_lot::Mutex;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::Reason;
+use rdb_types::{NamespaceId, Reason};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The maximum total size of the operations in one queue.
 const QUEUE_BYTES: usize = 64 << 20;
+/// The limit divided by this is the reserve for quiet namespaces.
+const RESERVE_DIVISOR: usize = 4;
 
 /// Limits queued operations and bytes. Clones share the counts.
 #[derive(Clone)]
@@ -22,19 +29,60 @@ pub struct AdmissionLimiter {
 struct Count {
     ops: AtomicUsize,
     bytes: AtomicUsize,
+    shares: Mutex<Shares>,
+}
+
+/// The usage of each namespace, and of the reserve. `Count::ops` and `Count::bytes` leave out the reserve.
+#[derive(Default)]
+struct Shares {
+    /// Only the namespaces that hold a permit.
+    namespaces: BTreeMap<NamespaceId, Usage>,
+    reserve: Usage,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Usage {
+    ops: usize,
+    bytes: usize,
+}
+
+impl Usage {
+    fn plus(self, other: Usage) -> Usage {
+        Usage { ops: self.ops + other.ops, bytes: self.bytes + other.bytes }
+    }
+
+    fn minus(self, other: Usage) -> Usage {
+        Usage { ops: self.ops - other.ops, bytes: self.bytes - other.bytes }
+    }
 }
 
 /// A permit for operations and bytes, released on drop.
 pub struct AdmissionPermit {
-    ops: usize,
-    bytes: usize,
+    usage: Usage,
+    namespace: Option<NamespaceId>,
+    is_from_reserve: bool,
     count: Arc<Count>,
 }
 
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
-        self.count.ops.fetch_sub(self.ops, Ordering::AcqRel);
-        self.count.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
+        if !self.is_from_reserve {
+            self.count.ops.fetch_sub(self.usage.ops, Ordering::AcqRel);
+            self.count.bytes.fetch_sub(self.usage.bytes, Ordering::AcqRel);
+        }
+        let Some(namespace) = self.namespace else {
+            return;
+        };
+        let mut shares = self.count.shares.lock();
+        if self.is_from_reserve {
+            shares.reserve = shares.reserve.minus(self.usage);
+        }
+        if let Some(held) = shares.namespaces.get_mut(&namespace) {
+            *held = held.minus(self.usage);
+            if *held == Usage::default() {
+                shares.namespaces.remove(&namespace);
+            }
+        }
     }
 }
 
@@ -44,7 +92,48 @@ impl AdmissionLimiter {
         AdmissionLimiter { max_ops, count: Arc::default() }
     }
 
-    /// Admits writes.
+    /// Admits writes of one namespace. If the queue is full, a namespace may still hold as much as is free in the
+    /// reserve. Its allowance shrinks as the reserve fills, so several busy namespaces leave space for a quiet one.
+    ///
+    /// # Errors
+    /// The queue is full, and the namespace has used its allowance.
+    pub fn take_for(
+        &self,
+        namespace: NamespaceId,
+        ops: usize,
+        bytes: usize,
+    ) -> Result<AdmissionPermit, Error> {
+        let usage = Usage { ops, bytes };
+        let admitted = self.take(ops, bytes);
+        let mut shares = self.count.shares.lock();
+        let held = shares.namespaces.get(&namespace).copied().unwrap_or_default().plus(usage);
+        let mut permit = match admitted {
+            Ok(permit) => permit,
+            Err(error) => {
+                let needed = shares.reserve.plus(held);
+                if needed.ops > self.reserve_ops() || needed.bytes > QUEUE_BYTES / RESERVE_DIVISOR {
+                    return Err(error);
+                }
+                shares.reserve = shares.reserve.plus(usage);
+                let count = self.count.clone();
+                AdmissionPermit { usage, namespace: None, is_from_reserve: true, count }
+            }
+        };
+        permit.namespace = Some(namespace);
+        shares.namespaces.insert(namespace, held);
+        Ok(permit)
+    }
+
+    /// The most permits that can be held at once, if each is for at least one operation.
+    pub fn max_permits(&self) -> usize {
+        self.max_ops + self.reserve_ops()
+    }
+
+    fn reserve_ops(&self) -> usize {
+        self.max_ops.div_ceil(RESERVE_DIVISOR)
+    }
+
+    /// Admits work that belongs to no single namespace.
     ///
     /// # Errors
     /// The queue is full.
@@ -84,7 +173,12 @@ impl AdmissionLimiter {
     fn try_acquire(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, (usize, usize)> {
         let ops_before = self.count.ops.fetch_add(ops, Ordering::AcqRel);
         let bytes_before = self.count.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let permit = AdmissionPermit { ops, bytes, count: self.count.clone() };
+        let permit = AdmissionPermit {
+            usage: Usage { ops, bytes },
+            namespace: None,
+            is_from_reserve: false,
+            count: self.count.clone(),
+        };
         // A request larger than the whole limit is admitted once the queue is half empty.
         let ops = match ops > self.max_ops {
             true => self.max_ops / 2,
@@ -99,13 +193,53 @@ impl AdmissionLimiter {
 
     /// The number of operations currently admitted.
     pub fn waiting(&self) -> usize {
-        self.count.ops.load(Ordering::Acquire)
+        self.count.ops.load(Ordering::Acquire) + self.count.shares.lock().reserve.ops
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const FLOODED: NamespaceId = NamespaceId(1);
+    const QUIET: NamespaceId = NamespaceId(1000);
+
+    /// Takes permits for one operation of `bytes` until the namespace is rejected.
+    fn flood(limiter: &AdmissionLimiter, id: NamespaceId, bytes: usize) -> Vec<AdmissionPermit> {
+        std::iter::from_fn(|| limiter.take_for(id, 1, bytes).ok()).collect()
+    }
+
+    #[test]
+    fn namespace_that_fills_the_queue_is_rejected_and_a_quiet_one_is_admitted() {
+        for (bytes, limit, allowance) in [(10, 128, 16), (1 << 20, 64, 8)] {
+            let limiter = AdmissionLimiter::new(128);
+            let flooded = flood(&limiter, FLOODED, bytes);
+            assert_eq!(flooded.len(), limit, "alone, it gets the whole limit");
+            let quiet = flood(&limiter, QUIET, bytes);
+            assert_eq!(quiet.len(), allowance);
+            assert_eq!(limiter.waiting(), limit + allowance);
+            drop(quiet);
+            let error = limiter.take_for(FLOODED, 1, bytes).err().unwrap();
+            assert_eq!(error.reason, Reason::Overloaded);
+            assert_eq!(error.outcome, Some(Outcome::NotApplied));
+            drop(flooded);
+            assert_eq!(limiter.waiting(), 0);
+            assert!(limiter.count.shares.lock().namespaces.is_empty());
+        }
+    }
+
+    #[test]
+    fn several_floods_leave_space_and_the_total_is_bounded() {
+        let limiter = AdmissionLimiter::new(1024);
+        let floods = |ids: std::ops::Range<u32>| -> Vec<AdmissionPermit> {
+            ids.flat_map(|id| flood(&limiter, NamespaceId(id), 10)).collect()
+        };
+        let _first = floods(1..6);
+        assert!(limiter.take_for(QUIET, 8, 80).is_ok());
+        let _rest = floods(6..500);
+        assert_eq!(limiter.waiting(), limiter.max_permits());
+        assert!(limiter.take_for(QUIET, 1, 10).is_err());
+    }
 
     #[test]
     fn rejects_over_the_limit_and_frees_capacity_on_drop() {

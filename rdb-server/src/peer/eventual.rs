@@ -228,8 +228,8 @@ impl Eventual {
         });
         let on_disk: BTreeMap<NamespaceId, Arc<EventualState>> =
             on_disk.into_iter().map(|(namespace, state)| (namespace, Arc::new(state))).collect();
-        let (sender, inbox) = mpsc::channel(QUEUE_CAPACITY);
         let write_limiter = AdmissionLimiter::new(core.max_inflight);
+        let (sender, inbox) = mpsc::channel(QUEUE_CAPACITY + write_limiter.max_permits());
         let shared = Arc::new(Shared {
             core,
             region,
@@ -261,7 +261,8 @@ impl Eventual {
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
         let bytes = ops.iter().map(|op| op.key.len() + op.value.len() + 64).sum();
-        let permit = self.0.write_limiter.take(ops.len(), bytes);
+        let namespace = NamespaceId(ops.first().map_or(0, |op| op.namespace_id));
+        let permit = self.0.write_limiter.take_for(namespace, ops.len(), bytes);
         // The overload is local: each store has its own queue.
         let permit = permit.map_err(Error::of_this_store)?;
         let (reply, answer) = oneshot::channel();

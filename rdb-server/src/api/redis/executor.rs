@@ -22,7 +22,7 @@ use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::{Moved, Outcome as Answer};
 use rdb_proto::raft::{self, JobOutcome, RunJobs, RunJobsReply};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Mode, StoreId};
+use rdb_types::{Mode, NamespaceId, StoreId};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -113,7 +113,8 @@ impl Api {
         request: RunJobs,
     ) -> Result<RunJobsReply, Error> {
         let bytes = request.encoded_len();
-        let _permit = self.jobs.executor.load.take(request.jobs.len(), bytes)?;
+        let id = NamespaceId(self.namespace_id(&request.namespace));
+        let _permit = self.jobs.executor.load.take_for(id, request.jobs.len(), bytes)?;
         let mut charge = (bytes > SMALL_BYTES).then(|| self.buffers.open().charge(0));
         if let Some(charge) = &mut charge {
             charge.reserve(bytes).map_err(|error| error.outcome(Outcome::NotApplied))?;
