@@ -56,6 +56,8 @@ pub(crate) struct Setup {
     pub(crate) resp: bool,
     /// Replaces [`NAMESPACE`] as database 0. Needs `resp`.
     pub(crate) database_0: Option<&'static str>,
+    /// Replaces [`RELAXED`] as database 1. Needs `resp`.
+    pub(crate) database_1: Option<&'static str>,
     /// Replaces the default `limits.max_connections`. Needs `resp`.
     pub(crate) max_connections: Option<u32>,
 }
@@ -86,7 +88,7 @@ impl FlareDb {
         for node in cluster.nodes.iter_mut().filter(|_| setup.resp) {
             let port = Port::take()?;
             node.set_flag("--resp-addr", &port.addr().to_string());
-            node.add_args(&[format!("--resp-db=1={RELAXED}")]);
+            node.add_args(&[format!("--resp-db=1={}", setup.database_1.unwrap_or(RELAXED))]);
             if let Some(name) = setup.database_0 {
                 node.add_args(&[format!("--resp-db=0={name}")]);
             }

@@ -5,6 +5,36 @@ use crate::summary;
 use serde::Serialize;
 use std::fmt;
 
+/// A workload, a peer, and the lowest acceptable ratio of FlareDB's throughput to the peer's.
+const RATIOS: [(&str, &str, f64); 8] = [
+    ("put, 1 caller", "etcd", 1.2),
+    ("put, 256 callers", "etcd", 4.0),
+    ("unary put, 64 callers", "etcd", 1.5),
+    ("get, 256 callers", "etcd", 9.0),
+    ("YCSB E, 64 callers", "etcd", 1.8),
+    (RELAXED_SET, "Kvrocks", 1.2),
+    (RELAXED_SET, "Valkey", 0.55),
+    ("strong SET, 64 connections", "Valkey, 1 node", 0.35),
+];
+const RELAXED_SET: &str = "relaxed SET, 64 connections";
+
+/// The floors of the default workloads. A floor is left out unless all of its systems were measured.
+pub(crate) fn standard(samples: &[Sample]) -> Vec<Floor> {
+    let lines = summary::lines(samples);
+    let find = |workload: &str, system: &str| {
+        lines.iter().find(|it| it.workload == workload && it.system == system)
+    };
+    let ratios = RATIOS.into_iter().filter_map(|(workload, peer, limit)| {
+        let ratio = find(workload, peer)?.ratio?.median;
+        Some(Floor::new(format!("{workload}, over {peer}"), ratio, "x", Bound::AtLeast(limit)))
+    });
+    let disk = find(RELAXED_SET, "FlareDB").and_then(|it| it.disk_bytes_per_op).map(|bytes| {
+        let name = "disk writes per relaxed SET, on all stores".to_owned();
+        Floor::new(name, bytes / 1e3, " kB", Bound::AtMost(1.6))
+    });
+    ratios.chain(disk).collect()
+}
+
 /// A result and its target.
 #[derive(Debug, Serialize)]
 pub(crate) struct Floor {
@@ -62,6 +92,29 @@ impl fmt::Display for Floor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_standard_floor_needs_both_systems() {
+        let samples = [
+            ("put, 1 caller", "FlareDB", 300.0),
+            ("put, 1 caller", "etcd", 200.0),
+            ("get, 256 callers", "etcd", 200.0),
+            (RELAXED_SET, "FlareDB", 100.0),
+            (RELAXED_SET, "Valkey", 200.0),
+        ];
+        let samples = samples.map(|(workload, system, per_second)| {
+            let mut sample = Sample {
+                workload: workload.to_owned(),
+                system: system.to_owned(),
+                disk_bytes_per_op: Some(1500.0),
+                ..Sample::default()
+            };
+            sample.measured.per_second = per_second;
+            sample
+        });
+        let found = Vec::from_iter(standard(&samples).iter().map(|it| (it.value, it.is_met)));
+        assert_eq!(found, [(1.5, true), (0.5, false), (1.5, true)]);
+    }
 
     #[test]
     fn a_floor_is_missed_beyond_its_bound_or_without_samples() {

@@ -23,8 +23,9 @@ struct Panel<'a> {
 
 /// The name and SVG text of each plot that has data.
 pub(crate) fn all(lines: &[Line], caption: &str) -> Vec<(&'static str, String)> {
-    let (open, closed): (Vec<_>, Vec<_>) =
-        lines.iter().partition(|it| it.workload.ends_with("% load"));
+    // The fairness section compares latencies, not rates.
+    let plotted = lines.iter().filter(|it| !it.workload.starts_with("fairness"));
+    let (open, closed): (Vec<_>, Vec<_>) = plotted.partition(|it| it.workload.ends_with("% load"));
     let (ycsb, others) = closed.into_iter().partition(|it| it.workload.starts_with("YCSB"));
     let rates = |lines| Panel {
         title: "Operations per second (longer is better; in brackets, the first bar over this one)",

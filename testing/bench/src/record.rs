@@ -120,16 +120,7 @@ impl Record {
         let disk = disk.and_then(|before| host::disk_bytes(pids)?.checked_sub(before));
         let each =
             |total: f64| (measured.operations > 0).then(|| total / measured.operations as f64);
-        println!(
-            "round {round} {workload:>16} {system:>8} {:>9.0} ops/s  p50 {:>8.2} ms  p99 {:>8.2} ms",
-            measured.per_second,
-            measured.p50_us as f64 / 1e3,
-            measured.p99_us as f64 / 1e3
-        );
-        if let Some(error) = &measured.error {
-            println!("  {} calls failed, for example: {error}", measured.errors);
-        }
-        self.samples.push(Sample {
+        self.add(Sample {
             round,
             workload: workload.to_owned(),
             system: system.to_owned(),
@@ -141,5 +132,20 @@ impl Record {
         self.servers.retain(|it| it.name != servers.name);
         self.servers.push(Servers { peak_resident_bytes: peaks.collect(), ..servers.clone() });
         Ok(())
+    }
+
+    /// Stores and prints a sample.
+    pub(crate) fn add(&mut self, sample: Sample) {
+        let Sample { round, workload, system, measured, .. } = &sample;
+        println!(
+            "round {round} {workload:>16} {system:>8} {:>9.0} ops/s  p50 {:>8.2} ms  p99 {:>8.2} ms",
+            measured.per_second,
+            measured.p50_us as f64 / 1e3,
+            measured.p99_us as f64 / 1e3
+        );
+        if let Some(error) = &measured.error {
+            println!("  {} calls failed, for example: {error}", measured.errors);
+        }
+        self.samples.push(sample);
     }
 }

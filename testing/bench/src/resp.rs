@@ -8,6 +8,7 @@ use rdb_testkit::process::clean;
 use rdb_testkit::security::ROOT_TOKEN;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// `valkey-benchmark` with the parameters of a run.
 #[derive(Clone)]
@@ -46,6 +47,28 @@ impl Driver {
             flags += &format!(" -r {}", self.keys);
         }
         self.sample(database, &flags).await
+    }
+
+    /// Measures `SET` in pipelines of 100.
+    ///
+    /// A rejected write ends the program, so it counts as one error and the program starts again. If no
+    /// run that starts within the duration completes, the result has only errors.
+    pub(crate) async fn flood(&self, database: Database<'_>) -> Result<Measurement, Error> {
+        let flags = format!("-t set -P 100 -r {} --duration {}", self.keys, self.seconds);
+        let (began, mut errors, mut error) = (Instant::now(), 0, None);
+        while began.elapsed() < Duration::from_secs(self.seconds) {
+            let failure = match self.sample(database, &flags).await {
+                Ok(measured) => return Ok(Measurement { errors, error, ..measured }),
+                Err(failure) => failure,
+            };
+            let text = failure.to_string();
+            if !text.contains("OVERLOADED") && !text.contains("TRYAGAIN") {
+                return Err(failure);
+            }
+            errors += 1;
+            error = Some(text);
+        }
+        Ok(Measurement { errors, error, ..Measurement::default() })
     }
 
     /// Measures the command in `args`, which follows any flags and `--`. Each command of a sequence is one operation.

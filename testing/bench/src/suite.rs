@@ -2,14 +2,16 @@
 //!
 //! Each group of sections starts its own servers and stops them before the next begins.
 
+mod fairness;
 mod grpc;
+mod large;
 mod redis;
 mod types;
 
 use crate::flaredb::Server;
 use crate::record::{Record, Rounds};
-use crate::report;
 use crate::resp::Driver;
+use crate::{floor, report};
 use clap::{ValueEnum, value_parser};
 use rdb_load::Workload;
 use rdb_testkit::Error;
@@ -34,6 +36,9 @@ pub struct Suite {
     /// Workloads of the strong, latency and scale sections [default: put,get]
     #[arg(long, value_name = "OP,...", value_delimiter = ',', value_enum)]
     ops: Vec<Workload>,
+    /// Commands of the eventual, redis and large sections [default: all]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', ignore_case = true, value_parser = ["set", "get", "incr"])]
+    commands: Vec<String>,
     /// Size of each value
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = value_parser!(u32).range(1..=1_000_000))]
     value_bytes: u32,
@@ -69,6 +74,10 @@ enum Section {
     Eventual,
     /// Strong SET, GET and INCR with 64 connections, against one Valkey that syncs every write
     Redis,
+    /// Relaxed SET and eventual GET of 1 MB values with 32 connections, against Kvrocks and Valkey
+    Large,
+    /// Write latency of a quiet namespace while another is flooded, strong and relaxed
+    Fairness,
     /// Strong puts and gets with 256 callers at --scale-keys, against the same at --keys
     Scale,
     /// Redis collections, pub/sub and BullMQ, against Valkey and Kvrocks and against their targets; see --parts
@@ -104,6 +113,10 @@ impl Suite {
     /// A server does not start or rejects its keys. The samples taken until then are still reported.
     pub async fn measure(&self) -> Result<(), Error> {
         let (ours, peers) = Systems::included(self.target)?;
+        if self.secure && (self.runs(Section::Large) || self.runs(Section::Fairness)) {
+            let problem = "the large and fairness sections do not use TLS";
+            return Err(Error::because(problem, "leave out --secure"));
+        }
         let certificates = self.secure.then(secure_everything).transpose()?;
         let ca = certificates.as_ref().map(|dir| dir.path().join("ca.crt"));
         let mut record = Record::default();
@@ -111,6 +124,12 @@ impl Suite {
             grpc::against_etcd(self, ours, peers, &mut record).await?;
             if ours {
                 redis::measure(self, peers, ca.as_deref(), &mut record).await?;
+                if self.runs(Section::Large) {
+                    large::measure(self, peers, &mut record).await?;
+                }
+                if self.runs(Section::Fairness) {
+                    fairness::measure(self, &mut record).await?;
+                }
                 grpc::scale(self, &mut record).await?;
                 if self.sections.contains(&Section::Types) {
                     types::measure(self, peers, &mut record).await?;
@@ -121,6 +140,10 @@ impl Suite {
         let measured = measuring.await;
         if record.samples.is_empty() && record.floors.is_empty() {
             return measured.and(Err(Error::Harness("nothing was measured".to_owned())));
+        }
+        // The targets assume the default values and transport.
+        if self.value_bytes == 256 && !self.unary && !self.secure {
+            record.floors.extend(floor::standard(&record.samples));
         }
         let mut data = format!("{} keys of {} bytes", self.keys, self.value_bytes);
         for (is_set, text) in [(self.unary, ", unary calls"), (self.secure, ", TLS and auth")] {
@@ -136,6 +159,11 @@ impl Suite {
         let has_lists = !self.ops.is_empty() || !self.callers.is_empty();
         let is_experiment = has_lists || self.target.is_some() || self.unary || self.secure;
         section == Section::Strong || !is_experiment
+    }
+
+    /// Whether `--commands` includes this Redis command.
+    fn sends(&self, command: &str) -> bool {
+        self.commands.is_empty() || self.commands.iter().any(|it| it.eq_ignore_ascii_case(command))
     }
 
     fn ops(&self) -> &[Workload] {

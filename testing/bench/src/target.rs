@@ -2,8 +2,9 @@
 
 use crate::record::{Record, SETTLE_AFTER_PRELOAD, Servers};
 use crate::{etcd, host, valkey};
-use rdb_load::{Caller, Generator, Load, Namespace, Workload};
+use rdb_load::{Caller, Generator, Load, Measurement, Namespace, Workload};
 use rdb_testkit::Error;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,6 +18,8 @@ pub(crate) enum Access {
     /// The leader's endpoint.
     Etcd(String),
     Valkey(valkey::Connection),
+    /// A server of the Redis protocol and a database number. Each caller has its own connection.
+    Resp(SocketAddr, u32),
 }
 
 /// A system with its keys.
@@ -44,6 +47,10 @@ impl Target {
             Access::FlareDb(it) => preload(&generator, vec![it.clone(); LOADERS]).await,
             Access::Etcd(it) => preload(&generator, etcd::callers(it, LOADERS).await?).await,
             Access::Valkey(it) => preload(&generator, vec![it.clone(); LOADERS]).await,
+            // One connection, because a server may reject many large values at once.
+            Access::Resp(addr, database) => {
+                preload(&generator, valkey::callers(*addr, *database, 1).await?).await
+            }
         };
         loaded.map_err(|error| error.within(&system))?;
         println!("{system}: written in {:.1} s", began.elapsed().as_secs_f64());
@@ -60,18 +67,21 @@ impl Target {
         load: Load,
         callers: usize,
     ) -> Result<(), Error> {
+        let measuring = self.measure(load, callers);
+        record.sample(round, workload, &self.system, &self.servers, measuring).await
+    }
+
+    /// Runs `load` without recording it.
+    pub(crate) async fn measure(&self, load: Load, callers: usize) -> Result<Measurement, Error> {
         let generator = &self.generator;
-        let measuring = async {
-            Ok(match &self.access {
-                Access::FlareDb(it) => generator.measure(vec![it.clone(); callers], load).await,
-                Access::Etcd(it) => {
-                    generator.measure(etcd::callers(it, callers).await?, load).await
-                }
-                Access::Valkey(it) => generator.measure(vec![it.clone(); callers], load).await,
-            })
-        };
-        let sample = record.sample(round, workload, &self.system, &self.servers, measuring);
-        sample.await
+        Ok(match &self.access {
+            Access::FlareDb(it) => generator.measure(vec![it.clone(); callers], load).await,
+            Access::Etcd(it) => generator.measure(etcd::callers(it, callers).await?, load).await,
+            Access::Valkey(it) => generator.measure(vec![it.clone(); callers], load).await,
+            Access::Resp(addr, database) => {
+                generator.measure(valkey::callers(*addr, *database, callers).await?, load).await
+            }
+        })
     }
 }
 

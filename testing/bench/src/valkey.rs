@@ -8,8 +8,12 @@ use rdb_testkit::Error;
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::wait::ensure;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncCommands, ErrorKind, RedisError};
+use redis::{AsyncCommands, AsyncConnectionConfig, ErrorKind, RedisError};
 use std::net::SocketAddr;
+use std::time::Duration;
+
+/// The longest wait for a connection or a reply. The client's defaults are too short for a flooded server.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A server and its configuration.
 pub(crate) struct Flavor {
@@ -107,6 +111,25 @@ impl Primary {
     pub(crate) fn addr(&self) -> SocketAddr {
         self.cluster.addr(0)
     }
+}
+
+/// Opens `count` connections to a database of any server of the Redis protocol.
+pub(crate) async fn callers(
+    addr: SocketAddr,
+    database: u32,
+    count: usize,
+) -> Result<Vec<Connection>, Error> {
+    let failed = |error: RedisError| Error::because(format!("cannot connect to {addr}"), error);
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(TIMEOUT))
+        .set_response_timeout(Some(TIMEOUT));
+    let client = redis::Client::open(format!("redis://{addr}/{database}")).map_err(failed)?;
+    let mut connections = Vec::new();
+    for _ in 0..count {
+        let connecting = client.get_multiplexed_async_connection_with_config(&config);
+        connections.push(Connection(connecting.await.map_err(failed)?));
+    }
+    Ok(connections)
 }
 
 async fn info(addr: SocketAddr) -> Result<(Connection, String), RedisError> {

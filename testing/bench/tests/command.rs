@@ -47,7 +47,9 @@ fn short_run(flags: &str, path: &OsStr) -> (String, Value, Vec<String>) {
     for sample in json["samples"].as_array().unwrap() {
         assert!(sample["operations"].as_u64().unwrap() > 0, "{sample}");
         assert_eq!(sample["errors"], 0, "{sample}");
-        assert!(sample["cpu_us_per_op"].is_f64() || !cfg!(target_os = "linux"), "{sample}");
+        let shares_servers = sample["workload"].as_str().unwrap().contains("quiet, in");
+        let has_cpu = cfg!(target_os = "linux") && !shares_servers;
+        assert!(sample["cpu_us_per_op"].is_f64() || !has_cpu, "{sample}");
     }
     let files = dir.path().read_dir().unwrap();
     let mut files = Vec::from_iter(files.map(|it| it.unwrap().file_name().into_string().unwrap()));
@@ -123,6 +125,20 @@ fn every_installed_peer_gets_a_ratio() {
 }
 
 #[test]
+fn the_large_and_fairness_sections_run_without_other_programs() {
+    let flags = "--sections=large,fairness --commands=get --callers=2 --server-arg=--engine=memory";
+    let (out, json, _) = short_run(flags, OsStr::new(""));
+    let mut expected = vec!["1 MB GET, 2 connections: FlareDB".to_owned()];
+    for mode in ["strong", "relaxed"] {
+        let cases = ["quiet, alone", "1 MB flood", "quiet, in 1 MB flood"];
+        expected.extend(cases.map(|case| format!("fairness, {mode}: {case}: FlareDB")));
+    }
+    assert_eq!(rows(&json), expected);
+    let floors = json["floors"].as_array().unwrap();
+    assert_eq!(floors.iter().filter(|it| it["value"].is_f64()).count(), 2, "{out}");
+}
+
+#[test]
 fn the_types_section_reports_its_floors() {
     if find_on_path("valkey-benchmark").is_none() {
         return;
@@ -184,6 +200,7 @@ fn usage_error_exits_with_2() {
         &["--value-bytes=0"],
         &["--keys=0"],
         &["--sections=none"],
+        &["--commands=del"],
     ] {
         assert_eq!(bench(args).status.code(), Some(2), "{args:?}");
     }

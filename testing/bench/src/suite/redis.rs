@@ -55,7 +55,7 @@ pub(super) async fn measure(
             host::wait_idle(&servers.pids, SETTLE_AFTER_PRELOAD.min(began.elapsed())).await;
         }
         for round in suite.rounds.each() {
-            for &(kind, command) in commands {
+            for &(kind, command) in commands.iter().filter(|it| suite.sends(it.1)) {
                 let workload = format!("{kind} {command}, {} connections", driver.connections);
                 for (system, servers, database) in &targets {
                     let measuring = driver.measure(*database, command);
