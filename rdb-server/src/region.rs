@@ -40,7 +40,9 @@ pub(crate) use scan::{Part, ScanCursor, ScanShape};
 pub(crate) use snapshot::{KeyMark, Snapshot};
 pub(crate) use table::Regions;
 pub(crate) use watch::{RegionWatch, WatchSpec};
-pub(crate) use write::Written;
+#[cfg(test)]
+pub(crate) use write::mark_unrecorded;
+pub(crate) use write::{Written, is_unrecorded};
 
 use crate::peer::Peer;
 use rdb_types::{GlobalKey, RegionId};

@@ -33,6 +33,19 @@ pub struct Written {
     pub receipt: Receipt,
 }
 
+/// Marks the error of an eventual write that may have been applied without a record of its request id.
+const UNRECORDED: &str = "unrecorded";
+
+/// Whether a retry of the write that failed with `error` could apply it twice, although it has a request id.
+pub(crate) fn is_unrecorded(error: &Error) -> bool {
+    error.metadata.contains_key(UNRECORDED)
+}
+
+/// Marks the error of a whole submission if a write in it that `skips_id_row` may have been applied.
+pub(crate) fn mark_unrecorded(error: Error, skips_id_row: bool) -> Error {
+    if skips_id_row && error.is_unknown() { error.with(UNRECORDED, true) } else { error }
+}
+
 /// Operations without a final result, with their positions in the response.
 type Pending = Vec<(usize, WriteOp)>;
 
@@ -124,6 +137,7 @@ impl Region {
                         epoch: route.epoch,
                         only_strong: false,
                         seen_epoch: 0,
+                        skips_id_row: op.skips_id_row && route.mode == Mode::Eventual,
                         ..op.clone()
                     });
                 }
@@ -183,6 +197,7 @@ impl Region {
             let error = error.outcome(Outcome::NotApplied);
             return (0..count).map(|_| Err(error.clone())).collect();
         }
+        let skips_id_row = ops.iter().any(|op| op.skips_id_row);
         let written = match route.mode {
             Mode::Strong => peer.write(ops, deadline).await,
             Mode::Eventual => peer.write_eventual(ops, deadline).await,
@@ -200,7 +215,7 @@ impl Region {
                 results
             }
             Err(error) => {
-                let error = error.named(&row.name);
+                let error = mark_unrecorded(error.named(&row.name), skips_id_row);
                 (0..count).map(|_| Err(error.clone())).collect()
             }
         }

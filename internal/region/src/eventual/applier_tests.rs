@@ -4,20 +4,22 @@ use super::applier::AppliedBatch;
 use super::state::EventualState;
 use super::{EventualApplier, conflicts};
 use crate::layout::eventual as layout;
-use crate::request_ids::{IdTable, MAX_IDS_PER_GENERATION};
+use crate::request_ids::{FreshIds, IdTable, IdentifiedWrite, MAX_IDS_PER_GENERATION, fingerprint};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::kv::txn_op::{Increment, Op, Put};
 use rdb_proto::kv::{TxnOp, TxnRequest};
 use rdb_proto::raft::collection_write::Row;
+use rdb_proto::raft::write_result::Applied;
 use rdb_proto::raft::{
     CollectionWrite, CollectionWrites, ConflictRow, OriginEntry, WriteOp, write_op::Kind,
 };
 use rdb_storage::{Engine, Family, KeyRange, MemoryEngine, View, WriteBatch};
 use rdb_types::collection::{self, HASH_FIELD, Header, member_subkey};
 use rdb_types::{
-    Digest, Dot, Epoch, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp, VersionVector,
+    Digest, Dot, Epoch, GlobalKey, NamespaceId, Record, RegionId, RequestId, StoreId, Timestamp,
+    VersionVector,
 };
 
 const REGION: RegionId = RegionId(2);
@@ -487,4 +489,53 @@ fn a_discarded_increment_is_listed_with_its_own_reason() {
             ["a concurrent write replaced or deleted the value that it incremented"]
         );
     }
+}
+
+#[test]
+fn an_id_that_skips_its_row_is_stored_on_no_replica() {
+    for (epoch, skips_id_row, rows) in [(1, true, 0), (3, true, 0), (1, false, 1)] {
+        let (origin, other) = (Replica::new(1), Replica::new(2));
+        let op = WriteOp { request_id: "id".into(), skips_id_row, ..put("k", 0) };
+        origin.batch(|applier| {
+            applier.use_log_ids(IdTable::default());
+            let accepted = applier.accept(&op, Epoch(epoch), (timestamp(0, 1), 0), RETENTION_MS);
+            assert!(!accepted.unwrap().unwrap().replayed);
+        });
+        let key = layout::entry(REGION, NAMESPACE, Dot { origin: origin.me, sequence: 1 });
+        let encoded = origin.engine.get(Family::OriginLog, &key).unwrap().unwrap();
+        let entry = OriginEntry::decode(encoded.clone()).unwrap();
+        assert_eq!(entry.request_id.is_empty(), skips_id_row);
+        other.batch(|applier| {
+            applier.merge(NAMESPACE, origin.me, &entry, encoded, RETENTION_MS).unwrap();
+        });
+        for replica in [&origin, &other] {
+            assert_eq!(replica.record("k").unwrap().value, "value");
+            let ids = replica.engine.scan(Family::RequestIds, &KeyRange::all(), false);
+            assert_eq!(ids.count(), rows);
+        }
+    }
+}
+
+#[test]
+fn an_id_that_skips_its_row_is_still_found_in_the_raft_log() {
+    let replica = Replica::new(1);
+    let op = WriteOp { request_id: "id".into(), skips_id_row: true, ..put("k", 0) };
+    let id = RequestId::new(op.request_id.clone()).unwrap();
+    let write = IdentifiedWrite {
+        region: REGION,
+        namespace: NAMESPACE,
+        fingerprint: fingerprint(&op),
+        id: &id,
+        now: timestamp(0, 2),
+    };
+    let first = Applied { version: write.now.0, epoch: 1, ..Applied::default() };
+    let (mut log_ids, mut batch) = (IdTable::default(), WriteBatch::new());
+    log_ids.record_result(&mut batch, &mut FreshIds::default(), write, first.clone());
+    replica.engine.write(&batch).unwrap();
+    replica.batch(|applier| {
+        applier.use_log_ids(log_ids);
+        let retried = applier.accept(&op, Epoch(2), (timestamp(10, 1), 0), RETENTION_MS);
+        assert_eq!(retried.unwrap().unwrap(), Applied { replayed: true, ..first });
+    });
+    assert!(replica.record("k").is_none(), "the retry wrote nothing");
 }

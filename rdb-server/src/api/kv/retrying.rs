@@ -5,12 +5,15 @@
 //! # Invariants
 //!
 //! - Every attempt of a write has the same request id, so it is applied at most once.
+//! - An eventual namespace does not record the id of a put or a delete, which is therefore not retried once the eventual
+//!   writer may have applied it. That writer leaves an outcome unknown only if the deadline passes or the store stops.
 //! - A write is not retried once a later one of its key has been applied.
 //! - A write is reported as not applied only if no attempt was.
 
 use super::group::{Group, OpOutput, Validated};
 use super::txn::response_of;
 use crate::api::{Api, Operation, Principal, RequestContext, usage};
+use crate::region::is_unrecorded;
 use crate::telemetry::metrics::Timed;
 use crate::usage::Kind as UsageKind;
 use bytes::Bytes;
@@ -51,7 +54,8 @@ impl Backoff {
 
     /// `NO_QUORUM` comes after a wait of its own, so it is retried only to resolve an unknown outcome.
     pub(in crate::api) fn may_retry(&self, error: &Error) -> bool {
-        let is_final = error.reason == Reason::NoQuorum && !error.is_unknown();
+        let is_final =
+            (error.reason == Reason::NoQuorum && !error.is_unknown()) || is_unrecorded(error);
         error.is_transient() && !is_final && Instant::now() + 2 * self.pause < self.deadline
     }
 
@@ -164,6 +168,7 @@ impl Api {
             let op = WriteOp {
                 epoch,
                 request_id: self.new_request_id(),
+                skips_id_row: matches!(write, Write::Put(..) | Write::Delete(_)),
                 ..self.checked_write(context, caller, namespace, write)?
             };
             Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 })
@@ -374,5 +379,25 @@ impl Api {
             reserve(bytes)?;
         }
         Ok(keys)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::region::mark_unrecorded;
+
+    #[test]
+    fn a_write_without_an_id_row_is_retried_only_if_it_was_not_applied() {
+        let backoff = Backoff::until(Instant::now() + Duration::from_secs(3600));
+        for (outcome, skips_id_row, expected) in [
+            (Outcome::Unknown, true, false),
+            (Outcome::Unknown, false, true),
+            (Outcome::NotApplied, true, true),
+        ] {
+            let error = Error::new(Reason::NotReady, "the disk failed").outcome(outcome);
+            let error = mark_unrecorded(error, skips_id_row);
+            assert_eq!(backoff.may_retry(&error), expected, "{error:?}");
+        }
     }
 }

@@ -73,7 +73,9 @@ impl EventualApplier<'_> {
         retention_ms: u64,
     ) -> Result<Result<Applied, Error>, StorageError> {
         let namespace = NamespaceId(op.namespace_id);
-        let id = RequestId::new(op.request_id.clone());
+        // An id without a row matters only if the write was first sent to the Raft log.
+        let is_needed = !op.skips_id_row || epoch > Epoch::FIRST;
+        let id = is_needed.then(|| RequestId::new(op.request_id.clone())).flatten();
         let request_fingerprint = if id.is_some() { fingerprint(op) } else { 0 };
         let identified = id.as_ref().map(|id| IdentifiedWrite {
             region: layout::with_top_bit(self.region),
@@ -82,23 +84,24 @@ impl EventualApplier<'_> {
             id,
             now: timestamp,
         });
-        if let Some(identified) = identified {
+        let recorded = identified.filter(|_| !op.skips_id_row);
+        if let Some(recorded) = recorded {
             self.rotate_ids(timestamp, retention_ms);
-            match self.ids.look_up(self.view, &self.fresh_ids, identified, retention_ms)? {
+            match self.ids.look_up(self.view, &self.fresh_ids, recorded, retention_ms)? {
                 Ok(Known::New) => {}
                 Ok(Known::AlreadyApplied(applied)) => return Ok(Ok(applied)),
                 Err(error) => return Ok(Err(error)),
             }
-            // The request may first have been applied while the namespace was strong.
-            if let Some(log_ids) = self.log_ids.filter(|_| epoch > Epoch::FIRST) {
-                let in_raft_log = IdentifiedWrite { region: self.region, ..identified };
-                let found =
-                    log_ids.look_up(self.view, &FreshIds::default(), in_raft_log, u64::MAX)?;
-                match found {
-                    Ok(Known::New) => {}
-                    Ok(Known::AlreadyApplied(applied)) => return Ok(Ok(applied)),
-                    Err(error) => return Ok(Err(error)),
-                }
+        }
+        // The request may first have been applied while the namespace was strong.
+        if let Some(identified) = identified
+            && let Some(log_ids) = self.log_ids.filter(|_| epoch > Epoch::FIRST)
+        {
+            let in_raft_log = IdentifiedWrite { region: self.region, ..identified };
+            match log_ids.look_up(self.view, &FreshIds::default(), in_raft_log, u64::MAX)? {
+                Ok(Known::New) => {}
+                Ok(Known::AlreadyApplied(applied)) => return Ok(Ok(applied)),
+                Err(error) => return Ok(Err(error)),
             }
         }
         let Some(state) = self.states.get(&namespace) else {
@@ -118,7 +121,7 @@ impl EventualApplier<'_> {
             Err(Failure::Storage(error)) => return Err(error),
         };
         // The last entry carries the id, so that a replica answers a retry only once it has the whole write.
-        if let Some((.., last)) = writes.last_mut().filter(|_| identified.is_some())
+        if let Some((.., last)) = writes.last_mut().filter(|_| recorded.is_some())
             && applied.txn.len() <= MAX_REPLICATED_RESPONSE_BYTES
         {
             (last.request_id, last.fingerprint) = (op.request_id.clone(), request_fingerprint);
@@ -129,9 +132,9 @@ impl EventualApplier<'_> {
         for (global, current, entry) in writes {
             self.append(global, current, entry)?;
         }
-        if let Some(identified) = identified {
+        if let Some(recorded) = recorded {
             let (batch, fresh_ids) = (&mut self.batch, &mut self.fresh_ids);
-            self.ids.record_result(batch, fresh_ids, identified, applied.clone());
+            self.ids.record_result(batch, fresh_ids, recorded, applied.clone());
         }
         Ok(Ok(applied))
     }
