@@ -35,6 +35,7 @@ pub use transactions::max_entries;
 use super::checkpoints::Checkpoints;
 use super::conflicts::{self, ConflictChanges};
 use super::state::{EventualState, write_ids};
+use super::tail::OwnEntry;
 use crate::change::{At, Change, Kind as ChangeKind};
 use crate::layout as rows;
 use crate::layout::eventual as layout;
@@ -123,6 +124,7 @@ pub struct EventualApplier<'a> {
     has_new_sweeps: bool,
     fresh_ids: FreshIds,
     fresh_entries: HashMap<(NamespaceId, Dot), Bytes>,
+    own_entries: Vec<OwnEntry>,
     conflicts: ConflictChanges,
     checkpoints: Checkpoints,
     touched: BTreeSet<NamespaceId>,
@@ -139,6 +141,8 @@ pub struct AppliedBatch {
     pub batch: WriteBatch,
     /// The namespaces that it changed.
     pub states: BTreeMap<NamespaceId, EventualState>,
+    /// The entries that it appends to this store's origin logs, in order.
+    pub own_entries: Vec<OwnEntry>,
     /// The state of the request id table.
     pub ids: IdTable,
     /// The checkpoints to pass to the next batch.
@@ -176,6 +180,7 @@ impl<'a> EventualApplier<'a> {
             has_new_sweeps: false,
             fresh_ids: FreshIds::default(),
             fresh_entries: HashMap::default(),
+            own_entries: Vec::new(),
             conflicts: ConflictChanges::default(),
             checkpoints: Checkpoints::default(),
             touched: BTreeSet::new(),
@@ -405,6 +410,15 @@ impl<'a> EventualApplier<'a> {
         let key = layout::entry(self.region, namespace, dot);
         let bytes = (key.len() + encoded.len()) as u64;
         self.batch.put(Family::OriginLog, key, &encoded);
+        if let Some(state) = self.states.get(&namespace).filter(|_| dot.origin == self.me) {
+            self.own_entries.push(OwnEntry {
+                namespace,
+                last_seal: state.last_seal,
+                previous: state.vector.get(dot.origin),
+                sequence: dot.sequence,
+                encoded: encoded.clone(),
+            });
+        }
         self.fresh_entries.insert((namespace, dot), encoded);
         if let Some(state) = self.change(namespace) {
             state.vector.raise(dot.origin, dot.sequence);
@@ -523,6 +537,7 @@ impl<'a> EventualApplier<'a> {
         AppliedBatch {
             batch: self.batch,
             states: self.states,
+            own_entries: self.own_entries,
             ids: self.ids,
             checkpoints: self.checkpoints,
             largest: self.largest,

@@ -1,7 +1,9 @@
 //! Minimal regression tests for the eventual applier.
 
 use super::applier::AppliedBatch;
+use super::outbox::Run;
 use super::state::EventualState;
+use super::tail::{Tail, TailBudget};
 use super::{EventualApplier, conflicts};
 use crate::layout::eventual as layout;
 use crate::request_ids::{FreshIds, IdTable, IdentifiedWrite, MAX_IDS_PER_GENERATION, fingerprint};
@@ -538,4 +540,42 @@ fn an_id_that_skips_its_row_is_still_found_in_the_raft_log() {
         assert_eq!(retried.unwrap().unwrap(), Applied { replayed: true, ..first });
     });
     assert!(replica.record("k").is_none(), "the retry wrote nothing");
+}
+
+#[test]
+fn the_tail_equals_the_log_on_disk_across_fillers_and_truncation() {
+    let (replica, mut tail) = (Replica::new(1), Tail::new(TailBudget::default()));
+    let write = |ms: u64| {
+        let applied = replica.batch(|applier| {
+            accept(applier, &put("a", 0), timestamp(ms, 1));
+            merge(applier, 2, ms / 10, "b", ms + 1);
+            accept(applier, &put("c", 0), timestamp(ms + 2, 1));
+        });
+        applied.own_entries
+    };
+    // Entries 1 and 2 are only on disk, as after a restart. One filler stands for 5 to 8.
+    write(10);
+    tail.append(write(20));
+    tail.append(replica.batch(|applier| applier.fill(NAMESPACE, 8)).own_entries);
+    tail.append(write(30));
+    assert_eq!(replica.state().vector.get(replica.me), 10);
+    for truncated in [0, 3, 6, 9] {
+        let through = VersionVector::from_iter([(replica.me, truncated)]);
+        replica.batch(|applier| applier.truncate(NAMESPACE, &through));
+        // The outbox selects no truncated entry.
+        for first in truncated + 1..=10 {
+            for last in first..=10 {
+                let range = layout::entries(REGION, NAMESPACE, replica.me, first, last);
+                let rows = replica.engine.scan(Family::OriginLog, &range, false);
+                let on_disk: Vec<(u64, Bytes)> = rows
+                    .map(|row| row.unwrap())
+                    .map(|(key, value)| (layout::sequence_of(&key).unwrap(), value))
+                    .collect();
+                let run = Run { namespace: NAMESPACE, origin: replica.me, first, last };
+                let in_memory: Vec<(u64, Bytes)> = tail.read(run, Epoch(0)).collect();
+                let expected = if first > 2 { on_disk } else { Vec::new() };
+                assert_eq!(in_memory, expected, "{run:?}");
+            }
+        }
+    }
 }

@@ -1,13 +1,13 @@
 //! Planted bugs in the counters and collections of eventual namespaces.
 //!
-//! An entry is altered as it enters an origin log, so every store holds the same wrong entry.
+//! An entry is altered as it enters an origin log and as it is pushed from memory, so every store holds the same wrong entry.
 
 use super::Bug;
 use super::collections::{swept_range, without_cleared_at};
 use crate::network::{Answer, Envelope, Tap};
 use bytes::Bytes;
 use prost::Message;
-use rdb_proto::raft::{OriginEntry, peer_response};
+use rdb_proto::raft::{OriginEntry, peer_request, peer_response};
 use rdb_storage::{Family, Op, View, WriteBatch};
 use rdb_types::collection::{Kind, SORTED_BY_SCORE, parse_row_key};
 use rdb_types::merge::{MergeState, Number};
@@ -72,11 +72,18 @@ fn is_kept(bug: Bug, key: &[u8]) -> bool {
     })
 }
 
-/// Forges the records of anti-entropy syncs.
+/// Forges pushed entries, and the records of anti-entropy syncs.
 pub(super) struct Forger(pub(super) Bug);
 
 impl Tap for Forger {
-    fn request(&self, _: &mut Envelope) -> Option<Answer> {
+    fn request(&self, envelope: &mut Envelope) -> Option<Answer> {
+        if let peer_request::Body::PushOrigins(push) = &mut envelope.body {
+            for entry in push.runs.iter_mut().flat_map(|run| &mut run.entries) {
+                if let Some(altered) = forged(self.0, Family::OriginLog, entry) {
+                    *entry = altered;
+                }
+            }
+        }
         None
     }
 
