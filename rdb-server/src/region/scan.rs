@@ -4,6 +4,7 @@
 //!
 //! - A page holds at most [`PAGE_BYTES`], or a single entry.
 //! - A cursor yields at least one page, so an empty result also has a receipt.
+//! - Pages end at the same records whether or not [`ScanCursor::read_inline`] began the first.
 
 use super::route::{capture_visibility, expiry_time};
 use super::{Region, Waits};
@@ -27,10 +28,19 @@ use tokio::time::Instant;
 
 /// Maximum entry bytes in a page. With its receipt, the page fits a 1 MiB message.
 const PAGE_BYTES: usize = (1 << 20) - 1024;
-/// Maximum bytes read for one page, including omitted values and deleted or expired records.
-const READ_BYTES: usize = 16 << 20;
+/// The most that is read for one page.
+const PAGE_BUDGET: ReadBudget = ReadBudget { records: usize::MAX, bytes: 16 << 20 };
+/// The most that is read on a worker of the async runtime, whose other tasks wait meanwhile.
+const INLINE_BUDGET: ReadBudget = ReadBudget { records: 512, bytes: 256 << 10 };
 /// The size of an entry in addition to its key and value.
 const ENTRY_BYTES: usize = 48;
+
+/// Limits on reading, which count omitted values and deleted or expired records too. The last record may exceed `bytes`.
+#[derive(Clone, Copy)]
+struct ReadBudget {
+    records: usize,
+    bytes: usize,
+}
 
 /// The order and amount of what a scan returns.
 #[derive(Clone, Copy, Default)]
@@ -136,6 +146,8 @@ impl Part {
 pub(crate) struct ScanCursor {
     view: Arc<dyn View>,
     parts: VecDeque<Part>,
+    /// The page of the first part that [`ScanCursor::read_inline`] left unfinished.
+    unfinished: Option<Page>,
     /// Entries that may still be sent.
     entries_left: usize,
     reverse: bool,
@@ -143,11 +155,48 @@ pub(crate) struct ScanCursor {
     knows_types: bool,
 }
 
+/// A page that is being read.
 struct Page {
     entries: Vec<KeyValue>,
-    receipt: Receipt,
-    /// The remaining range of the part, or `None` if it is exhausted.
-    remaining: Option<KeyRange>,
+    /// The size of `entries`.
+    bytes: usize,
+    records_read: usize,
+    bytes_read: usize,
+    /// Covers the records read.
+    token: SessionToken,
+    /// The newest version among the deleted and expired records read.
+    hidden_version: u64,
+}
+
+impl Page {
+    fn of(part: &Part) -> Page {
+        Page {
+            entries: Vec::new(),
+            bytes: 0,
+            records_read: 0,
+            bytes_read: 0,
+            token: part.token.clone(),
+            hidden_version: 0,
+        }
+    }
+
+    fn into_response(self, part: &Part) -> kv::ScanResponse {
+        let mut receipt = Receipt {
+            session: self.token.encode(),
+            hidden_version: self.hidden_version,
+            ..part.receipt.clone()
+        };
+        if receipt.mode == convert::mode_to_wire(Mode::Strong) {
+            receipt.revision = self.token.revision();
+        }
+        // A linearizable scan keeps a bound of 0: it is defined as of its start.
+        let bound_ms = &mut receipt.staleness_bound_ms;
+        if *bound_ms > 0 {
+            *bound_ms =
+                bound_ms.saturating_add(part.bound_computed_at.elapsed().as_millis() as u64);
+        }
+        kv::ScanResponse { entries: self.entries, receipt: Some(receipt) }
+    }
 }
 
 impl ScanCursor {
@@ -156,6 +205,7 @@ impl ScanCursor {
         Ok(ScanCursor {
             view: take_view(parts.iter_mut())?,
             parts: parts.into(),
+            unfinished: None,
             entries_left: if shape.limit == 0 { usize::MAX } else { shape.limit },
             reverse: shape.reverse,
             keys_only: shape.keys_only,
@@ -163,12 +213,32 @@ impl ScanCursor {
         })
     }
 
+    /// Begins the scan within [`INLINE_BUDGET`]. Returns its only page if that finishes it. Otherwise
+    /// [`ScanCursor::next`] continues from there.
+    pub(crate) fn read_inline(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
+        // Each region has pages of its own.
+        if self.parts.len() > 1 {
+            return Ok(None);
+        }
+        let Some(part) = self.parts.pop_front() else { return Ok(None) };
+        let mut page = Page::of(&part);
+        let Some(range) = self.fill(&mut page, &part, INLINE_BUDGET)? else {
+            return Ok(Some(page.into_response(&part)));
+        };
+        self.parts.push_front(Part { range, ..part });
+        self.unfinished = Some(page);
+        Ok(None)
+    }
+
     /// The next page; `None` after the last. Blocks on disk I/O.
     pub(crate) fn next(&mut self) -> Result<Option<kv::ScanResponse>, Error> {
         while let Some(part) = self.parts.pop_front() {
-            let Page { entries, receipt, remaining } = self.read(&part)?;
-            self.entries_left -= entries.len();
+            let mut page = self.unfinished.take().unwrap_or_else(|| Page::of(&part));
+            let remaining = self.fill(&mut page, &part, PAGE_BUDGET)?;
+            self.entries_left -= page.entries.len();
+            let has_results = !page.entries.is_empty() || page.hidden_version > 0;
             let has_remaining = remaining.is_some();
+            let response = page.into_response(&part);
             if self.entries_left == 0 {
                 self.parts.clear();
             } else if let Some(range) = remaining {
@@ -176,33 +246,21 @@ impl ScanCursor {
             }
             // Send an empty page too: the reader learns that the scan is alive, and the sender learns whether the
             // reader is.
-            let has_results = !entries.is_empty() || receipt.hidden_version > 0;
             if has_results || self.parts.is_empty() || has_remaining {
-                return Ok(Some(kv::ScanResponse { entries, receipt: Some(receipt) }));
+                return Ok(Some(response));
             }
         }
         Ok(None)
     }
 
-    fn read(&self, part: &Part) -> Result<Page, Error> {
-        let mut token = part.token.clone();
-        let mut page = self.read_entries(part, &mut token)?;
-        if page.receipt.mode == convert::mode_to_wire(Mode::Strong) {
-            page.receipt.revision = token.revision();
-        }
-        page.receipt.session = token.encode();
-        Ok(page)
-    }
-
-    fn read_entries(&self, part: &Part, token: &mut SessionToken) -> Result<Page, Error> {
-        let mut page = Page { entries: Vec::new(), receipt: part.receipt.clone(), remaining: None };
-        // A linearizable scan keeps a bound of 0: it is defined as of its start.
-        let bound_ms = &mut page.receipt.staleness_bound_ms;
-        if *bound_ms > 0 {
-            *bound_ms =
-                bound_ms.saturating_add(part.bound_computed_at.elapsed().as_millis() as u64);
-        }
-        let (mut bytes, mut read) = (0, 0);
+    /// Adds records to `page` until it is full or has used up `budget`. Returns the remaining range of the part, or
+    /// `None` at its end or at the scan's limit.
+    fn fill(
+        &self,
+        page: &mut Page,
+        part: &Part,
+        budget: ReadBudget,
+    ) -> Result<Option<KeyRange>, Error> {
         let corruption = part.peer.corruption();
         let mut ranges = user_ranges(part.namespace, part.range.clone(), part.has_rows);
         if self.reverse {
@@ -212,11 +270,11 @@ impl ScanCursor {
             ranges.iter().flat_map(|range| self.view.scan(Family::Data, range, self.reverse))
         {
             let (key, value) = corruption.check(ReadKind::Scan, item)?;
-            if read >= READ_BYTES {
-                page.remaining = Some(remaining_range(&part.range, key, self.reverse));
-                return Ok(page);
+            if page.records_read >= budget.records || page.bytes_read >= budget.bytes {
+                return Ok(Some(remaining_range(&part.range, key, self.reverse)));
             }
-            read += key.len() + value.len();
+            page.records_read += 1;
+            page.bytes_read += key.len() + value.len();
             let record =
                 Record::decode(value).map_err(|error| corruption.record(ReadKind::Scan, &error))?;
             if record.kind == Kind::Row {
@@ -225,15 +283,14 @@ impl ScanCursor {
             let is_live = !record.tombstone && !record.is_expired(part.now);
             let value_bytes = if self.keys_only { 0 } else { record.value.len() };
             let entry_bytes = key.len() + value_bytes + ENTRY_BYTES;
-            if is_live && !page.entries.is_empty() && bytes + entry_bytes > PAGE_BYTES {
-                page.remaining = Some(remaining_range(&part.range, key, self.reverse));
-                return Ok(page);
+            if is_live && !page.entries.is_empty() && page.bytes + entry_bytes > PAGE_BYTES {
+                return Ok(Some(remaining_range(&part.range, key, self.reverse)));
             }
             // The region's summary lags its data, so the record may be newer than the token. Observing a deletion also
             // counts as a read.
-            token.saw(&record, part.since.filter(|_| part.may_advance_token(&record)));
+            page.token.saw(&record, part.since.filter(|_| part.may_advance_token(&record)));
             if !is_live {
-                page.receipt.hidden_version = page.receipt.hidden_version.max(record.timestamp.0);
+                page.hidden_version = page.hidden_version.max(record.timestamp.0);
                 continue;
             }
             let Some(global) = GlobalKey::from_bytes(key.clone()) else {
@@ -246,13 +303,13 @@ impl ScanCursor {
             if self.keys_only {
                 entry.value = Bytes::new();
             }
-            bytes += entry_bytes;
+            page.bytes += entry_bytes;
             page.entries.push(entry);
             if page.entries.len() == self.entries_left {
-                return Ok(page);
+                break;
             }
         }
-        Ok(page)
+        Ok(None)
     }
 }
 

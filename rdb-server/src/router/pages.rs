@@ -29,13 +29,24 @@ impl Default for PageTimeout {
 const BUFFERED_PAGES: usize = 2;
 
 /// The reader's end of a scan.
-pub struct Pages<Page = ScanResponse> {
-    pages: mpsc::Receiver<Page>,
-    /// The scan's final result, or `None` once it has been returned.
-    end: Option<oneshot::Receiver<Result<(), Error>>>,
+pub struct Pages<Page = ScanResponse>(Source<Page>);
+
+enum Source<Page> {
+    /// The only item of a finished scan, or `None` once it has been returned.
+    Single(Option<Result<Page, Error>>),
+    Task {
+        pages: mpsc::Receiver<Page>,
+        /// The scan's final result, or `None` once it has been returned.
+        end: Option<oneshot::Receiver<Result<(), Error>>>,
+    },
 }
 
 impl<Page: Send + 'static> Pages<Page> {
+    /// A scan that has finished with one page or an error. It pins no snapshot, so it needs no permit or timeout.
+    pub(super) fn single(result: Result<Page, Error>) -> Self {
+        Pages(Source::Single(Some(result)))
+    }
+
     /// Calls `read` on a blocking thread until it returns no page. Holds `permit` until the last page is sent.
     pub(super) fn send(
         read: impl FnMut() -> Result<Option<Page>, Error> + Send + 'static,
@@ -49,15 +60,19 @@ impl<Page: Send + 'static> Pages<Page> {
             // The reader may be gone.
             let _ = ended.send(send_all(read, &sender, reader_timeout).await);
         });
-        Pages { pages, end: Some(end) }
+        Pages(Source::Task { pages, end: Some(end) })
     }
 
     /// The next page, or `None` after the last. An error is the last item.
     pub async fn next(&mut self) -> Option<Result<Page, Error>> {
-        if let Some(page) = self.pages.recv().await {
+        let (pages, end) = match &mut self.0 {
+            Source::Single(result) => return result.take(),
+            Source::Task { pages, end } => (pages, end),
+        };
+        if let Some(page) = pages.recv().await {
             return Some(Ok(page));
         }
-        match self.end.take()?.await {
+        match end.take()?.await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(Err(error)),
             Err(_dropped) => Some(Err(interrupted_error("the store stopped it"))),
@@ -161,6 +176,20 @@ mod tests {
             assert!(pages.next().await.unwrap().is_ok());
         }
         assert!(pages.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn finished_scan_yields_its_page_or_error_once() {
+        let corrupted = Error::new(Reason::Corruption, "damaged");
+        for (result, expected) in [
+            (Ok(ScanResponse::default()), (1, None)),
+            (Err(corrupted), (0, Some(Reason::Corruption))),
+        ] {
+            let mut pages = Pages::single(result);
+            let (count, error) = read_all(&mut pages).await;
+            assert_eq!((count, error.map(|error| error.reason)), expected);
+            assert!(pages.next().await.is_none());
+        }
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Paged scans over one snapshot of all regions that hold a range.
 //!
-//! The regions check consistency and read the pages, and [`super::pages`] delivers them.
+//! The regions check consistency and read the pages, and [`super::pages`] delivers them. A short scan is read
+//! in the caller's task.
 //!
 //! Invariant: at most [`MAX_SCANS`] scans run at once.
 
@@ -30,7 +31,10 @@ impl Router {
         let parts = self.parts(&row, &spec, &mut Waits::until(deadline), deadline).await?;
         let permit = self.scan_permit()?;
         let mut cursor = ScanCursor::open(parts, spec.shape())?;
-        Ok(Pages::send(move || cursor.next(), permit, spec.reader_timeout))
+        Ok(match cursor.read_inline().transpose() {
+            Some(result) => Pages::single(result),
+            None => Pages::send(move || cursor.next(), permit, spec.reader_timeout),
+        })
     }
 
     /// Streams the pages that `read` takes from a snapshot. It counts as a scan.

@@ -24,6 +24,14 @@ async fn a_scan_of_large_values_comes_in_pages_of_a_megabyte_at_most() {
         let found: Vec<usize> = entries.iter().map(|entry| entry.value.len()).collect();
         assert_eq!(found, sizes);
     }
+    // The first value uses up the bytes that are read inline, and its page still takes all that fit.
+    for (start, limit, expected) in
+        [("k0", 1, (1, 1)), ("k0", 2, (2, 2)), ("k6", 0, (3, 1)), ("k8", 0, (1, 1))]
+    {
+        let request = kv::ScanRequest { start: start.into(), limit, ..Default::default() };
+        let (entries, receipts) = store.scan(request).await.unwrap();
+        assert_eq!((entries.len(), receipts.len()), expected, "{start} {limit}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

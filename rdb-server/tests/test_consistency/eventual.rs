@@ -4,6 +4,7 @@
 use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, text};
 use crate::support::cluster::{Cluster, DATA};
 use crate::support::wait::eventually;
+use futures::{StreamExt, stream};
 use rdb_proto::kv;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::raft::{CreateNamespaceRequest, NamespaceReport, Policies};
@@ -202,6 +203,51 @@ async fn read_returns_the_version_of_a_tombstone() {
     let read = one.get("k").await.unwrap();
     assert_eq!((read.found, read.version), (false, 0));
     assert_eq!(read.receipt.unwrap().hidden_version, deleted.version);
+}
+
+/// A store reads 512 records inline, including deleted ones, and the rest of the page on the blocking pool.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scan_page_is_the_same_on_both_sides_of_the_inline_budget() {
+    const KEYS: usize = 520;
+    let mut cluster = Cluster::start(3, &[]).await;
+    create(&cluster, Policies::default()).await;
+    // A store that is down keeps the tombstones from being collected.
+    cluster.kill(2);
+    let store = &at(&cluster, 0).await;
+    let key = |number: usize| format!("{number:03}");
+    let put = |number: usize| async move {
+        store.put(&key(number), "v").await.unwrap();
+    };
+    stream::iter(0..KEYS).for_each_concurrent(64, put).await;
+    let only_page = async |end: usize, limit: usize, reverse: bool| {
+        let (end, limit) = (key(end).into(), limit as u32);
+        let request = kv::ScanRequest { end, limit, reverse, ..Default::default() };
+        let (entries, receipts) = store.scan(request).await.unwrap();
+        assert_eq!(receipts.len(), 1);
+        let number =
+            |entry: &kv::KeyValue| String::from_utf8_lossy(&entry.key).parse::<usize>().unwrap();
+        (entries.iter().map(number).collect::<Vec<usize>>(), receipts[0].hidden_version)
+    };
+    for count in [1, 511, 512, 513, KEYS] {
+        assert_eq!(only_page(count, 0, false).await.0, Vec::from_iter(0..count));
+        assert_eq!(only_page(count, 0, true).await.0, Vec::from_iter((0..count).rev()));
+        assert_eq!(only_page(KEYS, count, false).await.0, Vec::from_iter(0..count));
+        assert_eq!(
+            only_page(KEYS, count, true).await.0,
+            Vec::from_iter((KEYS - count..KEYS).rev())
+        );
+    }
+
+    let delete = |number: usize| async move {
+        store.delete(&key(number), "").await.unwrap();
+    };
+    stream::iter(1..515).for_each_concurrent(64, delete).await;
+    // The newest deletion is read inline, and the receipt must still report it.
+    let newest = store.delete(&key(0), "").await.unwrap().version;
+    assert_eq!(only_page(KEYS, 2, false).await, (vec![515, 516], newest));
+    for end in [512, 513] {
+        assert_eq!(only_page(end, 0, false).await, (Vec::new(), newest));
+    }
 }
 
 /// The newest write wins, so a session's next write must be newer than all it has seen, on any store.
