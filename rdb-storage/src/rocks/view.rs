@@ -29,6 +29,9 @@ const MISS_MEMORY: u64 = 256;
 const READ_AHEAD_ROWS: (usize, usize) = (1, 1024);
 const READ_AHEAD_BYTES: usize = 256 << 10;
 
+/// A step of a scan that skips more tombstones and old versions than this continues off the runtime, as after a cache miss.
+const MAX_SKIPPED_ON_RUNTIME: u64 = 4096;
+
 /// A scan that skips this many tombstones in a row reports them for compaction.
 const TOMBSTONE_RUN: u64 = 32;
 
@@ -188,6 +191,7 @@ impl<'a> RocksScan<'a> {
         options.fill_cache(self.fills_cache);
         if self.phase == Phase::Cached {
             options.set_read_tier(ReadTier::BlockCache);
+            options.set_max_skippable_internal_keys(MAX_SKIPPED_ON_RUNTIME);
         }
         options.set_iterate_lower_bound(&self.range.start[..]);
         if let Some(end) = &self.range.end {

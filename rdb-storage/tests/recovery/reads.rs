@@ -95,6 +95,31 @@ async fn scan_keeps_its_position_and_snapshot_across_a_miss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn scan_leaves_the_runtime_at_a_long_run_of_tombstones() {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = open(directory.path()).unwrap();
+    put(&engine, Family::Data, [0, 1, 100, 9000, 9001].map(key), b"");
+    let mut batch = WriteBatch::new();
+    for number in (2..100).chain(101..9000) {
+        batch.delete(Family::Data, key(number));
+    }
+    engine.write(&batch).unwrap();
+    for reverse in [false, true] {
+        let scan = |end: u32| {
+            let (range, before) = (KeyRange::new(key(0), key(end)), engine.stats().blocking_reads);
+            let rows = engine.scan(Family::Data, &range, reverse);
+            let mut keys: Vec<Bytes> = rows.map(|row| row.unwrap().0).collect();
+            if reverse {
+                keys.reverse();
+            }
+            (keys, engine.stats().blocking_reads > before)
+        };
+        assert_eq!(scan(101), ([0, 1, 100].map(key).to_vec(), false));
+        assert_eq!(scan(9002), ([0, 1, 100, 9000, 9001].map(key).to_vec(), true));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn uncached_keys_are_reported_after_a_miss() {
     let (engine, _guard) = cold();
     let keys = [0, 1000, 2000, ROWS].map(key);
