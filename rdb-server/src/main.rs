@@ -1,6 +1,8 @@
 //! The `rdb-server` binary: loads the configuration, runs a store and handles signals.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command talks to the terminal")]
 
+mod allocator;
+
 use clap::Parser;
 use rdb_server::config::{self, Cli, Config, Host, LogConfig, LogFormat, Origins, ThisHost};
 use rdb_server::logging::{self, LogLevel};
@@ -18,16 +20,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Takes a fifth less work per write than the C library's allocator. RocksDB uses it too.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// The exit code when a restart will not help until something is fixed. Equals `ExitCode::FAILURE`.
 const EXIT_PERMANENT: u8 = 1;
 /// The exit code when a restart alone may help.
 const EXIT_RESTARTABLE: u8 = 3;
 
 fn main() -> ExitCode {
+    allocator::configure();
     let code = run_process();
     // Flushes pending log lines, unless an early return has already ended logging.
     logging::end(None);
@@ -84,7 +83,9 @@ fn run_process() -> ExitCode {
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    allocator::purge_when_idle(&mut builder);
+    let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail_with(&format!("cannot start: {error}"), true),
     };

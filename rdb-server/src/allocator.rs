@@ -1,0 +1,125 @@
+//! The binary's allocator, mimalloc 2, and when it purges: returns free memory to the system.
+//!
+//! A purged page faults on its next use, so a busy store should reuse memory before it is purged. mimalloc purges
+//! only while a thread allocates or frees, so an idle store has to ask for it.
+//!
+//! Invariant: a `MIMALLOC_*` environment variable overrides the option that is set here.
+#![allow(unsafe_code, reason = "the mimalloc crate exposes neither options nor purging")]
+
+use std::cell::RefCell;
+use std::ffi::{c_int, c_long};
+use std::time::{Duration, Instant};
+
+/// Takes a fifth less work per write than the C library's allocator. RocksDB uses it too.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// `mi_option_purge_delay`: the milliseconds after which free pages within a segment are purged. The default is 10.
+const PURGE_DELAY: c_int = 15;
+/// `mi_option_arena_purge_mult`: the factor on that delay for whole segments and huge blocks. The default is 10.
+const ARENA_PURGE_MULTIPLIER: c_int = 24;
+/// 100 ms spans several write batches. Segments and huge blocks keep their default of 100 ms, so they do not pile up.
+const OPTIONS: [(c_int, c_long); 2] = [(PURGE_DELAY, 100), (ARENA_PURGE_MULTIPLIER, 1)];
+
+/// The period over which a worker's idleness is measured. A purge visits every page of the worker's heap.
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
+
+unsafe extern "C" {
+    /// Sets an option unless the environment has set it. Not thread-safe.
+    fn mi_option_set_default(option: c_int, value: c_long);
+    /// With `force`, purges the calling thread's heap, the heaps of ended threads, and all free segments.
+    safe fn mi_collect(force: bool);
+}
+
+/// Sets the purge delays. Call it before any thread starts.
+pub(crate) fn configure() {
+    for (option, value) in OPTIONS {
+        // SAFETY: mimalloc checks the option's number, and no other thread reads the options yet.
+        unsafe { mi_option_set_default(option, value) };
+    }
+}
+
+/// Makes the runtime's workers purge when they are idle. Only a heap's own thread can purge it.
+pub(crate) fn purge_when_idle(runtime: &mut tokio::runtime::Builder) {
+    thread_local! {
+        static IDLENESS: RefCell<Idleness> = RefCell::new(Idleness::since(Instant::now()));
+    }
+    runtime.on_thread_park(|| {
+        if IDLENESS.with_borrow_mut(|idleness| idleness.park(Instant::now())) {
+            mi_collect(true);
+        }
+    });
+    runtime.on_thread_unpark(|| {
+        IDLENESS.with_borrow_mut(|idleness| idleness.unpark(Instant::now()));
+    });
+}
+
+/// The time that a worker has spent parked in the current period.
+struct Idleness {
+    period_start: Instant,
+    parked_at: Instant,
+    parked_for: Duration,
+}
+
+impl Idleness {
+    fn since(now: Instant) -> Idleness {
+        Idleness { period_start: now, parked_at: now, parked_for: Duration::ZERO }
+    }
+
+    /// Returns whether a period has ended in which the worker was parked for nine tenths of the time.
+    fn park(&mut self, now: Instant) -> bool {
+        self.parked_at = now;
+        let period = now.saturating_duration_since(self.period_start);
+        if period < IDLE_PERIOD {
+            return false;
+        }
+        let was_idle = self.parked_for >= period / 10 * 9;
+        *self = Idleness::since(now);
+        was_idle
+    }
+
+    fn unpark(&mut self, now: Instant) {
+        self.parked_for += now.saturating_duration_since(self.parked_at);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    unsafe extern "C" {
+        safe fn mi_version() -> c_int;
+        safe fn mi_option_get(option: c_int) -> c_long;
+    }
+
+    /// The options are numbered by their position in a C enum, which an upgrade can change.
+    #[test]
+    fn option_numbers_match_the_linked_mimalloc() {
+        assert_eq!(mi_version() / 10_000, 2);
+        if std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with("MIMALLOC_")) {
+            return;
+        }
+        assert_eq!([mi_option_get(PURGE_DELAY), mi_option_get(PURGE_DELAY + 1)], [10, 0]);
+        // Between `arena_reserve`, in KiB, and `purge_extend_delay`.
+        let around = [-1, 0, 1].map(|offset| mi_option_get(ARENA_PURGE_MULTIPLIER + offset));
+        assert_eq!(around, [1 << 20, 10, 1]);
+    }
+
+    #[test]
+    fn a_worker_purges_once_per_idle_period_and_never_while_busy() {
+        let mut now = Instant::now();
+        let mut idleness = Idleness::since(now);
+        let purges_in_three_periods = |busy_percent: u32| {
+            let percent = IDLE_PERIOD / 1000;
+            let mut purges = 0;
+            for _ in 0..30 {
+                now += percent * (100 - busy_percent);
+                idleness.unpark(now);
+                now += percent * busy_percent;
+                purges += u32::from(idleness.park(now));
+            }
+            purges
+        };
+        assert_eq!([95, 20, 5, 0, 50].map(purges_in_three_periods), [0, 0, 3, 3, 0]);
+    }
+}
