@@ -48,6 +48,7 @@ use rdb_raft::{
     StoreNode,
 };
 use rdb_region::RegionMachine;
+use rdb_region::eventual::tail::TailBudget;
 use rdb_region::layout;
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::machine::SummaryCell;
@@ -106,6 +107,8 @@ pub struct PeerContext {
     pub max_inflight: usize,
     /// How long request ids are remembered.
     pub request_id_retention: Duration,
+    /// The memory for the tails of the store's origin logs.
+    pub tail_budget: TailBudget,
     /// The policies of each namespace.
     pub policies: Arc<PolicyTable>,
     /// The desired mode of each namespace, from the cluster metadata.
@@ -212,6 +215,7 @@ impl Peer {
                 fatal: context.fatal.clone(),
                 max_inflight: context.max_inflight,
                 request_id_retention: context.request_id_retention,
+                tail_budget: context.tail_budget.clone(),
             },
             stop.clone(),
         )?;

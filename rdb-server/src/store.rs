@@ -270,6 +270,7 @@ impl StoreCore {
             max_batch: config.raft.max_batch as usize,
             max_inflight: config.limits.max_inflight as usize,
             request_id_retention: config.consistency.request_id_retention,
+            tail_budget: Default::default(),
             policies: policies.clone(),
             desired_state: desired_state.clone(),
             counters: metrics.clone(),

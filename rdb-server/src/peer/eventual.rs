@@ -36,6 +36,7 @@ use rdb_proto::raft::{self, WriteOp, WriteResult};
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_raft::transport::SharedTransport;
 use rdb_region::checkpoint::Checkpoint;
+use rdb_region::eventual::tail::{Tail, TailBudget};
 use rdb_region::eventual::{EventualState, Report, Reports, conflicts, listing::listed};
 use rdb_region::machine::SummaryCell;
 use rdb_region::state::NamespaceState;
@@ -139,6 +140,8 @@ pub struct EventualCore {
     pub max_inflight: usize,
     /// How long request ids are remembered.
     pub request_id_retention: Duration,
+    /// The memory for the tails of the store's origin logs.
+    pub tail_budget: TailBudget,
 }
 
 /// An origin's stream that is paused because its timestamps exceed the clock skew limit.
@@ -165,6 +168,8 @@ struct Shared {
     /// Counters of written batches and of synced batches.
     batches: watch::Sender<u64>,
     synced: watch::Sender<u64>,
+    /// The newest synced entries of this store's origin logs. No other lock is taken while this one is held.
+    tail: Mutex<Tail>,
     reports: Mutex<Reports>,
     held: Mutex<BTreeMap<(NamespaceId, StoreId), Hold>>,
     sender: mpsc::Sender<Job>,
@@ -230,6 +235,7 @@ impl Eventual {
             on_disk.into_iter().map(|(namespace, state)| (namespace, Arc::new(state))).collect();
         let write_limiter = AdmissionLimiter::new(core.max_inflight);
         let (sender, inbox) = mpsc::channel(QUEUE_CAPACITY + write_limiter.max_permits());
+        let tail = Mutex::new(Tail::new(core.tail_budget.clone()));
         let shared = Arc::new(Shared {
             core,
             region,
@@ -237,6 +243,7 @@ impl Eventual {
             durable: RwLock::new(on_disk),
             batches: watch::channel(0).0,
             synced: watch::channel(0).0,
+            tail,
             reports: Mutex::default(),
             held: Mutex::default(),
             sender,

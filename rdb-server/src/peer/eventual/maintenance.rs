@@ -56,6 +56,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         shared.evict_dropped();
         worker.sync_task.take_if(|(_, task)| task.is_finished());
         let served = shared.served();
+        shared.tail.lock().expire(|namespace| served.get(&namespace).map(|it| it.last_seal));
         if served.is_empty() {
             continue;
         }

@@ -300,12 +300,18 @@ async fn do_batch(
     let history = shared.core.cell.history();
     let hold = history.hold(states.keys().copied().filter(is_sync).collect());
     let until_synced = hold.clone();
+    let own_entries = Some(applied.own_entries)
+        .filter(|entries| !entries.is_empty() && !shared.other_replicas().is_empty());
     shared.core.committer.submit_submission(Submission {
         batch: applied.batch,
         defers_sync: responses.iter().all(|response| response.is_early(shared)),
         written: Some(Box::new(move |result| drop(written.send(result)))),
         synced: Some(Box::new(move |result| {
             if result.is_ok() {
+                // This precedes the new durable state, so that a sender finds the entries that the state announces.
+                if let Some(entries) = own_entries {
+                    committed.tail.lock().append(entries);
+                }
                 let mut durable_states = committed.durable.write();
                 let me = committed.core.me;
                 let own_last =
