@@ -1,7 +1,8 @@
 //! The strong write queue: batches writes and commands, proposes them, and responds after apply.
 //!
 //! Queued work is proposed locally or forwarded to the leader ([`attempt`]), held until there is a leader, or
-//! rejected. [`rdb_region::apply`] applies it. Reads are in [`super::reads`].
+//! rejected. [`scheduler`] shares the log between namespaces, and [`rdb_region::apply`] applies it. Reads are in
+//! [`super::reads`].
 //!
 //! # Invariants
 //!
@@ -11,6 +12,7 @@
 //! - Queued operations and bytes are bounded. Excess is rejected with `OVERLOADED`.
 
 mod attempt;
+mod scheduler;
 
 pub use attempt::result_of;
 
@@ -25,8 +27,8 @@ use rdb_region::machine::SummaryCell;
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
-use rdb_types::{Reason, RegionId};
-use std::collections::VecDeque;
+use rdb_types::{NamespaceId, Reason, RegionId};
+use scheduler::{Demand, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -41,8 +43,6 @@ const TARGET_IN_FLIGHT: usize = 2;
 const PROPOSAL_SPACING: Duration = Duration::from_millis(5);
 /// The hard limit on proposals in flight.
 const MAX_IN_FLIGHT: usize = 64;
-/// The size limit of the operations in one log entry. A single operation may be larger.
-const ENTRY_BYTES: usize = 1 << 20;
 /// The size limit of one work item, which becomes one entry. Stores accept messages of up to 16 MiB, and an entry that
 /// no follower accepts would block the log forever.
 const MAX_WORK_BYTES: usize = 15 << 20;
@@ -92,6 +92,7 @@ pub enum Proposer {
 /// A queued work item.
 struct QueuedWork {
     work: Work,
+    demand: Demand,
     deadline: Instant,
     proposer: Proposer,
     /// An earlier attempt may have put it into a log.
@@ -109,10 +110,22 @@ impl Work {
         }
     }
 
-    fn size(&self) -> (usize, usize) {
+    /// A store of an older release forwards several namespaces in one message. The message has one outcome, so it stays
+    /// whole and is charged to the namespace of its middle operation, which is usually the busiest.
+    fn demand(&self) -> Demand {
         match self {
-            Work::Writes { ops, .. } => (ops.len(), ops.iter().map(size_of).sum()),
-            Work::Command { command, .. } => (1, command.len()),
+            Work::Writes { ops, .. } => Demand {
+                namespace: NamespaceId(ops.get(ops.len() / 2).map_or(0, |op| op.namespace_id)),
+                ops: ops.len(),
+                bytes: ops.iter().map(size_of).sum(),
+                is_command: false,
+            },
+            Work::Command { command, .. } => Demand {
+                namespace: NamespaceId::META,
+                ops: 1,
+                bytes: command.len(),
+                is_command: true,
+            },
         }
     }
 }
@@ -183,12 +196,11 @@ pub struct StrongQueue {
 impl StrongQueue {
     /// Starts the region's loop. It ends when the last handle is dropped.
     pub fn start(core: StrongCore) -> StrongQueue {
+        let limiter = AdmissionLimiter::new(core.settings.max_inflight);
         // Every item in the channel holds a permit, so the channel always has capacity for an admitted one.
-        let (sender, receiver) = mpsc::channel(core.settings.max_inflight + 1);
-        let queue =
-            StrongQueue { sender, limiter: AdmissionLimiter::new(core.settings.max_inflight) };
+        let (sender, receiver) = mpsc::channel(limiter.max_permits() + 1);
         tasks::spawn(Arc::new(core).run(receiver));
-        queue
+        StrongQueue { sender, limiter }
     }
 
     /// The number of queued operations.
@@ -249,16 +261,17 @@ impl StrongQueue {
         deadline: Instant,
         answer: oneshot::Receiver<Result<T, Error>>,
     ) -> Result<T, Error> {
-        let (ops, bytes) = work.size();
+        let demand = work.demand();
+        let Demand { namespace, ops, bytes, .. } = demand;
         if bytes > MAX_WORK_BYTES {
             let error = Error::over_limit("request", MAX_WORK_BYTES as u64, bytes as u64);
             return Err(error.outcome(Outcome::NotApplied));
         }
-        let permit = self.limiter.take(ops, bytes)?;
+        let permit = self.limiter.take_for(namespace, ops, bytes)?;
         let shutting_down = || Error::new(Reason::NotReady, "this store is shutting down");
         let name = work.name();
         let waiting =
-            QueuedWork { work, deadline, proposer, maybe_applied: false, _permit: permit };
+            QueuedWork { work, demand, deadline, proposer, maybe_applied: false, _permit: permit };
         self.sender.try_send(waiting).map_err(|_| shutting_down().outcome(Outcome::NotApplied))?;
         match tokio::time::timeout_at(deadline, answer).await {
             Ok(result) => result.unwrap_or_else(|_| Err(shutting_down().outcome(Outcome::Unknown))),
@@ -303,7 +316,7 @@ pub struct StrongCore {
 
 impl StrongCore {
     async fn run(self: Arc<Self>, mut receiver: mpsc::Receiver<QueuedWork>) {
-        let mut queue: VecDeque<QueuedWork> = VecDeque::new();
+        let mut queue: Scheduler<QueuedWork> = Scheduler::new(self.settings.max_batch);
         let mut attempts: JoinSet<Attempt> = JoinSet::new();
         let mut pause_until: Option<Instant> = None;
         let mut last_begun = Instant::now();
@@ -319,7 +332,7 @@ impl StrongCore {
                             pause_until = Some(Instant::now() + RECHECK_INTERVAL);
                         }
                         for waiting in attempt.to_retry.into_iter().rev() {
-                            queue.push_front(waiting);
+                            queue.retry(waiting.demand, waiting);
                         }
                     }
                 }
@@ -327,83 +340,64 @@ impl StrongCore {
                     if count == 0 {
                         return;
                     }
-                    queue.extend(received.drain(..));
                     if attempts.len() < TARGET_IN_FLIGHT {
                         // An entry costs as much as many writes. Let the requests that have already arrived join this one.
                         tokio::task::yield_now().await;
-                        queue.extend(std::iter::from_fn(|| receiver.try_recv().ok()));
+                        received.extend(std::iter::from_fn(|| receiver.try_recv().ok()));
+                    }
+                    let now = Instant::now();
+                    for waiting in received.drain(..) {
+                        queue.push(waiting.demand, waiting, now);
                     }
                 }
                 () = tokio::time::sleep(RECHECK_INTERVAL), if !idle => {}
             }
-            queue.retain(|waiting| !waiting.abandoned());
+            drop(queue.extract(QueuedWork::abandoned));
             if pause_until.is_some_and(|until| Instant::now() < until) {
                 continue;
             }
             pause_until = None;
             while !queue.is_empty() {
                 let may_begin = may_begin(attempts.len(), last_begun.elapsed());
-                match self.quorum.route() {
+                let (leader, misplaced) = match self.quorum.route() {
                     Route::Lost => {
-                        for waiting in queue.drain(..) {
+                        for waiting in queue.extract(|_| true) {
                             let outcome = waiting.outcome();
                             waiting.reject_no_quorum(&self.quorum, outcome);
                         }
+                        break;
                     }
-                    Route::Lead if may_begin => {
-                        self.reject_misplaced(&mut queue, Proposer::Elsewhere);
-                        let batch = self.take_batch(&mut queue);
-                        if !batch.is_empty() {
-                            last_begun = Instant::now();
-                            attempts.spawn(tasks::inherit(Arc::clone(&self).propose(batch)));
-                        }
-                    }
-                    Route::Follow(leader) if may_begin => {
-                        self.reject_misplaced(&mut queue, Proposer::Here);
-                        let batch = self.take_batch(&mut queue);
-                        if !batch.is_empty() {
-                            last_begun = Instant::now();
-                            attempts
-                                .spawn(tasks::inherit(Arc::clone(&self).forward(leader, batch)));
-                        }
-                    }
+                    Route::Lead if may_begin => (None, Proposer::Elsewhere),
+                    Route::Follow(leader) if may_begin => (Some(leader), Proposer::Here),
                     Route::Wait => {
                         self.reject_misplaced(&mut queue, Proposer::Here);
                         break;
                     }
                     Route::Lead | Route::Follow(_) => break,
-                }
+                };
+                self.reject_misplaced(&mut queue, misplaced);
+                let now = Instant::now();
+                let Some((batch, flight)) =
+                    queue.take_batch(now, || self.quorum.commit_round_trip())
+                else {
+                    break;
+                };
+                last_begun = now;
+                let core = Arc::clone(&self);
+                attempts.spawn(tasks::inherit(async move {
+                    let _flight = flight;
+                    match leader {
+                        None => core.propose(batch).await,
+                        Some(leader) => core.forward(leader, batch).await,
+                    }
+                }));
             }
         }
-    }
-
-    /// Takes the leading work items that fit in one log entry. A command is never batched.
-    fn take_batch(&self, queue: &mut VecDeque<QueuedWork>) -> Vec<QueuedWork> {
-        let mut batch = Vec::new();
-        let (mut ops, mut bytes) = (0, 0);
-        while let Some(next) = queue.front() {
-            let (next_ops, next_bytes) = next.work.size();
-            let is_command = matches!(next.work, Work::Command { .. });
-            let full = ops + next_ops > self.settings.max_batch || bytes + next_bytes > ENTRY_BYTES;
-            if !batch.is_empty() && (is_command || full) {
-                break;
-            }
-            ops += next_ops;
-            bytes += next_bytes;
-            batch.extend(queue.pop_front());
-            if is_command {
-                break;
-            }
-        }
-        batch
     }
 
     /// Rejects the work that is restricted to `proposer`, which does not lead. The caller decides how to retry.
-    fn reject_misplaced(&self, queue: &mut VecDeque<QueuedWork>, proposer: Proposer) {
-        let (misplaced, others): (VecDeque<_>, _) =
-            queue.drain(..).partition(|waiting| waiting.proposer == proposer);
-        *queue = others;
-        for waiting in misplaced {
+    fn reject_misplaced(&self, queue: &mut Scheduler<QueuedWork>, proposer: Proposer) {
+        for waiting in queue.extract(|waiting| waiting.proposer == proposer) {
             let error = self.quorum.not_leader();
             let error = if waiting.maybe_applied { error.outcome(Outcome::Unknown) } else { error };
             waiting.reject(error);
@@ -414,6 +408,7 @@ impl StrongCore {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::VecDeque;
 
     /// Simulates one write per millisecond, with responses after `answer_ms`. Returns the longest wait for a proposal
     /// in milliseconds, and the peak number of proposals in flight.
@@ -438,14 +433,40 @@ mod tests {
     #[test]
     fn non_idempotent_command_is_not_proposed_again() {
         let limiter = AdmissionLimiter::new(4);
-        let waiting = |once| QueuedWork {
-            work: Work::Command { command: Bytes::new(), once, reply: oneshot::channel().0 },
-            deadline: Instant::now(),
-            proposer: Proposer::Any,
-            maybe_applied: true,
-            _permit: limiter.take(1, 0).unwrap(),
+        let waiting = |once| {
+            let work = Work::Command { command: Bytes::new(), once, reply: oneshot::channel().0 };
+            QueuedWork {
+                demand: work.demand(),
+                work,
+                deadline: Instant::now(),
+                proposer: Proposer::Any,
+                maybe_applied: true,
+                _permit: limiter.take(1, 0).unwrap(),
+            }
         };
         assert!(waiting(false).repeatable() && !waiting(true).repeatable());
+    }
+
+    #[test]
+    fn forwarded_batch_is_split_by_namespace_in_order() {
+        let limiter = AdmissionLimiter::new(4);
+        let waiting = |(namespace_id, count): (u32, usize)| {
+            let ops = vec![WriteOp { namespace_id, ..WriteOp::default() }; count];
+            let work = Work::Writes { ops, reply: oneshot::channel().0 };
+            QueuedWork {
+                demand: work.demand(),
+                work,
+                deadline: Instant::now(),
+                proposer: Proposer::Any,
+                maybe_applied: false,
+                _permit: limiter.take(1, 0).unwrap(),
+            }
+        };
+        let batch = Vec::from([(7, 3), (2, 4), (7, 1), (2, 2)].map(waiting));
+        let counts: Vec<Vec<usize>> = attempt::by_namespace(batch)
+            .map(|part| part.iter().map(|waiting| waiting.demand.ops).collect())
+            .collect();
+        assert_eq!(counts, [[4, 2], [3, 1]]);
     }
 
     #[test]

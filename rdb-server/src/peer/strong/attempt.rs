@@ -3,6 +3,7 @@
 //! Invariant: an attempt returns all unanswered work to the queue, and marks each item that may be in a log.
 
 use super::{Attempt, OLD_LEADER_GRACE, Proposer, QueuedWork, StrongCore, TRANSFER_GRACE, Work};
+use futures::future::join_all;
 use prost::Message;
 use rdb_proto::raft::{
     self, WriteOp, WriteResult, command, command_outcome, peer_request, peer_response, write_result,
@@ -11,13 +12,13 @@ use rdb_raft::Command;
 use rdb_raft::ProposeError;
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Reason, StoreId};
-use std::sync::Arc;
+use rdb_types::{NamespaceId, Reason, StoreId};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
 impl StrongCore {
-    pub(super) async fn propose(self: Arc<Self>, mut batch: Vec<QueuedWork>) -> Attempt {
+    pub(super) async fn propose(&self, mut batch: Vec<QueuedWork>) -> Attempt {
         let command = match self.command_of(&mut batch).await {
             Ok(command) => command,
             Err(error) => {
@@ -99,11 +100,22 @@ impl StrongCore {
         Ok(Command::encode(&raft::Command { kind: Some(command::Kind::Writes(writes)) }))
     }
 
-    pub(super) async fn forward(
-        self: Arc<Self>,
-        leader: StoreId,
-        batch: Vec<QueuedWork>,
-    ) -> Attempt {
+    /// Forwards each namespace's writes in a message of their own. The leader admits and answers a message as a whole,
+    /// so a shared one would wait, or be rejected, with its busiest namespace.
+    pub(super) async fn forward(&self, leader: StoreId, batch: Vec<QueuedWork>) -> Attempt {
+        let mut calls = Vec::new();
+        for part in by_namespace(batch) {
+            calls.push(self.forward_message(leader, part));
+        }
+        let mut combined = Attempt { to_retry: Vec::new(), pause: false };
+        for attempt in join_all(calls).await {
+            combined.to_retry.extend(attempt.to_retry);
+            combined.pause |= attempt.pause;
+        }
+        combined
+    }
+
+    async fn forward_message(&self, leader: StoreId, batch: Vec<QueuedWork>) -> Attempt {
         let latest =
             batch.iter().map(|waiting| waiting.deadline).max().unwrap_or_else(Instant::now);
         let timeout = latest.saturating_duration_since(Instant::now());
@@ -221,6 +233,15 @@ impl StrongCore {
             }
         }
     }
+}
+
+/// Splits a batch by namespace, keeping the order within each.
+pub(super) fn by_namespace(batch: Vec<QueuedWork>) -> impl Iterator<Item = Vec<QueuedWork>> {
+    let mut parts: BTreeMap<NamespaceId, Vec<QueuedWork>> = BTreeMap::new();
+    for waiting in batch {
+        parts.entry(waiting.demand.namespace).or_default().push(waiting);
+    }
+    parts.into_values()
 }
 
 fn reject_all(batch: Vec<QueuedWork>, error: &Error) {
