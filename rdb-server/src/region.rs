@@ -42,7 +42,7 @@ pub(crate) use table::Regions;
 pub(crate) use watch::{RegionWatch, WatchSpec};
 #[cfg(test)]
 pub(crate) use write::mark_unrecorded;
-pub(crate) use write::{Written, is_unrecorded};
+pub(crate) use write::{Receipts, Written, is_unrecorded};
 
 use crate::peer::Peer;
 use rdb_types::{GlobalKey, RegionId};

@@ -22,8 +22,11 @@ pub(crate) use retrying::Write;
 pub(crate) use snapshot::Snapshot;
 
 use super::operation::name_of;
-use super::{Api, ApiError, ApiResult, ApiStream, Operation, Principal, RequestContext, usage};
+use super::{
+    Api, ApiError, ApiResult, ApiStream, Caller, Operation, Principal, RequestContext, usage,
+};
 use crate::client_buffers::{Charge, SMALL_BYTES};
+use crate::region::Receipts;
 use crate::telemetry::metrics::{Streamed, Timed};
 use crate::usage::Kind;
 use futures::stream::{self, StreamExt};
@@ -299,14 +302,15 @@ impl Api {
         }
         let (tables, name) = (self.namespaces.tables(), name_of(group.namespace()));
         let is_read = matches!(group, Group::Reads { .. });
+        let receipts = receipts_for(context);
         let mut results = match tables.namespace(name) {
             Some(row) if row.quota.is_some() => {
-                Box::pin(self.execute_within_quota(row, group, deadline)).await
+                Box::pin(self.execute_within_quota(row, group, receipts, deadline)).await
             }
             None if matches!(group, Group::Writes { .. }) => {
                 Box::pin(self.execute_creating(context, caller, group, deadline)).await
             }
-            _ => group.execute(&self.router, deadline).await,
+            _ => group.execute(&self.router, receipts, deadline).await,
         };
         if is_read && let Err(error) = self.access.recheck(context, Operation::Get, caller) {
             for (_, result) in &mut results {
@@ -326,15 +330,16 @@ impl Api {
     ) -> Vec<OpResult> {
         let name = name_of(group.namespace()).to_owned();
         let call = Operation::CreateNamespace.on(&name).detail("by its first write".to_owned());
+        let receipts = receipts_for(context);
         if caller.may(&call) {
-            let results = group.execute(&self.router, deadline).await;
+            let results = group.execute(&self.router, receipts, deadline).await;
             if self.namespaces.tables().namespace(&name).is_some_and(|row| row.from_default) {
                 self.access.audit.begin(context, caller.token(), &call).finish(None);
             }
             return results;
         }
         let error = match self.namespaces.find(&name, deadline).await {
-            Ok(row) => return self.execute_within_quota(&row, group, deadline).await,
+            Ok(row) => return self.execute_within_quota(&row, group, receipts, deadline).await,
             Err(error)
                 if error.reason == Reason::NamespaceNotFound
                     && self.config.load().consistency.auto_create =>
@@ -348,6 +353,11 @@ impl Api {
         };
         group.ids().iter().map(|id| (*id, Err(ApiError::new(error.clone(), false)))).collect()
     }
+}
+
+/// The Redis protocol has no place for a receipt.
+fn receipts_for(context: &RequestContext) -> Receipts {
+    if context.caller == Caller::Resp { Receipts::Omit } else { Receipts::Build }
 }
 
 fn entry_bytes(entry: &kv::KeyValue) -> usize {

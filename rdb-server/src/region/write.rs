@@ -29,8 +29,15 @@ use tokio::time::Instant;
 pub struct Written {
     /// The result from the state machine.
     pub applied: Applied,
-    /// The response metadata.
+    /// The response metadata. It may be empty if the caller needs none.
     pub receipt: Receipt,
+}
+
+/// Whether the results of writes need receipts, which take a session token to build.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Receipts {
+    Build,
+    Omit,
 }
 
 /// Marks the error of an eventual write that may have been applied without a record of its request id.
@@ -56,6 +63,7 @@ impl Region {
         &self,
         row: &NamespaceRow,
         ops: Vec<(WriteOp, u64)>,
+        receipts: Receipts,
         deadline: Instant,
     ) -> Vec<Result<Written, Error>> {
         let id = NamespaceId(row.id);
@@ -86,7 +94,7 @@ impl Region {
             }
         }
         while let Some(route) = next_route.take() {
-            self.attempt(&route, row, &pending, &mut results_by_position, deadline).await;
+            self.attempt(&route, row, &pending, &mut results_by_position, receipts, deadline).await;
             pending.retain(|(position, op)| {
                 matches!(&results_by_position[*position], Some(Err(error)) if is_interrupted(op, error))
             });
@@ -122,6 +130,7 @@ impl Region {
         row: &NamespaceRow,
         pending: &[(usize, WriteOp)],
         results_by_position: &mut [Option<Result<Written, Error>>],
+        receipts: Receipts,
         deadline: Instant,
     ) {
         let id = NamespaceId(row.id);
@@ -145,6 +154,14 @@ impl Region {
         }
         if !ops.is_empty() {
             let results = self.submit(route, row, ops, deadline).await;
+            if receipts == Receipts::Omit {
+                for (position, result) in positions.into_iter().zip(results) {
+                    results_by_position[position] = Some(
+                        result.map(|applied| Written { receipt: Receipt::default(), applied }),
+                    );
+                }
+                return;
+            }
             let written_in = SessionToken::new(route.peer.id(), id, Epoch(route.epoch));
             let written_in = written_in.issued_by(route.peer.cluster());
             let seen =

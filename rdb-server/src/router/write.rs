@@ -4,7 +4,7 @@
 
 use super::{Router, absent};
 use crate::namespace::Lookup;
-use crate::region::{Region, Written};
+use crate::region::{Receipts, Region, Written};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{GlobalKey, NamespaceId};
@@ -22,6 +22,17 @@ impl Router {
         ops: Vec<(WriteOp, u64)>,
         deadline: Instant,
     ) -> Vec<Result<Written, Error>> {
+        self.write_with(namespace, ops, Receipts::Build, deadline).await
+    }
+
+    /// Like [`Router::write`], for a caller that may need no receipts.
+    pub(crate) async fn write_with(
+        &self,
+        namespace: &str,
+        ops: Vec<(WriteOp, u64)>,
+        receipts: Receipts,
+        deadline: Instant,
+    ) -> Vec<Result<Written, Error>> {
         let count = ops.len();
         let fail_all = |error: Error| (0..count).map(|_| Err(error.clone())).collect();
         let stores = |rules| ops.iter().any(|(op, _)| absent::stores(op, rules));
@@ -36,17 +47,20 @@ impl Router {
             Err(error) => return fail_all(error.outcome(Outcome::NotApplied)),
         };
         let answers = match self.sole_region(&row, &ops) {
-            Some(region) => region.write(&row, ops, deadline).await,
-            None => self.write_split(&row, ops, deadline).await,
+            Some(region) => region.write(&row, ops, receipts, deadline).await,
+            None => self.write_split(&row, ops, receipts, deadline).await,
         };
         self.map_recreated_errors(&row, answers, |error| error, deadline).await
     }
 
     /// The region that holds all of the keys, if one does.
     fn sole_region(&self, row: &NamespaceRow, ops: &[(WriteOp, u64)]) -> Option<Region> {
-        let mut keys = ops.iter().map(|(op, _)| GlobalKey::new(NamespaceId(row.id), &op.key));
-        let region = self.regions.of_key(keys.next()?.as_bytes())?;
-        keys.all(|key| region.covers(&key)).then_some(region)
+        // A region is one range, so the lowest and the highest key decide.
+        let keys = ops.iter().map(|(op, _)| &op.key[..]);
+        let (lowest, highest) = (keys.clone().min()?, keys.max()?);
+        let global = |key: &[u8]| GlobalKey::new(NamespaceId(row.id), key);
+        let region = self.regions.of_key(global(lowest).as_bytes())?;
+        (lowest == highest || region.covers(&global(highest))).then_some(region)
     }
 
     /// Groups the operations by region, and writes the groups concurrently.
@@ -54,6 +68,7 @@ impl Router {
         &self,
         row: &NamespaceRow,
         ops: Vec<(WriteOp, u64)>,
+        receipts: Receipts,
         deadline: Instant,
     ) -> Vec<Result<Written, Error>> {
         let mut answers = Vec::with_capacity(ops.len());
@@ -70,7 +85,7 @@ impl Router {
             }
         }
         let writes = groups.into_values().map(|(region, positions, ops)| async move {
-            (positions, region.write(row, ops, deadline).await)
+            (positions, region.write(row, ops, receipts, deadline).await)
         });
         for (positions, results) in futures::future::join_all(writes).await {
             answers.extend(positions.into_iter().zip(results));

@@ -1,7 +1,7 @@
 //! Groups single-key operations by namespace and kind, and executes a group in one router call.
 
 use crate::api::{ApiError, ApiResult, Call, Operation, usage};
-use crate::region::{Found, Read, Written};
+use crate::region::{Found, Read, Receipts, Written};
 use crate::router::Router;
 use crate::usage::Kind as UsageKind;
 use rdb_proto::kv::{self, batch_request, batch_response};
@@ -192,8 +192,13 @@ impl Group {
         retain(ids, &keep);
     }
 
-    /// Executes the operations and returns their results in the same order.
-    pub(super) async fn execute(self, router: &Router, deadline: Instant) -> Vec<OpResult> {
+    /// Executes the operations and returns their results in the same order. `receipts` applies to writes.
+    pub(super) async fn execute(
+        self,
+        router: &Router,
+        receipts: Receipts,
+        deadline: Instant,
+    ) -> Vec<OpResult> {
         match self {
             Group::Reads { namespace, ids, reads } => {
                 let found = router.read(&namespace, reads, deadline).await.into_iter();
@@ -207,7 +212,8 @@ impl Group {
             Group::Writes { namespace, ids, ops } => {
                 let kinds: Vec<_> =
                     ops.iter().map(|(op, _)| (op.kind(), !op.request_id.is_empty())).collect();
-                let written = router.write(&namespace, ops, deadline).await.into_iter();
+                let written =
+                    router.write_with(&namespace, ops, receipts, deadline).await.into_iter();
                 let results = written.zip(kinds).map(|(written, (kind, has_id))| match written {
                     Ok(written) => Ok(OpOutput::Written(kind, written)),
                     Err(error) => Err(ApiError::new(error, has_id)),

@@ -11,7 +11,7 @@
 use super::group::{Group, OpResult};
 use crate::api::rate::Bucket;
 use crate::api::{Api, ApiError};
-use crate::region::{Read, Snapshot};
+use crate::region::{Read, Receipts, Snapshot};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::txn_op::Op;
@@ -95,6 +95,7 @@ impl Api {
         &self,
         row: &NamespaceRow,
         mut group: Group,
+        receipts: Receipts,
         deadline: Instant,
     ) -> Vec<OpResult> {
         let ids = group.ids().to_vec();
@@ -114,7 +115,7 @@ impl Api {
         group.retain(|at| errors[at].is_none());
         let mut results = match group.ids() {
             [] => Vec::new().into_iter(),
-            _ => group.execute(&self.router, deadline).await.into_iter(),
+            _ => group.execute(&self.router, receipts, deadline).await.into_iter(),
         };
         let merged = ids.into_iter().zip(errors).filter_map(|(id, error)| match error {
             Some(error) => Some((id, Err(ApiError::new(error, false)))),
