@@ -90,6 +90,7 @@ pub struct Api {
     health: Health,
     access: Arc<Access>,
     quotas: kv::Quotas,
+    combiner: kv::Combiner,
     jobs: redis::Jobs,
     paused_restores: conflicts::PausedRestores,
     buffers: Arc<ClientBuffers>,
@@ -108,6 +109,7 @@ impl Api {
         let api = Arc::new(Api {
             access,
             quotas: kv::Quotas::default(),
+            combiner: kv::Combiner::default(),
             jobs: redis::Jobs::default(),
             paused_restores: conflicts::PausedRestores::default(),
             buffers: ClientBuffers::new(budget_for(rdb_runtime::host::memory_limit_bytes())),

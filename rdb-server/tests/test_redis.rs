@@ -9,6 +9,8 @@
 
 #[path = "test_redis/blocking.rs"]
 mod blocking;
+#[path = "test_redis/combining.rs"]
+mod combining;
 #[path = "test_redis/differential.rs"]
 mod differential;
 #[path = "test_redis/jobs.rs"]

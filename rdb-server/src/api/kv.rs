@@ -2,10 +2,12 @@
 //!
 //! Each operation is admitted, validated ([`validate`]), passed to the router and counted in the
 //! request metrics. A single-key operation runs as a [`group`] of one, so it shares its code with
-//! the [`batch`] stream and with [`txn`]. [`retrying`] and [`snapshot`] serve clients that cannot retry safely.
+//! the [`batch`] stream and with [`txn`]. [`retrying`] and [`snapshot`] serve clients that cannot retry safely, and
+//! [`combining`] batches their writes across connections.
 
 mod batch;
 mod collections;
+mod combining;
 mod group;
 mod held;
 mod jobs;
@@ -15,6 +17,7 @@ mod snapshot;
 mod txn;
 mod validate;
 
+pub(super) use combining::Combiner;
 pub(super) use jobs::no_op;
 pub(super) use quota::Quotas;
 pub(super) use retrying::Backoff;

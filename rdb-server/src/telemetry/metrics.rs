@@ -347,12 +347,12 @@ impl Metrics {
         if known { name.to_owned() } else { UNKNOWN.to_owned() }
     }
 
-    /// Records the results and the latency of one request's operations.
-    fn record_request<'e>(
+    /// Records the latency of each request, and the results of all their operations.
+    pub(crate) fn record_requests<'e>(
         &self,
         method: &'static str,
         namespace: &str,
-        took: Duration,
+        latencies: impl IntoIterator<Item = Duration>,
         errors: impl Iterator<Item = Option<&'e Error>>,
     ) {
         // Looked up now: the request itself may have created the namespace.
@@ -385,9 +385,12 @@ impl Metrics {
         }
         if ok + refused > 0 {
             self.served.count(&namespace, method, ok + refused, refused);
-            self.latency.observe(took);
             let labels = LatencyLabels { method, mode: self.mode_of(&namespace) };
-            self.seconds.get_or_create(labels).observe(took.as_secs_f64());
+            let seconds = self.seconds.get_or_create(labels);
+            for took in latencies {
+                self.latency.observe(took);
+                seconds.observe(took.as_secs_f64());
+            }
         }
     }
 
@@ -441,7 +444,7 @@ impl<'a> Timed<'a> {
     /// Records the results of all of the request's operations.
     pub(crate) fn done_all<'e>(self, errors: impl Iterator<Item = Option<&'e Error>>) {
         let took = self.started.elapsed();
-        self.metrics.record_request(self.method, &self.namespace, took, errors);
+        self.metrics.record_requests(self.method, &self.namespace, [took], errors);
     }
 }
 
@@ -469,7 +472,7 @@ impl Streamed {
     pub fn done(&mut self, error: Option<&Error>) {
         if !std::mem::replace(&mut self.counted, true) {
             let errors = std::iter::once(error);
-            self.metrics.record_request(self.method, &self.namespace, self.took, errors);
+            self.metrics.record_requests(self.method, &self.namespace, [self.took], errors);
         }
     }
 }

@@ -5,6 +5,7 @@ use super::{Secure, get_stale, put};
 use crate::support::cluster::START;
 use crate::support::resp;
 use crate::support::wait::eventually;
+use futures::future::join_all;
 use rdb_client::{Client, ReadOptions, WriteOptions};
 use rdb_proto::kv::{Mode, TxnOp, TxnRequest};
 use rdb_proto::raft::{UpdateNamespaceModeRequest, Usage};
@@ -92,4 +93,39 @@ async fn the_dry_run_sums_the_operations_of_all_stores_by_kind_and_token() {
     let usage = dry_run(&admin, "shop", Mode::Eventual).await;
     assert_eq!(lines(&usage)[3], r#"rejected increment 2 {"web": 1}"#);
     assert!(usage.coverage.contains("store 2 did not answer"), "{}", usage.coverage);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_redis_writers_keep_their_own_grants_and_counts() {
+    let mut secure = Secure::prepare(1, &["--resp-db", "0=shop"]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..1).await;
+    let mut connections = Vec::new();
+    for name in ["a", "b"] {
+        let secret = secure.token(name, &format!("write:shop/{name}:")).await;
+        for _ in 0..4 {
+            let mut connection = connect_with(&secure.ca.files(), ports[0].addr());
+            connection.expect(&[(&format!("AUTH {secret}"), "+OK")]).await;
+            connections.push((name, connection));
+        }
+    }
+    let writers = connections.iter_mut().map(async |(name, connection)| {
+        for round in 0..10 {
+            connection.expect(&[(&format!("SET {name}:{round} v"), "+OK")]).await;
+        }
+        let reply = if *name == "a" { "+OK" } else { "-NOPERM" };
+        connection.expect(&[("SET a:last v", reply)]).await;
+    });
+    join_all(writers).await;
+    let usage = dry_run(&secure.root(), "shop", Mode::Eventual).await;
+    assert_eq!(lines(&usage), [r#"weakened write 84 {"a": 44, "b": 40}"#]);
+    assert!(secure.audit(0).iter().any(|record| record["token"] == "b"));
+
+    secure.root().revoke_token("a").await.unwrap();
+    let writers = connections.iter_mut().map(async |(name, connection)| {
+        let reply = if *name == "a" { "-NOAUTH" } else { "+OK" };
+        connection.expect(&[(&format!("SET {name}:0 w"), reply)]).await;
+    });
+    join_all(writers).await;
 }

@@ -35,7 +35,11 @@ impl Api {
         let write = Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 });
         // A caller without grants cannot create the namespace again if it has just been deleted.
         let caller = Principal::of(TokenRow::default());
-        match self.attempt_all(&context, &caller, namespace, vec![write], deadline).await.pop() {
+        match self
+            .attempt_all(&context, &caller, namespace, vec![write], None, deadline)
+            .await
+            .pop()
+        {
             Some(Ok(OpOutput::Written(_, written))) => response_of(written),
             Some(Err(error)) => Err(error),
             _ => unreachable!("a write has a write's result"),

@@ -10,11 +10,10 @@
 //! - A write is not retried once a later one of its key has been applied.
 //! - A write is reported as not applied only if no attempt was.
 
-use super::group::{Group, OpOutput, Validated};
+use super::group::{Group, OpOutput, OpResult, Validated};
 use super::txn::response_of;
 use crate::api::{Api, Operation, Principal, RequestContext, usage};
 use crate::region::is_unrecorded;
-use crate::telemetry::metrics::Timed;
 use crate::usage::Kind as UsageKind;
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -39,6 +38,32 @@ pub(crate) enum Write {
     Txn(kv::TxnRequest),
     /// A transaction, some of whose puts and deletes are those of collections.
     Collections(kv::TxnRequest, CollectionWrites),
+}
+
+impl Write {
+    pub(super) fn operation(&self) -> Operation {
+        match self {
+            Write::Put(..) => Operation::Put,
+            Write::Delete(_) => Operation::Delete,
+            Write::Txn(_) | Write::Collections(..) => Operation::Txn,
+        }
+    }
+
+    pub(super) fn usage(&self) -> Option<UsageKind> {
+        match self {
+            Write::Put(..) | Write::Delete(_) => Some(UsageKind::Write),
+            Write::Txn(request) | Write::Collections(request, _) => usage::of_txn(request),
+        }
+    }
+
+    /// The newest kind of transaction among `writes`, which every store must support.
+    pub(super) fn needed_support<'a>(writes: impl Iterator<Item = &'a Write>) -> Option<Kind> {
+        writes.fold(None, |needed, write| match write {
+            Write::Put(..) | Write::Delete(_) => needed,
+            Write::Txn(_) => needed.or(Some(Kind::Txn)),
+            Write::Collections(..) => Some(Kind::Collections),
+        })
+    }
 }
 
 /// Paces the attempts of one request.
@@ -66,7 +91,7 @@ impl Backoff {
 }
 
 /// An operation in a group, or its final result.
-type Slot<T> = Result<T, Error>;
+pub(super) type Slot<T> = Result<T, Error>;
 
 impl Api {
     /// Checks that the caller has a valid token, if one is needed.
@@ -119,59 +144,19 @@ impl Api {
         results.await.into_iter().map(record).collect()
     }
 
-    /// Applies writes in order, but not atomically. A put or delete reports `existed` as its only result.
-    pub(crate) async fn write_all(
-        &self,
-        context: &RequestContext,
-        namespace: &str,
-        writes: Vec<Write>,
-    ) -> Vec<Result<kv::TxnResponse, Error>> {
-        let kind_of = |write: &Write| match write {
-            Write::Put(..) | Write::Delete(_) => Some(UsageKind::Write),
-            Write::Txn(request) | Write::Collections(request, _) => usage::of_txn(request),
-        };
-        let kinds: Vec<_> = writes.iter().map(kind_of).collect();
-        let writes = writes.into_iter().map(|write| (write, 0)).collect();
-        let results = self.write_in_epochs(context, namespace, writes).await;
-        let succeeded = kinds.into_iter().zip(&results).filter(|(_, result)| result.is_ok());
-        self.count_usage_of(context, namespace, succeeded.filter_map(|(kind, _)| kind));
-        results
-    }
-
-    /// Like [`Api::write_all`]. A write with an epoch other than 0 gets `MODE_CHANGED` in any other.
-    pub(super) async fn write_in_epochs(
+    /// Applies writes in order, but not atomically, and counts no usage. A put or delete reports `existed` as its only
+    /// result. A write with an epoch other than 0 gets `MODE_CHANGED` in any other.
+    pub(in crate::api) async fn write_in_epochs(
         &self,
         context: &RequestContext,
         namespace: &str,
         writes: Vec<(Write, u64)>,
     ) -> Vec<Result<kv::TxnResponse, Error>> {
-        let operations: Vec<_> = writes
-            .iter()
-            .map(|(write, _)| match write {
-                Write::Put(..) => Operation::Put,
-                Write::Delete(_) => Operation::Delete,
-                Write::Txn(_) | Write::Collections(..) => Operation::Txn,
-            })
-            .collect();
-        let mut cluster_support = Ok(());
-        if operations.contains(&Operation::Txn) {
-            let has_collections =
-                writes.iter().any(|(write, _)| matches!(write, Write::Collections(..)));
-            let kind = if has_collections { Kind::Collections } else { Kind::Txn };
-            let deadline = context.deadline.unwrap_or_else(|| self.default_deadline());
-            cluster_support = self.await_support(kind, deadline).await;
-        }
+        let operations: Vec<_> = writes.iter().map(|(write, _)| write.operation()).collect();
+        let needed = Write::needed_support(writes.iter().map(|(write, _)| write));
+        let support = self.support_of(context, needed).await;
         let check = |caller: &Principal, (write, epoch)| {
-            if let Write::Txn(_) | Write::Collections(..) = write {
-                cluster_support.clone()?;
-            }
-            let op = WriteOp {
-                epoch,
-                request_id: self.new_request_id(),
-                skips_id_row: matches!(write, Write::Put(..) | Write::Delete(_)),
-                ..self.checked_write(context, caller, namespace, write)?
-            };
-            Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 })
+            self.identified_write(context, caller, namespace, write, epoch, &support)
         };
         let results = self.execute_retrying(context, namespace, operations, |caller| {
             writes.into_iter().map(|write| check(caller, write)).collect()
@@ -189,6 +174,40 @@ impl Api {
             OpOutput::Read(_) => unreachable!("a write has a write's result"),
         };
         results.await.into_iter().map(|result| result.and_then(response)).collect()
+    }
+
+    /// Fails if a store of the cluster could not apply a transaction of the `needed` kind.
+    pub(super) async fn support_of(
+        &self,
+        context: &RequestContext,
+        needed: Option<Kind>,
+    ) -> Result<(), Error> {
+        let Some(kind) = needed else { return Ok(()) };
+        let deadline = context.deadline.unwrap_or_else(|| self.default_deadline());
+        self.await_support(kind, deadline).await
+    }
+
+    /// Checks a write and gives it a request id. `support` is the result of [`Api::support_of`].
+    pub(super) fn identified_write(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        namespace: &str,
+        write: Write,
+        epoch: u64,
+        support: &Result<(), Error>,
+    ) -> Slot<Validated> {
+        let is_txn = write.operation() == Operation::Txn;
+        if is_txn {
+            support.clone()?;
+        }
+        let op = WriteOp {
+            epoch,
+            request_id: self.new_request_id(),
+            skips_id_row: !is_txn,
+            ..self.checked_write(context, caller, namespace, write)?
+        };
+        Ok(Validated::Write { namespace: String::new(), op, seen_epoch: 0 })
     }
 
     pub(super) fn checked_write(
@@ -247,8 +266,9 @@ impl Api {
         let started = Instant::now();
         let results = match self.admit_retrying(context, namespace).await {
             Ok((caller, deadline)) => {
+                let checked = check(&caller);
                 let results =
-                    self.attempt_all(context, &caller, namespace, check(&caller), deadline).await;
+                    self.attempt_all(context, &caller, namespace, checked, None, deadline).await;
                 // Reads count here, where the caller is known, to avoid a second authentication.
                 let reads = results.iter().filter(|it| matches!(it, Ok(OpOutput::Read(_))));
                 self.count_usage_at(&caller, namespace, reads.map(|_| UsageKind::Read), started);
@@ -256,14 +276,25 @@ impl Api {
             }
             Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
         };
+        self.record_results(namespace, operations.iter().copied(), &results, started);
+        results
+    }
+
+    /// Counts the results of one request in the request metrics.
+    pub(super) fn record_results<T>(
+        &self,
+        namespace: &str,
+        operations: impl Iterator<Item = Operation> + Clone,
+        results: &[Slot<T>],
+        started: Instant,
+    ) {
         for kind in [Operation::Get, Operation::Put, Operation::Delete, Operation::Txn] {
-            if operations.contains(&kind) {
-                let of_kind = results.iter().zip(&operations).filter(|(_, it)| **it == kind);
-                Timed::since(&self.metrics, kind.name(), namespace, started)
-                    .done_all(of_kind.map(|(result, _)| result.as_ref().err()));
+            if operations.clone().any(|it| it == kind) {
+                let of_kind = results.iter().zip(operations.clone()).filter(|(_, it)| *it == kind);
+                let errors = of_kind.map(|(result, _)| result.as_ref().err());
+                self.metrics.record_requests(kind.name(), namespace, [started.elapsed()], errors);
             }
         }
-        results
     }
 
     /// Admits a caller with any grant on the namespace. Each key needs its own check.
@@ -285,12 +316,14 @@ impl Api {
         }
     }
 
+    /// Executes and retries operations. `first` holds the results of the valid ones if they have been attempted once.
     pub(super) async fn attempt_all(
         &self,
         context: &RequestContext,
         caller: &Principal,
         namespace: &str,
         checked: Vec<Slot<Validated>>,
+        mut first: Option<Vec<OpResult>>,
         deadline: Instant,
     ) -> Vec<Slot<OpOutput>> {
         let (mut results, mut pending) = (Vec::with_capacity(checked.len()), Vec::new());
@@ -302,9 +335,15 @@ impl Api {
         }
         let mut backoff = Backoff::until(deadline);
         while !pending.is_empty() {
-            let group =
-                Group::from_operations(namespace, pending.iter().map(|(_, op, _)| op.clone()));
-            let done = self.execute(context, caller, group, deadline).await;
+            let done = match first.take() {
+                Some(done) => done,
+                None => {
+                    let ops = pending.iter().map(|(_, op, _)| op.clone());
+                    let group = Group::from_operations(namespace, ops);
+                    self.execute(context, caller, group, deadline).await
+                }
+            };
+            let has_errors = done.iter().any(|(_, result)| result.is_err());
             let (mut to_retry, mut written) = (Vec::new(), BTreeSet::new());
             for ((at, op, was_unknown), (_, result)) in pending.into_iter().zip(done).rev() {
                 let write = match &op {
@@ -313,7 +352,7 @@ impl Api {
                 };
                 let error = match result {
                     Ok(done) => {
-                        written.extend(write.map(|write| write.key.clone()));
+                        written.extend(write.filter(|_| has_errors).map(|write| write.key.clone()));
                         results.push((at, Ok(done)));
                         continue;
                     }

@@ -143,7 +143,7 @@ impl Api {
                 has_advanced_time = true;
                 // An idle region expires keys up to 100 ms late, and Redis clients expect better. Any log entry advances
                 // its time. If this fails, the key expires a little later.
-                self.write_all(context, namespace, vec![Write::Txn(no_op(key))]).await;
+                self.write_in_epochs(context, namespace, vec![(Write::Txn(no_op(key)), 0)]).await;
                 continue;
             }
             let request_id = job.request_id.clone().filter(|_| !is_strong);

@@ -1,6 +1,7 @@
 //! Runs the commands that are a single API operation, and batches neighbours in a pipeline.
 //!
-//! They read no snapshot and never conflict, so a hot counter needs no retries.
+//! They read no snapshot and never conflict, so a hot counter needs no retries. The API combines the writes with those of
+//! other connections.
 //!
 //! Invariant: a batch holds only reads or only writes, and its replies equal those of [`super::atomic`].
 
@@ -41,14 +42,11 @@ pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec
     }
     commands.drain(..writes.len());
     let results = api.write_all(&session.context(), &session.namespace, writes).await;
-    let reply = |result: Result<rdb_proto::kv::TxnResponse, _>, to_reply: ToReply| -> Outcome {
-        Ok(result.map_err(Failure::Api)?.results.first().map_or(Reply::Nil, to_reply))
-    };
-    results
-        .into_iter()
-        .zip(to_replies)
-        .map(|(result, to_reply)| reply(result, to_reply).unwrap_or_else(Reply::from))
-        .collect()
+    let replies = results.into_iter().zip(to_replies).map(|(result, to_reply)| match result {
+        Ok(result) => to_reply(&result),
+        Err(error) => Failure::Api(error).into(),
+    });
+    replies.collect()
 }
 
 async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
@@ -89,6 +87,12 @@ pub(super) fn takes(args: &Args, now_ms: i64) -> bool {
 }
 
 fn write_of(args: &Args, now_ms: i64) -> Option<(Write, ToReply)> {
+    // The commonest write needs no lookup and has no options.
+    if let [name, key, value] = &args[..]
+        && name.eq_ignore_ascii_case(b"set")
+    {
+        return Some((Write::Put(key.clone(), value.clone(), Expiry::Default), |_| Reply::ok()));
+    }
     let name = table::find(args).ok()?.name;
     let key = args.get(1)?.clone();
     let txn = |op| Write::Txn(TxnRequest::of([op]));
