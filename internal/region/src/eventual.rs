@@ -4,7 +4,8 @@
 //! - [`state`], [`conflicts`], [`listing`], [`live_keys`] and [`checkpoints`] hold and read a replica's per-namespace state.
 //!   [`crate::layout::eventual`] defines its keys.
 //! - [`reports`] evaluates the version vectors of the other replicas.
-//! - [`outbox`] and [`window`] decide what to send to each replica. [`tail`] keeps the newest entries in memory for that.
+//! - [`outbox`], [`window`] and [`shares`] decide what to send to each replica. [`tail`] keeps the newest entries in
+//!   memory for that.
 //!
 //! All of it is pure: it reads rows through a view, takes times as arguments and returns a batch.
 //! `rdb_server::peer::eventual` does the I/O. Only [`rdb_types::merge`] decides which of two records wins.
@@ -25,6 +26,7 @@ pub mod listing;
 pub mod live_keys;
 pub mod outbox;
 pub mod reports;
+pub mod shares;
 pub mod state;
 pub mod tail;
 pub mod window;

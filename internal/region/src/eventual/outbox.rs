@@ -11,8 +11,8 @@
 use rdb_types::{NamespaceId, StoreId, VersionVector};
 use std::collections::BTreeMap;
 
-/// The most pushes in flight, of any size. It is large enough that writes do not wait for responses from another data
-/// centre. [`super::window`] bounds their bytes.
+/// The most ordinary pushes in flight, of any size. It is large enough that writes do not wait for responses from
+/// another data centre. [`super::window`] bounds their bytes.
 const WINDOW: usize = 16;
 
 /// The range of a namespace's origin logs that this replica can send.
@@ -77,6 +77,11 @@ impl Outbox {
     /// Whether another push may be sent.
     pub fn is_open(&self) -> bool {
         self.in_flight < WINDOW && !self.has_failed_push
+    }
+
+    /// Whether a push has failed and others are still unanswered. Nothing may be sent meanwhile.
+    pub fn is_recovering(&self) -> bool {
+        self.has_failed_push
     }
 
     /// Records a push of these runs.

@@ -2,7 +2,7 @@
 //! failure.
 //!
 //! [`rdb_region::eventual::outbox`] selects the entries, [`rdb_region::eventual::window`] limits the bytes in
-//! flight, and the transport handles ordering.
+//! flight, [`rdb_region::eventual::shares`] lets quiet namespaces pass a flood, and the transport handles ordering.
 //!
 //! Invariant: only synced entries are read.
 
@@ -15,6 +15,7 @@ use rdb_proto::convert::vector;
 use rdb_proto::raft::{self, OriginRun, peer_request, peer_response};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_region::eventual::outbox::{Held, Outbox, Run};
+use rdb_region::eventual::shares::{PushSize, Shares};
 use rdb_region::eventual::window::Window;
 use rdb_region::layout::eventual as layout;
 use rdb_runtime::disk_space::Level;
@@ -39,7 +40,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from
 
 /// The response to a push or a poll.
 enum Completion {
-    Pushed { runs: Vec<Run>, bytes: usize, reply: Result<peer_response::Body, TransportError> },
+    Pushed { runs: Vec<Run>, size: PushSize, reply: Result<peer_response::Body, TransportError> },
     Reports { sent_at: Instant, reply: Result<peer_response::Body, TransportError> },
 }
 
@@ -53,6 +54,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         backoff: BACKOFF.0,
         paused_until: None,
         window: Window::default(),
+        shares: Shares::default(),
     };
     let mut synced = shared.synced.subscribe();
     let mut in_flight: FuturesUnordered<BoxFuture<'static, Completion>> = FuturesUnordered::new();
@@ -82,7 +84,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
             biased;
             () = shared.stop.cancelled() => return,
             Some(completion) = in_flight.next(), if !in_flight.is_empty() => match completion {
-                Completion::Pushed { runs, bytes, reply } => link.on_push_reply(&runs, bytes, reply),
+                Completion::Pushed { runs, size, reply } => link.on_push_reply(&runs, &size, reply),
                 Completion::Reports { sent_at, reply } => {
                     is_polling = false;
                     next_poll_at = sent_at.max(Instant::now() - REPORT_INTERVAL) + REPORT_INTERVAL;
@@ -117,6 +119,7 @@ struct Link {
     /// No pushes are sent until this time.
     paused_until: Option<Instant>,
     window: Window,
+    shares: Shares,
 }
 
 impl Link {
@@ -183,12 +186,13 @@ impl Link {
     fn on_push_reply(
         &mut self,
         runs: &[Run],
-        bytes: usize,
+        size: &PushSize,
         reply: Result<peer_response::Body, TransportError>,
     ) {
+        self.shares.ended(size);
         match &reply {
-            Ok(_) => self.window.answered(bytes),
-            Err(_) => self.window.failed(bytes),
+            Ok(_) => self.window.answered(size.bytes()),
+            Err(_) => self.window.failed(size.bytes()),
         }
         if let Ok(peer_response::Body::PushOrigins(reply)) = reply {
             for part in &reply.vectors {
@@ -217,7 +221,13 @@ impl Link {
     }
 
     fn may_push(&self) -> bool {
-        self.paused_until.is_none() && self.outbox.is_open() && self.window.is_open()
+        self.paused_until.is_none()
+            && !self.outbox.is_recovering()
+            && (self.is_window_open() || self.shares.allows_extra_push())
+    }
+
+    fn is_window_open(&self) -> bool {
+        self.outbox.is_open() && self.window.is_open()
     }
 
     /// Sends the next push, if there is anything to send.
@@ -231,9 +241,14 @@ impl Link {
             .map(|(namespace, served)| (*namespace, *served))
             .collect();
         let (mut runs, mut wire, mut bytes, mut count) = (Vec::new(), Vec::new(), 0, 0);
+        let is_extra = !self.is_window_open();
+        let mut push_size = PushSize { is_extra, runs: Vec::new() };
         for (namespace, served) in order {
             if bytes >= push_bytes || count >= PUSH_ENTRIES {
                 break;
+            }
+            if is_extra && !self.shares.is_light(namespace, push_bytes) {
+                continue;
             }
             let durable = shared.durable_state(namespace);
             let written = shared.state(namespace);
@@ -255,6 +270,7 @@ impl Link {
                     continue;
                 };
                 bytes += size;
+                push_size.runs.push((namespace, size));
                 count += entries.len();
                 runs.push(Run { last, ..run });
                 wire.push(OriginRun {
@@ -264,14 +280,18 @@ impl Link {
                     entries,
                 });
             }
-            self.next_namespace = NamespaceId(namespace.0 + 1);
+            // An extra push skips the busy namespaces, which must not lose their turn.
+            if !is_extra {
+                self.next_namespace = NamespaceId(namespace.0 + 1);
+            }
         }
         if wire.is_empty() {
             return None;
         }
         self.outbox.sent(&runs);
         self.window.sent(bytes);
-        if bytes < push_bytes && count < PUSH_ENTRIES {
+        self.shares.sent(&push_size);
+        if !is_extra && bytes < push_bytes && count < PUSH_ENTRIES {
             self.paused_until = Some(Instant::now() + BATCH_DELAY);
         }
         let push = peer_request::Body::PushOrigins(raft::PushOrigins {
@@ -279,7 +299,9 @@ impl Link {
             accepting_data: shared.core.disk_levels.local() == Level::Normal,
         });
         let reply = self.call(Lane::Origins, push, PUSH_TIMEOUT);
-        Some(Box::pin(async move { Completion::Pushed { runs, bytes, reply: reply.await } }))
+        Some(Box::pin(
+            async move { Completion::Pushed { runs, size: push_size, reply: reply.await } },
+        ))
     }
 
     /// Reads about `max_bytes` bytes from the start of a run. Returns the entries, their size and the last sequence number.
