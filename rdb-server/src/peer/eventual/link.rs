@@ -2,12 +2,13 @@
 //! failure.
 //!
 //! [`rdb_region::eventual::outbox`] selects the entries, [`rdb_region::eventual::window`] limits the bytes in
-//! flight, [`rdb_region::eventual::shares`] lets quiet namespaces pass a flood, and the transport handles ordering.
+//! flight, [`rdb_region::eventual::shares`] lets quiet namespaces pass a flood, and the transport handles ordering. Entries come from [`rdb_region::eventual::tail`], or else from disk.
 //!
 //! Invariant: only synced entries are read.
 
 use super::{Shared, report_from_wire};
 use crate::peer::corruption::ReadKind;
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -20,7 +21,7 @@ use rdb_region::eventual::window::Window;
 use rdb_region::layout::eventual as layout;
 use rdb_runtime::disk_space::Level;
 use rdb_storage::Family;
-use rdb_types::{NamespaceId, StoreId};
+use rdb_types::{Epoch, NamespaceId, StoreId, VersionVector};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -200,7 +201,7 @@ impl Link {
                 let served = self.shared.serving_state(namespace);
                 match vector(&part.vector) {
                     Some(vector) if served.is_some_and(|served| served.epoch.0 == part.epoch) => {
-                        self.outbox.acknowledged(namespace, &vector);
+                        self.acknowledged(namespace, &vector);
                         let mut reports = self.shared.reports.lock();
                         reports.acknowledged(namespace, self.to, vector, Instant::now());
                     }
@@ -265,7 +266,8 @@ impl Link {
                 })
             };
             for run in wanted {
-                let Some((entries, size, last)) = self.read(run, push_bytes.saturating_sub(bytes))
+                let Some((entries, size, last)) =
+                    self.read(run, served.last_seal, push_bytes.saturating_sub(bytes))
                 else {
                     continue;
                 };
@@ -305,26 +307,48 @@ impl Link {
     }
 
     /// Reads about `max_bytes` bytes from the start of a run. Returns the entries, their size and the last sequence number.
-    fn read(&self, run: Run, max_bytes: usize) -> Option<(Vec<bytes::Bytes>, usize, u64)> {
+    fn read(&self, run: Run, last_seal: Epoch, max_bytes: usize) -> Option<Piece> {
         let shared = &self.shared;
-        let range = layout::entries(shared.region, run.namespace, run.origin, run.first, run.last);
-        let (mut entries, mut size, mut last) = (Vec::new(), 0, None);
-        for item in shared.core.engine.scan(Family::OriginLog, &range, false) {
-            // An unreadable entry is not sent. A replica that already has it relays it.
-            let (key, value) = match item {
-                Ok(entry) => entry,
-                Err(error) => {
-                    shared.core.corruption.record_error(ReadKind::Sent, &error);
-                    break;
-                }
-            };
-            if size >= max_bytes.max(1) || entries.len() >= PUSH_ENTRIES {
-                break;
+        if run.origin == shared.core.me {
+            let tail = shared.tail.lock();
+            if let Some(piece) = take_piece(tail.read(run, last_seal), max_bytes) {
+                return Some(piece);
             }
-            size += value.len();
-            last = layout::sequence_of(&key);
-            entries.push(value);
         }
-        last.map(|last| (entries, size, last))
+        let range = layout::entries(shared.region, run.namespace, run.origin, run.first, run.last);
+        let rows = shared.core.engine.scan(Family::OriginLog, &range, false);
+        let entries = rows.map_while(|row| match row {
+            Ok((key, value)) => Some((layout::sequence_of(&key)?, value)),
+            // An unreadable entry is not sent. A replica that already has it relays it.
+            Err(error) => {
+                shared.core.corruption.record_error(ReadKind::Sent, &error);
+                None
+            }
+        });
+        take_piece(entries, max_bytes)
     }
+
+    /// Records that the other replica has everything in `vector`.
+    fn acknowledged(&mut self, namespace: NamespaceId, vector: &VersionVector) {
+        self.outbox.acknowledged(namespace, vector);
+        let (others, own_last) = (self.shared.other_replicas(), vector.get(self.shared.core.me));
+        self.shared.tail.lock().acknowledged(namespace, (self.to, own_last), &others);
+    }
+}
+
+/// Encoded entries, their size and the last sequence number.
+type Piece = (Vec<Bytes>, usize, u64);
+
+/// Takes about `max_bytes` bytes of numbered entries, and at least one if there is any.
+fn take_piece(numbered: impl Iterator<Item = (u64, Bytes)>, max_bytes: usize) -> Option<Piece> {
+    let (mut entries, mut size, mut last) = (Vec::new(), 0, None);
+    for (sequence, entry) in numbered.take(PUSH_ENTRIES) {
+        size += entry.len();
+        last = Some(sequence);
+        entries.push(entry);
+        if size >= max_bytes {
+            break;
+        }
+    }
+    last.map(|last| (entries, size, last))
 }
