@@ -465,7 +465,7 @@ impl Eventual {
                     from,
                     runs: push.runs,
                     reply,
-                    _permit: permit,
+                    _permit: Some(permit),
                 });
                 let sent = job.map(|job| shared.queue_push(job, namespaces));
                 Ok(Box::pin(async move {

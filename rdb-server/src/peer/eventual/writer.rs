@@ -2,7 +2,7 @@
 //!
 //! Queued jobs form one batch, which is written atomically and then synced. The next batch starts once this one is
 //! readable. A relaxed write is acknowledged when written, and everything else when synced. [`job`] defines the
-//! jobs, [`round`] validates them and [`EventualApplier`] applies them.
+//! jobs, [`inbox`] selects them, [`round`] validates them and [`EventualApplier`] applies them.
 //!
 //! # Invariants
 //!
@@ -10,11 +10,13 @@
 //! - One batch is built at a time, and it sees all earlier writes.
 //! - Watches see a batch only after its sync, unless durability is relaxed.
 
+mod inbox;
 mod job;
 mod round;
 
-use super::{Shared, shutting_down};
+use super::Shared;
 use crate::peer::corruption::ReadKind;
+use inbox::{Inbox, SyncGuard};
 use job::PendingResponse;
 pub(super) use job::{Job, SealWork, SyncPiece};
 use parking_lot::Mutex;
@@ -32,12 +34,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-
-/// The maximum number of jobs in one batch.
-const JOBS_PER_BATCH: usize = 1024;
-/// The size at which a batch takes no more jobs. A larger batch saves no sync, because batches share syncs. It also
-/// overflows the CPU cache, and clients wait for all of it.
-const BATCH_BYTES: usize = 96 << 10;
 
 /// A rendezvous between a batch's sync and the responses that wait for it. Either may come first.
 #[derive(Default)]
@@ -97,60 +93,42 @@ struct WriterState {
 }
 
 /// Runs the writer until the region stops.
-pub(super) async fn run(shared: Arc<Shared>, mut inbox: mpsc::Receiver<Job>) {
+pub(super) async fn run(shared: Arc<Shared>, receiver: mpsc::Receiver<Job>) {
     let mut writer_state = match load_ids(shared.region, shared.core.engine.as_ref()) {
         Ok(ids) => WriterState { ids, checkpoints: Checkpoints::default() },
         Err(error) => return stop_store(&shared, &error.to_string()),
     };
     for namespace in shared.served().into_keys() {
-        if let Err(error) = do_batch(&shared, &mut writer_state, vec![barrier_job(namespace)]).await
-        {
+        let jobs = vec![barrier_job(namespace)];
+        if let Err(error) = do_batch(&shared, &mut writer_state, jobs, None).await {
             return stop_store(&shared, &error);
         }
     }
-    let mut received_jobs = Vec::new();
+    let mut inbox = Inbox::new(receiver);
     loop {
-        let received = tokio::select! {
+        let next = tokio::select! {
             biased;
-            () = shared.stop.cancelled() => return reject_all(&mut inbox),
-            received = inbox.recv_many(&mut received_jobs, JOBS_PER_BATCH) => received,
+            () = shared.stop.cancelled() => None,
+            next = inbox.next_batch() => next,
         };
-        if received == 0 {
-            return;
-        }
-        let mut jobs = received_jobs.drain(..).peekable();
-        while jobs.peek().is_some() {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
-            while bytes < BATCH_BYTES
-                && let Some(job) = jobs.next()
-            {
-                bytes += job.bytes();
-                batch.push(job);
-            }
-            let loaded =
-                prefetch(&shared.core.engine, &mut batch.iter().flat_map(Job::keys), Readers::Many);
-            loaded.await;
-            let mut written_to: BTreeMap<NamespaceId, u64> = BTreeMap::new();
-            for job in &batch {
-                if let Some(namespace) = job.written_to() {
-                    *written_to.entry(namespace).or_default() += job.writes();
-                }
-            }
-            if let Err(error) = reserve(&shared, &mut writer_state, written_to).await {
-                return stop_store(&shared, &error);
-            }
-            if let Err(error) = do_batch(&shared, &mut writer_state, batch).await {
-                return stop_store(&shared, &error);
+        let Some((batch, guard)) = next else {
+            return inbox.reject_all();
+        };
+        let loaded =
+            prefetch(&shared.core.engine, &mut batch.iter().flat_map(Job::keys), Readers::Many);
+        loaded.await;
+        let mut written_to: BTreeMap<NamespaceId, u64> = BTreeMap::new();
+        for job in &batch {
+            if let Some(namespace) = job.written_to() {
+                *written_to.entry(namespace).or_default() += job.writes();
             }
         }
-    }
-}
-
-/// Rejects the jobs still queued when the region stops. None of them was applied.
-fn reject_all(inbox: &mut mpsc::Receiver<Job>) {
-    inbox.close();
-    while let Ok(job) = inbox.try_recv() {
-        job.refuse(&shutting_down().outcome(Outcome::NotApplied));
+        if let Err(error) = reserve(&shared, &mut writer_state, written_to).await {
+            return stop_store(&shared, &error);
+        }
+        if let Err(error) = do_batch(&shared, &mut writer_state, batch, Some(guard)).await {
+            return stop_store(&shared, &error);
+        }
     }
 }
 
@@ -171,7 +149,7 @@ async fn reserve(
     if jobs.is_empty() {
         return Ok(());
     }
-    do_batch(shared, writer_state, jobs).await?;
+    do_batch(shared, writer_state, jobs, None).await?;
     let committer = &shared.core.committer;
     // If this sync fails, the writes fail too.
     let _ = committer.commit(WriteBatch::new(), Durability::Synced).await;
@@ -210,11 +188,12 @@ fn stop_store(shared: &Shared, why: &str) {
     ));
 }
 
-/// Runs `jobs` as one batch. An `Err` is fatal to the store.
+/// Runs `jobs` as one batch, and keeps `guard` until it is synced. An `Err` is fatal to the store.
 async fn do_batch(
     shared: &Arc<Shared>,
     writer_state: &mut WriterState,
     jobs: Vec<Job>,
+    guard: Option<SyncGuard>,
 ) -> Result<(), String> {
     // No namespace moves to or from the Raft log's ownership until this batch is readable.
     let _owner = shared.core.cell.lock_owner().await;
@@ -331,6 +310,7 @@ async fn do_batch(
                     });
                 }
             }
+            drop(guard);
             waiting.synced(&committed, result);
         })),
     });

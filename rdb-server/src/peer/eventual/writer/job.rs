@@ -42,7 +42,8 @@ pub(in crate::peer::eventual) enum Job {
         from: StoreId,
         runs: Vec<OriginRun>,
         reply: Reply<PushOriginsReply>,
-        _permit: AdmissionPermit,
+        /// `None` in the parts of a split push, whose permit is held until all are answered.
+        _permit: Option<AdmissionPermit>,
     },
     /// One piece of an anti-entropy sync.
     SyncedRange {
@@ -97,7 +98,7 @@ pub(in crate::peer::eventual) enum SyncPiece {
 
 /// Work for a seal.
 pub(in crate::peer::eventual) enum SealWork {
-    /// A barrier: when it is answered, all earlier jobs are done.
+    /// A barrier: when it is answered, all earlier jobs of its namespace are done.
     Barrier,
     /// Merges an origin's entries up to the fence.
     MergeEntries { origin: StoreId, entries: Vec<Bytes>, fence: VersionVector },
@@ -106,6 +107,20 @@ pub(in crate::peer::eventual) enum SealWork {
 }
 
 impl Job {
+    /// The namespace in whose queue it waits.
+    pub(super) fn namespace(&self) -> NamespaceId {
+        match self {
+            Job::Writes { ops, .. } => NamespaceId(ops.first().map_or(0, |op| op.namespace_id)),
+            Job::Push { runs, .. } => NamespaceId(runs.first().map_or(0, |run| run.namespace_id)),
+            Job::Finalize { namespace, .. }
+            | Job::SyncedRange { namespace, .. }
+            | Job::Maintain { namespace, .. }
+            | Job::Reserve { namespace, .. }
+            | Job::Seal { namespace, .. }
+            | Job::RemoveConflicts { namespace, .. } => *namespace,
+        }
+    }
+
     /// The keys whose records it reads in bulk.
     pub(super) fn keys(&self) -> impl Iterator<Item = GlobalKey> {
         let (ops, runs, records, synced): (&[_], &[_], &[_], _) = match self {
