@@ -2,7 +2,8 @@
 //! failure.
 //!
 //! [`rdb_region::eventual::outbox`] selects the entries, [`rdb_region::eventual::window`] limits the bytes in
-//! flight, [`rdb_region::eventual::shares`] lets quiet namespaces pass a flood, and the transport handles ordering. Entries come from [`rdb_region::eventual::tail`], or else from disk.
+//! flight, [`rdb_region::eventual::shares`] lets quiet namespaces pass a flood, and the transport handles ordering.
+//! Entries come from [`rdb_region::eventual::tail`], or else from disk.
 //!
 //! Invariant: only synced entries are read.
 
