@@ -5,6 +5,7 @@
 //! | `view` | reads, scans and snapshots |
 //! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
+//! | `free_space` | rejects writes that the disk has no space for |
 //! | [`options`] | settings and their rationale |
 //! | [`wal_check`] | detects write-ahead log (WAL) corruption that RocksDB misses |
 //! | [`wal_predecessor`] | recovers from a full disk or a power loss at a switch of WAL files |
@@ -18,6 +19,7 @@
 //!   RocksDB would reject all writes until reopened.
 //! - A database directory without its `CURRENT` file is treated as corrupt, not as new.
 
+mod free_space;
 mod garbage;
 mod id_filter;
 mod maintenance;
@@ -45,6 +47,7 @@ use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, properties};
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::exit_immediately;
 use self::{
+    free_space::Allowance,
     id_filter::IdFilters,
     maintenance::Maintenance,
     process_exit::{DropBeforeExit, before_exit},
@@ -72,6 +75,7 @@ struct Database {
     db: DropBeforeExit<DB>,
     path: PathBuf,
     spare_disk_bytes: u64,
+    allowance: parking_lot::Mutex<Allowance>,
     write_buffer_bytes: usize,
     /// The block cache of all families, kept to report its usage.
     cache: rocksdb::Cache,
@@ -135,6 +139,7 @@ impl RocksEngine {
             db: DropBeforeExit::new(db),
             path: path.to_owned(),
             spare_disk_bytes,
+            allowance: parking_lot::Mutex::default(),
             write_buffer_bytes,
             cache: settings.cache,
             cache_bytes,
@@ -208,26 +213,6 @@ impl Database {
         value.flatten().unwrap_or(0)
     }
 
-    /// Checks that the disk has space for `bytes` plus the safety margin.
-    fn check_disk_space(&self, doing: &'static str, bytes: usize) -> Result<(), StorageError> {
-        if self.spare_disk_bytes == 0 {
-            return Ok(());
-        }
-        let needed = self.spare_disk_bytes.saturating_add(bytes as u64);
-        match Space::of(&self.path) {
-            Some(space) if space.free_bytes < needed => Err(StorageError::NoSpace {
-                doing,
-                detail: format!(
-                    "{}: {} bytes are free, and {needed} are needed",
-                    self.path.display(),
-                    space.free_bytes
-                )
-                .into(),
-            }),
-            _ => Ok(()),
-        }
-    }
-
     fn error(&self, doing: &'static str, error: &rocksdb::Error) -> StorageError {
         let error = StorageError::from_rocks(doing, &self.path, error);
         let found = &self.maintenance.found_corruption;
@@ -253,7 +238,7 @@ impl View for RocksEngine {
 
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
-        self.database.check_disk_space("writing a batch", batch.size_bytes())?;
+        self.database.admit_write(batch.size_bytes())?;
         let mut rocks = rocksdb::WriteBatch::with_capacity_bytes(batch.size_bytes());
         // Group by family. Order matters only within a family, and RocksDB then needs only one memtable in the CPU
         // cache at a time.
