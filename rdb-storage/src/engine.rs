@@ -96,7 +96,8 @@ pub trait Engine: View + 'static {
     /// Takes a snapshot of the current state. The snapshot keeps the engine open.
     fn snapshot(&self) -> Arc<dyn View>;
 
-    /// Returns those `keys` of [`Family::Data`] that would need a file read. This is a hint and may omit some.
+    /// Returns those `keys` of [`Family::Data`] that would need a file read. This is a hint: it may omit some, or
+    /// include others.
     fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {
         let _ = keys;
         Vec::new()

@@ -85,6 +85,8 @@ struct Database {
     blocking_reads: AtomicU64,
     /// Counts down from each cache miss.
     miss_memory: AtomicU64,
+    /// Rises with each prefetched key that needed a file, and falls with each that RocksDB had in memory.
+    file_read_score: AtomicU64,
     maintenance: Maintenance,
 }
 
@@ -147,6 +149,7 @@ impl RocksEngine {
             skipped_tombstones: AtomicU64::new(0),
             blocking_reads: AtomicU64::new(0),
             miss_memory: AtomicU64::new(0),
+            file_read_score: AtomicU64::new(0),
             maintenance: Maintenance::default(),
         };
         database.inherit_garbage()?;
@@ -295,16 +298,20 @@ impl Engine for RocksEngine {
     }
 
     fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {
-        // The probe adds a second lookup per key, which pays off only while there are misses.
         let (database, reads) = (&self.database, &self.reads);
         if !database.has_missed_lately() {
             return Vec::new();
         }
+        if database.mostly_reads_files() {
+            return keys.filter(|key| self.records.get(key).is_none()).collect();
+        }
+        // A probe that succeeds is the key's only lookup, and saves the trip to another thread.
         let is_missing = |key: &Bytes| {
-            let found = self
-                .records
-                .get_or_read(key, || database.get_with(Family::Data, key, &reads.cached));
-            found.is_err()
+            let probe = || {
+                let found = database.get_with(Family::Data, key, &reads.cached);
+                found.inspect(|_| database.note_lookup(false))
+            };
+            self.records.get_or_read(key, probe).is_err()
         };
         keys.filter(is_missing).collect()
     }
@@ -313,7 +320,7 @@ impl Engine for RocksEngine {
         self.database.note_miss();
         let mut bytes = 0;
         for key in keys {
-            let read = || self.database.get_with(Family::Data, key, &self.reads.full);
+            let read = || self.database.load(key, &self.reads);
             bytes +=
                 self.records.get_or_read(key, read).ok().flatten().map_or(0, |value| value.len());
             if bytes > max_bytes {

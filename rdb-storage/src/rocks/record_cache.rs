@@ -1,18 +1,20 @@
 //! A bounded write-through cache of the latest rows of [`Family::Data`](crate::Family::Data).
 //!
-//! It serves gets, and the read that precedes each write, with one hash lookup. Scans and snapshots do not use it.
+//! It serves gets, and the read that precedes each write, with one hash lookup. It also remembers keys that a read found
+//! absent. Scans and snapshots do not use it.
 //!
 //! A version counter orders the cache and the database. It is odd while a batch is being written.
 //!
 //! ```text
 //! version 4      5: rows tagged 6 are cached, then the database is written      6
-//!         hit    a row tagged 6 is a miss; nothing read now is cached           hit
+//!         hit    a row tagged 6 is a miss; reads of its key are not cached      hit
 //! ```
 //!
 //! # Invariants
 //!
 //! - A hit returns what the database holds at that moment, so a batch still becomes visible atomically.
 //! - A row is valid if `valid_from <= row.version <= version`.
+//! - A read is cached only if every write that has reached its key's slot ended before the read began.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -28,6 +30,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::Op;
 
 const SHARDS: usize = 16;
+/// Keys share this many slots, which record their last write. A multiple of [`SHARDS`], so one shard's lock guards a slot.
+const SLOTS: usize = 1024 * SHARDS;
 /// A larger row would displace many small ones, and costs more to copy than to find.
 const MAX_ROW_BYTES: usize = 16 << 10;
 /// The index entry, its share of the eviction history, and their spare capacity.
@@ -40,7 +44,9 @@ type Shard = Cache<u64, Row, RowWeight, FixedState>;
 
 struct Row {
     version: u64,
-    key_bytes: usize,
+    /// At most [`MAX_ROW_BYTES`].
+    key_bytes: u32,
+    exists: bool,
     key_and_value: Box<[u8]>,
 }
 
@@ -59,6 +65,8 @@ pub(super) struct RecordCache {
     shards: [Mutex<Shard>; SHARDS],
     version: AtomicU64,
     valid_from: AtomicU64,
+    /// The version of the last write to each slot.
+    written: Box<[AtomicU64]>,
 }
 
 impl RecordCache {
@@ -78,6 +86,7 @@ impl RecordCache {
             shards: std::array::from_fn(shard),
             version: AtomicU64::new(0),
             valid_from: AtomicU64::new(0),
+            written: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
         }
     }
 
@@ -86,32 +95,36 @@ impl RecordCache {
         (hash, self.shards[hash as usize % SHARDS].lock())
     }
 
-    /// `None` is a miss: the key may exist.
-    fn get(&self, key: &[u8]) -> Option<Bytes> {
-        let (hash, shard) = self.shard(key);
-        let row = shard.get(&hash)?;
-        let (cached_key, value) = row.key_and_value.split_at(row.key_bytes);
-        let is_valid =
-            row.version <= self.version.load(SeqCst) && row.version >= self.valid_from.load(SeqCst);
-        (is_valid && cached_key == key).then(|| Bytes::copy_from_slice(value))
+    fn slot(&self, hash: u64) -> &AtomicU64 {
+        &self.written[hash as usize % SLOTS]
     }
 
-    /// Calls `read` on a miss, and caches its result unless a write overlapped it.
+    /// `None` is a miss, and `Some(None)` means that the key does not exist.
+    pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        let (hash, shard) = self.shard(key);
+        let row = shard.get(&hash)?;
+        let (cached_key, value) = row.key_and_value.split_at(row.key_bytes as usize);
+        let is_valid =
+            row.version <= self.version.load(SeqCst) && row.version >= self.valid_from.load(SeqCst);
+        (is_valid && cached_key == key).then(|| row.exists.then(|| Bytes::copy_from_slice(value)))
+    }
+
+    /// Calls `read` on a miss, and caches its result unless a write of the key may have overlapped it.
     pub(super) fn get_or_read<E>(
         &self,
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
     ) -> Result<Option<Bytes>, E> {
-        if let Some(value) = self.get(key) {
-            return Ok(Some(value));
+        if let Some(found) = self.get(key) {
+            return Ok(found);
         }
-        let before = self.version.load(SeqCst);
+        // The version of the last write that has ended.
+        let before = self.version.load(SeqCst) & !1;
         let found = read()?;
-        if let Some(value) = &found {
-            let (hash, mut shard) = self.shard(key);
-            if before.is_multiple_of(2) && self.version.load(SeqCst) == before {
-                store(&mut shard, hash, before, key, value);
-            }
+        let (hash, mut shard) = self.shard(key);
+        // A write that has yet to reach the slot replaces this row before it changes the database.
+        if self.slot(hash).load(SeqCst) <= before {
+            store(&mut shard, hash, before, key, found.as_deref());
         }
         Ok(found)
     }
@@ -126,22 +139,34 @@ impl RecordCache {
             return write();
         }
         let written = self.version.fetch_add(1, SeqCst) + 2;
-        // Takes constant time, and includes the rows of this batch.
-        let invalidate_all = || self.valid_from.store(written + 2, SeqCst);
+        let lock = |key: &[u8]| {
+            let (hash, shard) = self.shard(key);
+            self.slot(hash).store(written, SeqCst);
+            (hash, shard)
+        };
+        let remove = |key: &[u8]| {
+            let (hash, mut shard) = lock(key);
+            shard.remove(&hash);
+        };
         for op in ops {
             match *op {
                 Op::Put { key, value, .. } => {
-                    let (hash, mut shard) = self.shard(key);
-                    store(&mut shard, hash, written, key, value);
+                    let (hash, mut shard) = lock(key);
+                    store(&mut shard, hash, written, key, Some(value));
                 }
-                Op::Delete { key, .. } => {
-                    let (hash, mut shard) = self.shard(key);
-                    shard.remove(&hash);
-                }
-                Op::DeleteRange { .. } => invalidate_all(),
+                Op::Delete { key, .. } => remove(key),
+                // Invalidates every row in constant time, including those of this batch.
+                Op::DeleteRange { .. } => self.valid_from.store(written + 2, SeqCst),
             }
         }
-        let result = write().inspect_err(|_| invalidate_all());
+        let result = write();
+        if result.is_err() {
+            for op in ops {
+                if let Op::Put { key, .. } = *op {
+                    remove(key);
+                }
+            }
+        }
         self.version.store(written.max(self.valid_from.load(SeqCst)), SeqCst);
         result
     }
@@ -159,12 +184,14 @@ impl RecordCache {
     }
 }
 
-fn store(shard: &mut Shard, hash: u64, version: u64, key: &[u8], value: &[u8]) {
+fn store(shard: &mut Shard, hash: u64, version: u64, key: &[u8], value: Option<&[u8]>) {
+    let (exists, value) = (value.is_some(), value.unwrap_or_default());
+    let key_bytes = key.len() as u32;
     let bytes = key.len() + value.len();
     if let Some(mut row) = shard.get_mut(&hash)
         && row.key_and_value.len() == bytes
     {
-        (row.version, row.key_bytes) = (version, key.len());
+        (row.version, row.key_bytes, row.exists) = (version, key_bytes, exists);
         row.key_and_value[..key.len()].copy_from_slice(key);
         row.key_and_value[key.len()..].copy_from_slice(value);
         return;
@@ -173,7 +200,7 @@ fn store(shard: &mut Shard, hash: u64, version: u64, key: &[u8], value: &[u8]) {
         shard.remove(&hash);
         return;
     }
-    let row = Row { version, key_bytes: key.len(), key_and_value: [key, value].concat().into() };
+    let row = Row { version, key_bytes, exists, key_and_value: [key, value].concat().into() };
     // A row that is too heavy for the cache still removes the old one.
     shard.insert(hash, row);
 }
@@ -202,11 +229,11 @@ mod tests {
         let cache = cache_of_a_and_b();
         let during = || {
             assert_eq!(cache.get(b"a"), None);
-            assert_eq!(cache.get(b"b").unwrap(), "1");
+            assert_eq!(cache.get(b"b").flatten().unwrap(), "1");
             Ok::<_, ()>(())
         };
         cache.write(&[put("a", "2")], during).unwrap();
-        assert_eq!(cache.get(b"a").unwrap(), "2");
+        assert_eq!(cache.get(b"a").flatten().unwrap(), "2");
     }
 
     #[test]
@@ -221,17 +248,50 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_or_a_range_delete_invalidates_everything() {
+    fn a_read_that_overlaps_a_write_of_another_key_is_cached() {
+        let cache = cache_of_a_and_b();
+        let found = || Ok::<_, ()>(Some(Bytes::from("3")));
+        cache.write(&[put("a", "2")], || cache.get_or_read(b"c", found).map(drop)).unwrap();
+        cache.get_or_read(b"d", || found().inspect(|_| write(&cache, &[put("a", "4")]))).unwrap();
+        assert_eq!([cache.get(b"c"), cache.get(b"d")], [found().ok(), found().ok()]);
+
+        let range = [Op::DeleteRange { family: Data, start: b"a", end: b"z" }];
+        cache.write(&range, || cache.get_or_read(b"e", found).map(drop)).unwrap();
+        assert_eq!(cache.get(b"e"), None);
+    }
+
+    #[test]
+    fn an_absent_key_is_cached_until_it_is_written() {
+        let cache = cache_of_a_and_b();
+        let absent = || Ok::<Option<Bytes>, ()>(None);
+        cache.get_or_read(b"c", absent).unwrap();
+        assert_eq!(cache.get(b"c"), Some(None));
+        write(&cache, &[put("c", "")]);
+        assert_eq!(cache.get(b"c"), Some(Some(Bytes::new())));
+
+        cache.get_or_read(b"d", || absent().inspect(|_| write(&cache, &[put("d", "1")]))).unwrap();
+        assert_eq!(cache.get(b"d"), Some(Some(Bytes::from("1"))));
+    }
+
+    #[test]
+    fn a_failed_write_removes_only_its_own_rows() {
+        let cache = cache_of_a_and_b();
+        assert_eq!(cache.write(&[put("a", "2")], || Err(())), Err(()));
+        assert_eq!((cache.get(b"a"), cache.get(b"b")), (None, Some(Some(Bytes::from("1")))));
+    }
+
+    #[test]
+    fn a_range_delete_invalidates_everything() {
         let range = Op::DeleteRange { family: Data, start: b"a", end: b"z" };
-        for (ops, result) in [(vec![put("a", "2")], Err(())), (vec![put("a", "2"), range], Ok(()))]
-        {
+        let ops = [put("a", "2"), range];
+        for result in [Err(()), Ok(())] {
             let cache = cache_of_a_and_b();
             assert_eq!(cache.write(&ops, || result), result);
             write(&cache, &[put("c", "3")]);
             assert_eq!((cache.get(b"a"), cache.get(b"b")), (None, None));
-            assert_eq!(cache.get(b"c").unwrap(), "3");
+            assert_eq!(cache.get(b"c").flatten().unwrap(), "3");
             cache.get_or_read(b"b", || Ok::<_, ()>(Some("1".into()))).unwrap();
-            assert_eq!(cache.get(b"b").unwrap(), "1");
+            assert_eq!(cache.get(b"b").flatten().unwrap(), "1");
         }
     }
 
@@ -240,7 +300,7 @@ mod tests {
         for (capacity, bytes) in [(1 << 20, MAX_ROW_BYTES), (SHARDS << 10, 2000)] {
             let cache = RecordCache::new(capacity);
             write(&cache, &[put("a", "1")]);
-            assert_eq!(cache.get(b"a").unwrap(), "1");
+            assert_eq!(cache.get(b"a").flatten().unwrap(), "1");
             write(&cache, &[put("a", &"x".repeat(bytes))]);
             assert_eq!(cache.get(b"a"), None);
         }

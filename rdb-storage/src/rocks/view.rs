@@ -25,6 +25,8 @@ use crate::{Family, KeyRange, StorageError, View, engine::Scan};
 
 /// The number of calls for which [`Database::has_missed_lately`] remembers a cache miss.
 const MISS_MEMORY: u64 = 256;
+/// The upper bound of [`Database::file_read_score`].
+const MAX_FILE_READ_SCORE: u64 = 64;
 /// After a cache miss, a scan reads ahead by as many rows as it has returned, within these bounds.
 const READ_AHEAD_ROWS: (usize, usize) = (1, 1024);
 const READ_AHEAD_BYTES: usize = 256 << 10;
@@ -35,13 +37,17 @@ const MAX_SKIPPED_ON_RUNTIME: u64 = 4096;
 /// A scan that skips this many tombstones in a row reports them for compaction.
 const TOMBSTONE_RUN: u64 = 32;
 
-/// Tombstones that iterators have skipped on this thread. RocksDB counts them by default.
-fn skipped_on_thread() -> u64 {
+/// One of the counters that RocksDB keeps for each thread by default.
+fn count_on_thread(metric: PerfMetric) -> u64 {
     thread_local! {
         static CONTEXT: PerfContext = PerfContext::default();
     }
-    let count = |context: &PerfContext| context.metric(PerfMetric::InternalDeleteSkippedCount);
-    CONTEXT.try_with(count).unwrap_or(0)
+    CONTEXT.try_with(|context| context.metric(metric)).unwrap_or(0)
+}
+
+/// Tombstones that iterators have skipped on this thread.
+fn skipped_on_thread() -> u64 {
+    count_on_thread(PerfMetric::InternalDeleteSkippedCount)
 }
 
 /// Whether this thread may have tasks that another thread could run.
@@ -78,6 +84,32 @@ impl Database {
     pub(super) fn has_missed_lately(&self) -> bool {
         let count_down = |calls: u64| calls.checked_sub(1);
         self.miss_memory.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok()
+    }
+
+    /// Records whether the lookup of a prefetched key needed a file.
+    pub(super) fn note_lookup(&self, needed_file: bool) {
+        let step = |score: u64| match needed_file {
+            true => (score < MAX_FILE_READ_SCORE).then_some(score + 1),
+            false => score.checked_sub(1),
+        };
+        let _ = self.file_read_score.fetch_update(Ordering::Relaxed, Ordering::Relaxed, step);
+    }
+
+    /// Whether most of the recent lookups needed a file, so that trying RocksDB's caches first would be wasted.
+    pub(super) fn mostly_reads_files(&self) -> bool {
+        self.file_read_score.load(Ordering::Relaxed) > MAX_FILE_READ_SCORE / 2
+    }
+
+    /// Reads a record for a prefetch. Blocks.
+    pub(super) fn load(
+        &self,
+        key: &[u8],
+        options: &PointReads,
+    ) -> Result<Option<Bytes>, StorageError> {
+        let before = count_on_thread(PerfMetric::BlockReadCount);
+        let found = self.get_with(Family::Data, key, &options.full);
+        self.note_lookup(count_on_thread(PerfMetric::BlockReadCount) > before);
+        found
     }
 
     /// There is no multi-get, because RocksDB's reports a cache miss as an empty value.

@@ -177,3 +177,25 @@ fn request_ids_from_before_a_restart_are_still_found() {
     assert_eq!([id(1, 1), id(2, 1), id(2, 2), id(3, 1)].map(exists), [true; 4]);
     assert_eq!([id(1, 2), id(2, 3), id(3, 2), id(4, 1)].map(exists), [false; 4]);
 }
+
+#[test]
+fn keys_are_not_probed_while_most_lookups_need_a_file() {
+    let (engine, _guard) = cold();
+    // A key beyond every file needs no read, so a probe would settle it.
+    let is_probed = |number| engine.uncached(&mut [key(number)].into_iter()).is_empty();
+    engine.load(&[key(0)], usize::MAX);
+    assert!(is_probed(ROWS));
+    for number in 0..64 {
+        engine.clear_cache();
+        engine.load(&[key(number)], usize::MAX);
+    }
+    assert!(!is_probed(ROWS + 1));
+    engine.load(&[key(ROWS + 1)], usize::MAX);
+    assert!(
+        engine.uncached(&mut [key(63), key(ROWS + 1)].into_iter()).is_empty(),
+        "both are cached"
+    );
+
+    engine.load(&Vec::from_iter((ROWS..ROWS + 64).map(key)), usize::MAX);
+    assert!(is_probed(ROWS + 64));
+}
