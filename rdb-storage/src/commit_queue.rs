@@ -60,8 +60,17 @@ impl Submission {
         }
     }
 
+    /// Runs the `written` callback of a batch that the engine has taken outside a group.
+    pub(crate) fn into_written(self) -> WrittenGroup {
+        if let Some(done) = self.written {
+            done(Ok(()));
+        }
+        let is_urgent = self.synced.is_some() && !self.defers_sync;
+        WrittenGroup { is_urgent, synced: Vec::from_iter(self.synced) }
+    }
+
     /// Runs both callbacks with `error`.
-    fn refuse(self, error: &StorageError) {
+    pub(crate) fn refuse(self, error: &StorageError) {
         refuse(self.written.into_iter().chain(self.synced), error);
     }
 }
@@ -106,6 +115,13 @@ impl CommitQueue {
         self.wants_written += usize::from(submission.written.is_some());
         self.waiting.push_back(submission);
         Ok(())
+    }
+
+    /// Inserts a submission that was accepted before all queued ones, even if the queue has closed since.
+    pub(crate) fn push_front(&mut self, submission: Submission) {
+        self.waiting_bytes += submission.batch.size_bytes();
+        self.wants_written += usize::from(submission.written.is_some());
+        self.waiting.push_front(submission);
     }
 
     /// Takes the next group: queued submissions in order, up to `max_bytes` but at least one. Returns `None` if the

@@ -48,8 +48,9 @@ pub(crate) struct WorkState {
     pub(crate) fatal: Option<StorageError>,
     /// Whether `on_fatal` has been called.
     pub(crate) fatal_reported: bool,
-    writing: bool,
-    syncing: bool,
+    /// Whether a thread is writing: one of these two, or a submitter in [`crate::commit_inline`].
+    pub(crate) writing: bool,
+    pub(crate) syncing: bool,
     /// The earliest start of a deferred sync.
     next_sync: Option<Instant>,
     /// Whether a thread was woken and has not checked for work yet.
@@ -120,9 +121,8 @@ impl WorkState {
 pub(crate) fn start(
     shared: &Arc<Shared>,
     engine: Arc<dyn Engine>,
-    on_fatal: OnFatal,
+    on_fatal: Arc<OnFatal>,
 ) -> Vec<JoinHandle<()>> {
-    let on_fatal = Arc::new(on_fatal);
     let committers = (0..2).map(|_| {
         let (shared, engine, on_fatal) = (shared.clone(), engine.clone(), on_fatal.clone());
         spawn("committer", move || guarded(&shared, engine.as_ref(), &on_fatal))

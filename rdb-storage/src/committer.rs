@@ -34,6 +34,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::{
     Done, Durability, Engine, Group, StorageError, Submission, WriteBatch,
+    commit_inline::InlineWriter,
     commit_queue::WrittenGroup,
     commit_threads::{self, WorkState},
 };
@@ -70,9 +71,9 @@ pub(crate) struct Shared {
     pub(crate) closing: Condvar,
     /// Wakes a driver that runs as a task.
     notify: Notify,
-    queued_bytes: AtomicUsize,
-    submissions: AtomicU64,
-    groups: AtomicU64,
+    pub(crate) queued_bytes: AtomicUsize,
+    pub(crate) submissions: AtomicU64,
+    pub(crate) groups: AtomicU64,
     /// Whether the next group is blocked by a full disk.
     stalled: AtomicBool,
 }
@@ -178,6 +179,7 @@ pub struct Committer {
 struct Handle {
     shared: Arc<Shared>,
     threads: Mutex<Vec<JoinHandle<()>>>,
+    inline: Option<InlineWriter>,
 }
 
 impl Drop for Handle {
@@ -193,8 +195,13 @@ impl Committer {
     /// The operating system cannot start a thread.
     pub fn start(engine: Arc<dyn Engine>, on_fatal: OnFatal) -> Self {
         let shared = Arc::new(Shared::default());
+        let on_fatal = Arc::new(on_fatal);
+        let inline = Some(InlineWriter {
+            engine: Arc::downgrade(&engine),
+            on_fatal: Arc::downgrade(&on_fatal),
+        });
         let threads = commit_threads::start(&shared, engine, on_fatal);
-        Self { handle: Arc::new(Handle { shared, threads: Mutex::new(threads) }) }
+        Self { handle: Arc::new(Handle { shared, threads: Mutex::new(threads), inline }) }
     }
 
     /// Creates a committer without threads, and its driver. A simulator runs the driver as a task and decides when each
@@ -202,7 +209,7 @@ impl Committer {
     pub fn manual(engine: Arc<dyn Engine>, on_fatal: OnFatal) -> (Self, CommitDriver) {
         let shared = Arc::new(Shared::default());
         let driver = CommitDriver { shared: Arc::clone(&shared), engine, on_fatal };
-        let handle = Handle { shared, threads: Mutex::default() };
+        let handle = Handle { shared, threads: Mutex::default(), inline: None };
         let committer = Self { handle: Arc::new(handle) };
         (committer, driver)
     }
@@ -224,23 +231,34 @@ impl Committer {
         batch: WriteBatch,
         durability: Durability,
     ) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
-        let (sender, receiver) = oneshot::channel();
-        self.submit(
-            batch,
-            durability,
-            Box::new(move |result| {
-                // The caller may have dropped the future.
-                let _ = sender.send(result);
-            }),
-        );
-        async move {
-            receiver.await.unwrap_or_else(|_| {
-                Err(StorageError::Internal {
-                    doing: "committing a batch",
-                    detail: "the committer stopped before it responded; the outcome is unknown"
-                        .into(),
-                })
-            })
+        let (done, outcome) = outcome_channel();
+        self.submit(batch, durability, done);
+        outcome
+    }
+
+    /// Like [`Committer::commit`] with [`Durability::Written`], through [`Committer::submit_inline`].
+    ///
+    /// # Errors
+    /// As [`Committer::commit`].
+    pub fn write_inline(
+        &self,
+        batch: WriteBatch,
+    ) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
+        let (done, outcome) = outcome_channel();
+        self.submit_inline(Submission::new(batch, Durability::Written, done));
+        outcome
+    }
+
+    /// Like [`Committer::submit_submission`], but writes a small batch on this thread if nothing is queued or being written,
+    /// and the engine need not wait. The callbacks and `on_fatal` may then run before this returns. Syncs stay on the
+    /// committer's threads. A committer without threads always queues the batch.
+    pub fn submit_inline(&self, submission: Submission) {
+        let remaining = match &self.handle.inline {
+            Some(inline) => inline.submit(&self.handle.shared, submission),
+            None => Some(submission),
+        };
+        if let Some(submission) = remaining {
+            self.submit_submission(submission);
         }
     }
 
@@ -310,6 +328,24 @@ impl Committer {
             }
         }
     }
+}
+
+/// A callback, and the future of the outcome that it receives.
+fn outcome_channel() -> (Done, impl Future<Output = Result<(), StorageError>> + Send + use<>) {
+    let (sender, receiver) = oneshot::channel();
+    let done: Done = Box::new(move |result| {
+        // The caller may have dropped the future.
+        let _ = sender.send(result);
+    });
+    let outcome = async move {
+        receiver.await.unwrap_or_else(|_| {
+            Err(StorageError::Internal {
+                doing: "committing a batch",
+                detail: "the committer stopped before it responded; the outcome is unknown".into(),
+            })
+        })
+    };
+    (done, outcome)
 }
 
 /// Drives a [`Committer`] step by step until the first fatal error. The simulator uses it in place

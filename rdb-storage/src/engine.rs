@@ -86,6 +86,16 @@ pub trait Engine: View + 'static {
     /// disk is unknown, and the engine must not be used again.
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError>;
 
+    /// Like [`Engine::write`], for a thread that must not wait. Returns `false`, with nothing applied, if the write would
+    /// be stalled or the engine cannot tell.
+    ///
+    /// # Errors
+    /// As [`Engine::write`].
+    fn write_without_waiting(&self, batch: &WriteBatch) -> Result<bool, StorageError> {
+        let _ = batch;
+        Ok(false)
+    }
+
     /// Makes durable every `write` that returned before this call.
     ///
     /// # Errors

@@ -10,7 +10,7 @@
 //! | [`engine`] | the [`View`] and [`Engine`] traits |
 //! | [`memory`] | an in-memory engine with fault injection, for tests and the simulator |
 //! | [`rocks`] | the production engine |
-//! | [`commit_queue`], [`committer`], `commit_threads` | group commit |
+//! | [`commit_queue`], [`committer`], `commit_threads`, `commit_inline` | group commit |
 //! | [`datadir`] | data directory locking and identity checks |
 //! | [`reserve`] | free disk space and the reserve file |
 //! | [`conformance`] | the test suite that every engine must pass |
@@ -27,6 +27,7 @@
 #![warn(missing_docs)]
 
 pub mod batch;
+mod commit_inline;
 pub mod commit_queue;
 mod commit_threads;
 pub mod committer;

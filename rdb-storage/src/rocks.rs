@@ -38,11 +38,11 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, properties};
+use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ErrorKind, WriteOptions, properties};
 
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::exit_immediately;
@@ -179,6 +179,54 @@ impl RocksEngine {
     pub fn flush_family(&self, family: Family) -> Result<(), StorageError> {
         self.database.flush(family)
     }
+
+    /// Writes a batch. Returns `false`, with nothing written, if RocksDB would stall it and `may_stall` is false.
+    fn apply(&self, batch: &WriteBatch, may_stall: bool) -> Result<bool, StorageError> {
+        let mut rocks = rocksdb::WriteBatch::with_capacity_bytes(batch.size_bytes());
+        // Group by family. Order matters only within a family, and RocksDB then needs only one memtable in the CPU
+        // cache at a time.
+        let mut ops: Vec<Op<'_>> = batch.ops().collect();
+        ops.sort_by_key(|op| op.family().index());
+        for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
+            let handle = self.database.handle(of_family[0].family())?;
+            for op in of_family {
+                match op {
+                    Op::Put { key, value, .. } => rocks.put_cf(handle, key, value),
+                    Op::Delete { key, .. } => rocks.delete_cf(handle, key),
+                    Op::DeleteRange { start, end, .. } => rocks.delete_range_cf(handle, start, end),
+                }
+            }
+        }
+        let ops_of = |family: Family| {
+            let start = ops.partition_point(|op| op.family() < family);
+            &ops[start..ops.partition_point(|op| op.family() <= family)]
+        };
+        let writer = self.writer.lock();
+        let is_empty =
+            |range: &KeyRange| self.scan(Family::RequestIds, range, false).next().is_none();
+        self.ids.add(ops_of(Family::RequestIds), is_empty);
+        // By default a write goes into the log, without a sync.
+        let mut options = WriteOptions::default();
+        options.set_no_slowdown(!may_stall);
+        let write = || self.database.db.write_opt(rocks, &options);
+        let written = self.records.write(ops_of(Family::Data), write);
+        drop(writer);
+        if !may_stall && written.as_ref().is_err_and(|error| error.kind() == ErrorKind::Incomplete)
+        {
+            return Ok(false);
+        }
+        written.map_err(|error| self.database.error("writing a batch", &error))?;
+        let maintenance = &self.database.maintenance;
+        for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
+            let family = of_family[0].family();
+            let mut garbage = maintenance.garbage(family);
+            of_family.iter().for_each(|op| garbage.wrote(op));
+            garbage.add(batch.replaced_bytes(family));
+        }
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        self.database.written_bytes.fetch_add(batch.size_bytes() as u64, Ordering::Relaxed);
+        Ok(true)
+    }
 }
 
 /// Rejects a directory that has data files but no `CURRENT`. RocksDB would treat it as new and silently lose all data.
@@ -242,43 +290,15 @@ impl View for RocksEngine {
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         self.database.admit_write(batch.size_bytes())?;
-        let mut rocks = rocksdb::WriteBatch::with_capacity_bytes(batch.size_bytes());
-        // Group by family. Order matters only within a family, and RocksDB then needs only one memtable in the CPU
-        // cache at a time.
-        let mut ops: Vec<Op<'_>> = batch.ops().collect();
-        ops.sort_by_key(|op| op.family().index());
-        for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
-            let handle = self.database.handle(of_family[0].family())?;
-            for op in of_family {
-                match op {
-                    Op::Put { key, value, .. } => rocks.put_cf(handle, key, value),
-                    Op::Delete { key, .. } => rocks.delete_cf(handle, key),
-                    Op::DeleteRange { start, end, .. } => rocks.delete_range_cf(handle, start, end),
-                }
-            }
+        self.apply(batch, true).map(drop)
+    }
+
+    fn write_without_waiting(&self, batch: &WriteBatch) -> Result<bool, StorageError> {
+        // Measuring the disk may wait, so it is left to `write`.
+        if !self.database.allowance.lock().spend(Instant::now(), batch.size_bytes()) {
+            return Ok(false);
         }
-        let ops_of = |family: Family| {
-            let start = ops.partition_point(|op| op.family() < family);
-            &ops[start..ops.partition_point(|op| op.family() <= family)]
-        };
-        let writer = self.writer.lock();
-        let is_empty =
-            |range: &KeyRange| self.scan(Family::RequestIds, range, false).next().is_none();
-        self.ids.add(ops_of(Family::RequestIds), is_empty);
-        // `DB::write` uses the default options: into the log, without a sync.
-        let written = self.records.write(ops_of(Family::Data), || self.database.db.write(rocks));
-        drop(writer);
-        written.map_err(|error| self.database.error("writing a batch", &error))?;
-        let maintenance = &self.database.maintenance;
-        for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
-            let family = of_family[0].family();
-            let mut garbage = maintenance.garbage(family);
-            of_family.iter().for_each(|op| garbage.wrote(op));
-            garbage.add(batch.replaced_bytes(family));
-        }
-        self.writes.fetch_add(1, Ordering::Relaxed);
-        self.database.written_bytes.fetch_add(batch.size_bytes() as u64, Ordering::Relaxed);
-        Ok(())
+        self.apply(batch, false)
     }
 
     fn sync(&self) -> Result<(), StorageError> {

@@ -2,6 +2,9 @@
 
 #![allow(clippy::expect_used, reason = "helpers of tests may stop at what they did not expect")]
 
+#[path = "committer/inline.rs"]
+mod inline;
+
 use std::{
     future::Future,
     pin::pin,

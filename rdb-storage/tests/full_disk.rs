@@ -310,6 +310,9 @@ fn a_full_disk_is_left_at_once_whatever_was_tried_on_it() {
         put(&engine, 0, 64 << 10).expect("there is room");
         engine.sync().expect("there is room");
         let ballast = Ballast::take_all(disk.join("ballast"));
+        let mut small = WriteBatch::new();
+        small.put(Family::Data, 1_u32.to_be_bytes(), "value");
+        assert!(!engine.write_without_waiting(&small).expect("it is left to a measured write"));
         for number in 1..100 {
             let refused = put(&engine, number, 64 << 10).expect_err("there is no room");
             assert!(refused.is_no_space(), "{refused}");

@@ -364,7 +364,7 @@ impl StateMachine for RegionMachine {
                 let (batch, touched) = applier.finish().map_err(io::Error::other)?;
                 (batch, touched, changes)
             };
-            self.committer.commit(batch, Durability::Written).await.map_err(io::Error::other)?;
+            self.committer.write_inline(batch).await.map_err(io::Error::other)?;
             self.cell.publish(&self.state, &touched, changes);
             drop(owner);
             for (responder, outcome) in answers {

@@ -199,3 +199,26 @@ fn keys_are_not_probed_while_most_lookups_need_a_file() {
     engine.load(&Vec::from_iter((ROWS..ROWS + 64).map(key)), usize::MAX);
     assert!(is_probed(ROWS + 64));
 }
+
+#[test]
+fn a_write_without_waiting_is_applied_whole_or_not_at_all() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = RocksOptions { write_buffer_bytes: 2 << 20, ..RocksOptions::default() };
+    let engine = RocksEngine::open(directory.path(), options).unwrap();
+    let mut applied = 0;
+    for number in 0..100 {
+        // Every other round fills a memtable, so that some writes meet a stall.
+        put(&engine, Family::RaftLog, [key(0)], &vec![0; (number as usize % 2) << 20]);
+        let mut batch = WriteBatch::new();
+        batch.put(Family::Data, key(number), "value");
+        let is_applied = engine.write_without_waiting(&batch).unwrap();
+        assert_eq!(engine.get(Family::Data, &key(number)).unwrap().is_some(), is_applied);
+        assert_eq!(
+            engine.snapshot().get(Family::Data, &key(number)).unwrap().is_some(),
+            is_applied
+        );
+        applied += u32::from(is_applied);
+    }
+    // With less than 1 GiB free, every write must measure the disk.
+    assert!(applied > 0 || engine.stats().free_disk_bytes < Some(2 << 30));
+}
