@@ -49,4 +49,4 @@ pub use error::StorageError;
 pub use family::Family;
 pub use memory::MemoryEngine;
 pub use reserve::{Reserve, ReserveFile, Space, Unlimited};
-pub use rocks::{MAX_OPEN_FILES, RocksEngine, RocksOptions, exit_immediately};
+pub use rocks::{MAX_OPEN_FILES, RocksEngine, RocksOptions, Scaling, exit_immediately};

@@ -6,6 +6,7 @@
 //! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
 //! | `free_space` | rejects writes that the disk has no space for |
+//! | `scaling` | uses more of the machine while the disk has ample space |
 //! | [`options`] | settings and their rationale |
 //! | [`wal_check`] | detects write-ahead log (WAL) corruption that RocksDB misses |
 //! | [`wal_predecessor`] | recovers from a full disk or a power loss at a switch of WAL files |
@@ -26,6 +27,7 @@ mod maintenance;
 pub mod options;
 mod process_exit;
 mod record_cache;
+mod scaling;
 mod view;
 pub mod wal_check;
 mod wal_format;
@@ -46,16 +48,19 @@ use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ErrorKind, WriteOptions,
 
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::exit_immediately;
+pub use self::scaling::Scaling;
 use self::{
     free_space::Allowance,
     id_filter::IdFilters,
     maintenance::Maintenance,
     process_exit::{DropBeforeExit, before_exit},
     record_cache::RecordCache,
+    scaling::Scaler,
     view::{PointReads, RocksSnapshot},
 };
 use crate::{
-    Engine, EngineStats, Family, KeyRange, Op, Space, StorageError, View, WriteBatch, engine::Scan,
+    Engine, EngineStats, Family, KeyRange, Op, Reserve, Space, StorageError, View, WriteBatch,
+    engine::Scan,
 };
 
 /// RocksDB behind the [`Engine`] contract.
@@ -76,7 +81,9 @@ struct Database {
     path: PathBuf,
     spare_disk_bytes: u64,
     allowance: parking_lot::Mutex<Allowance>,
+    /// The base size of the write buffers.
     write_buffer_bytes: usize,
+    scaler: Scaler,
     /// The block cache of all families, kept to report its usage.
     cache: rocksdb::Cache,
     cache_bytes: usize,
@@ -99,10 +106,26 @@ impl RocksEngine {
     /// [`StorageError::Locked`]: the database is open elsewhere. [`StorageError::Closed`]: the process is exiting.
     /// Other errors come from the operating system.
     pub fn open(path: &Path, options: RocksOptions) -> Result<Self, StorageError> {
-        before_exit(|| Self::open_now(path, options)).unwrap_or(Err(StorageError::Closed))
+        Self::open_scaled(path, options, Scaling::default())
     }
 
-    fn open_now(path: &Path, options: RocksOptions) -> Result<Self, StorageError> {
+    /// Like [`RocksEngine::open`], with the options and limits from [`Scaling::plan`].
+    ///
+    /// # Errors
+    /// As [`RocksEngine::open`].
+    pub fn open_scaled(
+        path: &Path,
+        options: RocksOptions,
+        scaling: Scaling,
+    ) -> Result<Self, StorageError> {
+        before_exit(|| Self::open_now(path, options, scaling)).unwrap_or(Err(StorageError::Closed))
+    }
+
+    fn open_now(
+        path: &Path,
+        options: RocksOptions,
+        scaling: Scaling,
+    ) -> Result<Self, StorageError> {
         if !path.join("CURRENT").exists() {
             reject_orphaned_files(path)?;
         }
@@ -113,7 +136,14 @@ impl RocksEngine {
         let write_buffer_bytes = options.write_buffer_bytes;
         let cache_bytes = options.block_cache_bytes;
         let records = RecordCache::new(options.record_cache_bytes);
-        let settings = options::Settings::new(options).map_err(|error| opening(&error))?;
+        let settings = options::Settings::new(options, scaling).map_err(|error| opening(&error))?;
+        let scaler = Scaler::new(path, scaling, settings.buffers.clone());
+        // Opening flushes the write buffers of the previous process, into the space that it reserved for them.
+        if scaler.reserve.held_bytes() > 0 {
+            let released = scaler.reserve.give_up();
+            released
+                .map_err(|error| StorageError::from_io("releasing the reserve", path, &error))?;
+        }
         let open = || {
             let families = Family::ALL
                 .map(|family| ColumnFamilyDescriptor::new(family.name(), settings.family(family)));
@@ -143,6 +173,7 @@ impl RocksEngine {
             spare_disk_bytes,
             allowance: parking_lot::Mutex::default(),
             write_buffer_bytes,
+            scaler,
             cache: settings.cache,
             cache_bytes,
             written_bytes: AtomicU64::new(0),
@@ -373,7 +404,8 @@ impl Engine for RocksEngine {
         let sum = |name| Family::ALL.iter().map(|family| property(*family, name)).sum();
         let space = Space::of(&database.path);
         EngineStats {
-            disk_bytes: disk_bytes(&database.path),
+            disk_bytes: disk_bytes(&database.path)
+                .saturating_sub(database.scaler.reserve.held_bytes()),
             free_disk_bytes: space.map(|space| space.free_bytes),
             total_disk_bytes: space.map(|space| space.total_bytes),
             memtable_bytes: sum(properties::SIZE_ALL_MEM_TABLES),

@@ -18,7 +18,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdb_storage::{Engine, Family, RocksEngine, RocksOptions, StorageError, View, WriteBatch};
+use rdb_storage::{
+    Engine, Family, Reserve, ReserveFile, RocksEngine, RocksOptions, Scaling, StorageError, View,
+    WriteBatch,
+};
 
 /// The environment variable that passes the mount point to the child process.
 const DISK: &str = "FLAREDB_TEST_SMALL_DISK";
@@ -325,5 +328,38 @@ fn a_full_disk_is_left_at_once_whatever_was_tried_on_it() {
         engine.reclaim(&|| false).expect("there is room");
         engine.sync().expect("there is room");
         assert_eq!(present(&engine, 100), [0, 1]);
+    });
+}
+
+#[test]
+fn grown_write_buffers_are_flushed_after_another_program_fills_the_disk() {
+    let name = "grown_write_buffers_are_flushed_after_another_program_fills_the_disk";
+    on_a_small_disk(name, 512, |disk| {
+        // The buffers grow from 2 MiB to 16 MiB.
+        let (options, scaling) = Scaling::plan(128 << 20, 2 << 20, 1 << 40);
+        let path = disk.join("db");
+        let engine = RocksEngine::open_scaled(&path, options, scaling).expect("a new one");
+        let reserve = ReserveFile::new(&path);
+        let mut written = 0;
+        while reserve.held_bytes() == 0 {
+            put(&engine, written, 64 << 10).expect("there is space");
+            written += 1;
+        }
+        // Leave 10 MiB in the buffers, and no flush that could meet the full disk.
+        engine.flush().expect("there is space");
+        for number in written..written + 80 {
+            put(&engine, number, 64 << 10).expect("there is space");
+        }
+        written += 80;
+        let _ballast = Ballast::take_all(disk.join("ballast"));
+
+        // A compaction may have met the full disk, and RocksDB then takes a few seconds to resume.
+        let began = Instant::now();
+        while let Err(error) = put(&engine, written, 64).and_then(|()| engine.flush()) {
+            assert!(began.elapsed() < ENGINE_TIMEOUT, "{error}");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        assert_eq!(reserve.held_bytes(), 0);
+        assert_eq!(present(&engine, written + 1).len(), written as usize + 1);
     });
 }

@@ -9,7 +9,7 @@ use rdb_runtime::disk_space::kept_bytes;
 use rdb_runtime::host;
 use rdb_storage::{
     Committer, DataDir, DataDirError, Engine, MemoryEngine, OnFatal, Reserve, ReserveFile,
-    RocksEngine, RocksOptions, Unlimited,
+    RocksEngine, Scaling, Unlimited,
 };
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -38,12 +38,13 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
                 path: path.clone(),
                 source,
             })?;
-            let options = RocksOptions::within(
+            let (options, scaling) = Scaling::plan(
                 memory_bytes(config),
-                max_buffer_bytes(&reserve, reserve_bytes),
+                max_base_buffer_bytes(&reserve, reserve_bytes),
+                reserve.space().map_or(0, |space| space.total_bytes),
             );
             let engine: Arc<dyn Engine> =
-                Arc::new(RocksEngine::open(&data_dir.db_path(), options)?);
+                Arc::new(RocksEngine::open_scaled(&data_dir.db_path(), options, scaling)?);
             data_dir.mark_initialised()?;
             let spool = FileSpool::new(path.join("snapshots")).map_err(|source| {
                 DataDirError::Io { doing: "use", path: path.join("snapshots"), source }
@@ -62,7 +63,7 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
     }
 }
 
-/// The write buffers total at most the reserve divided by this.
+/// While disk space is short, the write buffers total at most the reserve divided by this.
 const RESERVE_DIVISOR: u64 = 8;
 /// The minimum write buffer budget. Less would produce many small files.
 const MIN_WRITE_BUFFER_BYTES: u64 = 4 << 20;
@@ -85,7 +86,7 @@ fn memory_bytes(config: &Config) -> usize {
 
 /// The largest write buffers that can be flushed within the reserve while a compaction runs. A file is half the size of
 /// the buffers, and is compacted with ten files of the next level.
-fn max_buffer_bytes(reserve: &dyn Reserve, reserve_bytes: u64) -> usize {
+fn max_base_buffer_bytes(reserve: &dyn Reserve, reserve_bytes: u64) -> usize {
     let effective_reserve =
         reserve.space().map(|space| kept_bytes(reserve_bytes, space.total_bytes));
     effective_reserve.filter(|effective_reserve| *effective_reserve > 0).map_or(

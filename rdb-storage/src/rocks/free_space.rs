@@ -45,7 +45,7 @@ impl Database {
         if self.allowance.lock().spend(now, bytes) {
             return Ok(());
         }
-        let free_bytes = self.free_bytes();
+        let free_bytes = self.scale();
         *self.allowance.lock() = Allowance::new(now, free_bytes, self.spare_disk_bytes);
         self.require_space("writing a batch", bytes, free_bytes)
     }

@@ -35,7 +35,7 @@ pub(super) struct Maintenance {
     /// [`Database::written_bytes`] at the previous pass.
     written_at_pass: AtomicU64,
     /// [`Database::written_bytes`] when all families were last flushed.
-    written_at_flush: AtomicU64,
+    pub(super) written_at_flush: AtomicU64,
     pub(super) found_corruption: AtomicBool,
 }
 
@@ -58,6 +58,8 @@ impl Database {
 
     /// See [`crate::Engine::maintain`].
     pub(super) fn maintain(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        // Another program may fill the disk while nothing is written.
+        self.scale();
         let state = &self.maintenance;
         let stop = || {
             let free_bytes = FREE_BUFFERS * self.write_buffer_bytes;
@@ -71,6 +73,7 @@ impl Database {
         if recent < IDLE_BYTES && logged >= IDLE_WAL_BYTES && !stop() {
             state.written_at_flush.store(written, Ordering::Relaxed);
             Family::ALL.into_iter().try_for_each(|it| self.flush(it))?;
+            self.shrink_buffers();
         }
         for family in Family::ALL {
             if stop() {
@@ -113,6 +116,7 @@ impl Database {
 
     /// See [`crate::Engine::reclaim`].
     pub(super) fn reclaim(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        self.shrink_buffers();
         // A tombstone frees space only when a compaction meets it in a file.
         for family in Family::ALL {
             if stop() {

@@ -7,6 +7,7 @@ use rocksdb::{
     Options, WriteBufferManager,
 };
 
+use super::Scaling;
 use crate::Family;
 
 /// Memory budgets of a [`RocksEngine`](crate::RocksEngine).
@@ -30,8 +31,11 @@ impl Default for RocksOptions {
     }
 }
 
-/// Larger write buffers make puts no faster, and lengthen the replay after a crash.
+/// The limit on base write buffers, which determine the size of files and compactions. [`Scaling`] goes beyond it.
 const MAX_WRITE_BUFFER_BYTES: usize = 64 << 20;
+
+/// The block cache keeps half of the caches' memory up to this size, because every miss needs its indexes and filters.
+const BLOCK_CACHE_FLOOR_BYTES: usize = 128 << 20;
 
 impl RocksOptions {
     /// Divides `memory_bytes` among the write buffers and the two caches.
@@ -46,6 +50,12 @@ impl RocksOptions {
             write_buffer_bytes,
             spare_disk_bytes: 1 << 20,
         }
+    }
+
+    /// Gives the record cache up to three quarters of `cache_bytes`. It holds each record once, and writes keep it current.
+    pub(super) fn divide_caches(&mut self, cache_bytes: usize) {
+        self.block_cache_bytes = BLOCK_CACHE_FLOOR_BYTES.clamp(cache_bytes / 4, cache_bytes / 2);
+        self.record_cache_bytes = cache_bytes - self.block_cache_bytes;
     }
 }
 
@@ -80,15 +90,47 @@ fn cache_shard_bits(cache_bytes: usize) -> i32 {
     shards.ilog2() as i32
 }
 
+/// The WAL limit for write buffers that total `budget_bytes`.
+pub(super) fn wal_bytes(budget_bytes: usize) -> u64 {
+    MIN_TOTAL_WAL_BYTES.max(2 * budget_bytes as u64)
+}
+
+/// The size of one memtable. Two may exist briefly: one is flushed while the other fills. The write buffer manager starts a
+/// flush before all families together exceed the budget.
+pub(super) fn buffer_bytes(family: Family, budget_bytes: usize) -> usize {
+    let bytes = match family {
+        Family::Conflicts | Family::Expiry => budget_bytes / 8,
+        _ => budget_bytes / 2,
+    };
+    bytes.max(MIN_WRITE_BUFFER_BYTES)
+}
+
+/// The target file size, which matches a flushed buffer.
+fn file_bytes(family: Family, budget_bytes: usize) -> u64 {
+    let bytes = (budget_bytes / 2).max(MIN_WRITE_BUFFER_BYTES) as u64;
+    // Request ids are small and arrive in time order. With small files and levels, most files move down without being
+    // rewritten.
+    match family {
+        Family::RequestIds => bytes / 4,
+        _ => bytes,
+    }
+}
+
+/// The size of the base level, which holds a few files.
+pub(super) fn base_level_bytes(family: Family, budget_bytes: usize) -> u64 {
+    4 * file_bytes(family, budget_bytes)
+}
+
 /// The RocksDB options for opening a database, and the block cache that they share.
 pub(super) struct Settings {
     pub(super) database: Options,
     pub(super) cache: Cache,
+    pub(super) buffers: WriteBufferManager,
     write_buffer_bytes: usize,
 }
 
 impl Settings {
-    pub(super) fn new(options: RocksOptions) -> Result<Self, rocksdb::Error> {
+    pub(super) fn new(options: RocksOptions, scaling: Scaling) -> Result<Self, rocksdb::Error> {
         // Each WAL file records where its predecessor ended. Recovery can then detect that a power loss truncated one
         // file while a later one survived. Skipping such a hole would apply writes without their predecessors. The
         // option has no setter.
@@ -112,11 +154,10 @@ impl Settings {
         db.set_enable_write_thread_adaptive_yield(false);
         // Write large files back incrementally, or WAL syncs would wait behind them.
         db.set_bytes_per_sync(256 << 10);
-        db.set_max_total_wal_size(MIN_TOTAL_WAL_BYTES.max(2 * options.write_buffer_bytes as u64));
-        db.set_write_buffer_manager(&WriteBufferManager::new_write_buffer_manager(
-            options.write_buffer_bytes,
-            false,
-        ));
+        db.set_max_total_wal_size(wal_bytes(options.write_buffer_bytes.max(scaling.grown_bytes)));
+        let buffers =
+            WriteBufferManager::new_write_buffer_manager(options.write_buffer_bytes, false);
+        db.set_write_buffer_manager(&buffers);
         db.set_log_level(LogLevel::Warn);
         db.set_keep_log_file_num(INFO_LOGS);
         db.set_max_log_file_size(INFO_LOG_BYTES);
@@ -130,6 +171,7 @@ impl Settings {
         Ok(Self {
             database: db,
             cache: Cache::new_lru_cache_opts(&cache),
+            buffers,
             write_buffer_bytes: options.write_buffer_bytes,
         })
     }
@@ -151,28 +193,13 @@ impl Settings {
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
 
         let mut cf = Options::default();
-        // Two buffers may exist briefly: one is flushed while the other fills. The write buffer manager starts a flush
-        // before all families together exceed the budget.
-        //
         // After a full disk, RocksDB resumes once the free space reaches the largest family's buffer size.
-        let buffer_bytes = match family {
-            Family::Conflicts | Family::Expiry => self.write_buffer_bytes / 8,
-            _ => self.write_buffer_bytes / 2,
-        };
-        cf.set_write_buffer_size(buffer_bytes.max(MIN_WRITE_BUFFER_BYTES));
+        cf.set_write_buffer_size(buffer_bytes(family, self.write_buffer_bytes));
         cf.set_max_write_buffer_number(2);
         cf.set_level_compaction_dynamic_level_bytes(true);
         cf.set_compression_type(DBCompressionType::Lz4);
-        // The target file size matches a flushed buffer, and the base level holds a few files.
-        let file_bytes = (self.write_buffer_bytes / 2).max(MIN_WRITE_BUFFER_BYTES) as u64;
-        // Request ids are small and arrive in time order. With small files and levels, most files move down without
-        // being rewritten.
-        let file_bytes = match family {
-            Family::RequestIds => file_bytes / 4,
-            _ => file_bytes,
-        };
-        cf.set_target_file_size_base(file_bytes);
-        cf.set_max_bytes_for_level_base(4 * file_bytes);
+        cf.set_target_file_size_base(file_bytes(family, self.write_buffer_bytes));
+        cf.set_max_bytes_for_level_base(base_level_bytes(family, self.write_buffer_bytes));
         if matches!(family, Family::Data | Family::RequestIds | Family::OriginLog) {
             cf.set_level_zero_file_num_compaction_trigger(LEVEL0_COMPACTION_TRIGGER);
         }
