@@ -43,6 +43,8 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
                 max_base_buffer_bytes(&reserve, reserve_bytes),
                 reserve.space().map_or(0, |space| space.total_bytes),
             );
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            let scaling = scaling.with_cores(cores);
             let engine: Arc<dyn Engine> =
                 Arc::new(RocksEngine::open_scaled(&data_dir.db_path(), options, scaling)?);
             data_dir.mark_initialised()?;

@@ -144,8 +144,7 @@ impl Settings {
         // Tolerate only an incomplete last record, which a crash can leave. The default mode would truncate the WAL at
         // the first corruption and lose what follows.
         db.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-        // On two cores, one flush and one compaction at a time leave CPU time for requests.
-        db.set_max_background_jobs(2);
+        db.set_max_background_jobs(scaling.background_jobs());
         db.set_max_open_files(i32::from(MAX_OPEN_FILES));
         db.set_max_file_opening_threads(1);
         // Only the committer writes, one thread at a time. Writer groups never form, so spinning for one would waste a

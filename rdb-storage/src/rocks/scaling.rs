@@ -1,4 +1,4 @@
-//! Grows the write buffers beyond their base size while the disk has space for that.
+//! Grows the write buffers, and runs compactions in parallel, while the disk has space for that.
 //!
 //! The base size, [`RocksOptions::write_buffer_bytes`], is small enough for flushes and compactions to fit in the space that
 //! a store keeps free. Larger buffers flush and compact far less, so a busy store changes to them, and back when it is idle
@@ -10,11 +10,15 @@
 //!   released when they shrink, so they fit even if another program fills the disk at once.
 //! - The database opens with base buffers. RocksDB derives from them how much free space it needs to resume after a full disk.
 //! - With base buffers, the write-ahead log (WAL) keeps to its base limit.
+//! - Compactions run one at a time while space is short.
 
-use std::{path::Path, sync::atomic::Ordering};
+use std::{
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use parking_lot::Mutex;
-use rocksdb::{FlushOptions, WriteBufferManager};
+use rocksdb::{Env, FlushOptions, WriteBufferManager};
 
 use super::{Database, RocksOptions, options};
 use crate::{Family, Reserve, ReserveFile};
@@ -30,6 +34,9 @@ const RESERVED_BUFFERS: u64 = 4;
 const GROW_FREE_BUFFERS: u64 = 16;
 const SHRINK_FREE_BUFFERS: u64 = 8;
 
+/// The free space that each parallel compaction requires, in base buffer budgets. One rewrites about six.
+const COMPACTION_FREE_BUFFERS: u64 = 16;
+
 /// The families that every write adds to.
 const GROWING: [Family; 4] = [Family::Data, Family::RaftLog, Family::OriginLog, Family::RequestIds];
 
@@ -39,6 +46,7 @@ const GROWING: [Family; 4] = [Family::Data, Family::RaftLog, Family::OriginLog, 
 pub struct Scaling {
     /// The total memtable size under load, or 0 if the buffers never grow.
     pub(super) grown_bytes: usize,
+    cores: usize,
 }
 
 impl Scaling {
@@ -55,7 +63,30 @@ impl Scaling {
         let limit = (memory_bytes / MEMORY_DIVISOR).min(disk_share).min(MAX_GROWN_BYTES);
         let grown_bytes = if limit > base_bytes { limit } else { 0 };
         options.divide_caches(memory_bytes - base_bytes.max(grown_bytes) * 3 / 2);
-        (options, Scaling { grown_bytes })
+        (options, Scaling { grown_bytes, cores: 0 })
+    }
+
+    /// Lets flushes and compactions use half of `cores`. RocksDB has one pool of compaction threads per process, so an engine
+    /// that is short of space reduces it to one thread for all databases.
+    #[must_use]
+    pub fn with_cores(self, cores: usize) -> Scaling {
+        Scaling { cores, ..self }
+    }
+
+    /// Concurrent flushes and compactions. Even two cores need one of each.
+    pub(super) fn background_jobs(&self) -> i32 {
+        (self.cores / 2).clamp(2, 8) as i32
+    }
+
+    /// The jobs that RocksDB gives to compactions.
+    fn compactions(&self) -> i32 {
+        self.background_jobs() - (self.background_jobs() / 4).max(1)
+    }
+
+    /// Whether parallel compactions would not fit in `free_bytes`.
+    fn must_compact_serially(&self, free_bytes: u64, base_bytes: usize) -> bool {
+        let buffers = self.compactions() as u64 * COMPACTION_FREE_BUFFERS;
+        self.compactions() > 1 && free_bytes < buffers * base_bytes as u64
     }
 
     /// Decides from the free space, and from whether the WAL has reached its base limit.
@@ -89,20 +120,28 @@ pub(super) struct Scaler {
     pub(super) reserve: ReserveFile,
     /// Locked throughout a change.
     is_grown: Mutex<bool>,
+    is_serial: AtomicBool,
 }
 
 impl Scaler {
     pub(super) fn new(path: &Path, limits: Scaling, buffers: WriteBufferManager) -> Scaler {
-        Scaler { limits, buffers, reserve: ReserveFile::new(path), is_grown: Mutex::new(false) }
+        Scaler {
+            limits,
+            buffers,
+            reserve: ReserveFile::new(path),
+            is_grown: Mutex::new(false),
+            is_serial: AtomicBool::new(false),
+        }
     }
 }
 
 impl Database {
-    /// Measures the free space, adapts the write buffers to it, and returns the space that is free afterwards. Blocks.
+    /// Measures the free space, adapts the engine to it, and returns the space that is free afterwards. Blocks.
     pub(super) fn scale(&self) -> u64 {
         let scaler = &self.scaler;
         let mut is_grown = scaler.is_grown.lock();
         let free_bytes = self.free_bytes();
+        self.limit_compactions(free_bytes);
         let written = self.written_bytes.load(Ordering::Relaxed);
         let at_flush = &self.maintenance.written_at_flush;
         let logged = written.saturating_sub(at_flush.load(Ordering::Relaxed));
@@ -123,6 +162,18 @@ impl Database {
             }
         }
         self.free_bytes()
+    }
+
+    fn limit_compactions(&self, free_bytes: u64) {
+        let limits = &self.scaler.limits;
+        let is_serial = limits.must_compact_serially(free_bytes, self.write_buffer_bytes);
+        let was_serial = self.scaler.is_serial.swap(is_serial, Ordering::Relaxed);
+        // The limit is repeated, because another database in this process may have raised it.
+        if (is_serial || was_serial)
+            && let Ok(mut env) = Env::new()
+        {
+            env.set_background_threads(if is_serial { 1 } else { limits.compactions() });
+        }
     }
 
     /// Returns to the base buffers, if they have grown.
@@ -200,6 +251,17 @@ mod tests {
             assert_eq!(scaling.step(is_grown, free_mib << 20, is_wal_full), step);
         }
         assert_eq!(Scaling::default().step(false, 1 << 40, true), Step::Keep);
+    }
+
+    #[test]
+    fn background_jobs_follow_the_cores_and_compactions_are_serial_when_space_is_short() {
+        for (cores, jobs, compactions) in [(0, 2, 1), (2, 2, 1), (8, 4, 3), (16, 8, 6), (96, 8, 6)]
+        {
+            let scaling = Scaling::default().with_cores(cores);
+            assert_eq!((scaling.background_jobs(), scaling.compactions()), (jobs, compactions));
+            assert_eq!(scaling.must_compact_serially(1 << 30, 32 << 20), compactions > 1);
+            assert!(!scaling.must_compact_serially(3 << 30, 32 << 20));
+        }
     }
 
     #[test]
