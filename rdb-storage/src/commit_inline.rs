@@ -5,21 +5,21 @@
 //! - The submitter takes the place of the writing thread, and only when the queue is empty. Order is therefore unchanged.
 //! - The submitter never syncs and never waits for the engine. A batch that would stall or finds no space goes to the front
 //!   of the queue, where the committer's threads handle it like any other.
+//! - `on_fatal` still runs on one of those threads.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Weak, atomic::Ordering},
 };
 
-use crate::{Engine, OnFatal, StorageError, Submission, committer::Shared};
+use crate::{Engine, StorageError, Submission, committer::Shared};
 
 /// A larger batch would hold up the other tasks of the submitter's thread.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
-/// Weak references, so that the engine is released when the committer's threads end.
 pub(crate) struct InlineWriter {
+    /// Weak, so that the engine is released when the committer's threads end.
     pub(crate) engine: Weak<dyn Engine>,
-    pub(crate) on_fatal: Weak<OnFatal>,
 }
 
 impl InlineWriter {
@@ -34,8 +34,7 @@ impl InlineWriter {
         if !is_open || state.writing || !state.queue.is_empty() {
             return Some(submission);
         }
-        let (Some(engine), Some(on_fatal)) = (self.engine.upgrade(), self.on_fatal.upgrade())
-        else {
+        let Some(engine) = self.engine.upgrade() else {
             return Some(submission);
         };
         state.writing = true;
@@ -48,14 +47,15 @@ impl InlineWriter {
             let detail = "the submitter's thread panicked".into();
             Err(StorageError::Internal { doing: "committing a batch", detail })
         });
-        if let Err(error) = result {
-            shared.fail(&error, &on_fatal);
-        }
 
         let mut state = shared.work_state.lock();
         state.writing = false;
+        if let Err(error) = &result {
+            state.lose(error);
+            state.inline_failure = Some(error.clone());
+        }
         // A closed queue's threads wait for this write before they end.
-        let should_wake = state.should_wake() || state.queue.is_closed();
+        let should_wake = state.should_wake() || state.queue.is_closed() || result.is_err();
         drop(state);
         if should_wake {
             shared.waiting.notify_one();

@@ -48,6 +48,8 @@ pub(crate) struct WorkState {
     pub(crate) fatal: Option<StorageError>,
     /// Whether `on_fatal` has been called.
     pub(crate) fatal_reported: bool,
+    /// The fatal error of a write on a submitter's thread, until a thread takes it to report it.
+    pub(crate) inline_failure: Option<StorageError>,
     /// Whether a thread is writing: one of these two, or a submitter in [`crate::commit_inline`].
     pub(crate) writing: bool,
     pub(crate) syncing: bool,
@@ -121,8 +123,9 @@ impl WorkState {
 pub(crate) fn start(
     shared: &Arc<Shared>,
     engine: Arc<dyn Engine>,
-    on_fatal: Arc<OnFatal>,
+    on_fatal: OnFatal,
 ) -> Vec<JoinHandle<()>> {
+    let on_fatal = Arc::new(on_fatal);
     let committers = (0..2).map(|_| {
         let (shared, engine, on_fatal) = (shared.clone(), engine.clone(), on_fatal.clone());
         spawn("committer", move || guarded(&shared, engine.as_ref(), &on_fatal))
@@ -176,6 +179,10 @@ fn guarded(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
 fn run(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
     let mut work_state = shared.work_state.lock();
     loop {
+        if let Some(error) = work_state.inline_failure.take() {
+            MutexGuard::unlocked(&mut work_state, || shared.fail(&error, on_fatal));
+            continue;
+        }
         match work_state.next(Instant::now()) {
             Task::Write(group) => {
                 let result = MutexGuard::unlocked(&mut work_state, || shared.write(group, engine));

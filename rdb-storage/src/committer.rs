@@ -195,11 +195,7 @@ impl Committer {
     /// The operating system cannot start a thread.
     pub fn start(engine: Arc<dyn Engine>, on_fatal: OnFatal) -> Self {
         let shared = Arc::new(Shared::default());
-        let on_fatal = Arc::new(on_fatal);
-        let inline = Some(InlineWriter {
-            engine: Arc::downgrade(&engine),
-            on_fatal: Arc::downgrade(&on_fatal),
-        });
+        let inline = Some(InlineWriter { engine: Arc::downgrade(&engine) });
         let threads = commit_threads::start(&shared, engine, on_fatal);
         Self { handle: Arc::new(Handle { shared, threads: Mutex::new(threads), inline }) }
     }
@@ -250,7 +246,7 @@ impl Committer {
     }
 
     /// Like [`Committer::submit_submission`], but writes a small batch on this thread if nothing is queued or being written,
-    /// and the engine need not wait. The callbacks and `on_fatal` may then run before this returns. Syncs stay on the
+    /// and the engine need not wait. The callbacks may then run before this returns. Syncs stay on the
     /// committer's threads. A committer without threads always queues the batch.
     pub fn submit_inline(&self, submission: Submission) {
         let remaining = match &self.handle.inline {
