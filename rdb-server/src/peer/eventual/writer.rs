@@ -281,7 +281,7 @@ async fn do_batch(
     let until_synced = hold.clone();
     let own_entries = Some(applied.own_entries)
         .filter(|entries| !entries.is_empty() && !shared.other_replicas().is_empty());
-    shared.core.committer.submit_submission(Submission {
+    shared.core.committer.submit_inline(Submission {
         batch: applied.batch,
         defers_sync: responses.iter().all(|response| response.is_early(shared)),
         written: Some(Box::new(move |result| drop(written.send(result)))),
