@@ -6,7 +6,7 @@
 //! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
 //! | `free_space` | rejects writes that the disk has no space for |
-//! | `scaling` | uses more of the machine while the disk has ample space |
+//! | `scaling` | uses more of the machine while the disk has enough space |
 //! | [`options`] | settings and their rationale |
 //! | [`wal_check`] | detects write-ahead log (WAL) corruption that RocksDB misses |
 //! | [`wal_predecessor`] | recovers from a full disk or a power loss at a switch of WAL files |

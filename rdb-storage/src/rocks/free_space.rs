@@ -8,7 +8,7 @@ use super::Database;
 use crate::{Space, StorageError};
 
 /// Below this much free space, a measurement is not reused.
-const AMPLE_BYTES: u64 = 1 << 30;
+const MIN_FREE_BYTES: u64 = 1 << 30;
 /// A measurement is reused for this long, and for this many bytes of batches.
 const REUSE_TIME: Duration = Duration::from_millis(50);
 const REUSE_BYTES: u64 = 16 << 20;
@@ -22,8 +22,8 @@ pub(super) struct Allowance {
 
 impl Allowance {
     fn new(now: Instant, free_bytes: u64, spare_bytes: u64) -> Allowance {
-        let is_ample = free_bytes.saturating_sub(spare_bytes) >= AMPLE_BYTES;
-        Allowance { until: is_ample.then(|| now + REUSE_TIME), bytes: REUSE_BYTES }
+        let is_reusable = free_bytes.saturating_sub(spare_bytes) >= MIN_FREE_BYTES;
+        Allowance { until: is_reusable.then(|| now + REUSE_TIME), bytes: REUSE_BYTES }
     }
 
     /// Deducts `bytes`. Returns `false` if the disk must be measured again.
@@ -80,15 +80,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_measurement_is_reused_only_while_it_is_recent_and_space_is_ample() {
+    fn a_measurement_is_reused_only_while_it_is_recent_and_space_is_reusable() {
         let now = Instant::now();
-        let ample = || Allowance::new(now, AMPLE_BYTES + 5, 5);
-        assert!(ample().spend(now + REUSE_TIME / 2, 100));
-        assert!(!ample().spend(now + REUSE_TIME, 100));
-        assert!(!Allowance::new(now, AMPLE_BYTES + 4, 5).spend(now, 100));
+        let measured = || Allowance::new(now, MIN_FREE_BYTES + 5, 5);
+        assert!(measured().spend(now + REUSE_TIME / 2, 100));
+        assert!(!measured().spend(now + REUSE_TIME, 100));
+        assert!(!Allowance::new(now, MIN_FREE_BYTES + 4, 5).spend(now, 100));
         assert!(!Allowance::default().spend(now, 0));
 
-        let mut allowance = ample();
+        let mut allowance = measured();
         let admitted = [10 << 20, 10 << 20, 1].map(|bytes| allowance.spend(now, bytes));
         assert_eq!(admitted, [true, false, false]);
     }

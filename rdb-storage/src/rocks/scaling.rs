@@ -40,7 +40,7 @@ const COMPACTION_FREE_BUFFERS: u64 = 16;
 /// The families that every write adds to.
 const GROWING: [Family; 4] = [Family::Data, Family::RaftLog, Family::OriginLog, Family::RequestIds];
 
-/// Limits that a [`RocksEngine`](crate::RocksEngine) may use beyond its [`RocksOptions`] while the disk has ample space. The
+/// Limits that a [`RocksEngine`](crate::RocksEngine) may use beyond its [`RocksOptions`] while the disk has enough space. The
 /// default allows nothing more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scaling {
