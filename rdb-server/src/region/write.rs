@@ -273,7 +273,7 @@ async fn await_next_route(
 ) -> Result<Option<Route>, Error> {
     let peer = &route.peer;
     let bytes = pending.iter().map(|(_, op)| op.key.len() + op.value.len()).sum();
-    let _permit = peer.held_writes().take(pending.len(), bytes)?;
+    let _permit = peer.held_writes().take_for(NamespaceId(row.id), pending.len(), bytes)?;
     match hold(route, row, min_epoch, limit).await {
         Hold::Released => resolve_route(peer.clone(), row, 0)
             .map(Some)
