@@ -63,6 +63,13 @@ async fn concurrent_requests_to_one_store_fill_a_quota_exactly() {
         let rejected = burst.iter().filter(|result| is_over(result)).count();
         assert_eq!((burst.iter().flatten().count(), rejected), (10, 20), "{name}");
     }
+    // Puts of one new key share the last free slot.
+    for (round, name) in (1..=10).flat_map(|round| [(round, "default"), (round, "cart")]) {
+        client.set_quota(SetQuota { max_keys: Some(150 + round), ..quota(name) }).await.unwrap();
+        let key = format!("shared/{round}");
+        let burst = futures::future::join_all((0..16).map(|_| put(&client, name, &key))).await;
+        assert_eq!(burst.iter().flatten().count(), 16, "{name}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -185,7 +185,8 @@ impl Api {
                 let usage = usages.entry(row.id).or_default();
                 (usage.admitted, usage.finished)
             };
-            let upper_bound = plus(stored(), minus(admitted, finished));
+            let used_before = stored();
+            let upper_bound = plus(used_before, minus(admitted, finished));
             let total = growth.iter().map(|it| it.1).fold([0; 2], plus);
             if (0..2).any(|at| upper_bound[at] + EXACT_CHECK_MARGIN * total[at] > limit[at]) {
                 // In a strong namespace, these reads also bring the counts up to date with the finished puts.
@@ -220,8 +221,10 @@ impl Api {
                 let usage = usages.entry(row.id).or_default();
                 let (used, pending) = (stored(), minus(usage.admitted, finished));
                 let (size, rejected) = admit_in_order(&growth, plus(used, pending), limit);
+                // What was stored after the reads may be these very keys, so it must not decide a rejection either.
+                let lower_bound = [0, 1].map(|at| used[at].min(used_before[at]));
                 if rejected.is_empty()
-                    || rejected == admit_in_order(&growth, used, limit).1
+                    || rejected == admit_in_order(&growth, lower_bound, limit).1
                     || Instant::now() + RECHECK_INTERVAL >= deadline
                 {
                     for (at, limit_index) in rejected {
