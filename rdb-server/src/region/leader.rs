@@ -14,7 +14,7 @@ use rdb_runtime::watch;
 use rdb_types::{Mode, NamespaceId, Reason, StoreId};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 /// How long to keep waiting for a response from a leader that has been replaced.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
@@ -81,12 +81,12 @@ impl Region {
     ) -> Error {
         let quorum = self.peer.quorum();
         while Instant::now() < deadline {
-            sleep(interval).await;
+            sleep_until(deadline.min(Instant::now() + interval)).await;
             if !quorum.available() {
                 return quorum.lost(Some((Some("the write"), Outcome::Unknown)));
             }
             if quorum.leader().is_some_and(|now| now != leader) {
-                sleep(OLD_LEADER_GRACE).await;
+                sleep_until(deadline.min(Instant::now() + OLD_LEADER_GRACE)).await;
                 break;
             }
         }

@@ -181,11 +181,13 @@ impl Api {
             form.place();
             let left = deadline.saturating_duration_since(Instant::now());
             form.job.timeout_ms = left.as_millis() as u64;
-            let timeout = match form.job.placement() {
+            let grace = match form.job.placement() {
                 Placement::Local => return Ok(None),
-                Placement::Alone => left + ANSWER_GRACE + self.config().resp.script_timeout,
-                Placement::Shared | Placement::Separate => left + ANSWER_GRACE,
+                Placement::Alone => ANSWER_GRACE + self.config().resp.script_timeout,
+                Placement::Shared | Placement::Separate => ANSWER_GRACE,
             };
+            // An earlier attempt may have used some of the grace.
+            let timeout = (deadline + grace).saturating_duration_since(Instant::now());
             let is_eventual = self.is_eventual(namespace);
             let answer = match is_eventual {
                 // A batch here would neither find an earlier attempt nor take a turn.
