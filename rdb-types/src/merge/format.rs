@@ -3,18 +3,18 @@
 //! ```text
 //! state       newest, assigned write, added write, kind u8, cleared_at u64, expiry timestamp u64, expiry u64,
 //!             expiry of the assigned value u64, assigned value, count u16, (origin u16, sequence u64)...,
-//!             count u16, increment...
+//!             count u16, increment..., and optionally an earlier change tag u64
 //! write       timestamp u64, sequence u64
 //! value       0: none; 1: the same as the record's; 2, length u32, bytes
 //! increment   began u64, write, integer i128, float u64, basis u64, length u32, result
 //! ```
 //!
-//! Integers are big endian.
+//! Integers are big endian. The earlier tag is no part of the state: see [`Record::renew_change_tag`].
 
 use super::increment::Amount;
 use super::{Assignment, Increment, MergeState, WriteId};
 use crate::collection::Kind;
-use crate::{StoreId, Timestamp};
+use crate::{Record, StoreId, Timestamp};
 use bytes::{Buf, BufMut, Bytes};
 
 const NO_VALUE: u8 = 0;
@@ -76,7 +76,7 @@ impl MergeState {
             .collect::<Option<_>>()?;
         let increments =
             (0..input.try_get_u16().ok()?).map(|_| increment(input)).collect::<Option<_>>()?;
-        input.is_empty().then_some(MergeState {
+        [0, size_of::<u64>()].contains(&input.len()).then_some(MergeState {
             newest,
             writes,
             assigned: Assignment { write: assigned, value, expires_at_ms: value_expires_at_ms },
@@ -87,6 +87,16 @@ impl MergeState {
             expires_at_ms,
             increments,
         })
+    }
+}
+
+impl Record {
+    /// Gives this record a [change tag](Record::change_tag) other than that of `earlier`, which has the same state.
+    pub fn renew_change_tag(&mut self, earlier: &Record) {
+        if !self.merge_state.is_empty() {
+            let tag = earlier.change_tag().to_be_bytes();
+            self.merge_state = [&self.merge_state[..], &tag].concat().into();
+        }
     }
 }
 

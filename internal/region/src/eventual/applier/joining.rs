@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! - A header's count is the number of its visible member rows.
+//! - A header's change tag changes whenever one of its elements does, because jobs compare only the header.
 //! - Each live member row of a sorted set has one index row, with its timestamp. Index rows are never replicated.
 //! - Rows that a merge hides for good are removed, or left to a sweep.
 
@@ -173,7 +174,11 @@ impl EventualApplier<'_> {
 
         let fields = header.filter(|_| !new.added_kind.merges()).map(|header| header.fields);
         let epoch = current.as_ref().map_or(incoming.epoch, |it| it.epoch.max(incoming.epoch));
-        let record = new.key_record(epoch, count, fields.unwrap_or_default());
+        let mut record = new.key_record(epoch, count, fields.unwrap_or_default());
+        // A third store's entry has already brought this write's state, but not its elements.
+        if let Some(current) = current.as_ref().filter(|_| new == old) {
+            record.renew_change_tag(current);
+        }
         self.replace_joined(global, current, record, incoming.state.newest.dot());
         Ok(())
     }

@@ -70,6 +70,20 @@ fn removing_the_last_element_spares_a_concurrent_one() {
 }
 
 #[test]
+fn elements_that_arrive_after_a_later_write_change_the_tag_of_their_header() {
+    let mut cluster = Cluster::with(&[(Hset(0), 1)]);
+    cluster.run(&[(A, Hset(0), 2), (A, Hset(0), 3)]);
+    cluster.push(A, B, A, 2);
+    cluster.run(&[(B, Hset(1), 4)]);
+    let mut tags = BTreeSet::new();
+    for origin in [B, A, A] {
+        cluster.push(origin, C, origin, 1);
+        assert!(tags.insert(cluster.stores[C].records()[KEYS[0]].change_tag()));
+    }
+    assert_eq!(cluster.settled(), [(0, 3), (1, 4)]);
+}
+
+#[test]
 fn a_concurrent_increment_keeps_the_expiry() {
     let mut cluster = Cluster::with(&[(Incr, 1)]);
     cluster.run(&[(A, Expire(LONG_MS), 0), (B, Incr, 2)]);
