@@ -124,6 +124,8 @@ pub struct EventualApplier<'a> {
     has_new_sweeps: bool,
     fresh_ids: FreshIds,
     fresh_entries: HashMap<(NamespaceId, Dot), Bytes>,
+    /// The results of `seen_by`. Each element of a large entry asks for the same one.
+    seen_vectors: parking_lot::Mutex<HashMap<(NamespaceId, Dot), VersionVector>>,
     own_entries: Vec<OwnEntry>,
     conflicts: ConflictChanges,
     checkpoints: Checkpoints,
@@ -180,6 +182,7 @@ impl<'a> EventualApplier<'a> {
             has_new_sweeps: false,
             fresh_ids: FreshIds::default(),
             fresh_entries: HashMap::default(),
+            seen_vectors: Default::default(),
             own_entries: Vec::new(),
             conflicts: ConflictChanges::default(),
             checkpoints: Checkpoints::default(),

@@ -118,6 +118,9 @@ impl EventualApplier<'_> {
         namespace: NamespaceId,
         write: Dot,
     ) -> Result<Option<VersionVector>, StorageError> {
+        if let Some(seen) = self.seen_vectors.lock().get(&(namespace, write)) {
+            return Ok(Some(seen.clone()));
+        }
         let stored = match self.fresh_entries.get(&(namespace, write)) {
             Some(encoded) => Some(encoded.clone()),
             None => {
@@ -130,7 +133,9 @@ impl EventualApplier<'_> {
         };
         let entry = OriginEntry::decode(encoded)
             .map_err(|error| corrupt(self.region, "an entry of a log", error))?;
-        Ok(Some(vector(&entry.seen).unwrap_or_default()))
+        let seen = vector(&entry.seen).unwrap_or_default();
+        self.seen_vectors.lock().insert((namespace, write), seen.clone());
+        Ok(Some(seen))
     }
 
     /// Whether this write's entry has been truncated from the log.
