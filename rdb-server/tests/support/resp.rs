@@ -50,7 +50,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
     }
 
     pub(crate) async fn call(&mut self, args: &[impl AsRef<[u8]>]) -> String {
-        self.write(&encode(args)).await;
+        // If the connection has already closed, the reply says so.
+        let _ = self.0.write_all(&encode(args)).await;
+        let _ = self.0.flush().await;
         self.reply().await
     }
 

@@ -142,7 +142,7 @@ async fn check(
     ] {
         assert!(has_certificate || status.code() == Code::Unauthenticated, "{path}: {status}");
     }
-    keep_alive.write_all(http("PUT /v1/kv/shop/stolen/http").as_bytes()).await.unwrap();
+    let _ = keep_alive.write_all(http("PUT /v1/kv/shop/stolen/http").as_bytes()).await;
     let response = read_until(&mut keep_alive, " 401 ").await;
     assert_eq!(response, if has_certificate { "" } else { "HTTP/1.1 401 " });
     let events = read_until(&mut events, "UNAUTHENTICATED").await;
