@@ -209,17 +209,15 @@ async fn redis_replies_are_reserved_before_they_are_built() {
     let gets = "GET large\r\n".repeat(60);
     let script =
         "local t, v = {}, redis.call('get', 'large') for i = 1, 30 do t[i] = v end return t";
-    // Scripts run on up to eight threads, and the allocator may keep a freed reply for each.
-    let freed_mib = 8 * 30;
-    // Each with its clients, who ask for 1,440 MiB in all, and the size of the replies before the large one.
-    for (request, clients, skipped, slack_mib) in [
-        (mget(60), 24, 0, 0),
-        (gets.clone().into_bytes(), 24, 0, 0),
-        (format!("MULTI\r\n{gets}EXEC\r\n").into_bytes(), 24, 5 + 60 * 9, 0),
-        (encode(&["EVAL", script, "0"]), 48, 0, freed_mib),
+    // Each with the size of the replies before the large one.
+    for (request, skipped) in [
+        (mget(60), 0),
+        (gets.clone().into_bytes(), 0),
+        (format!("MULTI\r\n{gets}EXEC\r\n").into_bytes(), 5 + 60 * 9),
+        (encode(&["EVAL", script, "0"]), 0),
     ] {
         let store = Store::start(&["--request-timeout", "2s", "--script-timeout", "1m"]).await;
-        let mut streams = join_all((0..clients).map(|_| send(store.redis.addr(), &request))).await;
+        let mut streams = join_all((0..24).map(|_| send(store.redis.addr(), &request))).await;
         let starts = streams.iter_mut().map(async |stream| {
             stream.read_exact(&mut vec![0; skipped]).await.unwrap();
             start_of(stream).await
@@ -227,7 +225,7 @@ async fn redis_replies_are_reserved_before_they_are_built() {
         let starts = join_all(starts).await;
         assert!(starts.iter().any(|it| it.starts_with(['*', '$'])), "{starts:?}");
         assert!(starts.iter().any(|it| it == "-OVERLOADED "), "{starts:?}");
-        store.assert_growth_below(MAX_GROWTH_MIB + slack_mib);
+        store.assert_growth_below(MAX_GROWTH_MIB);
         let mut other = Resp::connect(store.redis.addr()).await;
         other.expect(&[("SET a 1", "+OK"), ("MGET a", r#"["1"]"#)]).await;
     }
