@@ -4,7 +4,7 @@
 //! DIR/LOCK     locked while in use; contains the process id
 //! DIR/STORE    format version, store id and UUID, cluster id (see `store_file`)
 //! DIR/RESERVE  space reserved for when the disk is full (see `reserve`)
-//! DIR/db/      the database
+//! DIR/db/      the database and its journal
 //! ```
 //!
 //! Other stores rely on the votes and log entries acknowledged under a store id. A directory that
@@ -36,7 +36,7 @@ use thiserror::Error;
 use uuid::Uuid;
 
 pub use self::store_file::StoreIdentity;
-use self::store_file::{FORMAT_VERSION, ParseError};
+use self::store_file::{COLLECTIONS_VERSION, FORMAT_VERSION, ParseError};
 
 const LOCK_FILE: &str = "LOCK";
 pub(crate) const STORE_FILE: &str = "STORE";
@@ -318,8 +318,20 @@ impl DataDir {
     /// # Errors
     /// The write failed, and nothing was recorded.
     pub fn mark_collections(&self) -> Result<(), DataDirError> {
+        self.raise_format(COLLECTIONS_VERSION)
+    }
+
+    /// Durably records that the database may have a journal, so that releases which would ignore it reject the directory.
+    ///
+    /// # Errors
+    /// The write failed, and nothing was recorded.
+    pub fn mark_journal(&self) -> Result<(), DataDirError> {
+        self.raise_format(FORMAT_VERSION)
+    }
+
+    fn raise_format(&self, version: u64) -> Result<(), DataDirError> {
         self.update(|identity| {
-            identity.format_version = FORMAT_VERSION;
+            identity.format_version = identity.format_version.max(version);
             Ok(())
         })
     }

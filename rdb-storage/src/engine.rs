@@ -106,6 +106,21 @@ pub trait Engine: View + 'static {
     /// Takes a snapshot of the current state. The snapshot keeps the engine open.
     fn snapshot(&self) -> Arc<dyn View>;
 
+    /// Like [`Engine::snapshot`], for a reader that never reads [`Family::RaftLog`] or [`Family::OriginLog`]. It may lack
+    /// their rows, and so keeps none of them in memory however long it lives.
+    fn snapshot_without_logs(&self) -> Arc<dyn View> {
+        self.snapshot()
+    }
+
+    /// Switches to the [journal](crate::journal) for good, if the engine has one. Idempotent. Call
+    /// [`DataDir::mark_journal`](crate::DataDir::mark_journal) first, because older releases would ignore the journal.
+    ///
+    /// # Errors
+    /// The disk is full or has failed. The call may be repeated. If the failure is fatal, the next write reports it.
+    fn start_journal(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Returns those `keys` of [`Family::Data`] that would need a file read. This is a hint: it may omit some, or
     /// include others.
     fn uncached(&self, keys: &mut dyn Iterator<Item = Bytes>) -> Vec<Bytes> {

@@ -9,7 +9,8 @@
 //! | [`batch`] | atomic write batches |
 //! | [`engine`] | the [`View`] and [`Engine`] traits |
 //! | [`memory`] | an in-memory engine with fault injection, for tests and the simulator |
-//! | [`rocks`] | the production engine |
+//! | [`rocks`] | RocksDB as an engine |
+//! | [`journal`] | the production engine: RocksDB with a journal in place of its write-ahead log |
 //! | [`commit_queue`], [`committer`], `commit_threads`, `commit_inline` | group commit |
 //! | [`datadir`] | data directory locking and identity checks |
 //! | [`reserve`] | free disk space and the reserve file |
@@ -21,8 +22,8 @@
 //! - Batches apply in submission order. A power loss preserves a prefix of that order, including
 //!   everything before the last successful sync.
 //! - A failed sync is fatal and never retried.
-//! - Corruption is reported, never skipped. Recovery drops only a torn final record of the
-//!   write-ahead log, which was never acknowledged.
+//! - Corruption is reported, never skipped. Recovery drops only the torn tail of the
+//!   write-ahead log or journal, which was never acknowledged.
 
 #![warn(missing_docs)]
 
@@ -36,6 +37,7 @@ pub mod datadir;
 pub mod engine;
 pub mod error;
 pub mod family;
+pub mod journal;
 pub mod memory;
 pub mod reserve;
 pub mod rocks;
@@ -47,6 +49,7 @@ pub use datadir::{DataDir, DataDirError, StoreIdentity};
 pub use engine::{Engine, EngineStats, KeyRange, Scan, View};
 pub use error::StorageError;
 pub use family::Family;
+pub use journal::{JournalEngine, JournalOptions};
 pub use memory::MemoryEngine;
 pub use reserve::{Reserve, ReserveFile, Space, Unlimited};
 pub use rocks::{MAX_OPEN_FILES, RocksEngine, RocksOptions, Scaling, exit_immediately};

@@ -1,8 +1,9 @@
-//! The production engine: one RocksDB instance with a column family per [`Family`].
+//! One RocksDB instance with a column family per [`Family`].
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `view` | reads, scans and snapshots |
+//! | `base`, `flush_hook` | writes without the write-ahead log, beneath a [journal](crate::journal) |
 //! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
 //! | `free_space` | rejects writes that the disk has no space for |
@@ -20,6 +21,8 @@
 //!   RocksDB would reject all writes until reopened.
 //! - A database directory without its `CURRENT` file is treated as corrupt, not as new.
 
+mod base;
+mod flush_hook;
 mod free_space;
 mod garbage;
 mod id_filter;
@@ -37,7 +40,7 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -46,6 +49,7 @@ use std::{
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ErrorKind, WriteOptions, properties};
 
+pub(crate) use self::base::read_position;
 pub use self::options::{MAX_OPEN_FILES, RocksOptions};
 pub use self::process_exit::exit_immediately;
 pub use self::scaling::Scaling;
@@ -61,6 +65,7 @@ use self::{
 use crate::{
     Engine, EngineStats, Family, KeyRange, Op, Reserve, Space, StorageError, View, WriteBatch,
     engine::Scan,
+    journal::{Base, FlushHook, Position},
 };
 
 /// RocksDB behind the [`Engine`] contract.
@@ -95,6 +100,8 @@ struct Database {
     /// Rises with each prefetched key that needed a file, and falls with each that RocksDB had in memory.
     file_read_score: AtomicU64,
     maintenance: Maintenance,
+    /// Present if the database is the base of a journal. Its flushes are then atomic.
+    flush_hook: Option<Arc<OnceLock<FlushHook>>>,
 }
 
 impl RocksEngine {
@@ -104,6 +111,7 @@ impl RocksEngine {
     /// # Errors
     /// [`StorageError::Corruption`]: the files are inconsistent, or the write-ahead log is corrupt before its end.
     /// [`StorageError::Locked`]: the database is open elsewhere. [`StorageError::Closed`]: the process is exiting.
+    /// [`StorageError::Internal`]: it has a journal, and needs [`JournalEngine`](crate::JournalEngine).
     /// Other errors come from the operating system.
     pub fn open(path: &Path, options: RocksOptions) -> Result<Self, StorageError> {
         Self::open_scaled(path, options, Scaling::default())
@@ -118,13 +126,33 @@ impl RocksEngine {
         options: RocksOptions,
         scaling: Scaling,
     ) -> Result<Self, StorageError> {
-        before_exit(|| Self::open_now(path, options, scaling)).unwrap_or(Err(StorageError::Closed))
+        let engine = before_exit(|| Self::open_now(path, options, scaling, false));
+        let engine = engine.unwrap_or(Err(StorageError::Closed))?;
+        if engine.position()?.is_some() {
+            let detail = format!("{} has a journal: open it with JournalEngine", path.display());
+            return Err(StorageError::Internal {
+                doing: "opening the database",
+                detail: detail.into(),
+            });
+        }
+        Ok(engine)
+    }
+
+    /// Opens the database as the base of a journal.
+    pub(crate) fn open_as_base(
+        path: &Path,
+        options: RocksOptions,
+        scaling: Scaling,
+    ) -> Result<Self, StorageError> {
+        before_exit(|| Self::open_now(path, options, scaling, true))
+            .unwrap_or(Err(StorageError::Closed))
     }
 
     fn open_now(
         path: &Path,
         options: RocksOptions,
         scaling: Scaling,
+        is_base: bool,
     ) -> Result<Self, StorageError> {
         if !path.join("CURRENT").exists() {
             reject_orphaned_files(path)?;
@@ -136,7 +164,13 @@ impl RocksEngine {
         let write_buffer_bytes = options.write_buffer_bytes;
         let cache_bytes = options.block_cache_bytes;
         let records = RecordCache::new(options.record_cache_bytes);
-        let settings = options::Settings::new(options, scaling).map_err(|error| opening(&error))?;
+        let mut settings =
+            options::Settings::new(options, scaling).map_err(|error| opening(&error))?;
+        let flush_hook = is_base.then(Arc::<OnceLock<FlushHook>>::default);
+        if let Some(slot) = &flush_hook {
+            settings.database.set_atomic_flush(true);
+            flush_hook::install(&mut settings.database, slot);
+        }
         let scaler = Scaler::new(path, scaling, settings.buffers.clone());
         // Opening flushes the write buffers of the previous process, into the space that it reserved for them.
         if scaler.reserve.held_bytes() > 0 {
@@ -147,11 +181,11 @@ impl RocksEngine {
         let open = || {
             let families = Family::ALL
                 .map(|family| ColumnFamilyDescriptor::new(family.name(), settings.family(family)));
-            let unused = ColumnFamilyDescriptor::new(
+            let default = ColumnFamilyDescriptor::new(
                 rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
-                options::Settings::unused_family(),
+                settings.default_family(),
             );
-            let families = families.into_iter().chain([unused]);
+            let families = families.into_iter().chain([default]);
             DB::open_cf_descriptors(&settings.database, path, families)
                 .map_err(|error| opening(&error))
         };
@@ -182,6 +216,7 @@ impl RocksEngine {
             miss_memory: AtomicU64::new(0),
             file_read_score: AtomicU64::new(0),
             maintenance: Maintenance::default(),
+            flush_hook,
         };
         database.inherit_garbage()?;
         Ok(Self {
@@ -211,12 +246,18 @@ impl RocksEngine {
         self.database.flush(family)
     }
 
-    /// Writes a batch. Returns `false`, with nothing written, if RocksDB would stall it and `may_stall` is false.
-    fn apply(&self, batch: &WriteBatch, may_stall: bool) -> Result<bool, StorageError> {
+    /// Writes the `ops` of a batch. With a journal's `position`, they bypass the WAL. Returns `false`, with nothing written, if
+    /// RocksDB would stall the write and `may_stall` is false.
+    fn apply(
+        &self,
+        batch: &WriteBatch,
+        mut ops: Vec<Op<'_>>,
+        position: Option<Position>,
+        may_stall: bool,
+    ) -> Result<bool, StorageError> {
         let mut rocks = rocksdb::WriteBatch::with_capacity_bytes(batch.size_bytes());
         // Group by family. Order matters only within a family, and RocksDB then needs only one memtable in the CPU
         // cache at a time.
-        let mut ops: Vec<Op<'_>> = batch.ops().collect();
         ops.sort_by_key(|op| op.family().index());
         for of_family in ops.chunk_by(|one, next| one.family() == next.family()) {
             let handle = self.database.handle(of_family[0].family())?;
@@ -227,6 +268,9 @@ impl RocksEngine {
                     Op::DeleteRange { start, end, .. } => rocks.delete_range_cf(handle, start, end),
                 }
             }
+        }
+        if let Some(position) = position {
+            rocks.put(base::POSITION_KEY, base::encode(position).as_flattened());
         }
         let ops_of = |family: Family| {
             let start = ops.partition_point(|op| op.family() < family);
@@ -239,6 +283,7 @@ impl RocksEngine {
         // By default a write goes into the log, without a sync.
         let mut options = WriteOptions::default();
         options.set_no_slowdown(!may_stall);
+        options.disable_wal(position.is_some());
         let write = || self.database.db.write_opt(rocks, &options);
         let written = self.records.write(ops_of(Family::Data), write);
         drop(writer);
@@ -270,7 +315,10 @@ fn reject_orphaned_files(path: &Path) -> Result<(), StorageError> {
     for entry in entries {
         let entry = entry.map_err(|error| StorageError::from_io("listing", path, &error))?;
         let file = PathBuf::from(entry.file_name());
-        if file.extension().is_some_and(|extension| extension == "sst" || extension == "log") {
+        if file
+            .extension()
+            .is_some_and(|extension| ["sst", "log", "journal"].iter().any(|it| extension == *it))
+        {
             return Err(StorageError::corruption(
                 path.display(),
                 format!("it holds {} but its CURRENT file is gone", file.display()),
@@ -321,7 +369,7 @@ impl View for RocksEngine {
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         self.database.admit_write(batch.size_bytes())?;
-        self.apply(batch, true).map(drop)
+        self.apply(batch, batch.ops().collect(), None, true).map(drop)
     }
 
     fn write_without_waiting(&self, batch: &WriteBatch) -> Result<bool, StorageError> {
@@ -329,7 +377,7 @@ impl Engine for RocksEngine {
         if !self.database.allowance.lock().spend(Instant::now(), batch.size_bytes()) {
             return Ok(false);
         }
-        self.apply(batch, false)
+        self.apply(batch, batch.ops().collect(), None, false)
     }
 
     fn sync(&self) -> Result<(), StorageError> {

@@ -1,4 +1,4 @@
-//! Runs the conformance suite on both engines and checks random histories against a `BTreeMap`.
+//! Runs the conformance suite on every engine and checks random histories against a `BTreeMap`.
 
 #![allow(clippy::expect_used, reason = "helpers of tests may stop at what they did not expect")]
 
@@ -7,7 +7,8 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use proptest::prelude::*;
 use rdb_storage::{
-    Engine, Family, KeyRange, MemoryEngine, RocksEngine, RocksOptions, View, WriteBatch,
+    DataDir, Engine, Family, JournalEngine, KeyRange, MemoryEngine, RocksEngine, RocksOptions,
+    View, WriteBatch,
     conformance::{self, Subject},
 };
 use tempfile::TempDir;
@@ -86,6 +87,64 @@ fn memory_engine_conforms() {
 #[test]
 fn rocks_engine_conforms() {
     conformance::run(&|| Box::new(Rocks::new()));
+}
+
+struct Journal {
+    /// Dropped first, because closing the engine writes to its directory.
+    engine: Option<Arc<JournalEngine>>,
+    directory: TempDir,
+}
+
+impl Subject for Journal {
+    fn engine(&self) -> Arc<dyn Engine> {
+        self.engine.clone().expect("open except within reopen")
+    }
+
+    fn reopen(&mut self) {
+        self.engine = None;
+        let engine = JournalEngine::open_default(self.directory.path()).expect("it opens");
+        engine.start_journal().expect("there is space");
+        self.engine = Some(Arc::new(engine));
+    }
+}
+
+#[test]
+fn journal_engine_conforms() {
+    conformance::run(&|| {
+        let mut subject = Journal { engine: None, directory: tempfile::tempdir().unwrap() };
+        subject.reopen();
+        Box::new(subject)
+    });
+}
+
+#[test]
+fn the_switch_keeps_old_rows_and_offline_reads_see_the_journal() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = DataDir::open(directory.path(), 1).unwrap();
+    let engine = JournalEngine::open_default(&data_dir.db_path()).unwrap();
+    let put = |key: &str| {
+        let mut batch = WriteBatch::new();
+        batch.put(Family::RaftLog, key, "entry");
+        batch.put(Family::Region, "roster", key);
+        engine.write(&batch).unwrap();
+        engine.sync().unwrap();
+        let row = DataDir::read_row(directory.path(), Family::Region, b"roster").unwrap();
+        assert_eq!(row.as_deref(), Some(key.as_bytes()));
+    };
+    put("old");
+    data_dir.mark_journal().unwrap();
+    data_dir.mark_collections().unwrap();
+    assert_eq!(data_dir.identity().format_version, 4);
+    engine.start_journal().unwrap();
+    put("spilled");
+    engine.flush().unwrap();
+    put("new");
+    drop(engine);
+
+    let error = RocksEngine::open(&data_dir.db_path(), RocksOptions::default()).err().unwrap();
+    assert!(error.to_string().contains("has a journal"), "{error}");
+    let engine = JournalEngine::open_default(&data_dir.db_path()).unwrap();
+    assert_eq!(engine.scan(Family::RaftLog, &KeyRange::all(), false).count(), 3);
 }
 
 #[test]

@@ -19,8 +19,8 @@ use std::{
 };
 
 use rdb_storage::{
-    Engine, Family, Reserve, ReserveFile, RocksEngine, RocksOptions, Scaling, StorageError, View,
-    WriteBatch,
+    Engine, Family, JournalEngine, Reserve, ReserveFile, RocksEngine, RocksOptions, Scaling,
+    StorageError, View, WriteBatch,
 };
 
 /// The environment variable that passes the mount point to the child process.
@@ -100,7 +100,7 @@ impl Ballast {
 }
 
 /// Writes an incompressible value under `number` to two families in one batch.
-fn put(engine: &RocksEngine, number: u32, bytes: usize) -> Result<(), StorageError> {
+fn put(engine: &impl Engine, number: u32, bytes: usize) -> Result<(), StorageError> {
     let mut batch = WriteBatch::new();
     let mut state = u64::from(number) + 1;
     let value: Vec<u8> = std::iter::repeat_with(|| {
@@ -119,7 +119,7 @@ fn put(engine: &RocksEngine, number: u32, bytes: usize) -> Result<(), StorageErr
 }
 
 /// The stored numbers below `end`. Asserts that both families agree.
-fn present(engine: &RocksEngine, end: u32) -> Vec<u32> {
+fn present(engine: &impl View, end: u32) -> Vec<u32> {
     (0..end)
         .filter(|number| {
             let key = number.to_be_bytes();
@@ -361,5 +361,24 @@ fn grown_write_buffers_are_flushed_after_another_program_fills_the_disk() {
         }
         assert_eq!(reserve.held_bytes(), 0);
         assert_eq!(present(&engine, written + 1).len(), written as usize + 1);
+    });
+}
+
+#[test]
+fn a_journal_rejects_whole_batches_on_a_full_disk_and_resumes() {
+    on_a_small_disk("a_journal_rejects_whole_batches_on_a_full_disk_and_resumes", 128, |disk| {
+        let path = disk.join("db");
+        let engine = JournalEngine::open_default(&path).expect("a new one");
+        engine.start_journal().expect("there is space");
+        (0..20).for_each(|number| put(&engine, number, 100 << 10).expect("there is space"));
+        let ballast = Ballast::take_all(disk.join("ballast"));
+        assert!(put(&engine, 20, 100 << 10).expect_err("the disk is full").is_no_space());
+        engine.sync().expect("a sync needs no space");
+        ballast.release_all();
+        put(&engine, 21, 100 << 10).expect("there is space again");
+        engine.reclaim(&|| false).expect("there is space");
+        drop(engine);
+        let engine = JournalEngine::open_default(&path).expect("it opens again");
+        assert_eq!(present(&engine, 22), (0..20).chain([21]).collect::<Vec<u32>>());
     });
 }

@@ -1,5 +1,5 @@
 //! Tests that SIGKILL during writes preserves a prefix of them, including every write reported
-//! durable.
+//! durable: first with RocksDB's write-ahead log, then across the switch to the journal.
 //!
 //! The test re-executes itself as the writer, because a single thread cannot be killed.
 
@@ -18,24 +18,33 @@ use std::{
 };
 
 use rdb_storage::{
-    Committer, Durability, Family, KeyRange, RocksEngine, RocksOptions, View, WriteBatch,
+    Committer, Durability, Engine, Family, JournalEngine, JournalOptions, KeyRange, RocksOptions,
+    Scaling, View, WriteBatch,
 };
 
 const DIRECTORY: &str = "RDB_STORAGE_TEST_WRITER_DIRECTORY";
+/// Whether the writer switches to the journal while it writes.
+const SWITCHES: &str = "RDB_STORAGE_TEST_WRITER_SWITCHES";
 
-/// Small buffers, so that flushes, compactions and new log files happen all the time.
-fn options() -> RocksOptions {
-    RocksOptions {
+/// Opens with small budgets, so that flushes, spills and new log files happen all the time.
+fn open(path: &Path) -> JournalEngine {
+    let options = RocksOptions {
         block_cache_bytes: 1 << 20,
         write_buffer_bytes: 2 << 20,
         ..RocksOptions::default()
-    }
+    };
+    JournalEngine::open(path, options, Scaling::default(), JournalOptions::plan(3 << 20, 0))
+        .expect("a killed process leaves no damage")
 }
 
 /// Writes increasing numbers to two families forever, and periodically purges the log. Prints each synced number once
 /// it is durable.
 fn write_for_ever(path: &Path) {
-    let engine = Arc::new(RocksEngine::open(path, options()).expect("it opens"));
+    let engine = Arc::new(open(path));
+    if std::env::var(SWITCHES).is_ok_and(|switches| switches == "true") {
+        let engine = Arc::clone(&engine);
+        std::thread::spawn(move || engine.start_journal().expect("there is space"));
+    }
     let mut number = next_number(&*engine);
     let committer = Committer::start(engine, Box::new(|error| panic!("{error}")));
     loop {
@@ -81,7 +90,7 @@ fn next_number(engine: &dyn View) -> u64 {
 
 /// Checks that the state is a prefix of the writes: the log has no gap, and the other family agrees.
 fn check(path: &Path, durable: Option<u64>) -> u64 {
-    let engine = RocksEngine::open(path, options()).expect("a killed process leaves no damage");
+    let engine = open(path);
     let next = next_number(&engine);
     assert!(
         durable.is_none_or(|durable| next > durable),
@@ -115,6 +124,7 @@ fn kill_9_loses_nothing_durable() {
         let mut writer = Command::new(std::env::current_exe().expect("this test"))
             .args(["--exact", "kill_9_loses_nothing_durable", "--nocapture"])
             .env(DIRECTORY, &path)
+            .env(SWITCHES, (round >= 3).to_string())
             .stdout(Stdio::piped())
             .spawn()
             .expect("the writer starts");

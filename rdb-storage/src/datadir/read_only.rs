@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use rocksdb::{DB, Options};
+use rocksdb::{DB, Options, ReadOptions};
 
 use super::{DB_DIRECTORY, DataDir};
-use crate::{Family, MAX_OPEN_FILES, StorageError};
+use crate::{Family, MAX_OPEN_FILES, StorageError, journal, rocks};
 
 impl DataDir {
     /// Reads one row from the data directory at `path`, without taking its lock.
@@ -23,9 +23,13 @@ impl DataDir {
         options.set_max_open_files(i32::from(MAX_OPEN_FILES));
         let db =
             DB::open_cf_for_read_only(&options, &path, [family.name()], false).map_err(failed)?;
-        match db.cf_handle(family.name()) {
-            Some(family) => db.get_cf(&family, key).map_err(failed),
-            None => Ok(None),
+        let value = match db.cf_handle(family.name()) {
+            Some(family) => db.get_cf(&family, key).map_err(failed)?,
+            None => None,
+        };
+        match rocks::read_position(&db, &path, &ReadOptions::default())? {
+            Some(position) => journal::replay_row(&path, position, (family, key), value),
+            None => Ok(value),
         }
     }
 }

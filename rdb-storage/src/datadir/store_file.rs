@@ -23,8 +23,11 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The newest format that this release reads. It covers the whole directory, not this file alone.
-/// Version 3 may hold collections.
-pub(super) const FORMAT_VERSION: u64 = 3;
+/// Version 4 may have a journal.
+pub(super) const FORMAT_VERSION: u64 = 4;
+
+/// The first format that may hold collections.
+pub(super) const COLLECTIONS_VERSION: u64 = 3;
 
 /// The oldest format that this release reads, and that of a new directory. Version 1 ordered the expiry index differently.
 const OLDEST_VERSION: u64 = 2;

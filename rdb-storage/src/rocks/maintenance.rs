@@ -122,8 +122,11 @@ impl Database {
             if stop() {
                 return Ok(());
             }
-            let memory = self.property(family, properties::SIZE_ALL_MEM_TABLES);
-            self.check_disk_space("flushing", memory as usize)?;
+            let memory = match self.flush_hook {
+                Some(_) => self.memtable_bytes(),
+                None => self.property(family, properties::SIZE_ALL_MEM_TABLES) as usize,
+            };
+            self.check_disk_space("flushing", memory)?;
             self.flush(family)?;
         }
         let mut files = Vec::new();
@@ -148,7 +151,11 @@ impl Database {
         Ok(())
     }
 
+    /// Flushes `family`, or all families if the database is the base of a journal.
     pub(super) fn flush(&self, family: Family) -> Result<(), StorageError> {
+        if self.flush_hook.is_some() {
+            return self.flush_atomically(true);
+        }
         self.maintenance.garbage(family).flushed();
         let flushed = self.db.flush_cf(self.handle(family)?);
         flushed.map_err(|error| self.error("flushing", &error))

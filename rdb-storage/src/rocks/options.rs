@@ -175,10 +175,11 @@ impl Settings {
         })
     }
 
-    /// Options for RocksDB's default family, which is unused.
-    pub(super) fn unused_family() -> Options {
+    /// Options for RocksDB's default family, which holds only a journal's position. Every write replaces that, and a full
+    /// memtable would flush all families.
+    pub(super) fn default_family(&self) -> Options {
         let mut cf = Options::default();
-        cf.set_write_buffer_size(MIN_WRITE_BUFFER_BYTES);
+        cf.set_write_buffer_size(buffer_bytes(Family::Region, self.write_buffer_bytes));
         cf
     }
 

@@ -206,6 +206,11 @@ impl Database {
     }
 
     fn start_flushes(&self) {
+        if self.flush_hook.is_some() {
+            // The next write reports a failure.
+            let _ = self.flush_atomically(false);
+            return;
+        }
         let mut options = FlushOptions::default();
         options.set_wait(false);
         for handle in Family::ALL.into_iter().filter_map(|family| self.handle(family).ok()) {

@@ -1,0 +1,307 @@
+//! A simulated disk beneath a journal: its segments and its base engine, with power losses, faults and planted bugs.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{
+    Base, FlushHook, Position,
+    files::{Files, SegmentFile},
+};
+use crate::{
+    Engine, EngineStats, Family, KeyRange, MemoryEngine, Op, Scan, StorageError, View, WriteBatch,
+};
+
+/// Smaller than a real sector, so that headers tear too.
+const SECTOR_BYTES: usize = 32;
+
+/// A seeded xorshift generator.
+pub(super) struct Rng(u64);
+
+impl Rng {
+    pub(super) fn new(seed: u64) -> Rng {
+        Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+    }
+
+    pub(super) fn below(&mut self, bound: usize) -> usize {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        (self.0 >> 16) as usize % bound
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Bug {
+    /// The replay starts one record late.
+    ReplaySkipsRecord,
+    /// A sync leaves out the last changed sector.
+    SyncedSegmentTorn,
+    /// Segments are removed up to the latest position instead of the flushed one.
+    EarlyTruncation,
+    /// The base flushes without syncing the journal.
+    FlushAheadOfJournal,
+    /// The names of new segments are not synced.
+    NamesNotSynced,
+}
+
+pub(super) struct Inode {
+    pub(super) current: Vec<u8>,
+    durable: Vec<u8>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) inodes: Vec<Inode>,
+    /// The inode of each segment.
+    pub(super) names: BTreeMap<u64, usize>,
+    /// The earlier states of `names` since they were last synced.
+    earlier_names: Vec<BTreeMap<u64, usize>>,
+    position: Option<Position>,
+    flushed: Option<Position>,
+    /// The process stops after this many more operations.
+    pub(super) steps_left: Option<usize>,
+    /// Whether new segments find no space.
+    pub(super) files_are_full: bool,
+    /// Whether the base finds no space, although it admitted the write.
+    pub(super) base_is_full: bool,
+    pub(super) stalls: bool,
+    /// Whether the base flushes right after each write.
+    pub(super) flushes_eagerly: bool,
+    pub(super) bug: Option<Bug>,
+}
+
+impl State {
+    fn change_names(&mut self) -> &mut BTreeMap<u64, usize> {
+        self.earlier_names.push(self.names.clone());
+        &mut self.names
+    }
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Disk {
+    state: Arc<Mutex<State>>,
+    rows: Arc<MemoryEngine>,
+    hook: Arc<Mutex<Option<FlushHook>>>,
+}
+
+fn no_space() -> StorageError {
+    StorageError::NoSpace { doing: "simulating", detail: "injected".into() }
+}
+
+impl Disk {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    /// Counts an operation. Fails once the process has stopped.
+    fn step(&self) -> Result<MutexGuard<'_, State>, StorageError> {
+        let mut state = self.state();
+        if state.steps_left == Some(0) {
+            return Err(StorageError::Io { doing: "simulating", detail: "stopped".into() });
+        }
+        state.steps_left = state.steps_left.map(|steps| steps - 1);
+        Ok(state)
+    }
+
+    /// Ends the process. The page cache survives.
+    pub(super) fn kill(&self) {
+        *self.hook.lock() = None;
+        self.rows.crash(0);
+        let mut state = self.state();
+        if state.bug == Some(Bug::ReplaySkipsRecord) {
+            state.flushed = state.flushed.map(|it| Position { applied: it.applied + 1, ..it });
+        }
+        state.position = state.flushed;
+        (state.steps_left, state.files_are_full, state.base_is_full) = (None, false, false);
+    }
+
+    /// Keeps a random subset of the unsynced sectors, and a prefix of the unsynced changes of names.
+    pub(super) fn lose_power(&self, rng: &mut Rng) {
+        self.kill();
+        let mut state = self.state();
+        let earlier = std::mem::take(&mut state.earlier_names);
+        if let Some(names) = earlier.get(rng.below(earlier.len() + 1)) {
+            state.names = names.clone();
+        }
+        let kept_of_eight = [0, 4, 7][rng.below(3)];
+        for Inode { current, durable } in &mut state.inodes {
+            for (new, old) in current.chunks(SECTOR_BYTES).zip(durable.chunks_mut(SECTOR_BYTES)) {
+                if new != &*old && rng.below(8) < kept_of_eight {
+                    old.copy_from_slice(new);
+                }
+            }
+            current.clone_from(durable);
+        }
+    }
+
+    fn persist(&self) -> Result<(), StorageError> {
+        let mut state = self.step()?;
+        state.flushed = state.position;
+        self.rows.sync()
+    }
+}
+
+impl Files for Disk {
+    fn list(&self) -> Result<Vec<u64>, StorageError> {
+        Ok(self.state().names.keys().copied().collect())
+    }
+
+    fn read(&self, segment: u64) -> Result<Vec<u8>, StorageError> {
+        let state = self.state();
+        Ok(state.inodes[state.names[&segment]].current.clone())
+    }
+
+    fn open(&self, segment: u64) -> Result<Arc<dyn SegmentFile>, StorageError> {
+        let inode = self.state().names[&segment];
+        Ok(Arc::new(OpenFile { disk: self.clone(), inode }))
+    }
+
+    fn create(&self, segment: u64, bytes: usize) -> Result<(), StorageError> {
+        let mut state = self.step()?;
+        if state.files_are_full {
+            return Err(no_space());
+        }
+        let inode = state.inodes.len();
+        state.inodes.push(Inode { current: vec![0; bytes], durable: vec![0; bytes] });
+        state.change_names().insert(segment, inode);
+        Ok(())
+    }
+
+    fn rename(&self, from: u64, to: u64) -> Result<(), StorageError> {
+        let mut state = self.step()?;
+        let names = state.change_names();
+        let inode = names.remove(&from).unwrap();
+        names.insert(to, inode);
+        Ok(())
+    }
+
+    fn remove(&self, segment: u64) -> Result<(), StorageError> {
+        self.step()?.change_names().remove(&segment);
+        Ok(())
+    }
+
+    fn sync_names(&self) -> Result<(), StorageError> {
+        let mut state = self.step()?;
+        if state.bug != Some(Bug::NamesNotSynced) {
+            state.earlier_names.clear();
+        }
+        Ok(())
+    }
+
+    fn describe(&self, segment: u64) -> String {
+        format!("segment {segment}")
+    }
+}
+
+struct OpenFile {
+    disk: Disk,
+    inode: usize,
+}
+
+impl SegmentFile for OpenFile {
+    fn write_at(&self, offset: usize, bytes: &[u8]) -> Result<(), StorageError> {
+        let mut state = self.disk.step()?;
+        state.inodes[self.inode].current[offset..][..bytes.len()].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<(), StorageError> {
+        let mut state = self.disk.step()?;
+        let is_torn = state.bug == Some(Bug::SyncedSegmentTorn);
+        let Inode { current, durable } = &mut state.inodes[self.inode];
+        let end = match is_torn {
+            true => (0..current.len()).rfind(|at| current[*at] != durable[*at]).unwrap_or(0),
+            false => current.len(),
+        };
+        durable[..end].copy_from_slice(&current[..end]);
+        Ok(())
+    }
+}
+
+impl View for Disk {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.rows.get(family, key)
+    }
+
+    fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
+        self.rows.scan(family, range, reverse)
+    }
+}
+
+impl Engine for Disk {
+    fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
+        drop(self.step()?);
+        self.rows.write(batch)
+    }
+
+    fn sync(&self) -> Result<(), StorageError> {
+        self.persist()
+    }
+
+    fn snapshot(&self) -> Arc<dyn View> {
+        self.rows.snapshot()
+    }
+
+    fn stats(&self) -> EngineStats {
+        self.rows.stats()
+    }
+}
+
+impl Base for Disk {
+    fn admit(&self, _bytes: usize, _may_wait: bool) -> Result<bool, StorageError> {
+        Ok(true)
+    }
+
+    fn write_unlogged(
+        &self,
+        _batch: &WriteBatch,
+        ops: Vec<Op<'_>>,
+        position: Position,
+        may_wait: bool,
+    ) -> Result<bool, StorageError> {
+        let mut state = self.step()?;
+        if state.base_is_full {
+            return Err(no_space());
+        }
+        if state.stalls && !may_wait {
+            return Ok(false);
+        }
+        self.rows.write(&ops.into_iter().collect::<WriteBatch>())?;
+        state.position = Some(position);
+        let flushes = state.flushes_eagerly;
+        drop(state);
+        if flushes {
+            // A background flush reports nothing to the writer.
+            let _ = self.flush_all(false);
+        }
+        Ok(true)
+    }
+
+    fn write_first_position(&self, position: Position) -> Result<(), StorageError> {
+        self.step()?.position = Some(position);
+        Ok(())
+    }
+
+    fn position(&self) -> Result<Option<Position>, StorageError> {
+        Ok(self.state().position)
+    }
+
+    fn flushed_position(&self) -> Result<Option<Position>, StorageError> {
+        let state = self.state();
+        Ok(if state.bug == Some(Bug::EarlyTruncation) { state.position } else { state.flushed })
+    }
+
+    fn flush_all(&self, _waits: bool) -> Result<(), StorageError> {
+        let runs_hook = self.state().bug != Some(Bug::FlushAheadOfJournal);
+        if let Some(hook) = self.hook.lock().as_ref().filter(|_| runs_hook) {
+            hook();
+        }
+        self.persist()
+    }
+
+    fn before_flush(&self, hook: FlushHook) {
+        *self.hook.lock() = Some(hook);
+    }
+}

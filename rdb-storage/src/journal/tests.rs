@@ -1,0 +1,262 @@
+//! Runs the journal on the simulated disk, against a model.
+
+use super::{
+    simulated::{Bug, Disk, Rng},
+    *,
+};
+use crate::{
+    MemoryEngine,
+    conformance::{self, Subject},
+};
+
+const OPTIONS: JournalOptions =
+    JournalOptions { memory_bytes: 2000, journal_bytes: 8192, segment_bytes: 1024, salt: 38 };
+const FAMILIES: [Family; 3] = [Family::RaftLog, Family::OriginLog, Family::Data];
+
+fn open(disk: &Disk) -> Result<JournalEngine, StorageError> {
+    JournalEngine::over(Arc::new(disk.clone()), Arc::new(disk.clone()), OPTIONS)
+}
+
+fn started(disk: &Disk) -> JournalEngine {
+    let engine = open(disk).unwrap();
+    engine.start_journal().unwrap();
+    engine
+}
+
+type Contents = Vec<Vec<(Bytes, Bytes)>>;
+
+fn contents(view: &dyn View, range: &KeyRange, reverse: bool) -> Contents {
+    let rows = |family| view.scan(family, range, reverse).map(Result::unwrap).collect::<Vec<_>>();
+    FAMILIES.into_iter().map(rows).collect()
+}
+
+fn everything(view: &dyn View) -> Contents {
+    contents(view, &KeyRange::all(), false)
+}
+
+fn random_batch(rng: &mut Rng) -> WriteBatch {
+    let mut batch = WriteBatch::new();
+    for _ in 0..1 + rng.below(4) {
+        let (family, key) = (FAMILIES[rng.below(3)], rng.below(24) as u8);
+        let length = if rng.below(50) == 0 { 1500 } else { rng.below(80) };
+        match rng.below(8) {
+            0 => batch.delete(family, [key]),
+            1 => batch.delete_range(family, [key], [key + rng.below(16) as u8]),
+            _ => batch.put(family, [key], vec![rng.below(256) as u8; length]),
+        }
+    }
+    batch
+}
+
+/// Writes at random until the process stops. Adds each state that a crash may now leave to `allowed`, oldest first.
+fn work(
+    engine: &JournalEngine,
+    disk: &Disk,
+    rng: &mut Rng,
+    allowed: &mut Vec<Contents>,
+) -> Result<(), StorageError> {
+    let (model, mut initial) = (MemoryEngine::new(), WriteBatch::new());
+    for (family, rows) in FAMILIES.into_iter().zip(everything(engine)) {
+        rows.into_iter().for_each(|(key, value)| initial.put(family, key, value));
+    }
+    model.write(&initial)?;
+    let mut frozen = (engine.snapshot(), model.snapshot());
+    for _ in 0..rng.below(120) {
+        let mut state = disk.state();
+        (state.files_are_full, state.base_is_full) = (rng.below(8) == 0, rng.below(12) == 0);
+        (state.stalls, state.flushes_eagerly) = (rng.below(4) == 0, rng.below(30) == 0);
+        drop(state);
+        let result = match rng.below(40) {
+            0 | 1 => engine.start_journal(),
+            2 | 3 => engine.maintain(&|| false),
+            4 => engine.reclaim(&|| false),
+            5..12 => engine.sync().map(|()| *allowed = vec![everything(&model)]),
+            _ => {
+                let (batch, before) = (random_batch(rng), everything(&model));
+                model.sync()?;
+                model.write(&batch)?;
+                allowed.push(everything(&model));
+                let written = match engine.write_without_waiting(&batch) {
+                    Ok(false) => engine.write(&batch),
+                    written => written.map(drop),
+                };
+                if written.as_ref().is_err_and(StorageError::is_no_space) {
+                    // Only a batch that was merely stalled may still appear, until the next sync.
+                    model.crash(0);
+                    allowed.push(before);
+                    engine.sync()?;
+                    *allowed = vec![everything(&model)];
+                }
+                written
+            }
+        };
+        match result {
+            Err(error) if !error.is_no_space() => return Err(error),
+            _ => {}
+        }
+        let (start, reverse) = (rng.below(24) as u8, rng.below(2) == 0);
+        let range = KeyRange::new(vec![start], vec![rng.below(30) as u8]);
+        assert_eq!(contents(engine, &range, reverse), contents(&model, &range, reverse));
+        for family in FAMILIES {
+            assert_eq!(engine.get(family, &[start])?, model.get(family, &[start])?);
+        }
+        if rng.below(10) == 0 {
+            assert_eq!(everything(&*frozen.0), everything(&*frozen.1));
+            frozen = (engine.snapshot(), model.snapshot());
+        }
+    }
+    Ok(())
+}
+
+/// Stops the process at random operations, also during the switch and during recovery.
+fn simulate(seed: u64, bug: Option<Bug>) -> Result<(), String> {
+    let (disk, mut rng) = (Disk::default(), Rng::new(seed));
+    disk.state().bug = bug;
+    let mut allowed = vec![everything(&MemoryEngine::new())];
+    for round in 0..8 {
+        disk.state().steps_left = [Some(rng.below(8)), Some(rng.below(300)), None][rng.below(3)];
+        let outcome = match open(&disk) {
+            Ok(engine) if allowed.contains(&everything(&engine)) => {
+                allowed = vec![everything(&engine)];
+                work(&engine, &disk, &mut rng, &mut allowed)
+            }
+            Ok(_) => return Err(format!("round {round}: not a prefix with all synced batches")),
+            Err(error) => Err(error),
+        };
+        match outcome {
+            Err(error) if !matches!(error, StorageError::Io { .. }) => {
+                return Err(format!("round {round}: {error}"));
+            }
+            _ if rng.below(3) == 0 => disk.kill(),
+            _ => disk.lose_power(&mut rng),
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn crashes_keep_a_prefix_with_everything_synced() {
+    for seed in 0..100 {
+        assert_eq!(simulate(seed, None), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn planted_bugs_are_found() {
+    for bug in [
+        Bug::ReplaySkipsRecord,
+        Bug::SyncedSegmentTorn,
+        Bug::EarlyTruncation,
+        Bug::FlushAheadOfJournal,
+        Bug::NamesNotSynced,
+    ] {
+        assert!((0..200).any(|seed| simulate(seed, Some(bug)).is_err()), "{bug:?}");
+    }
+}
+
+#[test]
+fn the_journal_conforms() {
+    struct Simulated(Disk, Arc<JournalEngine>);
+    impl Subject for Simulated {
+        fn engine(&self) -> Arc<dyn Engine> {
+            self.1.clone()
+        }
+
+        fn reopen(&mut self) {
+            self.0.lose_power(&mut Rng::new(1));
+            self.1 = Arc::new(open(&self.0).unwrap());
+        }
+    }
+    conformance::run(&|| {
+        let disk = Disk::default();
+        let engine = Arc::new(started(&disk));
+        Box::new(Simulated(disk, engine))
+    });
+}
+
+/// A killed process's disk with several segments of synced batches, and its contents.
+fn synced_disk() -> (Disk, Contents) {
+    let disk = Disk::default();
+    let engine = started(&disk);
+    for number in 0..16_u8 {
+        let mut batch = WriteBatch::new();
+        batch.put(FAMILIES[usize::from(number % 3)], [number % 5], [number; 100]);
+        engine.write(&batch).unwrap();
+    }
+    engine.sync().unwrap();
+    let expected = everything(&engine);
+    disk.kill();
+    assert_eq!(disk.state().names.len(), 3);
+    (disk, expected)
+}
+
+#[test]
+fn a_flipped_bit_is_rejected_or_harmless() {
+    let mut rejected = 0;
+    for at in (0..3 * OPTIONS.segment_bytes).step_by(7) {
+        let (disk, expected) = synced_disk();
+        let (inode, offset) = (at / OPTIONS.segment_bytes, at % OPTIONS.segment_bytes);
+        disk.state().inodes[inode].current[offset] ^= 1 << (at % 8);
+        match open(&disk) {
+            Ok(engine) => assert_eq!(everything(&engine), expected, "byte {at}"),
+            Err(error) => {
+                assert!(error.is_corruption(), "{error}");
+                rejected += 1;
+            }
+        }
+    }
+    assert!(rejected > 300, "{rejected}");
+}
+
+#[test]
+fn a_missing_or_truncated_segment_is_rejected() {
+    for inode in 0..3 {
+        let (disk, _) = synced_disk();
+        disk.state().names.retain(|_, it| *it != inode);
+        assert!(open(&disk).is_err_and(|error| error.is_corruption()), "without {inode}");
+        for length in [0, 100, 152] {
+            let (disk, _) = synced_disk();
+            disk.state().inodes[inode].current.truncate(length);
+            let position = Base::position(&disk).unwrap().unwrap();
+            let replayed = recovery::replay(&disk, position, &mut |_, _| Ok(()));
+            assert!(replayed.is_err_and(|error| error.is_corruption()), "{inode} at {length}");
+        }
+    }
+}
+
+#[test]
+fn truncated_log_rows_never_reach_the_base_and_the_limits_hold() {
+    for is_truncated in [true, false] {
+        let disk = Disk::default();
+        let engine = started(&disk);
+        for number in 0..500_u32 {
+            let mut batch = WriteBatch::new();
+            batch.put(Family::RaftLog, number.to_be_bytes(), [7; 60]);
+            if is_truncated {
+                batch.delete_range(Family::RaftLog, [0; 4], number.saturating_sub(4).to_be_bytes());
+            }
+            engine.write(&batch).unwrap();
+            assert!(engine.tables.memory_bytes() <= OPTIONS.memory_bytes + 300);
+            let bytes = disk.state().names.len() * OPTIONS.segment_bytes;
+            assert!(bytes <= OPTIONS.journal_bytes * 3 / 2);
+            assert!(!is_truncated || disk.stats().estimated_keys(Family::RaftLog) == 0);
+        }
+        assert_eq!(everything(&engine)[0].len(), if is_truncated { 5 } else { 500 });
+        (0..=IDLE_PASSES).for_each(|_| engine.maintain(&|| false).unwrap());
+        assert_eq!((disk.state().names.len(), engine.tables.memory_bytes()), (1, 0));
+    }
+}
+
+#[test]
+fn a_batch_that_found_no_space_never_appears_and_retries_take_no_space() {
+    let disk = Disk::default();
+    let engine = started(&disk);
+    let mut batch = WriteBatch::new();
+    FAMILIES.into_iter().for_each(|family| batch.put(family, "key", "value"));
+    disk.state().base_is_full = true;
+    (0..100).for_each(|_| assert!(engine.write(&batch).unwrap_err().is_no_space()));
+    assert_eq!(engine.log.get().unwrap().last(), 2);
+    assert!(everything(&engine).iter().all(Vec::is_empty));
+    disk.lose_power(&mut Rng::new(1));
+    assert!(everything(&open(&disk).unwrap()).iter().all(Vec::is_empty));
+}
