@@ -323,9 +323,9 @@ impl Peer {
         &self.corruption
     }
 
-    /// A point-in-time view of the store's data.
+    /// A point-in-time view of the store's data, without its Raft and origin logs.
     pub fn snapshot(&self) -> Arc<dyn View> {
-        self.engine.snapshot()
+        self.engine.snapshot_without_logs()
     }
 
     /// The number of queued operations.

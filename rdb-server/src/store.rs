@@ -373,6 +373,7 @@ impl StoreCore {
     pub fn start(self: &Arc<Self>) -> JoinHandle<()> {
         self.monitor_disk();
         self.mark_format();
+        self.start_journal();
         let core = self.clone();
         self.tasks.spawn(async move {
             let result = tokio::select! {

@@ -8,8 +8,8 @@ use rdb_raft::{FileSpool, MemorySpool};
 use rdb_runtime::disk_space::kept_bytes;
 use rdb_runtime::host;
 use rdb_storage::{
-    Committer, DataDir, DataDirError, Engine, MemoryEngine, OnFatal, Reserve, ReserveFile,
-    RocksEngine, Scaling, Unlimited,
+    Committer, DataDir, DataDirError, Engine, JournalEngine, JournalOptions, MemoryEngine, OnFatal,
+    Reserve, ReserveFile, Scaling, Unlimited,
 };
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -38,15 +38,18 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
                 path: path.clone(),
                 source,
             })?;
+            let memory_bytes = memory_bytes(config);
+            let disk_bytes = reserve.space().map_or(0, |space| space.total_bytes);
+            let journal = JournalOptions::plan(memory_bytes, disk_bytes);
             let (options, scaling) = Scaling::plan(
-                memory_bytes(config),
+                memory_bytes - journal.memory_bytes(),
                 max_base_buffer_bytes(&reserve, reserve_bytes),
-                reserve.space().map_or(0, |space| space.total_bytes),
+                disk_bytes,
             );
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let scaling = scaling.with_cores(cores);
             let engine: Arc<dyn Engine> =
-                Arc::new(RocksEngine::open_scaled(&data_dir.db_path(), options, scaling)?);
+                Arc::new(JournalEngine::open(&data_dir.db_path(), options, scaling, journal)?);
             data_dir.mark_initialised()?;
             let spool = FileSpool::new(path.join("snapshots")).map_err(|source| {
                 DataDirError::Io { doing: "use", path: path.join("snapshots"), source }

@@ -8,6 +8,7 @@
 use super::StoreCore;
 use crate::peer_manager::PeerManager;
 use futures::FutureExt;
+use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_runtime::disk_space::{self, Action, Level, SpaceMonitor};
 use rdb_runtime::error::Ending;
 use rdb_runtime::tasks::blocking;
@@ -53,6 +54,39 @@ impl StoreCore {
                 let mark = move || core.data_dir.as_ref().map(DataDir::mark_collections);
                 // A full disk is reported elsewhere. Try again.
                 if !matches!(blocking(mark).await, Ok(Some(Err(_)))) {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Spawns a task that switches the engine to its journal once every member is upgraded. Until then, a partial upgrade
+    /// can be rolled back.
+    pub(super) fn start_journal(self: &Arc<Self>) {
+        if !self.has_data_dir() {
+            return;
+        }
+        let core = self.clone();
+        self.tasks.spawn(async move {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let tables = core.namespaces.tables();
+                // The tables are empty until the metadata has been applied here.
+                if !tables.stores.contains_key(&core.me)
+                    || tables
+                        .require_wire_minor(WIRE_MINOR_COLLECTIONS, "start the journal")
+                        .is_err()
+                {
+                    continue;
+                }
+                let core = core.clone();
+                let start = move || {
+                    let is_marked =
+                        core.data_dir.as_ref().is_some_and(|it| it.mark_journal().is_ok());
+                    is_marked && core.engine.start_journal().is_ok()
+                };
+                // A full or failed disk is reported elsewhere. Try again.
+                if !matches!(blocking(start).await, Ok(false)) {
                     return;
                 }
             }

@@ -8,6 +8,7 @@ use crate::{LONG_TIMEOUTS, client_of, mixed_cluster, released};
 use rdb_client::{PutOptions, ReadOptions};
 use rdb_proto::backup::{Record, Records, RestoreRequest, restore_request::Step};
 use rdb_testkit::node::Node;
+use rdb_testkit::wait::{ensure, eventually};
 use rdb_types::Reason;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,4 +126,33 @@ async fn pubsub_skips_an_older_store_and_its_cluster_opts_in_to_numbered_databas
     let steps = [("SELECT 1", "-ERR DB index is out of range: start"), ("PUBLISH c x", ":1")];
     Resp::connect(ports[0].addr()).await.expect(&steps).await;
     assert_eq!(subscriber.reply().await, r#"["message", "c", "x"]"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn a_partial_upgrade_rolls_back_and_a_complete_one_starts_the_journal() {
+    let mut cluster = mixed_cluster(&[2], &[]).await;
+    let (client, old) = (cluster.client(), released("rdb-server"));
+    client.put("default", "k", "v", PutOptions::default()).await.unwrap();
+    for (store, program) in [(0, &*old), (0, server()), (2, server())] {
+        assert!(cluster.stop(store).await.success());
+        cluster.node_mut(store).set_program(program);
+        cluster.launch(store);
+        cluster.wait_all_ready().await;
+    }
+    let db = cluster.node(0).data_dir().join("db");
+    eventually(crate::TIMEOUT, "the journal has started", async || {
+        let mut files = db.read_dir().unwrap().flatten();
+        let found = files.any(|file| file.path().extension().is_some_and(|it| it == "journal"));
+        ensure(found, "there is no segment")
+    })
+    .await
+    .unwrap();
+    assert_eq!(client.get("default", "k", ReadOptions::default()).await.unwrap().value, "v");
+
+    assert!(cluster.stop(0).await.success());
+    cluster.node_mut(0).set_program(&old);
+    cluster.launch(0);
+    assert!(!cluster.node_mut(0).wait_exit(crate::TIMEOUT).await.unwrap().success());
+    assert!(cluster.node(0).log_since_start().contains("format version 4"));
 }

@@ -4,7 +4,7 @@ use crate::support::calls::{LONG_TIMEOUT, Plain, refused, text};
 use crate::support::cluster::{Cluster, DATA, START};
 use crate::support::http;
 use crate::support::wait::eventually;
-use rdb_storage::{RocksEngine, RocksOptions};
+use rdb_storage::JournalEngine;
 use rdb_testkit::corrupt::flip_bit;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -38,9 +38,9 @@ async fn put_all(store: &Plain) {
     }
 }
 
-/// Flushes a stopped store's write-ahead log to SST files.
+/// Flushes a stopped store's journal to SST files.
 fn flush(data_dir: &Path) {
-    let engine = RocksEngine::open(&data_dir.join("db"), RocksOptions::default()).unwrap();
+    let engine = JournalEngine::open_default(&data_dir.join("db")).unwrap();
     engine.flush().unwrap();
 }
 

@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use rdb_proto::kv;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::raft::{CreateNamespaceRequest, NamespaceReport, Policies};
-use rdb_storage::{Family, KeyRange, RocksEngine, RocksOptions, View};
+use rdb_storage::{Family, JournalEngine, KeyRange, View};
 use rdb_testkit::wait::ensure;
 use rdb_types::{GlobalKey, NamespaceId};
 use std::collections::BTreeMap;
@@ -316,7 +316,7 @@ async fn keys_deleted_while_a_store_was_down_stay_deleted() {
         tokio::time::sleep(Duration::from_secs(2)).await;
         cluster.kill(2);
         let db = cluster.node(2).data_dir().join("db");
-        let engine = RocksEngine::open(&db, RocksOptions::default()).unwrap();
+        let engine = JournalEngine::open_default(&db).unwrap();
         let range = KeyRange::prefix(&GlobalKey::namespace_start(NamespaceId(id)));
         let left = engine.scan(Family::Data, &range, false).count();
         drop(engine);

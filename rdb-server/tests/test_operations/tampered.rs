@@ -9,7 +9,7 @@ use prost::Message;
 use rdb_proto::raft::OriginEntry;
 use rdb_region::eventual::EventualState;
 use rdb_region::layout::eventual as layout;
-use rdb_storage::{Engine, Family, RocksEngine, RocksOptions, View, WriteBatch};
+use rdb_storage::{Engine, Family, JournalEngine, View, WriteBatch};
 use rdb_testkit::wait::ensure;
 use rdb_types::{Dot, GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp};
 
@@ -38,7 +38,7 @@ async fn wait_for_nonzero(
 }
 
 /// Removes a record from a replica and updates the digest, as if the replica had never had it.
-fn lose(engine: &RocksEngine, namespace: NamespaceId, key: &str) {
+fn lose(engine: &JournalEngine, namespace: NamespaceId, key: &str) {
     let region = RegionId(DATA);
     let global = GlobalKey::new(namespace, key.as_bytes());
     let stored = engine.get(Family::Data, global.as_bytes()).unwrap();
@@ -54,7 +54,7 @@ fn lose(engine: &RocksEngine, namespace: NamespaceId, key: &str) {
 }
 
 /// Moves the timestamp of the store's last own write an hour ahead.
-fn postdate(engine: &RocksEngine, namespace: NamespaceId) {
+fn postdate(engine: &JournalEngine, namespace: NamespaceId) {
     let (region, origin) = (RegionId(DATA), StoreId::new(TAMPERED as u64 + 1).unwrap());
     let state = EventualState::load(region, namespace, engine).unwrap();
     let sequence = state.vector.get(origin);
@@ -85,7 +85,7 @@ async fn tampered_data_is_counted_and_repaired_or_held() {
     let id = async |name| NamespaceId(client.describe_namespace(name).await.unwrap().id);
     let (cart_id, logs_id) = (id("cart").await, id("logs").await);
     let db = cluster.node(TAMPERED).data_dir().join("db");
-    let engine = RocksEngine::open(&db, RocksOptions::default()).unwrap();
+    let engine = JournalEngine::open_default(&db).unwrap();
     lose(&engine, cart_id, "kept");
     postdate(&engine, logs_id);
     drop(engine);
@@ -113,7 +113,7 @@ async fn a_diverged_replica_is_repaired_under_write_load() {
     let id = cluster.client().describe_namespace("cart").await.unwrap().id;
     cluster.kill(TAMPERED);
     let db = cluster.node(TAMPERED).data_dir().join("db");
-    lose(&RocksEngine::open(&db, RocksOptions::default()).unwrap(), NamespaceId(id), "kept");
+    lose(&JournalEngine::open_default(&db).unwrap(), NamespaceId(id), "kept");
     let mut writers = tokio::task::JoinSet::new();
     for cart in carts.clone() {
         writers.spawn(async move {

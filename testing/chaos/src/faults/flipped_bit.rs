@@ -101,7 +101,7 @@ fn list(dir: &Path, files: &mut Vec<PathBuf>) {
 fn fits(kind: FileKind, path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     match kind {
-        FileKind::WriteAheadLog => name.ends_with(".log"),
+        FileKind::WriteAheadLog => name.ends_with(".log") || name.ends_with(".journal"),
         FileKind::SortedFile => name.ends_with(".sst"),
         FileKind::Manifest => name.starts_with("MANIFEST") || name == "CURRENT" || name == "STORE",
         // Skip RocksDB's info log, which is never read back.

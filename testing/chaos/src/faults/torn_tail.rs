@@ -1,4 +1,5 @@
-//! Simulates power loss by appending half a record, zeros or garbage to the write-ahead log.
+//! Simulates power loss by appending half a record, zeros or garbage to the write-ahead log. Garbage is also written
+//! after the last record of the journal, if the store has one.
 //!
 //! Synced records stay intact, since no store can detect a record that vanished entirely. After half
 //! a record or zeros, the store must start and lose nothing. It may treat garbage as corruption and
@@ -93,6 +94,32 @@ fn newest_log(data_dir: &Path) -> Result<PathBuf, Error> {
         .ok_or_else(|| Error::Harness(format!("{} has no write-ahead log", db.display())))
 }
 
+/// The size of a journal record's header. It ends with the payload length and the kind, and has the record number at byte 16.
+const JOURNAL_HEADER: usize = 40;
+
+/// Overwrites up to `bytes` after the last record of the newest journal segment. Segments are preallocated, so a torn write
+/// does not extend the file.
+fn tear_journal(data_dir: &Path, bytes: usize, rng: &mut Rng) -> std::io::Result<()> {
+    let paths = fs::read_dir(data_dir.join("db"))?.flatten().map(|entry| entry.path());
+    let Some(path) = paths.filter(|path| path.extension().is_some_and(|it| it == "journal")).max()
+    else {
+        return Ok(());
+    };
+    let mut segment = fs::read(&path)?;
+    let word = |at: usize| Some(u64::from_le_bytes(*segment.get(at..)?.first_chunk::<8>()?));
+    let mut number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
+    let mut end = 0;
+    // Kinds 1 and 2 are numbered records.
+    while word(end + 16) == number
+        && let Some(last) = word(end + 32).filter(|last| matches!(last >> 32, 1 | 2))
+    {
+        end += (JOURNAL_HEADER + last as u32 as usize).next_multiple_of(8);
+        number = number.map(|number| number + 1);
+    }
+    segment.iter_mut().skip(end).take(bytes).for_each(|byte| *byte = rng.below(256) as u8);
+    fs::write(path, segment)
+}
+
 impl Fault for TornTail {
     fn plan(&self) -> String {
         let what = match self.tail {
@@ -117,6 +144,9 @@ impl Fault for TornTail {
             let tail = self.tail(&log);
             let mut file = File::options().append(true).open(&path).map_err(cannot)?;
             file.write_all(&tail).map_err(cannot)?;
+            let data_dir = ctx.cluster.node(self.store).data_dir();
+            tear_journal(data_dir, self.bytes as usize, &mut self.rng)
+                .map_err(|error| Error::because(data_dir.display(), error))?;
             let description = format!(
                 "{} bytes appended at offset {} of {}",
                 tail.len(),
