@@ -67,6 +67,10 @@ pub trait Budget {
     fn reserve(&self, bytes: usize) -> Result<(), Abort>;
     /// Returns an error that makes the command start over with `bytes` reserved.
     fn demand(&self, bytes: usize) -> Abort;
+    /// Fails if the caller would discard a reply of this size. A script checks before it copies each value.
+    fn check_reply(&self, _bytes: usize) -> Result<(), Abort> {
+        Ok(())
+    }
 }
 
 /// The state and settings that all connections share.

@@ -5,6 +5,7 @@
 use super::limits::{Limits, MAX_MEMORY_BYTES, raise};
 use crate::float;
 use crate::reply::Reply;
+use crate::storage::Budget;
 use bytes::Bytes;
 use mlua::{IntoLua, Lua, Table, Value};
 
@@ -74,14 +75,20 @@ fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> mlua::Result<Value> {
     lua.create_table_from([(tag, value)]).map(Value::Table)
 }
 
-pub(super) fn to_reply(value: &Value, is_resp3: bool, limits: &Limits) -> mlua::Result<Reply> {
-    Walk { is_resp3, limits, bytes: 0 }.reply(value, 0)
+pub(super) fn to_reply(
+    value: &Value,
+    is_resp3: bool,
+    limits: &Limits,
+    budget: &dyn Budget,
+) -> mlua::Result<Reply> {
+    Walk { is_resp3, limits, budget, bytes: 0 }.reply(value, 0)
 }
 
 /// A bounded walk over Lua tables, which may contain each other many times, or themselves.
 struct Walk<'a> {
     is_resp3: bool,
     limits: &'a Limits,
+    budget: &'a dyn Budget,
     bytes: usize,
 }
 
@@ -92,6 +99,7 @@ impl Walk<'_> {
         if self.bytes > MAX_MEMORY_BYTES || depth > MAX_DEPTH {
             return raise("a value is too large or too deeply nested");
         }
+        self.budget.check_reply(self.bytes).or_else(|abort| self.limits.fail(abort))?;
         self.limits.check_size(self.bytes)
     }
 
@@ -145,9 +153,10 @@ impl Walk<'_> {
             && let text @ Value::String(_) = fields.raw_get("string")?
             && let Reply::Bulk(bytes) = self.reply(&text, depth)?
         {
-            return Ok(Some(
-                String::from_utf8(bytes.to_vec()).map_or(Reply::Bulk(bytes), Reply::Verbatim),
-            ));
+            return Ok(Some(match String::from_utf8(Vec::from(bytes)) {
+                Ok(text) => Reply::Verbatim(text),
+                Err(error) => Reply::Bulk(error.into_bytes().into()),
+            }));
         }
         if let Value::Table(map) = table.raw_get("map")? {
             let pairs = map.pairs().map(|pair| {

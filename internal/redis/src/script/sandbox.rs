@@ -109,7 +109,7 @@ fn execute(state: &State, db: &mut Db, call: &Call) -> mlua::Result<Reply> {
             })?;
         state.run.call((script, command, keys, arguments, seed))
     })?;
-    to_reply(&result, is_resp3, limits)
+    to_reply(&result, is_resp3, limits, db.budget)
 }
 
 fn command_of(db: &Db, args: MultiValue) -> Outcome<Vec<Bytes>> {

@@ -16,12 +16,19 @@ struct Setting {
     timeout: Duration,
     seed: u64,
     reserved_bytes: usize,
+    max_reply_bytes: usize,
 }
 
 impl Default for Setting {
     fn default() -> Setting {
         let timeout = Duration::from_secs(600);
-        Setting { memory: Memory::default(), timeout, seed: 0, reserved_bytes: MAX_BYTES }
+        Setting {
+            memory: Memory::default(),
+            timeout,
+            seed: 0,
+            reserved_bytes: MAX_BYTES,
+            max_reply_bytes: MAX_BYTES,
+        }
     }
 }
 
@@ -62,6 +69,13 @@ impl Budget for Setting {
 
     fn demand(&self, bytes: usize) -> Abort {
         self.memory.demand(bytes)
+    }
+
+    fn check_reply(&self, bytes: usize) -> Result<(), Abort> {
+        match bytes > self.max_reply_bytes {
+            true => Err(Abort::Rejected(format!("stopped at {} MiB", bytes >> 20))),
+            false => Ok(()),
+        }
     }
 }
 
@@ -196,6 +210,18 @@ fn calls_with_as_many_arguments_as_lua_allows_do_not_panic() {
         end
         return passed > 0";
     assert_eq!(eval(script), "Ok(Integer(1))");
+}
+
+#[test]
+fn a_reply_is_not_built_beyond_the_callers_limit() {
+    let setting = Setting { max_reply_bytes: 5 << 19, ..Setting::default() };
+    let copies = |count: usize| {
+        setting.eval(&format!(
+            "local t, v = {{}}, ('x'):rep(2^20) for i = 1, {count} do t[i] = v end return t"
+        ))
+    };
+    assert_eq!(copies(30).unwrap_err().to_string(), "stopped at 3 MiB");
+    assert_eq!(copies(2).unwrap().size() >> 20, 2);
 }
 
 #[test]

@@ -13,12 +13,15 @@ use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_redis::changes::Changes;
 use rdb_redis::reply::{Abort, Reply};
-use rdb_redis::storage::Budget;
+use rdb_redis::storage::{Budget, MAX_BYTES};
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use rdb_types::collection::{Header, Kind};
 use std::sync::Arc;
 use tokio::time::Instant;
+
+/// The metadata key of the error that stops a script whose reply is too large to travel.
+const OVERSIZED: &str = "oversized";
 
 /// The outcome of evaluating a job.
 pub(super) enum Verdict {
@@ -47,6 +50,10 @@ impl Evaluation {
         for work in works {
             let verdict = self.verdict(work).unwrap_or_else(|error| match self.is_alone {
                 _ if error.is_unknown() => Verdict::Final(failed(&error)),
+                // Its store then starts with the reservation that a large script needs.
+                _ if error.metadata.contains_key(OVERSIZED) => {
+                    Verdict::Final(moved(Placement::Local, MAX_BYTES))
+                }
                 // A job that runs by itself waits for a switch that has begun.
                 _ if error.reason == Reason::WrongMode => {
                     Verdict::Final(moved(Placement::Local, 0))
@@ -149,7 +156,7 @@ impl Evaluation {
     }
 }
 
-/// Stops a command that is slow for a batch when it next accounts for memory.
+/// Stops a command that is slow for a batch when it next accounts for memory, and a script whose reply cannot travel.
 struct TimeBudget<'a> {
     memory: &'a Reservation,
     until: Option<Instant>,
@@ -169,5 +176,13 @@ impl Budget for TimeBudget<'_> {
 
     fn demand(&self, bytes: usize) -> Abort {
         Budget::demand(self.memory, bytes)
+    }
+
+    fn check_reply(&self, bytes: usize) -> Result<(), Abort> {
+        if bytes <= MAX_JOB_BYTES {
+            return Ok(());
+        }
+        let error = Error::new(Reason::Refused, "the reply is too large to travel between stores");
+        Err(to_abort(error.with(OVERSIZED, true)))
     }
 }
