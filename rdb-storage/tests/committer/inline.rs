@@ -1,10 +1,13 @@
 //! Writes on the submitter's thread keep the committer's order and error handling.
 
-use std::sync::{Arc, Mutex, mpsc};
+use std::{
+    sync::{Arc, Mutex, mpsc},
+    time::{Duration, Instant},
+};
 
 use rdb_storage::{
-    Committer, Durability, Engine, EngineStats, Family, KeyRange, MemoryEngine, Scan, StorageError,
-    Submission, View, WriteBatch,
+    Committer, CommitterStats, Durability, Engine, EngineStats, Family, KeyRange, MemoryEngine,
+    Scan, StorageError, Submission, View, WriteBatch,
 };
 
 use super::{Fatal, OUTCOMES, block_on, next_ok, put, report, staged};
@@ -90,8 +93,13 @@ fn an_idle_committer_writes_inline_and_syncs_on_its_threads() {
     }
     block_on(committer.write_inline(set(&vec![0; 1 << 20]))).unwrap();
     assert_eq!(engine.attempts(), 3, "a large batch is queued");
-    let stats = committer.stats();
-    assert_eq!((stats.submissions, stats.groups, stats.queued_bytes), (4, 4, 0));
+    // The committer counts a group after its written callbacks have run.
+    let expected = CommitterStats { submissions: 4, groups: 4, queued_bytes: 0 };
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while committer.stats() != expected {
+        assert!(Instant::now() < deadline, "{:?}", committer.stats());
+        std::thread::yield_now();
+    }
 
     committer.shutdown();
     assert_eq!(Arc::strong_count(&engine), 1);
