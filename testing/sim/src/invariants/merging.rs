@@ -5,7 +5,7 @@
 //! - An element is absent if an acknowledged removal saw it.
 //!
 //! Each element is added once. Redis replies carry no timestamps, so the order of two calls is known only if one store
-//! served both, or if they are far apart and the clocks are right.
+//! served both, or if they are far apart and their stores know the time.
 
 use rdb_types::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +27,9 @@ pub struct Call {
     pub began_ms: u64,
     /// The simulated time at which it was acknowledged, or `None` if its outcome is unknown.
     pub acknowledged_ms: Option<u64>,
+    /// Whether the store had rebooted and not reached a majority since. Its timestamps then continue from its last ones,
+    /// so the write can lose a conflict with an earlier write of another store.
+    pub may_be_backdated: bool,
 }
 
 /// The time of a region's seal in simulated milliseconds, and its participants.
@@ -43,9 +46,10 @@ impl Call {
     }
 
     fn precedes(&self, later: &Call, clocks_are_right: bool) -> bool {
+        let is_timely = clocks_are_right && !later.may_be_backdated;
         self.acknowledged_ms.is_some_and(|at_ms| {
             (self.store == later.store && at_ms < later.began_ms)
-                || (clocks_are_right && at_ms + ORDERED_AFTER_MS < later.began_ms)
+                || (is_timely && at_ms + ORDERED_AFTER_MS < later.began_ms)
         })
     }
 }
@@ -147,7 +151,8 @@ mod tests {
     }
 
     fn call(id: u64, began_ms: u64) -> Call {
-        Call { store: store(id), began_ms, acknowledged_ms: Some(began_ms + 10) }
+        let acknowledged_ms = Some(began_ms + 10);
+        Call { store: store(id), began_ms, acknowledged_ms, may_be_backdated: false }
     }
 
     fn unknown(id: u64, began_ms: u64) -> Call {
@@ -203,6 +208,16 @@ mod tests {
             let verdict = elements.check(&[], faults(clocks_are_right));
             assert_eq!(verdict.is_ok(), explains, "{delete:?}, {clocks_are_right}");
         }
+    }
+
+    #[test]
+    fn a_backdated_element_may_lose_to_an_earlier_delete_of_another_store_only() {
+        let added = Call { may_be_backdated: true, ..call(1, 5_000) };
+        let explains = [1, 2].map(|id| {
+            let removals = vec![Removal { call: call(id, 0), element: None, seen: Vec::new() }];
+            Elements { added: [(1, added)].into(), removals }.check(&[], faults(true)).is_ok()
+        });
+        assert_eq!(explains, [false, true]);
     }
 
     #[test]

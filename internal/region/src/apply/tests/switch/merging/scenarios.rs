@@ -241,6 +241,17 @@ fn each_element_that_a_concurrent_write_hides_is_listed() {
 }
 
 #[test]
+fn an_element_that_a_synced_delete_hides_is_listed() {
+    for order in [[(A, B), (B, A), (A, C)], [(B, A), (A, B), (B, C)], [(B, C), (C, A), (A, B)]] {
+        let mut cluster = Cluster::with(&[]);
+        cluster.run(&[(A, Hset(0), 1), (B, Del, 0), (B, Hset(1), 2), (A, Hset(2), 3)]);
+        order.into_iter().for_each(|(from, to)| cluster.sync(from, to, None));
+        assert_eq!(cluster.settled(), [(1, 2), (2, 3)]);
+        cluster.assert_conflicts(&[lost_element((RecordKind::Hash, 0), 1)]);
+    }
+}
+
+#[test]
 fn an_element_that_a_losing_kind_hides_is_listed() {
     let mut cluster = Cluster::with(&[]);
     cluster.run(&[(A, Hset(0), 1), (B, Sadd(0), 0), (A, Hset(1), 2)]);
