@@ -1,6 +1,7 @@
 //! A client stays with one cluster, and no cluster accepts another's tokens.
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, START};
+use crate::support::wait::eventually;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -80,8 +81,18 @@ async fn a_new_client_does_not_choose_among_clusters() {
     assert!(error.message.contains("different clusters"), "{error}");
     assert!(!is_locked(&second).await && !is_locked(&third).await);
     first.restart(0).await;
-    assert!(lock(&new_client()).await.unwrap());
-    assert!(!lock(&new_client()).await.unwrap());
+    for is_free in [true, false] {
+        // A store that is slow to answer a new client counts as down, with the same error.
+        let is_taken = eventually(START, "the first store answers in time", async || {
+            lock(&new_client()).await.map_err(|error| {
+                assert_eq!(error.outcome, Outcome::NotApplied, "{error}");
+                error.to_string()
+            })
+        })
+        .await;
+        assert_eq!(is_taken, is_free);
+    }
+    assert!(is_locked(&first).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

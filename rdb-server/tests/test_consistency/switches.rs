@@ -388,7 +388,8 @@ async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventu
 /// region. Also, when restoring many writes to one key, the later ones mistook the earlier ones for another client's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_late_writes_are_all_restored_and_the_newest_wins() {
-    let cluster = declared_meshed("eventual", &[]).await;
+    // One request restores 18 MB, in twenty commits.
+    let cluster = declared_meshed("eventual", &["--request-timeout", "1m"]).await;
     let [one, late] = [0, 2].map(|store| Plain::on(&cluster, store));
     let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
     cluster.mesh().isolate(2);

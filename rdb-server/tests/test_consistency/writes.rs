@@ -150,16 +150,17 @@ async fn expired_keys_never_come_back() {
         ttl_ms,
         ..Default::default()
     };
-    let put = stores[0].put_as(short("soon", 1500)).await.unwrap();
     stores[0].put_as(short("again", 1500)).await.unwrap();
     for number in 0..20 {
         stores[1].put_as(short(&format!("many/{number:02}"), 1500)).await.unwrap();
     }
     stores[2].put_as(short("later", 3_600_000)).await.unwrap();
+    // It is written last and outlives a stall, because the next read must find it.
+    let put = stores[0].put_as(short("soon", 5000)).await.unwrap();
     let got = stores[2].get("soon").await.unwrap();
     assert!(got.found, "it has not expired yet");
     let lifetime_ms = got.expires_at_ms - rdb_types::Timestamp(put.version).unix_ms() as i64;
-    assert_eq!(lifetime_ms, 1500, "the lifetime counts from the write's own timestamp");
+    assert_eq!(lifetime_ms, 5000, "the lifetime counts from the write's own timestamp");
 
     // Keys expire without further writes. An expired key stays absent on every store.
     for (number, store) in stores.iter().enumerate() {

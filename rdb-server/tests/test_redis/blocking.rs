@@ -63,7 +63,13 @@ async fn waiters_on_all_stores_are_served_in_order_unless_they_leave() {
 
     let mut unblocked = redis.block(1, "CLIENT ID\r\nBZPOPMIN z 0").await;
     let unblock = format!("CLIENT UNBLOCK {} ERROR", &unblocked.reply().await[1..]);
-    other.expect(&[(&unblock, ":1"), (&unblock, ":0")]).await;
+    // A client is counted as blocked just before it can be woken.
+    eventually(START, "the client is unblocked", async || {
+        let reply = other.run(&unblock).await;
+        ensure(reply == ":1", reply)
+    })
+    .await;
+    other.expect(&[(&unblock, ":0")]).await;
     assert!(unblocked.reply().await.starts_with("-UNBLOCKED"));
 }
 

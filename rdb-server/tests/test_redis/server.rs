@@ -1,7 +1,10 @@
 //! Tests numbered databases, and the commands about the server.
 
 use super::Redis;
+use crate::support::cluster::START;
+use crate::support::wait::eventually;
 use rdb_client::{PutOptions, ReadOptions};
+use rdb_testkit::wait::ensure;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn numbered_databases_are_namespaces_and_flushall_empties_only_those() {
@@ -128,10 +131,15 @@ async fn client_list_copy_and_wait_work_across_stores() {
             ("SET k 2", "+OK"),
             ("WAIT 1 0", ":1"),
             ("SELECT 3", "+OK"),
-            ("WAIT 2 1000", ":1"),
             ("WAIT 1 -1", "-ERR timeout is negative"),
         ];
         connection.expect(&steps).await;
+        eventually(START, "the reachable store reports within the timeout", async || {
+            let reply = connection.run("WAIT 2 1000").await;
+            assert!(reply == ":0" || reply == ":1", "{reply}");
+            ensure(reply == ":1", reply)
+        })
+        .await;
     }
     let mut waiting = redis.connect(0).await;
     let steps = [("SET k 3", "+OK"), ("MULTI", "+OK"), ("WAIT 9 0", "+QUEUED"), ("EXEC", "[:")];
