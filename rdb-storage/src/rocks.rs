@@ -6,6 +6,7 @@
 //! | `base`, `flush_hook` | writes without the write-ahead log, beneath a [journal](crate::journal) |
 //! | `record_cache`, `id_filter` | answer most point reads without RocksDB |
 //! | `garbage`, `maintenance` | compact deleted and overwritten data without waiting for new writes |
+//! | `blobs` | keeps large values out of compactions |
 //! | `free_space` | rejects writes that the disk has no space for |
 //! | `scaling` | uses more of the machine while the disk has enough space |
 //! | [`options`] | settings and their rationale |
@@ -22,6 +23,7 @@
 //! - A database directory without its `CURRENT` file is treated as corrupt, not as new.
 
 mod base;
+mod blobs;
 mod flush_hook;
 mod free_space;
 mod garbage;
@@ -218,6 +220,7 @@ impl RocksEngine {
             maintenance: Maintenance::default(),
             flush_hook,
         };
+        database.check_blob_files()?;
         database.inherit_garbage()?;
         Ok(Self {
             database: Arc::new(database),

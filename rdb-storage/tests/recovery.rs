@@ -7,6 +7,8 @@
     reason = "helpers of tests may stop at what they did not expect, and show what they measured"
 )]
 
+#[path = "recovery/blobs.rs"]
+mod blobs;
 #[path = "recovery/maintenance.rs"]
 mod maintenance;
 #[path = "recovery/reads.rs"]

@@ -63,6 +63,8 @@ pub(super) struct Garbage {
     ranges: BTreeMap<Bytes, Bytes>,
     /// Tombstones that scans skipped, and a range that covers them.
     skipped: Option<(u64, KeyRange)>,
+    /// The size of the family's blob files. They can be garbage, but add nothing to the cost of a compaction.
+    pub(super) blob_bytes: u64,
     changed: bool,
 }
 
@@ -126,6 +128,18 @@ impl Garbage {
         });
     }
 
+    /// Records the blob files that earlier processes left. Their values may have been overwritten.
+    pub(super) fn inherit_blobs(&mut self, blob_bytes: u64) {
+        self.add(blob_bytes.min(INHERITED_GARBAGE_BYTES));
+    }
+
+    /// Records a deleted range. Any of the blobs may belong to it, so it is worth a compaction of their size.
+    pub(super) fn deleted_with_blobs(&mut self, range: KeyRange) {
+        if self.blob_bytes > 0 {
+            self.skipped(self.blob_bytes / SKIP_COST_BYTES, range);
+        }
+    }
+
     /// Records a flush.
     pub(super) fn flushed(&mut self) {
         self.unflushed_bytes = 0;
@@ -158,7 +172,8 @@ impl Garbage {
         let row_bytes = stored_bytes.checked_div(entries).unwrap_or(0);
         let deleted_bytes = self.deletes.saturating_mul(row_bytes.max(MIN_ROW_BYTES));
         let garbage_bytes = self.known_bytes.max(deleted_bytes);
-        let garbage_bytes = garbage_bytes.min(stored_bytes + self.unflushed_bytes);
+        let garbage_bytes =
+            garbage_bytes.min(stored_bytes + self.blob_bytes + self.unflushed_bytes);
         if is_quiet && garbage_bytes >= MIN_GARBAGE_BYTES.max(stored_bytes / GARBAGE_DIVISOR) {
             (self.known_bytes, self.deletes, self.skipped) = (0, 0, None);
             return Some(KeyRange::all());

@@ -37,6 +37,7 @@ pub(super) struct Maintenance {
     /// [`Database::written_bytes`] when all families were last flushed.
     pub(super) written_at_flush: AtomicU64,
     pub(super) found_corruption: AtomicBool,
+    pub(super) writes_blobs: AtomicBool,
 }
 
 impl Maintenance {
@@ -50,7 +51,11 @@ impl Database {
     pub(super) fn inherit_garbage(&self) -> Result<(), StorageError> {
         for family in Family::ALL {
             let live_bytes = self.property(family, properties::ESTIMATE_LIVE_DATA_SIZE);
-            let inherited = Garbage::inherited(&self.tables(family)?, live_bytes);
+            // The estimate includes the blob files.
+            let blob_bytes = self.blob_bytes(family);
+            let live_bytes = live_bytes.saturating_sub(blob_bytes);
+            let mut inherited = Garbage::inherited(&self.tables(family)?, live_bytes);
+            inherited.inherit_blobs(blob_bytes);
             *self.maintenance.garbage(family) = inherited;
         }
         Ok(())
@@ -60,6 +65,7 @@ impl Database {
     pub(super) fn maintain(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
         // Another program may fill the disk while nothing is written.
         self.scale();
+        self.update_blob_use()?;
         let state = &self.maintenance;
         let stop = || {
             let free_bytes = FREE_BUFFERS * self.write_buffer_bytes;
@@ -88,6 +94,7 @@ impl Database {
                 if stop() {
                     // A later pass starts over.
                     let stored_bytes = self.property(family, properties::LIVE_SST_FILES_SIZE);
+                    let stored_bytes = stored_bytes + self.blob_bytes(family);
                     state.garbage(family).add(stored_bytes);
                     return Ok(());
                 }
@@ -99,12 +106,16 @@ impl Database {
 
     fn take_due(&self, family: Family) -> Result<Option<KeyRange>, StorageError> {
         let garbage = || self.maintenance.garbage(family);
+        garbage().blob_bytes = self.blob_bytes(family);
         let deleted = garbage().begin_pass();
         if let Some(deleted) = deleted.as_ref().filter(|deleted| !deleted.is_empty()) {
             let ranges: Vec<_> = deleted.iter().map(|(a, b)| Range::new(a, b)).collect();
             let handle = self.handle(family)?;
             let sizes = self.db.get_approximate_sizes_cf(handle, &ranges);
             garbage().add(sizes.iter().sum());
+            for (start, end) in deleted {
+                garbage().deleted_with_blobs(KeyRange::new(start.clone(), end.clone()));
+            }
         }
         // Listing the files of a large database is too expensive for every pass.
         if !garbage().has_changed() {
@@ -132,8 +143,10 @@ impl Database {
         let mut files = Vec::new();
         for family in Family::ALL {
             // Compacting every file would take hours. Those without statistics may hold tombstones too.
-            let tables = self.tables(family)?.into_iter();
-            let tables = tables.filter(|table| table.tombstones > 0 || table.entries == 0);
+            let tables = self.tables(family)?;
+            let takes_all = self.take_blob_garbage(family, &tables);
+            let is_taken = |table: &Table| takes_all || table.tombstones > 0 || table.entries == 0;
+            let tables = tables.into_iter().filter(is_taken);
             files.extend(tables.map(|table| (family, table)));
         }
         // Logs first: they are deleted in long ranges, which frees much space for little work.
@@ -149,6 +162,15 @@ impl Database {
             self.db.compact_range_cf(self.handle(family)?, first, last);
         }
         Ok(())
+    }
+
+    /// Whether `family` has blob files and is due for a compaction. An overwritten blob leaves no tombstone, and its
+    /// reference is too small to make RocksDB compact.
+    fn take_blob_garbage(&self, family: Family, tables: &[Table]) -> bool {
+        let blob_bytes = self.blob_bytes(family);
+        let mut garbage = self.maintenance.garbage(family);
+        garbage.blob_bytes = blob_bytes;
+        blob_bytes > 0 && garbage.take_due(tables, true) == Some(KeyRange::all())
     }
 
     /// Flushes `family`, or all families if the database is the base of a journal.

@@ -7,7 +7,7 @@ use rocksdb::{
     Options, WriteBufferManager,
 };
 
-use super::Scaling;
+use super::{Scaling, blobs};
 use crate::Family;
 
 /// Memory budgets of a [`RocksEngine`](crate::RocksEngine).
@@ -202,6 +202,9 @@ impl Settings {
         cf.set_max_bytes_for_level_base(base_level_bytes(family, self.write_buffer_bytes));
         if matches!(family, Family::Data | Family::RequestIds | Family::OriginLog) {
             cf.set_level_zero_file_num_compaction_trigger(LEVEL0_COMPACTION_TRIGGER);
+        }
+        if family == Family::Data {
+            blobs::configure(&mut cf, &self.cache);
         }
         match family {
             // These families serve point reads, often of absent keys (create-if-absent, new request ids). A Bloom
