@@ -7,6 +7,7 @@
 
 pub(crate) mod clocks;
 pub mod disk_monitor;
+mod format;
 mod incarnations;
 pub mod joining;
 pub(crate) mod local;
@@ -372,8 +373,7 @@ impl StoreCore {
     /// Joins the cluster, opens the regions and runs until a fatal error occurs or the store's tasks are aborted.
     pub fn start(self: &Arc<Self>) -> JoinHandle<()> {
         self.monitor_disk();
-        self.mark_format();
-        self.start_journal();
+        self.upgrade_format();
         let core = self.clone();
         self.tasks.spawn(async move {
             let result = tokio::select! {

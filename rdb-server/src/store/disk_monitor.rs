@@ -8,11 +8,10 @@
 use super::StoreCore;
 use crate::peer_manager::PeerManager;
 use futures::FutureExt;
-use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_runtime::disk_space::{self, Action, Level, SpaceMonitor};
 use rdb_runtime::error::Ending;
 use rdb_runtime::tasks::blocking;
-use rdb_storage::{Committer, DataDir, Reserve, Space};
+use rdb_storage::{Committer, Reserve, Space};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,62 +36,6 @@ const BACKOFF: Duration = Duration::from_secs(5);
 const BACKOFF_FACTOR: u32 = 5;
 
 impl StoreCore {
-    /// Spawns a task that raises the data directory's format once a replica holds a collection. Until then, the store can
-    /// be downgraded. An older release also rejects each such record, but reports it as corruption.
-    pub(super) fn mark_format(self: &Arc<Self>) {
-        if !self.has_data_dir() {
-            return;
-        }
-        let core = self.clone();
-        self.tasks.spawn(async move {
-            loop {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                if !core.manager.data_peers().iter().any(|peer| peer.has_any_rows()) {
-                    continue;
-                }
-                let core = core.clone();
-                let mark = move || core.data_dir.as_ref().map(DataDir::mark_collections);
-                // A full disk is reported elsewhere. Try again.
-                if !matches!(blocking(mark).await, Ok(Some(Err(_)))) {
-                    return;
-                }
-            }
-        });
-    }
-
-    /// Spawns a task that switches the engine to its journal once every member is upgraded. Until then, a partial upgrade
-    /// can be rolled back.
-    pub(super) fn start_journal(self: &Arc<Self>) {
-        if !self.has_data_dir() {
-            return;
-        }
-        let core = self.clone();
-        self.tasks.spawn(async move {
-            loop {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                let tables = core.namespaces.tables();
-                // The tables are empty until the metadata has been applied here.
-                if !tables.stores.contains_key(&core.me)
-                    || tables
-                        .require_wire_minor(WIRE_MINOR_COLLECTIONS, "start the journal")
-                        .is_err()
-                {
-                    continue;
-                }
-                let core = core.clone();
-                let start = move || {
-                    let is_marked =
-                        core.data_dir.as_ref().is_some_and(|it| it.mark_journal().is_ok());
-                    is_marked && core.engine.start_journal().is_ok()
-                };
-                // A full or failed disk is reported elsewhere. Try again.
-                if !matches!(blocking(start).await, Ok(false)) {
-                    return;
-                }
-            }
-        });
-    }
-
     /// Spawns the disk monitoring tasks.
     pub(super) fn monitor_disk(&self) {
         let mut disk_monitor = DiskMonitor {
@@ -131,7 +74,7 @@ impl StoreCore {
 /// The file system returned an error.
 pub(crate) fn free_space_to_start(reserve: &dyn Reserve, reserve_bytes: u64) -> io::Result<()> {
     let (space, held) = (reserve.space(), reserve.held_bytes());
-    // Opening flushes the write-ahead log to SST files. The reserve is allocated again once there is space.
+    // Opening replays the journal or the write-ahead log into SST files. The reserve is allocated again once there is space.
     match SpaceMonitor::default().look(space, held, false, reserve_bytes) {
         (Level::Normal, Action::Keep | Action::Hold(_)) => Ok(()),
         _ => reserve.give_up(),
