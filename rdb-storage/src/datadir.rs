@@ -345,6 +345,9 @@ impl DataDir {
         let mut changed = identity.clone();
         change(&mut changed)?;
         if changed != *identity {
+            // A running store detects the removal of its directory by this file, so it must not reappear.
+            let file = self.path.join(STORE_FILE);
+            fs::symlink_metadata(&file).map_err(io_error("find", &file))?;
             write_store_file(&self.path, &changed)?;
             *identity = changed;
         }

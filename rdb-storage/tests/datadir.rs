@@ -97,6 +97,17 @@ fn cluster_id_is_set_once() {
 }
 
 #[test]
+fn raising_the_format_does_not_hide_that_the_directory_was_emptied() {
+    let parent = used();
+    let data = DataDir::open(parent.path(), 1).expect("its own");
+    let file = parent.path().join("STORE");
+    fs::remove_file(&file).expect("it can be removed");
+    data.mark_journal().expect_err("STORE is gone");
+    assert!(!file.exists());
+    assert_eq!(data.identity().format_version, 2);
+}
+
+#[test]
 fn a_directory_in_use_is_refused() {
     let parent = tempfile::tempdir().expect("a temporary directory");
     let data = DataDir::open(parent.path(), 1).expect("an empty one is taken");
