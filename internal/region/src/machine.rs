@@ -390,7 +390,7 @@ impl StateMachine for RegionMachine {
             id = format!("{id}-{:016x}", rdb_runtime::tasks::random().next_u64());
         }
         let ranges = layout::replicated_ranges(&self.state.descriptor, &BTreeSet::new());
-        let view = self.engine.snapshot();
+        let view = self.engine.snapshot_without_logs();
         if is_eventual {
             // Nothing leaves a store before it is synced.
             let barrier = self.committer.commit(WriteBatch::new(), Durability::Synced);

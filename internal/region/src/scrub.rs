@@ -102,7 +102,12 @@ impl Scrub {
     /// Reading failed, or the data is corrupt. The next step continues with the next range.
     pub fn step(&mut self, engine: &dyn Engine) -> Result<Step, StorageError> {
         let Some(mut cursor) = self.current.take() else {
-            return self.start_range(engine.snapshot());
+            // A recount keeps its snapshot for minutes, which must not hold log rows in memory.
+            let snapshot = match self.pending.last() {
+                Some((Family::Data, ..)) => engine.snapshot_without_logs(),
+                _ => engine.snapshot(),
+            };
+            return self.start_range(snapshot);
         };
         let view = match &cursor.recount {
             Some(recount) => recount.snapshot.clone(),
