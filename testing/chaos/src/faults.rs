@@ -107,7 +107,7 @@ pub enum Kind {
     CutAll,
     /// Fill one store's disk
     DiskFull,
-    /// Kill a store and append a torn write to its write-ahead log
+    /// Kill a store and leave a torn write at the end of its journal
     TornTail,
     /// Kill a store and flip one bit in one of its files
     FlippedBit,

@@ -178,6 +178,12 @@ impl Cluster {
         self.wait_for(&[store], &what, probe).await
     }
 
+    /// Waits until a store has switched to the journal. Later writes are in it.
+    pub async fn wait_for_journal(&self, store: usize) -> Result<(), Error> {
+        let probe = async || ensure(!self.node(store).journal_segments().is_empty(), "it has none");
+        eventually(self.timeout, &format!("store {} has a journal", store + 1), probe).await
+    }
+
     /// Waits until all stores are ready and reach each other.
     pub async fn wait_all_ready(&mut self) -> Result<(), Error> {
         for store in 0..self.len() {

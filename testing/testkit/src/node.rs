@@ -171,6 +171,11 @@ impl Node {
         &self.data_dir
     }
 
+    /// The segments of the journal, oldest first. There are none before the store has switched to it.
+    pub fn journal_segments(&self) -> Vec<PathBuf> {
+        journal_segments(&self.data_dir)
+    }
+
     /// All output since the first launch.
     pub fn log(&self) -> String {
         fs::read(&self.log)
@@ -320,4 +325,13 @@ impl Authority {
     pub fn require_token(&self, node: &mut Node) {
         node.set_flag("--root-token-file", &self.path("root.token").display().to_string());
     }
+}
+
+/// The segments of the journal in a data directory, oldest first.
+pub fn journal_segments(data_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(data_dir.join("db")).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|it| it == "journal"));
+    paths.sort();
+    paths
 }

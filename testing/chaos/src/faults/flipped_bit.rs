@@ -21,7 +21,7 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileKind {
-    WriteAheadLog,
+    Journal,
     SortedFile,
     Manifest,
     Anywhere,
@@ -48,7 +48,7 @@ impl FlippedBit {
         FlippedBit {
             store: rng.below(STORES as u64) as usize,
             kind: *rng.one_of(&[
-                FileKind::WriteAheadLog,
+                FileKind::Journal,
                 FileKind::SortedFile,
                 FileKind::Manifest,
                 FileKind::Anywhere,
@@ -75,7 +75,9 @@ impl FlippedBit {
         let path = (*self.rng.one_of(&fitting)).clone();
         let cannot = |error| Error::because(path.display(), error);
         let bytes = fs::read(&path).map_err(cannot)?;
-        let offset = self.rng.below(bytes.len() as u64);
+        // The end of a journal segment is preallocated and never read.
+        let used = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |last| last + 1);
+        let offset = self.rng.below(used as u64);
         let bit = 1 << self.rng.below(8);
         let byte = bytes[offset as usize] ^ bit;
         let file = fs::OpenOptions::new().write(true).open(&path).map_err(cannot)?;
@@ -101,7 +103,7 @@ fn list(dir: &Path, files: &mut Vec<PathBuf>) {
 fn fits(kind: FileKind, path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     match kind {
-        FileKind::WriteAheadLog => name.ends_with(".log") || name.ends_with(".journal"),
+        FileKind::Journal => name.ends_with(".journal"),
         FileKind::SortedFile => name.ends_with(".sst"),
         FileKind::Manifest => name.starts_with("MANIFEST") || name == "CURRENT" || name == "STORE",
         // Skip RocksDB's info log, which is never read back.
@@ -127,7 +129,7 @@ impl Flipped {
 impl Fault for FlippedBit {
     fn plan(&self) -> String {
         let kind = match self.kind {
-            FileKind::WriteAheadLog => "its write-ahead log",
+            FileKind::Journal => "its journal",
             FileKind::SortedFile => "an SST file",
             FileKind::Manifest => "MANIFEST, CURRENT or STORE",
             FileKind::Anywhere => "any file",
@@ -211,7 +213,7 @@ mod tests {
     fn bit_is_flipped_and_restored() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("db")).unwrap();
-        let log = dir.path().join("db").join("000004.log");
+        let log = dir.path().join("db").join("000004.journal");
         fs::write(&log, [7; 100]).unwrap();
         fs::write(dir.path().join("db").join("LOG"), "diary").unwrap();
         for seed in 0..20 {
