@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests this build against each release (`make upgrade-check`): the old CLI with new stores, a rolling upgrade under load,
-# leadership transfer and membership changes in a mixed cluster. The tests are in rdb-server/tests/test_compat.
+# a rollback halfway, and leadership transfer and membership changes in a mixed cluster. The tests are in rdb-server/tests/test_compat.
 #
 #   scripts/upgrade-check.sh [--build | --write-fixtures] [OLD]
 #

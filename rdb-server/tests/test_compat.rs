@@ -22,6 +22,8 @@ mod frozen_embedded;
 #[path = "test_compat/frozen_embedded_0_2.rs"]
 #[rustfmt::skip]
 mod frozen_embedded_0_2;
+#[path = "test_compat/migration.rs"]
+mod migration;
 mod support;
 #[path = "test_compat/upgrade.rs"]
 mod upgrade;

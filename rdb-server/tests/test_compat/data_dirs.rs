@@ -53,7 +53,7 @@ async fn stored_ttls_expire() {
 }
 
 /// Compares each store with the release's listing, then uses the stored request ids, conflict and mode state.
-async fn check_contents(name: &str, clients: &[Client]) {
+pub(crate) async fn check_contents(name: &str, clients: &[Client]) {
     let expected = fs::read_to_string(fixture::path(name, "txt")).unwrap();
     assert_eq!(converged_listing(clients).await, expected);
 

@@ -1,6 +1,7 @@
 //! The commands and membership changes that release 0.2.0 added, with its binaries and this build together.
 
 use crate::support::cluster::Cluster;
+use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::process::server;
 use crate::support::resp::{self, Resp};
 use crate::upgrade::released_cli;
@@ -9,7 +10,8 @@ use rdb_client::{PutOptions, ReadOptions};
 use rdb_proto::backup::{Record, Records, RestoreRequest, restore_request::Step};
 use rdb_testkit::node::Node;
 use rdb_testkit::wait::{ensure, eventually};
-use rdb_types::Reason;
+use rdb_types::{Mode, Reason};
+use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released binaries: make upgrade-check"]
@@ -131,28 +133,65 @@ async fn pubsub_skips_an_older_store_and_its_cluster_opts_in_to_numbered_databas
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released binaries: make upgrade-check"]
 async fn a_partial_upgrade_rolls_back_and_a_complete_one_starts_the_journal() {
-    let mut cluster = mixed_cluster(&[2], &[]).await;
-    let (client, old) = (cluster.client(), released("rdb-server"));
-    client.put("default", "k", "v", PutOptions::default()).await.unwrap();
-    for (store, program) in [(0, &*old), (0, server()), (2, server())] {
+    let mut cluster = mixed_cluster(&[0, 1, 2], &[]).await;
+    cluster.client().create_namespace("logs", Some(Mode::Eventual), None).await.unwrap();
+    let options = WorkloadOptions { pace: Duration::from_millis(20), ..WorkloadOptions::default() };
+    let strong = Workload::start(&cluster, options);
+    let old = released("rdb-server");
+    let (old, new) = (old.as_path(), server());
+    // The second start of the new build flushes what the first wrote, so the release must read its files too.
+    let steps = [(0, new), (1, new), (1, new), (1, old), (0, old), (0, new), (1, new), (2, new)];
+    for (step, (store, program)) in steps.into_iter().enumerate() {
+        assert!(cluster.nodes.iter().all(|node| node.journal_segments().is_empty()), "{step}");
         assert!(cluster.stop(store).await.success());
         cluster.node_mut(store).set_program(program);
         cluster.launch(store);
         cluster.wait_all_ready().await;
+        strong.more(20).await;
+        put_step(&cluster, store, step).await;
+        read_steps(&cluster, store, step).await;
     }
-    let db = cluster.node(0).data_dir().join("db");
-    eventually(crate::TIMEOUT, "the journal has started", async || {
-        let mut files = db.read_dir().unwrap().flatten();
-        let found = files.any(|file| file.path().extension().is_some_and(|it| it == "journal"));
-        ensure(found, "there is no segment")
-    })
-    .await
-    .unwrap();
-    assert_eq!(client.get("default", "k", ReadOptions::default()).await.unwrap().value, "v");
+
+    for store in 0..3 {
+        cluster.wait_for_journal(store).await.unwrap();
+    }
+    strong.more(20).await;
+    put_step(&cluster, 0, steps.len()).await;
+    let history = strong.stop().await;
+    cluster.kill_all(&[0, 1, 2]);
+    cluster.start_all().await.unwrap();
+    history.check(&cluster).await;
+    for store in 0..3 {
+        read_steps(&cluster, store, steps.len()).await;
+    }
 
     assert!(cluster.stop(0).await.success());
-    cluster.node_mut(0).set_program(&old);
+    cluster.node_mut(0).set_program(old);
     cluster.launch(0);
     assert!(!cluster.node_mut(0).wait_exit(crate::TIMEOUT).await.unwrap().success());
     assert!(cluster.node(0).log_since_start().contains("format version 4"));
+}
+
+fn step_value(step: usize) -> String {
+    step.to_string().repeat(200_000)
+}
+
+/// Writes a large value to the eventual namespace of one store.
+async fn put_step(cluster: &Cluster, store: usize, step: usize) {
+    let client = client_of(cluster.addr(store));
+    client.put("logs", step.to_string(), step_value(step), PutOptions::default()).await.unwrap();
+}
+
+/// Waits until a store has the values of all steps up to `last`.
+async fn read_steps(cluster: &Cluster, store: usize, last: usize) {
+    let client = client_of(cluster.addr(store));
+    for step in 0..=last {
+        eventually(crate::TIMEOUT, "the value of a step is present", async || {
+            let got = client.get("logs", step.to_string(), ReadOptions::stale()).await;
+            let value = got.map_err(|error| error.to_string())?.value;
+            ensure(value == step_value(step), format!("store {} lacks step {step}", store + 1))
+        })
+        .await
+        .unwrap();
+    }
 }

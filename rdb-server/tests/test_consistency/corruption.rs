@@ -17,8 +17,8 @@ const KEY: &str = "k40";
 /// How long the files must stay unchanged. Compacting this little data takes milliseconds.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// RocksDB compacts a column family once it has this many overlapping files.
-const COMPACTED_FILES: usize = 4;
+/// Enough files for a compaction to merge, but too few to trigger one.
+const OVERLAPPING_FILES: usize = 3;
 
 /// A value that does not compress, different for each key.
 fn value(key: &str) -> String {
@@ -145,9 +145,9 @@ async fn corrupt_read_is_reported_and_ends_leadership() {
 /// Regression, found by `rdb-chaos`: such a store aborted, and was restarted in a loop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corruption_in_compaction_exits_with_1_and_names_the_file() {
-    let mut cluster = Cluster::start(1, &[]).await;
-    // Create one overlapping file fewer than triggers a compaction.
-    for _ in 1..COMPACTED_FILES {
+    // Small write buffers that cannot grow, so that the writes below cause a compaction on any machine.
+    let mut cluster = Cluster::start(1, &["--memory", "32MiB"]).await;
+    for _ in 0..OVERLAPPING_FILES {
         let store = Plain::on(&cluster, 0).await;
         put_all(&store).await;
         cluster.stop(0).await;
