@@ -22,6 +22,7 @@
 //!   a batch's data and lose its log rows.
 //! - A segment is removed only if the *flushed* position has spilled all of its records.
 //! - Recovery replays log operations after `spilled`, and all others after `applied`.
+//! - Maintenance never waits long for the writer. A write can stall until maintenance has freed disk space.
 
 mod files;
 mod format;
@@ -33,6 +34,8 @@ mod simulated;
 mod tables;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tests_on_rocks;
 mod writer;
 
 use std::{
@@ -41,10 +44,11 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::{
     files::{Directory, Files},
@@ -61,6 +65,10 @@ use crate::{
 const IDLE_BYTES: u64 = 32 << 10;
 /// The journal is emptied after this many idle passes. By then the logs have been truncated, so little is spilled.
 const IDLE_PASSES: u64 = 3;
+/// Maintenance leaves a step to a later pass if a write takes longer than this.
+const WRITER_TIMEOUT: Duration = Duration::from_millis(250);
+
+type WriterGuard<'a> = MutexGuard<'a, Option<Writer>>;
 
 /// The limits of a [`JournalEngine`].
 #[derive(Clone, Copy, Debug)]
@@ -242,22 +250,49 @@ impl JournalEngine {
     /// # Errors
     /// The disk is full or has failed. Written data is unchanged.
     pub fn flush(&self) -> Result<(), StorageError> {
-        self.writer.lock().as_mut().map_or(Ok(()), Writer::empty)?;
+        self.flush_with(&|| Some(self.writer.lock()))
+    }
+
+    /// Like [`JournalEngine::flush`], but ends early on `stop` or behind a stalled write.
+    fn try_flush(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        if self.log.get().is_none_or(|log| log.is_small()) {
+            return Ok(());
+        }
+        self.flush_with(&|| if stop() { None } else { self.writer.try_lock_for(WRITER_TIMEOUT) })
+    }
+
+    fn flush_with<'a>(
+        &self,
+        lock: &dyn Fn() -> Option<WriterGuard<'a>>,
+    ) -> Result<(), StorageError> {
+        let last = self.log.get().map_or(0, |log| log.last());
+        // A segment at a time, so that writes go on, and the base's own flushes free space meanwhile.
+        loop {
+            self.release(0)?;
+            let Some(mut writer) = lock() else { return Ok(()) };
+            let Some(writer) = writer.as_mut() else { break };
+            if !writer.spill_segment(last)? {
+                writer.empty()?;
+                break;
+            }
+        }
         self.tables.base.flush_all(true)?;
         self.release(0)
     }
 
     fn release(&self, spare_bytes: usize) -> Result<(), StorageError> {
-        self.writer.lock().as_ref().map_or(Ok(()), |writer| writer.release(spare_bytes).map(drop))
+        self.log.get().map_or(Ok(()), |log| log.release(&*self.tables.base, spare_bytes).map(drop))
     }
 
     fn find_emptied_logs(&self) {
-        let Some(spills) = self.writer.lock().as_ref().map(|writer| writer.spills) else {
+        let lock = || self.writer.try_lock_for(WRITER_TIMEOUT);
+        let Some(spills) = lock().and_then(|writer| Some(writer.as_ref()?.spills)) else {
             return;
         };
         let emptied = self.tables.find_emptied();
-        let writer = self.writer.lock();
-        if writer.as_ref().is_some_and(|writer| writer.spills == spills) {
+        if let Some(writer) = lock()
+            && writer.as_ref().is_some_and(|writer| writer.spills == spills)
+        {
             self.tables.note_emptied(emptied);
         }
     }
@@ -372,10 +407,7 @@ impl Engine for JournalEngine {
 
     fn reclaim(&self, stop: &dyn Fn() -> bool) -> Result<(), StorageError> {
         // Either step may free the space that the other needs.
-        let emptied = match self.log.get() {
-            Some(log) if !log.is_small() && !stop() => self.flush(),
-            _ => Ok(()),
-        };
+        let emptied = self.try_flush(stop);
         let reclaimed = self.tables.base.reclaim(stop);
         emptied.and(reclaimed).and(self.release(0))
     }
@@ -386,9 +418,9 @@ impl Engine for JournalEngine {
             written.saturating_sub(self.written_at_pass.swap(written, Relaxed)) < IDLE_BYTES;
         let idle_passes = if is_idle { self.idle_passes.load(Relaxed) + 1 } else { 0 };
         self.idle_passes.store(idle_passes, Relaxed);
-        let trimmed = match self.log.get() {
-            Some(log) if idle_passes >= IDLE_PASSES && !log.is_small() && !stop() => self.flush(),
-            _ => self.release(self.options.journal_bytes / 4),
+        let trimmed = match idle_passes >= IDLE_PASSES {
+            true => self.try_flush(stop),
+            false => self.release(self.options.journal_bytes / 4),
         };
         let maintained = self.tables.base.maintain(stop);
         self.find_emptied_logs();

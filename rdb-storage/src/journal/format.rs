@@ -268,19 +268,22 @@ mod tests {
             let record = Record::of(&batch).unwrap();
             prop_assert_eq!(decode_batch(payload(&record)), Some(batch));
         }
+    }
 
-        #[test]
-        fn fuzz_the_decoder(batch in batches(), edits in vec(any::<(usize, u8)>(), 1..6), cut in 0..40_usize) {
-            let mut bytes = payload(&Record::of(&batch).unwrap()).to_vec();
-            for (at, byte) in edits {
-                if let Some(at) = at.checked_rem(bytes.len()) {
-                    bytes[at] = byte;
-                }
-            }
-            bytes.truncate(bytes.len().saturating_sub(cut.saturating_sub(20)));
-            let decoded_bytes = decode_batch(&bytes).map_or(0, |batch| batch.size_bytes());
-            prop_assert!(decoded_bytes <= 8 * bytes.len());
-        }
+    /// Stores keep these bytes, and the order of [`Family::ALL`] is a part of them.
+    #[test]
+    fn the_encoding_is_stable() {
+        let names = Family::ALL.map(Family::name).join(" ");
+        let known = "data raft_log raft_state origin_log region conflicts expiry request_ids";
+        assert!(names.starts_with(known) && Family::ALL.len() <= 16, "{names}");
+        let mut batch = WriteBatch::new();
+        batch.put(Family::OriginLog, "a", [7; 32]);
+        batch.put(Family::Data, "b", [&[9][..], &[7; 32]].concat());
+        batch.delete(Family::Expiry, "c");
+        batch.delete_range(Family::RaftLog, "d", "e");
+        let rest = b"\x30\x01b\x01\x09\x04\x20\x16\x01c\x00\x21\x01d\x01e";
+        let expected = [&b"\x03\x01a\x20"[..], &[7; 32], rest].concat();
+        assert_eq!(payload(&Record::of(&batch).unwrap()), expected);
     }
 
     #[test]

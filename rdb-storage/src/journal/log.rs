@@ -1,6 +1,6 @@
 //! Appends records to segments, syncs them, and recycles the segments that are no longer needed.
 //!
-//! One thread at a time may append, roll or release. Any thread may sync.
+//! One thread at a time may append or roll. Any thread may sync or release.
 //!
 //! # Invariants
 //!
@@ -14,7 +14,7 @@ use std::{collections::VecDeque, sync::Arc};
 use parking_lot::Mutex;
 
 use super::{
-    JournalOptions,
+    Base, JournalOptions,
     files::{Files, SegmentFile},
     format::{HEADER_BYTES, Header, Kind, Location, Record},
     recovery::Recovered,
@@ -205,6 +205,15 @@ impl Log {
         Ok(())
     }
 
+    /// Syncs for a flush of the base, which goes ahead whatever happens here. A failure is kept, and fails the next write.
+    pub(super) fn sync_before_flush(&self) {
+        if self.sync().is_err() {
+            // The failure may not be this file's. Recovery refuses a journal that ends before the base.
+            let file = Arc::clone(&self.state.lock().file);
+            let _ = file.sync();
+        }
+    }
+
     /// Starts a segment that fits `record`, or a small one without a record. `admit` checks for disk space.
     pub(super) fn roll(
         &self,
@@ -212,19 +221,20 @@ impl Log {
         admit: &dyn Fn(usize) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         self.sync()?;
-        let state = self.state.lock();
-        let (first, capacity, spare) = (state.next, state.capacity, state.spares.last().copied());
-        drop(state);
         let needed = record.map_or(0, |record| record.bytes.len()) + TRAILER_BYTES;
+        let mut state = self.state.lock();
+        let (first, capacity) = (state.next, state.capacity);
+        let spare = state.spares.pop_if(|spare| record.is_some() && spare.bytes >= needed);
+        drop(state);
         let least = needed.max(self.small_bytes());
         let create = |bytes: usize| -> Result<usize, StorageError> {
             admit(bytes)?;
             self.files.create(first, bytes).map(|()| bytes)
         };
-        let bytes = match spare.filter(|spare| record.is_some() && spare.bytes >= needed) {
+        let bytes = match spare {
             Some(spare) => {
-                self.files.rename(spare.first, first)?;
-                self.state.lock().spares.pop();
+                let renamed = self.files.rename(spare.first, first);
+                renamed.inspect_err(|_| self.state.lock().spares.push(spare))?;
                 spare.bytes
             }
             None if record.is_none() => create(least)?,
@@ -255,8 +265,10 @@ impl Log {
         if is_replaced { Ok(()) } else { seal(&*old_file, old_end, segment.first) }
     }
 
-    /// Gives up the segments that hold no record after `number`, except the last. Keeps up to `spare_bytes` for reuse.
-    pub(super) fn release(&self, number: u64, spare_bytes: usize) -> Result<(), StorageError> {
+    /// Gives up the segments that a recovery would not read, and keeps up to `spare_bytes` of them for reuse. Returns the
+    /// last record that it would skip.
+    pub(super) fn release(&self, base: &dyn Base, spare_bytes: usize) -> Result<u64, StorageError> {
+        let number = base.flushed_position()?.map_or(0, |position| position.spilled);
         let mut state = self.state.lock();
         let mut removed = Vec::new();
         while state.segments.get(1).is_some_and(|successor| successor.first - 1 <= number) {
@@ -268,7 +280,8 @@ impl Log {
         let kept = state.spares.len().min(spare_bytes / self.options.segment_bytes);
         removed.extend(state.spares.drain(kept..));
         drop(state);
-        removed.into_iter().try_for_each(|segment| self.files.remove(segment.first))
+        removed.into_iter().try_for_each(|segment| self.files.remove(segment.first))?;
+        Ok(number)
     }
 }
 

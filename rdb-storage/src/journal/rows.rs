@@ -74,6 +74,12 @@ impl Rows {
         self.chunks.iter().flat_map(|rows| rows.iter())
     }
 
+    pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
+        let (chunk, index) = self.locate(key);
+        let row = self.chunks.get(chunk)?.get(index).filter(|row| row.key() == key)?;
+        Some(row.key_and_value.slice(row.key_bytes..))
+    }
+
     pub(super) fn put(&mut self, row: Row) {
         let (mut chunk, mut index) = self.locate(row.key());
         let chunks = Arc::make_mut(&mut self.chunks);
@@ -100,27 +106,37 @@ impl Rows {
         let (start, end) = self.bounds(range);
         if start < end {
             let chunks = start.0..end.0 + usize::from(end.1 > 0);
-            self.remove_in(chunks, |row| range.contains(row.key()));
+            self.remove_in(chunks, |at, _| start <= at && at < end);
         }
     }
 
     /// Removes the rows that records up to `number` wrote.
     pub(super) fn remove_through(&mut self, number: u64) {
-        self.remove_in(0..self.chunks.len(), |row| row.number <= number);
+        self.remove_in(0..self.chunks.len(), |_, row| row.number <= number);
     }
 
-    fn remove_in(&mut self, chunks: std::ops::Range<usize>, is_removed: impl Fn(&Row) -> bool) {
+    /// `is_removed` gets a row's chunk and index, and the row.
+    fn remove_in(
+        &mut self,
+        chunks: std::ops::Range<usize>,
+        is_removed: impl Fn((usize, usize), &Row) -> bool,
+    ) {
         let (all, mut has_emptied) = (Arc::make_mut(&mut self.chunks), false);
-        for rows in &mut all[chunks] {
-            let before = self.count;
-            for row in rows.iter().filter(|row| is_removed(row)) {
+        for chunk in chunks {
+            let (rows, before) = (&mut all[chunk], self.count);
+            for (_, row) in
+                rows.iter().enumerate().filter(|(at, row)| is_removed((chunk, *at), row))
+            {
                 self.count -= 1;
                 self.memory_bytes -= row.memory_bytes();
             }
             if before - self.count == rows.len() {
                 (*rows, has_emptied) = (Arc::default(), true);
             } else if before > self.count {
-                Arc::make_mut(rows).retain(|row| !is_removed(row));
+                let mut indexes = 0..;
+                let is_kept =
+                    |row: &Row| indexes.next().is_some_and(|at| !is_removed((chunk, at), row));
+                Arc::make_mut(rows).retain(is_kept);
             }
         }
         if has_emptied {

@@ -192,17 +192,15 @@ impl Tables {
     }
 }
 
-/// Reads one row of a log family, so that both layers are seen at the same instant.
-fn get_by_scan(view: &dyn View, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-    let row = view.scan(family, &only(key), false).next().transpose()?;
-    Ok(row.map(|(_, value)| value))
-}
-
 impl View for Tables {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        match slot(family) {
-            Some(_) => get_by_scan(self, family, key),
-            None => self.base.get(family, key),
+        let Some(slot) = slot(family) else {
+            return self.base.get(family, key);
+        };
+        // After a miss, the base's row was current at some instant of this call, whatever is written or spilled meanwhile.
+        match self.at_one_instant(|logs| (logs[slot].get(key), logs[slot].is_base_empty)) {
+            (None, false) => self.base.get(family, key),
+            (value, _) => Ok(value),
         }
     }
 
@@ -239,8 +237,8 @@ impl Snapshot {
 
 impl View for Snapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        match slot(family) {
-            Some(_) => get_by_scan(self, family, key),
+        match slot(family).and_then(|slot| self.logs[slot].get(key)) {
+            Some(value) => Ok(Some(value)),
             None => self.base.get(family, key),
         }
     }

@@ -1,6 +1,7 @@
 //! Runs the journal on the simulated disk, against a model.
 
 use super::{
+    format::{HEADER_BYTES, Header, Kind, Location, Record},
     simulated::{Bug, Disk, Rng},
     *,
 };
@@ -206,6 +207,119 @@ fn a_flipped_bit_is_rejected_or_harmless() {
         }
     }
     assert!(rejected > 300, "{rejected}");
+}
+
+/// Calls `run` 300 times, or for `FUZZ_SECONDS` under `make fuzz`.
+fn fuzz(run: impl Fn(&mut Rng)) {
+    let seconds = std::env::var("FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
+    let until = std::time::Instant::now() + Duration::from_secs(seconds.unwrap_or(0));
+    for seed in (0..).take_while(|seed| *seed < 300 || std::time::Instant::now() < until) {
+        let run = std::panic::AssertUnwindSafe(|| run(&mut Rng::new(seed)));
+        assert!(std::panic::catch_unwind(run).is_ok(), "seed {seed}");
+    }
+}
+
+/// Changes, cuts, extends or repeats some of `bytes`.
+fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
+    for _ in 0..=rng.below(3) {
+        let (at, length) = (rng.below(bytes.len() + 1), rng.below(48));
+        let end = (at + length).min(bytes.len());
+        match rng.below(6) {
+            0 => bytes.truncate(at),
+            1 => _ = bytes.drain(at..end),
+            2 => bytes.extend_from_within(at..end),
+            3 => bytes[at..end].fill([0, 0x30, 0xff][rng.below(3)]),
+            _ => bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte = rng.below(256) as u8),
+        }
+    }
+}
+
+#[test]
+fn fuzz_journal_payloads() {
+    fuzz(|rng| {
+        let mut batch = random_batch(rng);
+        let value: Vec<u8> = (0..rng.below(50) as u8).collect();
+        batch.put(Family::OriginLog, "dot", &value);
+        batch.put(Family::Data, "key", &value);
+        let record = Record::of(&batch).unwrap();
+        for _ in 0..20 {
+            let mut bytes = record.bytes[HEADER_BYTES..][..record.header.length as usize].to_vec();
+            mutate(&mut bytes, rng);
+            if let Some(decoded) = format::decode_batch(&bytes) {
+                assert!(decoded.size_bytes() <= 8 * bytes.len());
+                let again = Record::of(&decoded).unwrap();
+                let payload = &again.bytes[HEADER_BYTES..][..again.header.length as usize];
+                assert_eq!(format::decode_batch(payload), Some(decoded));
+            }
+        }
+    });
+}
+
+/// Damage is rejected or harmless. A header with a valid checksum and wrong fields may change the result, but never panics.
+#[test]
+fn fuzz_journal_segments() {
+    fuzz(|rng| {
+        let (disk, expected) = synced_disk();
+        let mut state = disk.state();
+        // The last segment is only forged, because zeros over its last record and end mark are a torn tail.
+        let (&segment, &inode) = state.names.iter().nth(rng.below(3)).unwrap();
+        let is_forged = inode == 2 || rng.below(2) == 0;
+        let bytes = &mut state.inodes[inode].current;
+        if is_forged {
+            let headers = (0..bytes.len()).filter_map(|offset| {
+                let at = Location { salt: OPTIONS.salt, segment, offset };
+                Some((at, Header::decode(bytes, at)?))
+            });
+            let headers: Vec<_> = headers.collect();
+            let (at, mut header) = headers[rng.below(headers.len())];
+            let number = [0, 1, rng.below(1100) as u64, u64::MAX][rng.below(4)];
+            match rng.below(4) {
+                0 => header.kind = [Kind::Batch, Kind::Cancel, Kind::End, Kind::Seal][rng.below(4)],
+                1 => header.number = number,
+                2 => header.synced = number,
+                _ => header.length = number as u32,
+            }
+            bytes[at.offset..][..HEADER_BYTES].copy_from_slice(&header.encode(at));
+        } else {
+            mutate(bytes, rng);
+        }
+        drop(state);
+        let (model, position) = (MemoryEngine::new(), Base::position(&disk).unwrap().unwrap());
+        match recovery::replay(&disk, position, &mut |_, batch| model.write(batch)) {
+            Ok(_) => assert!(is_forged || everything(&model) == expected),
+            Err(error) => assert!(error.is_corruption(), "{error}"),
+        }
+    });
+}
+
+#[test]
+fn maintenance_frees_segments_behind_a_stalled_write() {
+    let (disk, _) = synced_disk();
+    let engine = open(&disk).unwrap();
+    let mut stalled = engine.writer.lock();
+    stalled.as_mut().unwrap().empty().unwrap();
+    disk.flush_all(true).unwrap();
+    engine.maintain(&|| false).unwrap();
+    engine.reclaim(&|| false).unwrap();
+    assert_eq!(disk.state().names.len(), 1);
+}
+
+#[test]
+fn a_flush_after_a_failed_write_is_not_ahead_of_the_journal() {
+    let disk = Disk::default();
+    let engine = started(&disk);
+    let mut batch = WriteBatch::new();
+    FAMILIES.into_iter().for_each(|family| batch.put(family, "key", "value"));
+    engine.write(&batch).unwrap();
+    let expected = everything(&engine);
+    // The journal takes the next record, and then the base fails.
+    disk.state().steps_left = Some(1);
+    assert!(engine.write(&batch).is_err());
+    disk.state().steps_left = None;
+    disk.flush_all(true).unwrap();
+    assert!(engine.sync().is_err());
+    (0..8).for_each(|seed| disk.lose_power(&mut Rng::new(seed)));
+    assert_eq!(everything(&open(&disk).unwrap()), expected);
 }
 
 #[test]

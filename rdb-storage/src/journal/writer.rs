@@ -23,7 +23,7 @@ pub(super) struct Writer {
     spilled_at_flush: u64,
     /// The number of attempts to spill.
     pub(super) spills: u64,
-    /// Whether the base rejected the last batch. It is then probed first, so that retries do not fill the journal.
+    /// Whether the base had no space for the last batch. It is then probed first, so that retries do not fill the journal.
     is_blocked: bool,
 }
 
@@ -35,8 +35,7 @@ impl Writer {
         spilled: u64,
     ) -> Writer {
         let hooked = Arc::clone(&log);
-        // A failure is kept in the log, and fails the next write.
-        tables.base.before_flush(Box::new(move || _ = hooked.sync()));
+        tables.base.before_flush(Box::new(move || hooked.sync_before_flush()));
         Writer { log, tables, options, spilled, spilled_at_flush: 0, spills: 0, is_blocked: false }
     }
 
@@ -66,7 +65,7 @@ impl Writer {
         // The record comes first, because the base may be flushed as soon as it has the batch.
         let number = self.log.append(&mut record)?;
         let applied = self.tables.apply(batch, number, self.position(number), may_wait);
-        self.is_blocked = !matches!(applied, Ok(true));
+        self.is_blocked = applied.is_err();
         match &applied {
             Ok(true) => {}
             Ok(false) => self.log.cancel()?,
@@ -127,21 +126,20 @@ impl Writer {
         self.log.roll(record, &|bytes| self.tables.base.admit(bytes, true).map(drop))
     }
 
-    /// Gives up the segments that a recovery would not read. Returns the last record that it would skip.
-    pub(super) fn release(&self, spare_bytes: usize) -> Result<u64, StorageError> {
-        let flushed = self.tables.base.flushed_position()?.map_or(0, |position| position.spilled);
-        self.log.release(flushed, spare_bytes)?;
-        Ok(flushed)
+    fn release(&self, spare_bytes: usize) -> Result<u64, StorageError> {
+        self.log.release(&*self.tables.base, spare_bytes)
+    }
+
+    /// Spills the oldest unspilled segment that starts at or before record `last`. Returns whether there was one.
+    pub(super) fn spill_segment(&mut self, last: u64) -> Result<bool, StorageError> {
+        match self.log.segment_end_after(self.spilled).filter(|_| self.spilled < last) {
+            Some(through) => self.spill(through).map(|()| true),
+            None => Ok(false),
+        }
     }
 
     /// Moves everything into the base and starts a small segment. The next flush makes all others obsolete.
     pub(super) fn empty(&mut self) -> Result<(), StorageError> {
-        self.release(0)?;
-        // A segment at a time, so that the base's own flushes free space as they go.
-        while let Some(through) = self.log.segment_end_after(self.spilled) {
-            self.spill(through)?;
-            self.release(0)?;
-        }
         self.spill(self.log.last())?;
         match self.roll(None) {
             Err(error) if error.is_no_space() => Ok(()),

@@ -135,6 +135,9 @@ impl Settings {
         // file while a later one survived. Skipping such a hole would apply writes without their predecessors. The
         // option has no setter.
         let mut db = Options::default().get_options_from_string("track_and_verify_wals=true")?;
+        // Beneath a journal, closing would flush, and first wait for compactions that a full disk can block. The journal is
+        // replayed instead.
+        db = db.get_options_from_string("avoid_flush_during_shutdown=true")?;
         // The manifest records the length of each closed WAL file once it is synced. This distinguishes such a hole,
         // which holds nothing acknowledged, from the loss of synced data.
         db.set_track_and_verify_wals_in_manifest(true);
