@@ -97,6 +97,8 @@ struct Database {
     written_bytes: AtomicU64,
     skipped_tombstones: AtomicU64,
     blocking_reads: AtomicU64,
+    /// The time that writes have stalled outside RocksDB.
+    stopped_micros: AtomicU64,
     /// Counts down from each cache miss.
     miss_memory: AtomicU64,
     /// Rises with each prefetched key that needed a file, and falls with each that RocksDB had in memory.
@@ -215,6 +217,7 @@ impl RocksEngine {
             written_bytes: AtomicU64::new(0),
             skipped_tombstones: AtomicU64::new(0),
             blocking_reads: AtomicU64::new(0),
+            stopped_micros: AtomicU64::new(0),
             miss_memory: AtomicU64::new(0),
             file_read_score: AtomicU64::new(0),
             maintenance: Maintenance::default(),
@@ -254,7 +257,7 @@ impl RocksEngine {
     fn apply(
         &self,
         batch: &WriteBatch,
-        mut ops: Vec<Op<'_>>,
+        ops: &mut [Op<'_>],
         position: Option<Position>,
         may_stall: bool,
     ) -> Result<bool, StorageError> {
@@ -372,7 +375,7 @@ impl View for RocksEngine {
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
         self.database.admit_write(batch.size_bytes())?;
-        self.apply(batch, batch.ops().collect(), None, true).map(drop)
+        self.apply(batch, &mut batch.ops().collect::<Vec<_>>(), None, true).map(drop)
     }
 
     fn write_without_waiting(&self, batch: &WriteBatch) -> Result<bool, StorageError> {
@@ -380,7 +383,7 @@ impl Engine for RocksEngine {
         if !self.database.allowance.lock().spend(Instant::now(), batch.size_bytes()) {
             return Ok(false);
         }
-        self.apply(batch, batch.ops().collect(), None, false)
+        self.apply(batch, &mut batch.ops().collect::<Vec<_>>(), None, false)
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -470,7 +473,8 @@ impl Engine for RocksEngine {
             background_errors: of_database(properties::BACKGROUND_ERRORS),
             write_stalled: of_database(properties::IS_WRITE_STOPPED) > 0
                 || of_database(properties::ACTUAL_DELAYED_WRITE_RATE) > 0,
-            write_stall_time: report.as_deref().and_then(stall_time).unwrap_or_default(),
+            write_stall_time: report.as_deref().and_then(stall_time).unwrap_or_default()
+                + Duration::from_micros(database.stopped_micros.load(Ordering::Relaxed)),
             skipped_tombstones: database.skipped_tombstones.load(Ordering::Relaxed),
             writes: self.writes.load(Ordering::Relaxed),
             written_bytes: database.written_bytes.load(Ordering::Relaxed),

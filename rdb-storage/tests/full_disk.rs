@@ -19,8 +19,8 @@ use std::{
 };
 
 use rdb_storage::{
-    Engine, Family, JournalEngine, Reserve, ReserveFile, RocksEngine, RocksOptions, Scaling,
-    StorageError, View, WriteBatch,
+    Engine, Family, JournalEngine, JournalOptions, Reserve, ReserveFile, RocksEngine, RocksOptions,
+    Scaling, StorageError, View, WriteBatch,
 };
 
 /// The environment variable that passes the mount point to the child process.
@@ -380,5 +380,53 @@ fn a_journal_rejects_whole_batches_on_a_full_disk_and_resumes() {
         drop(engine);
         let engine = JournalEngine::open_default(&path).expect("it opens again");
         assert_eq!(present(&engine, 22), (0..20).chain([21]).collect::<Vec<u32>>());
+    });
+}
+
+/// Regression: a spill waited inside RocksDB for the failed flush, and held up all writes and maintenance.
+#[test]
+fn a_journal_survives_a_flush_that_meets_a_full_disk() {
+    on_a_small_disk("a_journal_survives_a_flush_that_meets_a_full_disk", 128, |disk| {
+        // Without the free space check, and with a segment that outlasts the write buffer, RocksDB meets the full disk first.
+        let options = RocksOptions {
+            write_buffer_bytes: 2 << 20,
+            spare_disk_bytes: 0,
+            ..RocksOptions::default()
+        };
+        let open = |path: &Path| {
+            let journal = JournalOptions::plan(256 << 20, 1 << 40);
+            JournalEngine::open(path, options.clone(), Scaling::default(), journal)
+                .expect("it opens")
+        };
+        let path = disk.join("db");
+        let engine = open(&path);
+        engine.start_journal().expect("there is space");
+        // Segments of 1, 2 and 4 MiB fill up, and one of 8 MiB begins.
+        let mut accepted = 60;
+        (0..accepted).for_each(|number| put(&engine, number, 64 << 10).expect("there is space"));
+        let ballast = Ballast::take_all(disk.join("ballast"));
+        let began = Instant::now();
+        while engine.stats().background_errors == 0 {
+            let flushed = engine.reclaim(&|| false);
+            assert!(flushed.as_ref().err().is_none_or(StorageError::is_no_space), "{flushed:?}");
+            let _ = Ballast::take_all(disk.join(format!("ballast-{accepted}")));
+            accepted += u32::from(put(&engine, accepted, 64 << 10).is_ok());
+            assert!(began.elapsed() < ENGINE_TIMEOUT, "no flush fails");
+        }
+        assert!(put(&engine, 1000, 64).expect_err("the disk is full").is_no_space());
+        engine.sync().expect("a sync needs no space");
+        let elsewhere = tempfile::tempdir().expect("a temporary directory");
+        let expected: Vec<u32> = (0..accepted).collect();
+        assert_eq!(present(&engine, 1001), expected);
+        copy(&path, elsewhere.path());
+        assert_eq!(present(&open(elsewhere.path()), 1001), expected, "after a kill");
+
+        ballast.release_all();
+        while let Err(error) = put(&engine, accepted, 64 << 10) {
+            assert!(error.is_no_space() && began.elapsed() < ENGINE_TIMEOUT, "{error}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        drop(engine);
+        assert_eq!(present(&open(&path), 1001), (0..=accepted).collect::<Vec<u32>>());
     });
 }

@@ -4,7 +4,12 @@
 //!
 //! Invariant: every flush covers all families. RocksDB's atomic flush ensures that only for the flushes that it starts.
 
-use std::{path::Path, time::Instant};
+use std::{
+    path::Path,
+    sync::atomic::Ordering,
+    thread,
+    time::{Duration, Instant},
+};
 
 use rocksdb::{DB, FlushOptions, ReadOptions, ReadTier, properties};
 
@@ -15,6 +20,10 @@ use crate::{
 };
 
 pub(super) const POSITION_KEY: &[u8] = b"journal";
+
+/// While RocksDB has stopped writes, it is polled at the first interval, and the write is tried again at the second.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const STOP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn encode(position: Position) -> [[u8; 8]; 3] {
     [position.applied, position.spilled, position.salt].map(u64::to_be_bytes)
@@ -53,6 +62,20 @@ impl Database {
         self.db.flush_cfs_opt(&handles, &options).map_err(|error| self.error("flushing", &error))
     }
 
+    /// Waits a while if RocksDB has stopped writes. Returns whether it had.
+    fn wait_while_stopped(&self) -> bool {
+        let is_stopped = || self.property(Family::Data, properties::IS_WRITE_STOPPED) > 0;
+        if !is_stopped() {
+            return false;
+        }
+        let began = Instant::now();
+        while began.elapsed() < STOP_RETRY_INTERVAL && is_stopped() {
+            thread::sleep(STOP_POLL_INTERVAL);
+        }
+        self.stopped_micros.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
+        true
+    }
+
     /// The size of the memtables of all families.
     pub(super) fn memtable_bytes(&self) -> usize {
         let of = |family: Family| self.property(family, properties::SIZE_ALL_MEM_TABLES);
@@ -71,11 +94,21 @@ impl Base for RocksEngine {
     fn write_unlogged(
         &self,
         batch: &WriteBatch,
-        ops: Vec<Op<'_>>,
+        mut ops: Vec<Op<'_>>,
         position: Position,
         may_wait: bool,
     ) -> Result<bool, StorageError> {
-        self.apply(batch, ops, Some(position), may_wait)
+        // If a flush finds the disk full, a write that waits for it inside RocksDB does not return until there is space. It
+        // would hold the journal's writer, or the thread that frees space. A new attempt gets the error.
+        let mut may_stall = false;
+        while !self.apply(batch, &mut ops, Some(position), may_stall)? {
+            if !may_wait {
+                return Ok(false);
+            }
+            // A mere slowdown is left to RocksDB.
+            may_stall = !self.database.wait_while_stopped();
+        }
+        Ok(true)
     }
 
     fn write_first_position(&self, position: Position) -> Result<(), StorageError> {
