@@ -11,6 +11,7 @@
 //! | `log`, `recovery` | writing and reading segments |
 //! | `rows`, `tables` | the log rows in memory, and reads that merge them with the base |
 //! | `writer` | the write path and its limits |
+//! | [`simulated`] | segments and a base in memory, for tests and the simulator |
 //!
 //! An engine uses the base's own write-ahead log until [`Engine::start_journal`]. The switch copies nothing: it takes effect
 //! with one synced write of the first position.
@@ -29,8 +30,7 @@ mod format;
 mod log;
 mod recovery;
 mod rows;
-#[cfg(test)]
-mod simulated;
+pub mod simulated;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -92,6 +92,16 @@ impl JournalOptions {
             segment_bytes: (memory_bytes / 4).clamp(1 << 20, 16 << 20),
             salt: uuid::Uuid::new_v4().as_u64_pair().1,
         }
+    }
+
+    /// Takes the limits and the salt as given, for the simulator.
+    pub fn exact(
+        memory_bytes: usize,
+        journal_bytes: usize,
+        segment_bytes: usize,
+        salt: u64,
+    ) -> JournalOptions {
+        JournalOptions { memory_bytes, journal_bytes, segment_bytes: segment_bytes.max(1), salt }
     }
 
     /// The part of the memory budget that holds log rows.

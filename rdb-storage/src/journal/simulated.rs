@@ -1,13 +1,20 @@
-//! A simulated disk beneath a journal: its segments and its base engine, with power losses, faults and planted bugs.
+//! A simulated disk beneath a journal: its segments and its base engine, with power losses and faults.
+//!
+//! For tests and the simulator. The planted bugs exist only in this crate's unit tests.
+
+mod crash_point;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
+pub use self::crash_point::{CrashPoint, Image, copy_of};
 use super::{
-    Base, FlushHook, Position,
+    Base, FlushHook, JournalEngine, JournalOptions, Position,
     files::{Files, SegmentFile},
+    format::HEADER_BYTES,
+    tables::LOGS,
 };
 use crate::{
     Engine, EngineStats, Family, KeyRange, MemoryEngine, Op, Scan, StorageError, View, WriteBatch,
@@ -17,10 +24,11 @@ use crate::{
 const SECTOR_BYTES: usize = 32;
 
 /// A seeded xorshift generator.
-pub(super) struct Rng(u64);
+pub struct Rng(u64);
 
 impl Rng {
-    pub(super) fn new(seed: u64) -> Rng {
+    /// Creates a generator.
+    pub fn new(seed: u64) -> Rng {
         Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
@@ -32,6 +40,7 @@ impl Rng {
     }
 }
 
+#[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bug {
     /// The replay starts one record late.
@@ -46,9 +55,17 @@ pub(super) enum Bug {
     NamesNotSynced,
 }
 
+#[derive(Clone)]
 pub(super) struct Inode {
-    pub(super) current: Vec<u8>,
-    durable: Vec<u8>,
+    pub(super) current: Arc<Vec<u8>>,
+    durable: Arc<Vec<u8>>,
+}
+
+impl Inode {
+    fn synced(bytes: Vec<u8>) -> Inode {
+        let durable = Arc::new(bytes);
+        Inode { current: Arc::clone(&durable), durable }
+    }
 }
 
 #[derive(Default)]
@@ -69,7 +86,11 @@ pub(super) struct State {
     pub(super) stalls: bool,
     /// Whether the base flushes right after each write.
     pub(super) flushes_eagerly: bool,
+    #[cfg(test)]
     pub(super) bug: Option<Bug>,
+    last_append: Option<CrashPoint>,
+    reused_segments: u64,
+    spilled_rows: u64,
 }
 
 impl State {
@@ -79,8 +100,9 @@ impl State {
     }
 }
 
+/// The segments and the base of one journal. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Disk {
+pub struct Disk {
     state: Arc<Mutex<State>>,
     rows: Arc<MemoryEngine>,
     hook: Arc<Mutex<Option<FlushHook>>>,
@@ -91,6 +113,32 @@ fn no_space() -> StorageError {
 }
 
 impl Disk {
+    /// Opens an engine on this disk, and replays its journal if it has one. The two refer to each other until [`Disk::kill`].
+    ///
+    /// # Errors
+    /// As [`JournalEngine::open`].
+    pub fn open_engine(&self, options: JournalOptions) -> Result<JournalEngine, StorageError> {
+        JournalEngine::over(Arc::new(self.clone()), Arc::new(self.clone()), options)
+    }
+
+    /// Flushes the base, as RocksDB may at any time.
+    ///
+    /// # Errors
+    /// The process has stopped.
+    pub fn flush(&self) -> Result<(), StorageError> {
+        self.flush_all(false)
+    }
+
+    /// The number of times that a released segment was put to use again.
+    pub fn reused_segments(&self) -> u64 {
+        self.state().reused_segments
+    }
+
+    /// The number of log rows that were spilled into the base.
+    pub fn spilled_rows(&self) -> u64 {
+        self.state().spilled_rows
+    }
+
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
@@ -106,10 +154,11 @@ impl Disk {
     }
 
     /// Ends the process. The page cache survives.
-    pub(super) fn kill(&self) {
+    pub fn kill(&self) {
         *self.hook.lock() = None;
         self.rows.crash(0);
         let mut state = self.state();
+        #[cfg(test)]
         if state.bug == Some(Bug::ReplaySkipsRecord) {
             state.flushed = state.flushed.map(|it| Position { applied: it.applied + 1, ..it });
         }
@@ -118,6 +167,7 @@ impl Disk {
     }
 
     /// Keeps a random subset of the unsynced sectors, and a prefix of the unsynced changes of names.
+    #[cfg(test)]
     pub(super) fn lose_power(&self, rng: &mut Rng) {
         self.kill();
         let mut state = self.state();
@@ -127,7 +177,8 @@ impl Disk {
         }
         let kept_of_eight = [0, 4, 7][rng.below(3)];
         for Inode { current, durable } in &mut state.inodes {
-            for (new, old) in current.chunks(SECTOR_BYTES).zip(durable.chunks_mut(SECTOR_BYTES)) {
+            let sectors = Arc::make_mut(durable).chunks_mut(SECTOR_BYTES);
+            for (new, old) in current.chunks(SECTOR_BYTES).zip(sectors) {
                 if new != &*old && rng.below(8) < kept_of_eight {
                     old.copy_from_slice(new);
                 }
@@ -150,7 +201,7 @@ impl Files for Disk {
 
     fn read(&self, segment: u64) -> Result<Vec<u8>, StorageError> {
         let state = self.state();
-        Ok(state.inodes[state.names[&segment]].current.clone())
+        Ok(state.inodes[state.names[&segment]].current.to_vec())
     }
 
     fn open(&self, segment: u64) -> Result<Arc<dyn SegmentFile>, StorageError> {
@@ -164,7 +215,7 @@ impl Files for Disk {
             return Err(no_space());
         }
         let inode = state.inodes.len();
-        state.inodes.push(Inode { current: vec![0; bytes], durable: vec![0; bytes] });
+        state.inodes.push(Inode::synced(vec![0; bytes]));
         state.change_names().insert(segment, inode);
         Ok(())
     }
@@ -172,8 +223,10 @@ impl Files for Disk {
     fn rename(&self, from: u64, to: u64) -> Result<(), StorageError> {
         let mut state = self.step()?;
         let names = state.change_names();
-        let inode = names.remove(&from).unwrap();
+        let missing = || StorageError::Io { doing: "simulating", detail: "no such segment".into() };
+        let inode = names.remove(&from).ok_or_else(missing)?;
         names.insert(to, inode);
+        state.reused_segments += 1;
         Ok(())
     }
 
@@ -184,9 +237,11 @@ impl Files for Disk {
 
     fn sync_names(&self) -> Result<(), StorageError> {
         let mut state = self.step()?;
-        if state.bug != Some(Bug::NamesNotSynced) {
-            state.earlier_names.clear();
+        #[cfg(test)]
+        if state.bug == Some(Bug::NamesNotSynced) {
+            return Ok(());
         }
+        state.earlier_names.clear();
         Ok(())
     }
 
@@ -203,19 +258,26 @@ struct OpenFile {
 impl SegmentFile for OpenFile {
     fn write_at(&self, offset: usize, bytes: &[u8]) -> Result<(), StorageError> {
         let mut state = self.disk.step()?;
-        state.inodes[self.inode].current[offset..][..bytes.len()].copy_from_slice(bytes);
+        if bytes.len() > HEADER_BYTES {
+            let append = Some((offset, bytes.to_vec()));
+            state.last_append = Some(CrashPoint::of(&self.disk, &state, append));
+        }
+        let current = Arc::make_mut(&mut state.inodes[self.inode].current);
+        current[offset..][..bytes.len()].copy_from_slice(bytes);
         Ok(())
     }
 
     fn sync(&self) -> Result<(), StorageError> {
         let mut state = self.disk.step()?;
-        let is_torn = state.bug == Some(Bug::SyncedSegmentTorn);
+        #[cfg(test)]
+        if state.bug == Some(Bug::SyncedSegmentTorn) {
+            let Inode { current, durable } = &mut state.inodes[self.inode];
+            let end = (0..current.len()).rfind(|at| current[*at] != durable[*at]).unwrap_or(0);
+            Arc::make_mut(durable)[..end].copy_from_slice(&current[..end]);
+            return Ok(());
+        }
         let Inode { current, durable } = &mut state.inodes[self.inode];
-        let end = match is_torn {
-            true => (0..current.len()).rfind(|at| current[*at] != durable[*at]).unwrap_or(0),
-            false => current.len(),
-        };
-        durable[..end].copy_from_slice(&current[..end]);
+        *durable = Arc::clone(current);
         Ok(())
     }
 }
@@ -268,6 +330,8 @@ impl Base for Disk {
         if state.stalls && !may_wait {
             return Ok(false);
         }
+        let is_spilled = |op: &&Op<'_>| matches!(op, Op::Put { .. }) && LOGS.contains(&op.family());
+        state.spilled_rows += ops.iter().filter(is_spilled).count() as u64;
         self.rows.write(&ops.into_iter().collect::<WriteBatch>())?;
         state.position = Some(position);
         let flushes = state.flushes_eagerly;
@@ -290,12 +354,19 @@ impl Base for Disk {
 
     fn flushed_position(&self) -> Result<Option<Position>, StorageError> {
         let state = self.state();
-        Ok(if state.bug == Some(Bug::EarlyTruncation) { state.position } else { state.flushed })
+        #[cfg(test)]
+        if state.bug == Some(Bug::EarlyTruncation) {
+            return Ok(state.position);
+        }
+        Ok(state.flushed)
     }
 
     fn flush_all(&self, _waits: bool) -> Result<(), StorageError> {
-        let runs_hook = self.state().bug != Some(Bug::FlushAheadOfJournal);
-        if let Some(hook) = self.hook.lock().as_ref().filter(|_| runs_hook) {
+        #[cfg(test)]
+        if self.state().bug == Some(Bug::FlushAheadOfJournal) {
+            return self.persist();
+        }
+        if let Some(hook) = self.hook.lock().as_ref() {
             hook();
         }
         self.persist()

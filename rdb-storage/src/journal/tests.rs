@@ -15,7 +15,7 @@ const OPTIONS: JournalOptions =
 const FAMILIES: [Family; 3] = [Family::RaftLog, Family::OriginLog, Family::Data];
 
 fn open(disk: &Disk) -> Result<JournalEngine, StorageError> {
-    JournalEngine::over(Arc::new(disk.clone()), Arc::new(disk.clone()), OPTIONS)
+    disk.open_engine(OPTIONS)
 }
 
 fn started(disk: &Disk) -> JournalEngine {
@@ -197,7 +197,7 @@ fn a_flipped_bit_is_rejected_or_harmless() {
     for at in (0..3 * OPTIONS.segment_bytes).step_by(7) {
         let (disk, expected) = synced_disk();
         let (inode, offset) = (at / OPTIONS.segment_bytes, at % OPTIONS.segment_bytes);
-        disk.state().inodes[inode].current[offset] ^= 1 << (at % 8);
+        Arc::make_mut(&mut disk.state().inodes[inode].current)[offset] ^= 1 << (at % 8);
         match open(&disk) {
             Ok(engine) => assert_eq!(everything(&engine), expected, "byte {at}"),
             Err(error) => {
@@ -264,7 +264,7 @@ fn fuzz_journal_segments() {
         // The last segment is only forged, because zeros over its last record and end mark are a torn tail.
         let (&segment, &inode) = state.names.iter().nth(rng.below(3)).unwrap();
         let is_forged = inode == 2 || rng.below(2) == 0;
-        let bytes = &mut state.inodes[inode].current;
+        let bytes = Arc::make_mut(&mut state.inodes[inode].current);
         if is_forged {
             let headers = (0..bytes.len()).filter_map(|offset| {
                 let at = Location { salt: OPTIONS.salt, segment, offset };
@@ -330,7 +330,7 @@ fn a_missing_or_truncated_segment_is_rejected() {
         assert!(open(&disk).is_err_and(|error| error.is_corruption()), "without {inode}");
         for length in [0, 100, 152] {
             let (disk, _) = synced_disk();
-            disk.state().inodes[inode].current.truncate(length);
+            Arc::make_mut(&mut disk.state().inodes[inode].current).truncate(length);
             let position = Base::position(&disk).unwrap().unwrap();
             let replayed = recovery::replay(&disk, position, &mut |_, _| Ok(()));
             assert!(replayed.is_err_and(|error| error.is_corruption()), "{inode} at {length}");
