@@ -1,16 +1,17 @@
 //! Simulated disk timing: writes, syncs and crash points.
 //!
 //! This module runs a store's committer step by step in simulated time. [`MemoryEngine`] determines what a crash
-//! loses.
+//! loses, also for a store that runs on its [`Journal`].
 //!
 //! Invariant: a write is reported as synced only after the engine has synced it. Durability bugs are therefore
 //! planted in the engine (see `bugs`).
 
+use crate::journal::Journal;
 use crate::trace::Trace;
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
-use rdb_storage::{CommitDriver, Group, MemoryEngine, Reserve, Space, WrittenGroup};
+use rdb_storage::{CommitDriver, Family, Group, MemoryEngine, Reserve, Space, WrittenGroup};
 use rdb_types::StoreId;
 use std::future::pending;
 use std::sync::Arc;
@@ -85,6 +86,8 @@ impl DiskSettings {
 pub struct Disk {
     /// The disk's contents.
     pub engine: Arc<MemoryEngine>,
+    /// The same contents in a journal and its base.
+    pub(crate) journal: Arc<Journal>,
     disk_settings: Mutex<DiskSettings>,
     rng: Mutex<Xoshiro256PlusPlus>,
 }
@@ -92,8 +95,10 @@ pub struct Disk {
 impl Disk {
     /// An empty disk.
     pub fn new(seed: u64) -> Arc<Disk> {
+        let engine = Arc::new(MemoryEngine::new());
         Arc::new(Disk {
-            engine: Arc::new(MemoryEngine::new()),
+            journal: Arc::new(Journal::new(engine.clone(), seed ^ 0x10c5)),
+            engine,
             disk_settings: Mutex::new(DiskSettings::HEALTHY),
             rng: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
         })
@@ -108,6 +113,24 @@ impl Disk {
     pub fn some_unsynced(&self) -> usize {
         let unsynced = self.engine.unsynced_batches();
         self.rng.lock().random_range(0..=unsynced)
+    }
+
+    /// Discards the unsynced batches, except for the first `keep`.
+    pub fn crash(&self, keep: usize) {
+        self.journal.crash(keep, self.engine.unsynced_batches().saturating_sub(keep));
+        self.engine.crash(keep);
+    }
+
+    /// Flips a bit in the `nth` value of a family.
+    pub fn corrupt(&self, family: Family, nth: usize) {
+        self.journal.set_corrupted(true);
+        self.engine.corrupt(family, nth);
+    }
+
+    /// Restores all flipped bits.
+    pub fn repair(&self) {
+        self.engine.repair();
+        self.journal.set_corrupted(false);
     }
 
     async fn delay(&self, max_us: fn(&DiskSettings) -> u64) {
@@ -220,6 +243,7 @@ impl Disk {
             };
             crash_if_due(Point::BeforeSync).await;
             if written.needs_sync() {
+                self.journal.sync();
                 self.engine.begin_sync();
                 tokio::select! {
                     biased;
@@ -231,6 +255,7 @@ impl Disk {
             // The driver has no await between a sync and its callbacks. To crash between them, sync the engine directly
             // and halt before the driver runs.
             if self.must_crash(Point::BeforeAnswer) {
+                self.journal.sync();
                 let _ = rdb_storage::Engine::sync(self.engine.as_ref());
                 halt(Point::BeforeAnswer).await;
             }

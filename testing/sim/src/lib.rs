@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`world`] | one run, from setup to the final checks |
 //! | [`plan`], [`crash_trigger`] | the fault schedule and targeted crashes |
-//! | [`store`], [`process`], [`disk`], [`network`], [`clock`], [`client_network`] | a store's simulated environment |
+//! | [`store`], [`process`], [`disk`], [`journal`], [`network`], [`clock`], [`client_network`] | a store's simulated environment |
 //! | [`client`], [`workload`] | the client loop, and the workloads that it runs |
 //! | [`observer`], [`eventual_observer`], [`switch_observer`], [`invariants`] | correctness checks |
 //! | [`bugs`] | planted bugs that test the checks |
@@ -22,6 +22,7 @@ pub mod crash_trigger;
 pub mod disk;
 pub mod eventual_observer;
 pub mod invariants;
+pub mod journal;
 pub mod network;
 pub mod observer;
 pub mod plan;

@@ -597,6 +597,11 @@ fn print(report: &Report, took: Duration) {
         "checked: {} leader terms, {} committed entries, {} digests",
         report.coverage.leaders, report.coverage.entries, report.coverage.digests
     );
+    let journal = report.journal;
+    println!(
+        "journals: {} recoveries, {} torn records, {} reused segments, {} spilled rows",
+        journal.recoveries, journal.torn_records, journal.reused_segments, journal.spilled_rows
+    );
     for (namespace, counts) in &report.collections {
         println!(
             "collections in {namespace}: {} pushes, {} moves, {} increments, {} large sets, {} audits",

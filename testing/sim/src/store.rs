@@ -34,6 +34,8 @@ pub struct SimStore {
     pub disk: Arc<Disk>,
     /// The clock of the store's machine.
     pub clock: Arc<MachineClock>,
+    /// Whether the store switches to the journal, if the planted bug allows it.
+    pub(crate) uses_journal: bool,
     /// The contents of its config file.
     config: Arc<Mutex<Config>>,
     uuid: String,
@@ -61,6 +63,7 @@ impl SimStore {
             id,
             disk: Disk::new(seed ^ 0xd15c),
             clock,
+            uses_journal: true,
             config: Arc::new(Mutex::new(config)),
             uuid: format!("disk-{id}"),
             spool: Arc::default(),
@@ -134,7 +137,11 @@ impl SimStore {
         );
         let is_stopped = Arc::new(Mutex::new(false));
         let id = self.id;
-        let engine = switches.engine(id, bugs.engine(id, self.disk.engine.clone()));
+        let engine = match self.uses_journal && bugs.allow_journal() {
+            true => self.disk.journal.open(bugs)?,
+            false => bugs.engine(id, self.disk.engine.clone()),
+        };
+        let engine = switches.engine(id, engine);
         let stop = {
             let (network, tasks, ended) = (network.clone(), tasks.clone(), ended.clone());
             let is_stopped = is_stopped.clone();
@@ -178,7 +185,7 @@ impl SimStore {
                 // The process exits before it has sent anything. Its unsynced writes may be lost.
                 tasks.abort_all();
                 let keep = self.disk.some_unsynced();
-                self.disk.engine.crash(keep);
+                self.disk.crash(keep);
                 return Err(error);
             }
         };
@@ -232,7 +239,7 @@ impl SimStore {
             "store {}: crash, {} of {unsynced} unsynced batches survive",
             self.id, keep
         ));
-        self.disk.engine.crash(keep);
+        self.disk.crash(keep);
         self.disk.configure(|settings| settings.stop_at = None);
         keep
     }

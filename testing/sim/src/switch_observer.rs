@@ -634,6 +634,10 @@ impl Engine for ObservedEngine {
         self.inner.snapshot()
     }
 
+    fn snapshot_without_logs(&self) -> Arc<dyn View> {
+        self.inner.snapshot_without_logs()
+    }
+
     fn stats(&self) -> EngineStats {
         self.inner.stats()
     }

@@ -18,7 +18,8 @@ use crate::client_network::ClientNetwork;
 use crate::clock::MachineClock;
 use crate::crash_trigger::CrashTrigger;
 use crate::eventual_observer::{EventualCoverage, EventualObserver};
-use crate::invariants::{Findings, Violation, liveness, no_panic, stays_up};
+use crate::invariants::{Findings, Violation, journal_intact, liveness, no_panic, stays_up};
+use crate::journal::JournalCoverage;
 use crate::network::{Network, Tap};
 use crate::observer::{Coverage, Observer};
 use crate::plan::members::plan_with_changes;
@@ -72,6 +73,8 @@ pub struct RunOptions {
     pub without: BTreeSet<usize>,
     /// The initial number of stores.
     pub stores: u64,
+    /// Whether stores switch to the journal. This changes no event, unless the journal has a bug.
+    pub journal: bool,
     /// Whether stores join and leave.
     pub members: bool,
     /// Whether clients also make bank transfers in transactions.
@@ -105,6 +108,7 @@ impl RunOptions {
             bug: None,
             without: BTreeSet::new(),
             stores: 3,
+            journal: true,
             members: false,
             bank: false,
             collections: false,
@@ -157,6 +161,8 @@ pub struct Report {
     pub merging: BTreeMap<&'static str, merges::Counts>,
     /// Counts of the Raft state that was checked.
     pub coverage: Coverage,
+    /// Counts of what the journals did.
+    pub journal: JournalCoverage,
     /// Counts of what was checked in eventual namespaces.
     pub eventual: EventualCoverage,
     /// Counts of what was checked in switches.
@@ -253,7 +259,9 @@ impl World {
             let clock = MachineClock::new(began);
             let seed = seed ^ u64::from(id.get()).wrapping_mul(0x5702);
             let tune = |config: &mut Config| setup::tune(config, options);
-            (*id, SimStore::new(*id, seed, clock, &peers, tune))
+            let mut store = SimStore::new(*id, seed, clock, &peers, tune);
+            store.uses_journal = options.journal;
+            (*id, store)
         });
         let mut stores: BTreeMap<StoreId, SimStore> = stores.collect();
         let disks = stores.iter().map(|(id, store)| (*id, store.disk.clone()));
@@ -362,6 +370,7 @@ impl World {
             self.client_net.close(*id);
             self.network.unplug(*id);
         }
+        let journal = self.stores.values().map(|store| store.disk.journal.coverage()).sum();
         self.stores.clear();
         let departed = self.operator.departed();
         Report {
@@ -376,6 +385,7 @@ impl World {
             collections: self.histories.iter().map(|it| (it.namespace, it.counts())).collect(),
             merging: self.merging.iter().map(|it| (it.namespace, it.counts())).collect(),
             coverage: self.observer.coverage(),
+            journal,
             eventual,
             switches: self.switches.switches(),
             voted: self.vote_observer.voted(),
@@ -516,6 +526,15 @@ impl World {
         }
     }
 
+    fn check_journal(&self, id: StoreId) {
+        if let Some(store) = self.stores.get(&id)
+            && let Some(rows) = store.disk.journal.contents()
+        {
+            let verdict = journal_intact::check(id, rows.as_ref(), store.disk.engine.as_ref());
+            self.findings.check(journal_intact::NAME, verdict);
+        }
+    }
+
     async fn start(&mut self, id: StoreId) {
         let Some(store) = self.stores.get_mut(&id) else {
             return;
@@ -529,6 +548,7 @@ impl World {
                 if let Some(process) = store.process() {
                     self.client_net.open(id, process.clone());
                 }
+                self.check_journal(id);
             }
             Err(error) => {
                 let what = format!("store {id} does not start: {error}");

@@ -4,8 +4,11 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
 use rdb_sim::bugs::Bug;
+use rdb_sim::disk::Point;
+use rdb_sim::plan::{Fault, Keep, Planned};
 use rdb_sim::search::{Limits, record_next, resume_from, search, shrink};
 use rdb_sim::world::{Report, RunOptions, run};
+use rdb_types::StoreId;
 use std::process::Command;
 use std::time::Duration;
 
@@ -135,6 +138,39 @@ fn planted_bugs_are_caught() {
         let base = RunOptions { bug: Some(bug), ..RunOptions::new(1) };
         let found = search(&base, 1, &limits, |report| report.violations.is_empty()).unwrap();
         assert!(!found.failed.is_empty(), "{bug:?} was not caught");
+    }
+}
+
+/// Crashes the stores in turn, twice a second. Most crashes fall between a write and its sync.
+fn crashing() -> RunOptions {
+    let plan = (0..16).map(|number: u64| {
+        let (store, down_ms) = (StoreId::new(1 + number % 3).unwrap(), 50);
+        let fault = match number % 8 {
+            0 => Fault::Crash { stores: vec![store], down_ms, keep: Keep::Nothing },
+            4 => Fault::Crash { stores: vec![store], down_ms, keep: Keep::Everything },
+            _ => Fault::CrashAtSync { store, point: Point::BeforeSync, after: 3, down_ms },
+        };
+        Planned { at_ms: 6_000 + 500 * number, fault }
+    });
+    RunOptions { plan: Some(plan.collect()), fault_s: 12, ..RunOptions::new(1) }
+}
+
+#[test]
+fn the_journal_survives_crashes_and_changes_no_event() {
+    let report = run(&crashing()).unwrap();
+    assert!(report.violations.is_empty(), "{:#?}", report.violations);
+    let journal = report.journal;
+    assert!(journal.recoveries > 3 && journal.torn_records > 0, "{journal:?}");
+    assert!(journal.reused_segments > 0 && journal.spilled_rows > 0, "{journal:?}");
+    let without = run(&RunOptions { journal: false, ..crashing() }).unwrap();
+    assert_eq!((without.trace, without.journal.recoveries), (report.trace, 0));
+}
+
+#[test]
+fn planted_journal_bugs_are_caught() {
+    for bug in [Bug::JournalReplayStartsLate, Bug::JournalSegmentTorn, Bug::JournalReleasedEarly] {
+        let report = run(&RunOptions { bug: Some(bug), ..crashing() }).unwrap();
+        assert!(!report.violations.is_empty(), "{bug:?} was not caught");
     }
 }
 

@@ -3,7 +3,7 @@
 //! Adapters inject the bugs into the storage engine (`engine`), the network (`wire`) and crashed disks (`crash`).
 //! Bugs in eventual namespaces are in `eventual`. Bugs in mode switches are in `switching`, `promises` and `votes`.
 //! Bugs in membership changes are in `members`, those in Redis jobs in `collections`, and those in merging types in
-//! `merging`. The server has no hooks for them.
+//! `merging`. Those in `journal` alter its files; all others run without a journal. The server has no hooks for them.
 //!
 //! Invariant: if no bug is selected, every adapter passes its input through unchanged.
 
@@ -11,6 +11,7 @@ mod collections;
 mod crash;
 mod engine;
 mod eventual;
+mod journal;
 mod members;
 mod merging;
 mod promises;
@@ -20,6 +21,7 @@ mod wire;
 
 use crate::network::Tap;
 use parking_lot::Mutex;
+use rdb_storage::journal::simulated::Image;
 use rdb_storage::{Engine, MemoryEngine, WriteBatch};
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
@@ -134,6 +136,12 @@ pub enum Bug {
     SweepRemovesNewerElements,
     /// An anti-entropy sync transfers records without their merge states.
     SyncDropsMergeStates,
+    /// The replay of a journal skips the first record after the flushed position.
+    JournalReplayStartsLate,
+    /// A crash tears the newest journal segment in the middle of its synced records.
+    JournalSegmentTorn,
+    /// Journal segments are released before the base has flushed their records.
+    JournalReleasedEarly,
     /// A store that is still fetching its first snapshot counts as caught up.
     PromotedEarly,
     /// A new store's snapshot lacks the records of eventual namespaces.
@@ -162,6 +170,11 @@ impl Bug {
     /// Whether the bug needs a run with Redis commands that merge.
     pub fn is_about_merging(self) -> bool {
         (Bug::IncrementSentAsPut..=Bug::SyncDropsMergeStates).contains(&self)
+    }
+
+    /// Whether the bug is planted in the journal's files.
+    fn is_about_journal(self) -> bool {
+        (Bug::JournalReplayStartsLate..=Bug::JournalReleasedEarly).contains(&self)
     }
 
     /// Whether the bug needs a run with membership changes.
@@ -196,6 +209,18 @@ impl Bugs {
         }
     }
 
+    /// Whether stores may run on the journal. Other bugs wrap or alter the memory engine alone.
+    pub(crate) fn allow_journal(&self) -> bool {
+        self.bug.is_none_or(Bug::is_about_journal)
+    }
+
+    /// Applies the bug to the journal of a crashed store.
+    pub(crate) fn alter_journal(&self, image: &mut Image) {
+        if let Some(bug) = self.bug {
+            journal::alter(bug, image);
+        }
+    }
+
     /// Whether switch requests should allow excluding a store although the plan does not.
     pub fn leaves_out_unasked(&self) -> bool {
         self.bug == Some(Bug::LeftOutUnasked)
@@ -205,6 +230,7 @@ impl Bugs {
     pub fn taps(&self) -> Vec<Arc<dyn Tap>> {
         match self.bug {
             None => Vec::new(),
+            Some(bug) if bug.is_about_journal() => Vec::new(),
             Some(bug) if bug.is_about_members() => {
                 vec![Arc::new(members::Forger::new(bug, self.disks.clone()))]
             }

@@ -19,6 +19,7 @@
 //! | [`no_panic`] | no store task panics |
 //! | [`liveness`] | reads and writes resume after healing |
 //! | [`stays_up`] | no store with a healthy disk stops itself |
+//! | [`journal_intact`] | a journal recovers exactly the batches that survived a crash |
 //!
 //! For eventual namespaces:
 //!
@@ -64,6 +65,7 @@ pub mod done_or_undone;
 pub mod entries_fixed;
 pub mod freshness;
 pub mod in_time;
+pub mod journal_intact;
 pub mod kept;
 pub mod linearizable;
 pub mod listed_by_all;

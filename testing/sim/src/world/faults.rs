@@ -65,7 +65,7 @@ impl World {
                     CorruptionSite::RequestIds => Family::RequestIds,
                 };
                 if let Some(store) = self.stores.get(store) {
-                    store.disk.engine.corrupt(family, *nth);
+                    store.disk.corrupt(family, *nth);
                     self.corrupted.insert(store.id);
                     self.switches.corrupted(store.id);
                 }
@@ -177,7 +177,7 @@ impl World {
         if self.corrupted.remove(&id) {
             self.crash(id, Keep::Everything, Duration::ZERO).await;
             if let Some(store) = self.stores.get(&id) {
-                store.disk.engine.repair();
+                store.disk.repair();
                 self.switches.repaired(id);
             }
         }

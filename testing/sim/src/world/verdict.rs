@@ -52,6 +52,7 @@ impl World {
             self.check_merging().await;
         }
         self.compare_data(eventual.held == 0).await;
+        self.stores.keys().for_each(|id| self.check_journal(*id));
         let (running, most_clocks_correct) = (self.client_net.running(), self.far_ahead.len() < 2);
         let disks = self.stores.iter();
         let disks = disks.map(|(id, store)| (*id, store.disk.clone()));

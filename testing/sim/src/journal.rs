@@ -1,0 +1,247 @@
+//! Runs a store on the real [`JournalEngine`], over simulated files and a simulated RocksDB.
+//!
+//! Every batch also goes to the disk's [`MemoryEngine`], the *model*. The model decides which writes and syncs fail and which
+//! batches a crash loses, and the observers read it. The store reads the journal's engine, and restarts from what that recovers.
+//! A crash that loses batches leaves the files as they were during the append of the first lost one.
+//!
+//! Invariant: a correct journal changes no event of a run. It has its own RNG, and takes no simulated time.
+
+use crate::bugs::Bugs;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+use rdb_storage::journal::simulated::{CrashPoint, Disk, Image, Rng, copy_of};
+use rdb_storage::{
+    Engine, EngineStats, Family, JournalEngine, JournalOptions, KeyRange, MemoryEngine, Scan,
+    StorageError, View, WriteBatch,
+};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+/// A store that switches late does so within this many writes.
+const MAX_WRITES_BEFORE_SWITCH: u32 = 4_000;
+/// The journal's limit, in segments.
+const SEGMENTS: usize = 16;
+
+/// Counts of what journals did before their stores crashed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct JournalCoverage {
+    /// Journals that were replayed.
+    pub recoveries: u64,
+    /// Crashes that left a part of a record.
+    pub torn_records: u64,
+    /// Segments that were released and then overwritten.
+    pub reused_segments: u64,
+    /// Log rows that moved from memory to the base.
+    pub spilled_rows: u64,
+}
+
+impl std::iter::Sum for JournalCoverage {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), |sum, one| JournalCoverage {
+            recoveries: sum.recoveries + one.recoveries,
+            torn_records: sum.torn_records + one.torn_records,
+            reused_segments: sum.reused_segments + one.reused_segments,
+            spilled_rows: sum.spilled_rows + one.spilled_rows,
+        })
+    }
+}
+
+/// The journal of one disk, the same across its store's restarts.
+pub struct Journal {
+    model: Arc<MemoryEngine>,
+    options: JournalOptions,
+    /// Whether the model has flipped bits. The store then reads the model, which reports them.
+    is_corrupted: AtomicBool,
+    state: Mutex<State>,
+}
+
+struct State {
+    rng: Xoshiro256PlusPlus,
+    writes_before_switch: u32,
+    /// The journal of the running process, once it has switched.
+    open: Option<Arc<Open>>,
+    /// The files of a stopped process that had switched.
+    image: Option<Image>,
+    /// One for each of the latest batches, oldest first. They include all unsynced ones since the switch.
+    crash_points: VecDeque<CrashPoint>,
+    coverage: JournalCoverage,
+}
+
+/// An engine and the disk beneath it.
+struct Open {
+    engine: JournalEngine,
+    disk: Disk,
+}
+
+impl Open {
+    fn new(disk: Disk, options: JournalOptions) -> Result<Arc<Open>, StorageError> {
+        Ok(Arc::new(Open { engine: disk.open_engine(options)?, disk }))
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        // The disk's flush hook refers to the disk.
+        self.disk.kill();
+    }
+}
+
+/// The files beneath a journal never fail, so an error is a bug. The store would treat it as a disk fault, and hide it.
+fn must<T>(result: Result<T, StorageError>) -> T {
+    result.unwrap_or_else(|error| panic!("the journal failed on a healthy disk: {error}"))
+}
+
+impl Journal {
+    /// Creates the journal of a disk that has not switched yet. The limits are small enough to be reached every few seconds.
+    pub(crate) fn new(model: Arc<MemoryEngine>, seed: u64) -> Journal {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let segment_bytes: usize = if rng.random_bool(0.5) { 8 << 10 } else { 16 << 10 };
+        let memory_bytes = if rng.random_bool(0.5) { 8 << 10 } else { 64 << 10 };
+        let options =
+            JournalOptions::exact(memory_bytes, SEGMENTS * segment_bytes, segment_bytes, seed);
+        let latest = if rng.random_bool(0.5) { 0 } else { MAX_WRITES_BEFORE_SWITCH };
+        let state = State {
+            writes_before_switch: rng.random_range(0..=latest),
+            rng,
+            open: None,
+            image: None,
+            crash_points: VecDeque::new(),
+            coverage: JournalCoverage::default(),
+        };
+        Journal { model, options, is_corrupted: AtomicBool::new(false), state: Mutex::new(state) }
+    }
+
+    /// Returns the engine of a new process, after replaying the journal if there is one.
+    pub(crate) fn open(self: &Arc<Self>, bugs: &Bugs) -> Result<Arc<dyn Engine>, StorageError> {
+        let mut state = self.state.lock();
+        let engine = ProcessEngine { journal: self.clone(), open: OnceLock::new() };
+        if let Some(mut image) = state.image.clone() {
+            bugs.alter_journal(&mut image);
+            let open = Open::new(Disk::from_image(image)?, self.options)?;
+            state.open = Some(engine.open.get_or_init(|| open).clone());
+            state.image = None;
+            state.coverage.recoveries += 1;
+        }
+        Ok(Arc::new(engine))
+    }
+
+    /// Copies the model into a new base, and starts the journal.
+    fn switch(&self) -> Result<Arc<Open>, StorageError> {
+        let open = Open::new(Disk::default(), self.options)?;
+        open.engine.write(&copy_of(self.model.as_ref())?)?;
+        open.engine.start_journal()?;
+        Ok(open)
+    }
+
+    /// Syncs the journal. Must precede every sync of the model.
+    pub(crate) fn sync(&self) {
+        if let Some(open) = &self.state.lock().open {
+            must(open.engine.sync());
+        }
+    }
+
+    /// Ends the process. The first `kept` of the model's unsynced batches survive, and `lost` others do not.
+    pub(crate) fn crash(&self, kept: usize, lost: usize) {
+        let mut state = self.state.lock();
+        let points = std::mem::take(&mut state.crash_points);
+        let Some(open) = state.open.take() else { return };
+        state.coverage.reused_segments += open.disk.reused_segments();
+        state.coverage.spilled_rows += open.disk.spilled_rows();
+        let now = open.disk.crash_point();
+        // If a batch from before the switch is lost, so is the switch.
+        let Some(first_lost) = points.len().checked_sub(lost) else { return };
+        let point = points.get(first_lost).unwrap_or(&now);
+        let mut image = point.image(kept > 0);
+        let is_torn = point.tear(&mut image, &mut Rng::new(state.rng.random()));
+        state.coverage.torn_records += u64::from(is_torn);
+        state.image = Some(image);
+    }
+
+    /// Records whether the model has flipped bits.
+    pub(crate) fn set_corrupted(&self, is_corrupted: bool) {
+        self.is_corrupted.store(is_corrupted, Relaxed);
+    }
+
+    /// The rows of the journal's engine, if the store reads those.
+    pub(crate) fn contents(&self) -> Option<Arc<dyn View>> {
+        let open = self.state.lock().open.clone();
+        open.filter(|_| !self.is_corrupted.load(Relaxed)).map(|open| open.engine.snapshot())
+    }
+
+    pub(crate) fn coverage(&self) -> JournalCoverage {
+        self.state.lock().coverage
+    }
+}
+
+/// The engine of one process.
+struct ProcessEngine {
+    journal: Arc<Journal>,
+    open: OnceLock<Arc<Open>>,
+}
+
+impl ProcessEngine {
+    /// The engine that serves reads.
+    fn source(&self) -> &dyn Engine {
+        match self.open.get() {
+            Some(open) if !self.journal.is_corrupted.load(Relaxed) => &open.engine,
+            _ => self.journal.model.as_ref(),
+        }
+    }
+}
+
+impl View for ProcessEngine {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.source().get(family, key)
+    }
+
+    fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
+        self.source().scan(family, range, reverse)
+    }
+}
+
+impl Engine for ProcessEngine {
+    fn write(&self, batch: &WriteBatch) -> Result<(), StorageError> {
+        let journal = &self.journal;
+        journal.model.write(batch)?;
+        let mut state = journal.state.lock();
+        let Some(open) = self.open.get() else {
+            state.writes_before_switch = state.writes_before_switch.saturating_sub(1);
+            if state.writes_before_switch == 0 && !journal.is_corrupted.load(Relaxed) {
+                state.open = Some(self.open.get_or_init(|| must(journal.switch())).clone());
+            }
+            return Ok(());
+        };
+        must(open.engine.write(batch));
+        state.crash_points.push_back(open.disk.take_append());
+        let synced = state.crash_points.len().saturating_sub(journal.model.unsynced_batches());
+        state.crash_points.drain(..synced);
+        // The work of background threads.
+        must(match state.rng.random_range(0..4_000_u32) {
+            0 => open.engine.reclaim(&|| false),
+            1..5 => open.disk.flush(),
+            5..13 => open.engine.maintain(&|| false),
+            _ => Ok(()),
+        });
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<(), StorageError> {
+        self.journal.sync();
+        self.journal.model.sync()
+    }
+
+    fn snapshot(&self) -> Arc<dyn View> {
+        self.source().snapshot()
+    }
+
+    fn snapshot_without_logs(&self) -> Arc<dyn View> {
+        self.source().snapshot_without_logs()
+    }
+
+    fn stats(&self) -> EngineStats {
+        self.journal.model.stats()
+    }
+}
