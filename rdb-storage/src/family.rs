@@ -24,7 +24,7 @@ pub enum Family {
     /// Index of records by the time they expire.
     Expiry,
     /// The ids of completed requests, for deduplicating retries. The first 16 bytes of a key name its generation: a set
-    /// of ids that expire together.
+    /// of ids that expire together. Keys of more than 84 bytes are reserved for the engine.
     RequestIds,
 }
 

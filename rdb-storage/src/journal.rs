@@ -10,6 +10,7 @@
 //! | `files` | segment files |
 //! | `log`, `recovery` | writing and reading segments |
 //! | `rows`, `tables` | the log rows in memory, and reads that merge them with the base |
+//! | `packed_ids` | request ids that share a row of the base |
 //! | `writer` | the write path and its limits |
 //! | [`simulated`] | segments and a base in memory, for tests and the simulator |
 //!
@@ -28,6 +29,7 @@
 mod files;
 mod format;
 mod log;
+mod packed_ids;
 mod recovery;
 mod rows;
 pub mod simulated;
@@ -53,6 +55,7 @@ use parking_lot::{Mutex, MutexGuard};
 use self::{
     files::{Directory, Files},
     log::Log,
+    packed_ids::PackedIds,
     tables::{LOGS, Tables},
     writer::Writer,
 };
@@ -201,7 +204,7 @@ impl JournalEngine {
         let position = base.position()?;
         let salt = position.map_or(options.salt, |position| position.salt);
         let engine = JournalEngine {
-            tables: Arc::new(Tables::new(base)),
+            tables: Arc::new(Tables::new(Arc::new(PackedIds::new(base)))),
             files,
             options: JournalOptions { salt, ..options },
             writer: Mutex::new(None),
