@@ -92,6 +92,15 @@ impl WriteBatch {
         self.push(Op::Put { family, key, value });
     }
 
+    /// Sets `key` to the bytes that `encode` appends to its argument, which saves a copy. It must change no earlier byte.
+    pub fn put_with(&mut self, family: Family, key: &[u8], encode: impl FnOnce(&mut Vec<u8>)) {
+        self.buffer.extend_from_slice(key);
+        let start = self.buffer.len();
+        encode(&mut self.buffer);
+        let lengths = [key.len(), self.buffer.len() - start];
+        self.headers.push(Header { kind: Kind::Put, family, lengths });
+    }
+
     /// Removes `key`; no error if it is not there.
     pub fn delete(&mut self, family: Family, key: impl AsRef<[u8]>) {
         let key = key.as_ref();

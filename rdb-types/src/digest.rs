@@ -10,7 +10,7 @@
 use crate::Record;
 use crate::collection::{CLEARED_AT_BYTES, Kind};
 use std::fmt;
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 /// The sum of record hashes. The default is the digest of no records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -19,18 +19,17 @@ pub struct Digest(pub u128);
 impl Digest {
     /// The hash of one record under its user key.
     fn of(key: &[u8], record: &Record) -> u128 {
-        let mut hash = Xxh3::new();
-        // Prefix the key with its length, so that the boundary between key and value affects the hash.
-        hash.update(&(key.len() as u64).to_le_bytes());
-        hash.update(key);
-        hash.update(&record.timestamp.0.to_le_bytes());
-        hash.update(&record.expires_at_ms.to_le_bytes());
-        if record.kind != Kind::String {
-            hash.update(&[record.kind as u8]);
-        }
+        let kind = [record.kind as u8];
         let skipped = if record.kind.is_collection() { CLEARED_AT_BYTES } else { 0 };
-        hash.update(record.value.get(skipped..).unwrap_or_default());
-        hash.digest128()
+        hash_of(&[
+            // Prefix the key with its length, so that the boundary between key and value affects the hash.
+            &(key.len() as u64).to_le_bytes(),
+            key,
+            &record.timestamp.0.to_le_bytes(),
+            &record.expires_at_ms.to_le_bytes(),
+            if record.kind == Kind::String { &[] } else { &kind },
+            record.value.get(skipped..).unwrap_or_default(),
+        ])
     }
 
     /// Adds a record.
@@ -51,11 +50,7 @@ impl Digest {
     /// Adds a record in its encoded form, to compare the stored bytes of two replicas, including tombstones. Do not mix
     /// it with [`Digest::add`] in one digest.
     pub fn add_stored(&mut self, key: &[u8], record: &[u8]) {
-        let mut hash = Xxh3::new();
-        hash.update(&(key.len() as u64).to_le_bytes());
-        hash.update(key);
-        hash.update(record);
-        self.0 = self.0.wrapping_add(hash.digest128());
+        self.0 = self.0.wrapping_add(hash_of(&[&(key.len() as u64).to_le_bytes(), key, record]));
     }
 
     /// 16 bytes, big endian.
@@ -67,6 +62,22 @@ impl Digest {
     pub fn from_bytes(bytes: &[u8]) -> Option<Digest> {
         bytes.try_into().ok().map(|array| Digest(u128::from_be_bytes(array)))
     }
+}
+
+/// The hash of the concatenated parts. Short input is joined on the stack, because a streaming hasher is slow to set up.
+fn hash_of(parts: &[&[u8]]) -> u128 {
+    const SHORT_BYTES: usize = 512;
+    if parts.iter().map(|part| part.len()).sum::<usize>() > SHORT_BYTES {
+        let mut hash = Xxh3::new();
+        parts.iter().for_each(|part| hash.update(part));
+        return hash.digest128();
+    }
+    let (mut joined, mut length) = ([0; SHORT_BYTES], 0);
+    for part in parts {
+        joined[length..][..part.len()].copy_from_slice(part);
+        length += part.len();
+    }
+    xxh3_128(&joined[..length])
 }
 
 impl fmt::Display for Digest {
@@ -88,6 +99,19 @@ mod tests {
             timestamp: Timestamp(timestamp),
             value: Bytes::copy_from_slice(value),
             ..Record::default()
+        }
+    }
+
+    /// Stored digests were computed with the streaming hasher.
+    #[test]
+    fn short_and_long_input_hash_as_a_stream_does() {
+        let bytes: Vec<u8> = (0..=255).cycle().take(600).collect();
+        for length in 0..bytes.len() {
+            let (first, second) = bytes[..length].split_at(length / 3);
+            let mut stream = Xxh3::new();
+            stream.update(first);
+            stream.update(second);
+            assert_eq!(hash_of(&[first, second]), stream.digest128(), "{length} bytes");
         }
     }
 

@@ -17,7 +17,7 @@
 
 use crate::collection::{Header, Kind};
 use crate::{Epoch, Timestamp};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 
 const FORMAT: u8 = 1;
 const TOMBSTONE: u8 = 1;
@@ -74,14 +74,18 @@ pub enum RecordError {
 impl Record {
     /// The stored form.
     pub fn encode(&self) -> Bytes {
-        // Reserve the exact size, because `freeze` allocates again if there is spare capacity.
+        // Reserve the exact size, because the conversion allocates again if there is spare capacity.
         let expiry_bytes = if self.expires_at_ms != 0 { 8 } else { 0 };
-        let (has_state, state_bytes) = match self.merge_state.len() {
-            0 => (0, 0),
-            bytes => (HAS_MERGE_STATE, 4 + bytes),
-        };
+        let state_bytes = if self.merge_state.is_empty() { 0 } else { 4 + self.merge_state.len() };
         let mut out =
-            BytesMut::with_capacity(FIXED_BYTES + expiry_bytes + state_bytes + self.value.len());
+            Vec::with_capacity(FIXED_BYTES + expiry_bytes + state_bytes + self.value.len());
+        self.encode_into(&mut out);
+        out.into()
+    }
+
+    /// Appends the stored form to `out`.
+    pub fn encode_into(&self, out: &mut Vec<u8>) {
+        let has_state = if self.merge_state.is_empty() { 0 } else { HAS_MERGE_STATE };
         out.put_u8(FORMAT);
         let expires = if self.expires_at_ms != 0 { EXPIRES } else { 0 };
         let tombstone = if self.tombstone { TOMBSTONE } else { 0 };
@@ -99,7 +103,6 @@ impl Record {
             out.put_slice(&self.merge_state);
         }
         out.put_slice(&self.value);
-        out.freeze()
     }
 
     /// Decodes a stored record. The value is a slice of `bytes`, not a copy.

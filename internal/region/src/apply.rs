@@ -499,7 +499,7 @@ impl<'a> Applier<'a> {
         }
         match &new {
             Some(new) => {
-                self.batch.put(Family::Data, global.as_bytes(), new.encode());
+                self.batch.put_with(Family::Data, global.as_bytes(), |out| new.encode_into(out));
                 if new.expires_at_ms != 0 {
                     self.batch.put(
                         Family::Expiry,

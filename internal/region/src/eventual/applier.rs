@@ -515,7 +515,9 @@ impl<'a> EventualApplier<'a> {
             self.batch.note_replaced(Family::Data, old.size_bytes(key));
         }
         match &new {
-            Some(new) => self.batch.put(Family::Data, global.as_bytes(), new.encode()),
+            Some(new) => {
+                self.batch.put_with(Family::Data, global.as_bytes(), |out| new.encode_into(out))
+            }
             None => self.batch.delete(Family::Data, global.as_bytes()),
         }
         if rows::is_row(global.as_bytes()) {
