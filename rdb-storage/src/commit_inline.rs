@@ -15,7 +15,7 @@ use std::{
 use crate::{Engine, StorageError, Submission, committer::Shared};
 
 /// A larger batch would hold up the other tasks of the submitter's thread.
-const MAX_INLINE_BYTES: usize = 64 << 10;
+const MAX_INLINE_BYTES: usize = 256 << 10;
 
 pub(crate) struct InlineWriter {
     /// Weak, so that the engine is released when the committer's threads end.
