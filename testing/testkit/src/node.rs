@@ -8,7 +8,7 @@ use crate::process::{clean, resident_bytes};
 use crate::security::{self, Authority, in_a_year};
 use crate::wait::eventually;
 use rdb_tls::Identity;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -245,7 +245,7 @@ impl Node {
         }
     }
 
-    /// Sends `HUP`, `INT`, `TERM`, `STOP` or `CONT` to the running process.
+    /// Sends `HUP`, `INT`, `TERM`, `STOP` or `CONT` to the running process. `STOP` returns once it has taken effect.
     pub fn signal(&self, name: &str) -> Result<(), Error> {
         let failed = |why: &str| Error::because(format!("cannot send {name}"), why);
         let signal = match name {
@@ -258,7 +258,14 @@ impl Node {
         };
         let pid = self.process.as_ref().map(Pid::from_child);
         let pid = pid.ok_or_else(|| failed("the store is not running"))?;
-        kill_process(pid, signal).map_err(|error| failed(&error.to_string()))
+        kill_process(pid, signal).map_err(|error| failed(&error.to_string()))?;
+        if signal == Signal::STOP {
+            // The other threads keep running until one of them has been scheduled to take the signal.
+            let states = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), states))
+                .map_err(|error| failed(&error.to_string()))?;
+        }
+        Ok(())
     }
 
     /// Reaps the process if it has exited. Returns its status once.
