@@ -9,7 +9,7 @@ use super::operation::Operation;
 use super::{Api, ApiResult, Call, RequestContext};
 use rdb_proto::raft::change_member::{Add, Change, SetRole};
 use rdb_proto::raft::{self, MemberState, command, command_outcome};
-use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_MEMBERSHIP, admin};
+use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_COLLECTIONS, WIRE_MINOR_MEMBERSHIP, admin};
 use rdb_region::meta::members::{refused, store_id};
 use rdb_region::meta::{self, MetaState};
 use rdb_runtime::error::{Error, Outcome};
@@ -42,6 +42,7 @@ impl Api {
             // Polling the stores is slow. An earlier request of the same store may have been applied meanwhile.
             view.tables = self.namespaces.tables();
             if !view.tables.has_joined(&member)? {
+                check_version(&view.tables, request.store.as_ref().map_or(0, |it| it.wire_minor))?;
                 view.check_address(&member.address)?;
                 let replaced = match request.replace {
                     0 => None,
@@ -222,6 +223,23 @@ impl Api {
         let _ = meta.barrier(deadline).await;
         Ok(after)
     }
+}
+
+/// Refuses an older store once every member supports collections.
+///
+/// From then on the logs may hold collections, merged counters and the atomics policy. No store can tell whether they do:
+/// an eventual write may exist only on another store, and a deleted key is still in the logs.
+fn check_version(tables: &MetaState, wire_minor: u32) -> Result<(), Error> {
+    if wire_minor >= WIRE_MINOR_COLLECTIONS
+        || tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "write a collection").is_err()
+    {
+        return Ok(());
+    }
+    Err(refused(
+        "every member runs a release after 0.2.0, so the cluster may hold data that this store cannot read: \
+         upgrade this store, then join again"
+            .to_owned(),
+    ))
 }
 
 fn warnings(tables: &MetaState) -> Vec<String> {

@@ -113,6 +113,38 @@ async fn each_build_joins_through_the_other_and_removes_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released binaries: make upgrade-check"]
+async fn the_release_cannot_join_once_every_member_is_upgraded() {
+    let mut cluster = Cluster::prepare(3, &LONG_TIMEOUTS);
+    let ports = resp::add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    let mut redis = Resp::connect(ports[0].addr()).await;
+    // Before any collection exists, too.
+    assert_join_refused(&cluster, 3, None).await;
+    redis.expect(&[("HSET h a b", ":1"), ("RPUSH l 1 2", ":2")]).await;
+    assert_join_refused(&cluster, 4, None).await;
+    redis.expect(&[("HSET h c d", ":1"), ("DEL h", ":1")]).await;
+    cluster.kill(2);
+    assert_join_refused(&cluster, 5, Some("3")).await;
+}
+
+/// Starts a released store with `--join`, and checks that it exits for good without becoming a member.
+async fn assert_join_refused(cluster: &Cluster, store: usize, replace: Option<&str>) {
+    let mut node =
+        Node::new(&released("rdb-server"), cluster.dir(), store, &LONG_TIMEOUTS).unwrap();
+    node.set_flag("--join", &cluster.addr(0).to_string());
+    if let Some(replace) = replace {
+        node.set_flag("--replace", replace);
+    }
+    node.launch().unwrap();
+    let status = node.wait_exit(crate::TIMEOUT).await.unwrap();
+    let log = node.log();
+    assert!(status.code() == Some(1) && log.contains("upgrade this store"), "{status}\n{log}");
+    let status = cluster.cluster_status(0).await.unwrap();
+    assert_eq!((status.stores.len(), status.removed_stores.len()), (3, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
 async fn pubsub_skips_an_older_store_and_its_cluster_opts_in_to_numbered_databases() {
     if crate::is_first_release() {
         return;

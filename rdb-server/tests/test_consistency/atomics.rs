@@ -91,7 +91,7 @@ async fn local_atomics_are_opt_in_and_never_give_a_lock() {
     let join = raft::JoinRequest { store, wire_major: rdb_proto::WIRE_MAJOR, ..Default::default() };
     let reply = JoinClient::new(channel(cluster.addr(0)).await).join(join).await.unwrap();
     let error = reply.into_inner().error.unwrap();
-    assert!(error.message.contains("to use `--atomics local`"), "{error:?}");
+    assert!(error.message.contains("upgrade this store"), "{error:?}");
 
     let first = swap(0).await.unwrap();
     let second = swap(0).await.unwrap();
