@@ -145,7 +145,7 @@ fn is_shortage(error: &io::Error) -> bool {
 
 /// Runs `--recover`.
 async fn recover(config: &Config, mut confirmed: bool) -> Result<ExitCode, StartError> {
-    let store = StoppedStore::open(&config.store.data_dir)?;
+    let store = StoppedStore::open_with(&config.store.data_dir, config.storage.clone())?;
     print!("{}", store.report().await?);
     if !confirmed && std::io::stdin().is_terminal() {
         eprint!("Make this store a new cluster of one? [y/N] ");

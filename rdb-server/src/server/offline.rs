@@ -2,7 +2,7 @@
 
 use super::StartError;
 use super::disk::open_disk;
-use crate::config::Config;
+use crate::config::{Config, StorageConfig};
 use crate::store::recovery::{Holdings, Survivor};
 use crate::store::store_id;
 use rdb_storage::{DataDir, DataDirError};
@@ -21,9 +21,14 @@ pub struct StoppedStore {
 impl StoppedStore {
     /// Opens a directory, whichever store it belongs to. Fails if that store is running.
     pub fn open(path: &Path) -> Result<StoppedStore, StartError> {
+        StoppedStore::open_with(path, Config::default().storage)
+    }
+
+    /// Like [`StoppedStore::open`], with the given memory budget and disk reserve.
+    pub fn open_with(path: &Path, storage: StorageConfig) -> Result<StoppedStore, StartError> {
         let no_store =
             || StartError::Disk(format!("{} is not the data directory of a store", path.display()));
-        let mut config = Config::default();
+        let mut config = Config { storage, ..Config::default() };
         path.clone_into(&mut config.store.data_dir);
         // No store has id 0, so the error names the owner.
         config.store.id = match DataDir::inspect(path, 0) {

@@ -46,8 +46,10 @@ async fn a_survivor_becomes_a_new_cluster_that_stops_the_old_members() {
     }
     // Running it twice is harmless.
     for _ in 0..2 {
-        let done = recover(&cluster, 1, &["--yes"]).await;
+        let done = recover(&cluster, 1, &["--yes", "--memory", "32MiB"]).await;
         assert!(done.status.success(), "{done:?}");
+        let budget = done.stderr.lines().find(|line| line.contains("memory budget"));
+        assert!(budget.is_some_and(|line| line.contains("33554432")), "{done:?}");
     }
 
     cluster.restart(1).await;
