@@ -389,3 +389,33 @@ proptest! {
         runtime.block_on(async { play(&mut Rocks::new(), &steps) });
     }
 }
+
+#[test]
+fn offline_reads_work_while_the_manifest_lists_a_write_ahead_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = DataDir::open(directory.path(), 1).unwrap();
+    let put = |engine: &dyn Engine, value: &str| {
+        let mut batch = WriteBatch::new();
+        batch.put(Family::Data, "key", value);
+        batch.put(Family::Region, "roster", value);
+        engine.write(&batch).unwrap();
+        engine.sync().unwrap();
+    };
+    let read = || DataDir::read_row(directory.path(), Family::Region, b"roster").unwrap().unwrap();
+
+    let engine = RocksEngine::open(&data_dir.db_path(), RocksOptions::default()).unwrap();
+    put(&engine, "first");
+    // Closes the log, which the other family still needs. The next sync lists it in the manifest.
+    engine.flush_family(Family::Data).unwrap();
+    put(&engine, "second");
+    drop(engine);
+    assert_eq!(read(), b"second");
+
+    let engine = JournalEngine::open_default(&data_dir.db_path()).unwrap();
+    data_dir.mark_journal().unwrap();
+    engine.start_journal().unwrap();
+    put(&engine, "third");
+    engine.flush().unwrap();
+    drop(engine);
+    assert_eq!(read(), b"third");
+}

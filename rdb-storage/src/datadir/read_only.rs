@@ -21,6 +21,9 @@ impl DataDir {
         let failed = |error| StorageError::from_rocks("reading the database", &path, &error);
         let mut options = Options::default();
         options.set_max_open_files(i32::from(MAX_OPEN_FILES));
+        // As in a normal open. Otherwise RocksDB tries to remove the WAL files from the manifest, and crashes because it is
+        // read-only.
+        options.set_track_and_verify_wals_in_manifest(true);
         let db =
             DB::open_cf_for_read_only(&options, &path, [family.name()], false).map_err(failed)?;
         let value = match db.cf_handle(family.name()) {
