@@ -22,6 +22,10 @@ const MAX_BLOB_FILES: u64 = 8192;
 
 const FILE_COUNT: &str = "rocksdb.num-blob-files";
 const FILE_BYTES: &str = "rocksdb.live-blob-file-size";
+/// Despite its name, it also lists the blob files, which nothing else in the C API does.
+const FILE_LIST: &str = "rocksdb.sstables";
+/// The header and the footer of a blob file.
+const FRAME_BYTES: u64 = 30 + 32;
 
 /// Sets the options of the data family. They have no effect until [`Database::update_blob_use`] enables blob files.
 pub(super) fn configure(options: &mut Options, block_cache: &Cache) {
@@ -60,30 +64,40 @@ impl Database {
         Ok(())
     }
 
-    /// Reports missing blob files as corruption. When RocksDB opens, it checks only for SST files.
+    /// Reports missing and truncated blob files as corruption. When RocksDB opens, it checks only SST files.
     pub(super) fn check_blob_files(&self) -> Result<(), StorageError> {
         if self.blob_count() == 0 {
             return Ok(());
         }
         let failed = |error: rocksdb::Error| self.error("checking the blob files", &error);
+        let data = self.handle(Family::Data)?;
         // A compaction may already be running.
         self.db.disable_file_deletions().map_err(failed)?;
-        let expected = self.blob_count();
-        let found = self.count_blob_files();
+        let checked = self.db.property_value_cf(data, FILE_LIST).map_err(failed).and_then(|list| {
+            let list = list.unwrap_or_default();
+            let mut files = list.lines().filter_map(parse_blob_file);
+            files.try_for_each(|(number, bytes)| self.check_blob_file(number, bytes))
+        });
         self.db.enable_file_deletions().map_err(failed)?;
-        let found = found.map_err(|error| StorageError::from_io("listing", &self.path, &error))?;
-        if found < expected {
-            let detail = format!("it holds only {found} of its {expected} blob files");
-            return Err(StorageError::corruption(self.path.display(), detail));
-        }
-        Ok(())
+        checked
     }
 
-    fn count_blob_files(&self) -> io::Result<u64> {
-        let mut count = 0;
-        for entry in fs::read_dir(&self.path)? {
-            count += u64::from(entry?.path().extension().is_some_and(|it| it == "blob"));
-        }
-        Ok(count)
+    fn check_blob_file(&self, number: u64, expected: u64) -> Result<(), StorageError> {
+        let path = self.path.join(format!("{number:06}.blob"));
+        let detail = match fs::metadata(&path).map(|metadata| metadata.len()) {
+            Ok(found) if found == expected => return Ok(()),
+            Ok(found) => format!("the blob file has {found} bytes instead of {expected}"),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                "one of the blob files is missing".to_owned()
+            }
+            Err(error) => return Err(StorageError::from_io("checking a blob file", &path, &error)),
+        };
+        Err(StorageError::corruption(path.display(), detail))
     }
+}
+
+/// The number and size of the blob file that a line of [`FILE_LIST`] describes, if it describes one.
+fn parse_blob_file(line: &str) -> Option<(u64, u64)> {
+    let field = |name: &str| line.split_once(name)?.1.split(' ').next()?.parse::<u64>().ok();
+    Some((field("blob_file_number: ")?, field("total_blob_bytes: ")?.saturating_add(FRAME_BYTES)))
 }

@@ -147,3 +147,23 @@ fn a_flipped_bit_and_a_missing_file_are_reported_as_corruption() {
     let error = JournalEngine::open_default(directory.path()).err().unwrap();
     assert!(error.is_corruption() && error.to_string().contains("blob files"), "{error}");
 }
+
+#[test]
+fn a_truncated_file_is_refused_at_open_but_the_leftover_of_a_flush_is_not() {
+    let directory = tempfile::tempdir().unwrap();
+    drop(filled(directory.path()));
+    let file = blob_files(directory.path()).remove(0);
+    let bytes = fs::read(&file).unwrap();
+    // A crash during a flush leaves a partial file that the manifest does not list.
+    let leave_partial_file = || fs::write(directory.path().join("009999.blob"), &bytes[..5000]);
+    leave_partial_file().unwrap();
+    drop(open(directory.path()));
+
+    for length in [bytes.len() - 1, 5000, 0] {
+        leave_partial_file().unwrap();
+        fs::write(&file, &bytes[..length]).unwrap();
+        let error = JournalEngine::open_default(directory.path()).err().unwrap();
+        let names_the_file = error.to_string().contains(file.to_str().unwrap());
+        assert!(error.is_corruption() && names_the_file, "{error}");
+    }
+}
