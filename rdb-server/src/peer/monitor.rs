@@ -197,14 +197,22 @@ pub(super) async fn monitor_replica(
         if let Some(error) = status.as_mut().and_then(RaftStatus::failure)
             && !stop.is_cancelled()
         {
-            let why = format!(
-                "region {region} has stopped: {error}. Free disk space or repair the disk if that is the cause, and start the store again"
-            );
+            let why = format!("region {region} has stopped: {}", with_remedy(&error));
             tracing::error!(region, %error, "the region has stopped");
             let _ = fatal.send(Some(why.into()));
             return;
         }
     }
+}
+
+/// Adds a remedy to a Raft failure, unless it is corruption, which states its own. Raft keeps only the text of a storage error.
+fn with_remedy(failure: &str) -> String {
+    if failure.contains("stored data is corrupt") {
+        return failure.to_owned();
+    }
+    format!(
+        "{failure}. Free disk space or repair the disk if that is the cause, and start the store again"
+    )
 }
 
 /// The timeout for applying a tick.
@@ -251,5 +259,19 @@ pub(super) async fn propose_ticks(
             let long_due_ms = clock.next_timestamp_ms().saturating_sub(LONG_DUE_MS);
             has_overdue = applied && peer.expiry_due(long_due_ms);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::with_remedy;
+    use rdb_storage::StorageError;
+
+    #[test]
+    fn a_restart_is_not_suggested_for_corruption() {
+        let corrupt = format!("when Write Apply: {}", StorageError::corruption("db", "bad footer"));
+        assert_eq!(with_remedy(&corrupt), corrupt);
+        let io = StorageError::Io { doing: "syncing", detail: "Input/output error".into() };
+        assert!(with_remedy(&io.to_string()).ends_with("start the store again"));
     }
 }
