@@ -234,7 +234,8 @@ impl NoSpace {
              so it rejects new data"
         );
         let next = "Delete unneeded keys (deletes are still accepted) or free space on that disk, and the \
-         store resumes automatically; until then, write to another store";
+         store resumes automatically; until then, write to another store. Space held by logs \
+         returns within seconds, so a retry may be enough";
         NoSpace::new(region, &[me], &why, next, false)
     }
 
@@ -260,7 +261,8 @@ impl NoSpace {
             names.join(", ")
         );
         let next = "Delete unneeded keys (deletes are still accepted) or free space on those disks, and the \
-         region resumes automatically";
+         region resumes automatically. Space held by logs returns within seconds, so a retry may be \
+         enough";
         NoSpace::new(region, short, &why, next, false)
     }
 

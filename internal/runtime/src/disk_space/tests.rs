@@ -128,6 +128,7 @@ fn no_space_errors_carry_retry_delay_and_outcome() {
         assert!(disk_full.error.retry_after(false).is_some());
         assert!(!disk_full.error.is_unknown());
         assert!(disk_full.error.message.contains("the write was not applied"));
+        assert_eq!(disk_full.error.message.contains("a retry may be enough"), !disk_full.deletes);
     }
 }
 
