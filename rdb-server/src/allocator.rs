@@ -31,9 +31,15 @@ unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }
 
+/// The options for a store with this memory budget. The longer delay retains some 30 MiB under load, which is too much
+/// for a small store.
+fn options_for(budget_bytes: usize) -> &'static [(c_int, c_long)] {
+    if budget_bytes < 512 << 20 { &[] } else { &OPTIONS }
+}
+
 /// Sets the purge delays. Call it before any thread starts.
-pub(crate) fn configure() {
-    for (option, value) in OPTIONS {
+pub(crate) fn configure(budget_bytes: usize) {
+    for &(option, value) in options_for(budget_bytes) {
         // SAFETY: mimalloc checks the option's number, and no other thread reads the options yet.
         unsafe { mi_option_set_default(option, value) };
     }
@@ -103,6 +109,11 @@ mod tests {
         // Between `arena_reserve`, in KiB, and `purge_extend_delay`.
         let around = [-1, 0, 1].map(|offset| mi_option_get(ARENA_PURGE_MULTIPLIER + offset));
         assert_eq!(around, [1 << 20, 10, 1]);
+    }
+
+    #[test]
+    fn a_small_store_keeps_the_default_delay() {
+        assert_eq!([256 << 20, 512 << 20].map(options_for), [&[][..], &OPTIONS]);
     }
 
     #[test]

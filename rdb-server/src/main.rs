@@ -26,7 +26,6 @@ const EXIT_PERMANENT: u8 = 1;
 const EXIT_RESTARTABLE: u8 = 3;
 
 fn main() -> ExitCode {
-    allocator::configure();
     let code = run_process();
     // Flushes pending log lines, unless an early return has already ended logging.
     logging::end(None);
@@ -73,6 +72,7 @@ fn run_process() -> ExitCode {
     if cli.check_config || cli.print_config {
         return report(&cli, loaded.config, &origins, warnings);
     }
+    allocator::configure(rdb_server::server::memory_budget_bytes(&loaded.config));
     let level = match logging::start(&loaded.config.log) {
         Ok(level) => Arc::new(level),
         Err(error) => {

@@ -30,6 +30,7 @@ pub use crate::store::StartError;
 use crate::store::StoreSetup;
 pub use crate::store::reload::{NewConfig, ReadConfig, Reloaded};
 use crate::telemetry::logging::LogLevel;
+pub use disk::memory_budget_bytes;
 use disk::open_disk;
 pub use front_ends::{FrontEnds, WrapTransport};
 use futures::future::BoxFuture;

@@ -38,7 +38,8 @@ pub(super) fn open_disk(config: &Config, on_fatal: OnFatal) -> Result<Disk, Star
                 path: path.clone(),
                 source,
             })?;
-            let memory_bytes = memory_bytes(config);
+            let memory_bytes = memory_budget_bytes(config);
+            tracing::info!(bytes = memory_bytes, "memory budget for caches and write buffers");
             let disk_bytes = reserve.space().map_or(0, |space| space.total_bytes);
             let journal = JournalOptions::plan(memory_bytes, disk_bytes);
             let (options, scaling) = Scaling::plan(
@@ -78,14 +79,14 @@ const MEMORY_DIVISOR: u64 = 4;
 /// The default `storage.memory` where the system reports no limit.
 const FALLBACK_MEMORY_BYTES: u64 = 256 << 20;
 
-fn memory_bytes(config: &Config) -> usize {
+/// The budget for caches and write buffers: `storage.memory`, or its default on this machine.
+pub fn memory_budget_bytes(config: &Config) -> usize {
     let host_default =
         || host::memory_limit_bytes().map_or(FALLBACK_MEMORY_BYTES, |limit| limit / MEMORY_DIVISOR);
     let bytes = match config.storage.memory.as_bytes() {
         0 => host_default().max(MIN_MEMORY.as_bytes()),
         bytes => bytes,
     };
-    tracing::info!(bytes, "memory budget for caches and write buffers");
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
