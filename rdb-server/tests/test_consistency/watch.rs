@@ -266,10 +266,16 @@ async fn any_store_honors_the_watch_filter_and_start_position() {
     assert!(read.found);
 
     // Resume from a position that the history no longer covers.
-    for number in 0..60 {
-        store.put("c", &number.to_string()).await.unwrap();
+    let mut before_last = Bytes::new();
+    for number in 0..59 {
+        before_last = store.put("c", &number.to_string()).await.unwrap().receipt.unwrap().session;
     }
+    store.put("c", "59").await.unwrap();
     for (store, session) in [(leader, Bytes::new()), (follower, last.session)] {
+        // The oldest revision moves until this store's history has the last write.
+        let tail = WatchRequest { session: before_last.clone(), ..Default::default() };
+        let mut tail = Stream::open(&cluster, store, tail).await.unwrap();
+        assert_eq!(tail.events(1).await.0, ["c=59"]);
         let from_revision = if session.is_empty() { begin.revision } else { 0 };
         let again = WatchRequest { from_revision, session, ..Default::default() };
         let rejection = refused(&cluster, store, again).await;
