@@ -117,6 +117,9 @@ until_true() {
   fail "$what: not within 30 s"
 }
 
+# No store is healthy if the test machine's disk is low on space.
+readonly HEALTHY='healthy\| is filling \| is nearly full '
+
 # says PATTERN COMMAND...: requires the pattern in the output. Reads all of it, so the command gets no SIGPIPE.
 says() {
   local pattern=$1 said
@@ -217,7 +220,7 @@ check_store() {
   until_true "the store serves" heard STATUS=serving
   run flaredb put greeting hello >/dev/null
   [[ $(run flaredb get greeting) == hello ]]
-  says healthy run flaredb status
+  says "$HEALTHY" run flaredb status
   ok "the unit's command says READY and serves: put, get, status"
 
   kill -HUP "$store"
@@ -331,7 +334,7 @@ runs_the_unit() {
   until_true "the unit's status is serving" unit_is StatusText serving
   on flaredb put greeting hello >/dev/null
   [[ $(on flaredb get greeting) == hello ]]
-  says healthy on flaredb status
+  says "$HEALTHY" on flaredb status
   ! journal_says 'system uptime is unavailable' || fail "the unit hides the machine's uptime from the store"
   ok "systemd: the store starts and serves in the unit's sandbox"
 

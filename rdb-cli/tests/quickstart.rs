@@ -157,7 +157,7 @@ fn quickstart_commands_work_as_documented() {
         assert!(out.contains(said), "it does not say {said}: {transcript}");
     }
     // No cluster is healthy if the test machine's disk is filling.
-    let healthy = out.contains("healthy") || out.contains(" is filling ");
+    let healthy = ["healthy", " is filling ", " is nearly full "].iter().any(|it| out.contains(it));
     assert!(healthy, "it does not say healthy: {transcript}");
 }
 

@@ -147,6 +147,11 @@ fn briefly() -> SystemTime {
     SystemTime::now() + BRIEF
 }
 
+/// Whether a finding reports that the test machine's disk is low on space, which no test controls.
+fn is_about_host_disk(finding: &str) -> bool {
+    finding.contains(" is filling (") || finding.contains(" is nearly full (")
+}
+
 /// Replaces a file atomically, as deployment tools do.
 fn replace(path: &Path, text: &str) {
     std::fs::write(path.with_extension("new"), text).unwrap();

@@ -112,10 +112,8 @@ async fn the_advice_of_status_repairs_a_corrupt_store() {
     let healthy = async || {
         let status = run(&seed, &["status"]);
         // The test machine's own disk may be filling.
-        ensure(
-            status.out().contains("healthy") || status.out().contains(" is filling "),
-            status.out(),
-        )
+        let accepted = ["healthy", " is filling ", " is nearly full "];
+        ensure(accepted.iter().any(|it| status.out().contains(it)), status.out())
     };
     eventually(TIMEOUT, "the cluster is healthy", healthy).await.unwrap();
 }

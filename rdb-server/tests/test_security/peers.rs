@@ -24,7 +24,7 @@ async fn verdict_says(secure: &Secure, store: usize, parts: &[&str]) -> Verdict 
         let status = client.cluster_status().await.map_err(|error| error.to_string())?;
         let verdict = Verdict::of(&status);
         let is_found = match parts {
-            [] => verdict.degraded.is_empty() && verdict.lost.is_empty(),
+            [] => verdict.findings().all(|text| is_about_host_disk(text)),
             _ => (verdict.degraded.iter()).any(|text| parts.iter().all(|part| text.contains(part))),
         };
         ensure(is_found, format!("{verdict:?}")).map(|()| verdict)

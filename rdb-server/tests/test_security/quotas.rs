@@ -148,6 +148,11 @@ async fn a_monitor_sees_reached_quotas_and_expiring_tokens_in_the_status_and_the
     let monitor = format!("Authorization: Bearer {}", secure.token("prom", "monitor").await);
     let read = async |path| secure.curl(0, path, &["-H", &monitor]).await.body;
     let status = async || serde_json::from_str::<Value>(&read("/v1/status").await).unwrap();
+    let assert_no_findings = async || {
+        let status = status().await;
+        let mut findings = status["findings"].as_array().unwrap().iter();
+        assert!(findings.all(|text| is_about_host_disk(text.as_str().unwrap())), "{status}");
+    };
     let metric = async |series: &str| {
         let samples = rdb_testkit::metrics::parse(&read("/metrics").await).unwrap();
         samples.iter().find(|it| it.is(series)).map(|it| it.number)
@@ -160,7 +165,7 @@ async fn a_monitor_sees_reached_quotas_and_expiring_tokens_in_the_status_and_the
     let rejections = r#"flaredb_quota_rejections_total{namespace="shop",quota="max_keys"}"#;
     let expiry = r#"flaredb_token_expiry_timestamp_seconds{token="app"}"#;
     root.set_quota(limit(1, 1000)).await.unwrap();
-    assert_eq!(status().await["verdict"], "healthy");
+    assert_no_findings().await;
     assert_eq!(metric(rejections).await, Some(0.0));
 
     put(&root, "shop", "a").await.unwrap();
@@ -187,6 +192,6 @@ async fn a_monitor_sees_reached_quotas_and_expiring_tokens_in_the_status_and_the
 
     root.set_quota(limit(0, 0)).await.unwrap();
     root.revoke_token("app").await.unwrap();
-    assert_eq!(status().await["verdict"], "healthy");
+    assert_no_findings().await;
     assert_eq!(metric(expiry).await, None);
 }
