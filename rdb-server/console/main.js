@@ -12,6 +12,7 @@ import { namespacePage } from "./pages/namespace.js";
 import { overviewPage } from "./pages/overview.js";
 import { signInPage } from "./pages/sign-in.js";
 import { button, failure, notice } from "./parts/widgets.js";
+import { zonePicker } from "./parts/zone-picker.js";
 
 const main = /** @type {HTMLElement} */ (document.getElementById("main"));
 const account = /** @type {HTMLElement} */ (document.getElementById("account"));
@@ -46,6 +47,7 @@ function askForToken(event) {
   main.querySelector("input")?.focus();
 }
 
+document.getElementById("zone")?.append(zonePicker());
 addEventListener("unauthenticated", askForToken, { once: true });
 document.querySelector(`.top nav a[href="${location.pathname === "/ui/members" ? "/ui/members" : "/ui/"}"]`)?.setAttribute("aria-current", "true");
 
