@@ -113,6 +113,12 @@ enum Command {
     Status,
     /// Show live status and request rates; press q to quit
     Top(cmd::top::Top),
+    /// Show the latest slow requests, and where their time went
+    ///
+    /// Each store keeps its last 256 requests that took at least slowlog.threshold. Shows the newest
+    /// first, of all namespaces unless you name one. Exits with code 4 if a store does not answer.
+    #[command(name = "slowlog")]
+    SlowLog(cmd::slow_log::SlowLog),
     /// List, restore or dismiss eventual writes that lost to concurrent writes
     Conflicts(cmd::conflicts::Conflicts),
     /// Check that all replicas of a namespace hold the same data
@@ -186,6 +192,7 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Import(import) => import.run(&shared).await,
         Command::Status => cmd::status::run(&shared).await,
         Command::Top(top) => top.run(&shared).await,
+        Command::SlowLog(log) => log.run(&shared).await,
         Command::Reload => cmd::reload::run(&shared).await,
         Command::LogLevel(level) => level.run(&shared).await,
         Command::AdvanceClock(advance) => advance.run(&shared).await,

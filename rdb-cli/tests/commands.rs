@@ -23,6 +23,8 @@ mod real_stores;
 mod s3;
 #[path = "commands/scrub.rs"]
 mod scrub;
+#[path = "commands/slow_log.rs"]
+mod slow_log;
 #[path = "commands/terminal.rs"]
 mod terminal;
 #[path = "commands/transfer.rs"]

@@ -50,6 +50,7 @@ mod options;
 mod retry;
 mod scan;
 mod scrub;
+mod slow_log;
 mod switching;
 mod tokens;
 mod txn;

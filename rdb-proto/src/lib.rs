@@ -28,6 +28,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.scrub.v1");
         }
     }
+    pub mod slowlog {
+        pub mod v1 {
+            tonic::include_proto!("flaredb.slowlog.v1");
+        }
+    }
     pub mod collections {
         pub mod v1 {
             tonic::include_proto!("flaredb.collections.v1");
@@ -65,8 +70,11 @@ pub use flaredb::kv::v1 as kv;
 pub use flaredb::raft::v1 as raft;
 /// `flaredb.scrub.v1`: on-demand scrubs.
 pub use flaredb::scrub::v1 as scrub;
+/// `flaredb.slowlog.v1`: the stores' slow requests.
+pub use flaredb::slowlog::v1 as slowlog;
 
 pub mod convert;
+mod slow_request;
 mod txn;
 
 /// The encoded file descriptors of all proto files, for gRPC reflection.

@@ -19,6 +19,7 @@
 //! | `stores` | collects the status of the other stores |
 //! | `peer_manager`, `peer` | this store's replicas |
 //! | `pubsub`, `clients` | pub/sub across the stores; the list of Redis connections |
+//! | `slow_log`, `timeline` | the latest slow requests; where a request's time goes |
 //! | `cluster` | bootstrap, membership and the handshake between stores |
 //! | `security` | certificates, and hashes of secrets |
 //! | `client_buffers` | the memory budget for slow clients |
@@ -41,8 +42,10 @@ mod region;
 mod router;
 mod scrub;
 mod security;
+mod slow_log;
 mod stores;
 mod telemetry;
+mod timeline;
 mod usage;
 
 #[doc(hidden)]

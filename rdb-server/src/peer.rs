@@ -29,6 +29,7 @@ pub mod switch;
 
 use crate::cluster::Cluster;
 use crate::config::LiveConfig;
+use crate::timeline::{Phase, Timing};
 use commits::Commits;
 use consensus::Consensus;
 use corruption::Corruption;
@@ -437,7 +438,7 @@ impl Peer {
 
     /// Resolves when a read here is linearizable.
     pub async fn barrier(&self, deadline: Instant) -> Result<u64, Error> {
-        self.reads.barrier(false, deadline).await
+        self.reads.barrier(false, deadline).during(Phase::ReadBarrier).await
     }
 
     /// Returns why this replica cannot serve linearizable reads although it hears its leader: it is installing a

@@ -9,6 +9,7 @@ use crate::peer::{Peer, PeerContext};
 use crate::pubsub::Hub;
 use crate::scrub::{self, Scrubs};
 use crate::security::Security;
+use crate::slow_log::SlowLog;
 use crate::store::reload::Reloader;
 use crate::usage::Usage;
 use futures::future::BoxFuture;
@@ -59,6 +60,7 @@ pub struct PeerManager {
     watches: Watches,
     hub: Arc<Hub>,
     clients: Arc<Clients>,
+    slow_log: SlowLog,
     usage: Usage,
     jobs: OnceLock<Box<JobHandler>>,
     scrubs: Arc<Scrubs>,
@@ -80,6 +82,7 @@ impl PeerManager {
             peers: RwLock::default(),
             hub: Arc::new(Hub::new(contacts.clone(), budget_for(memory_limit_bytes()))),
             clients: Arc::default(),
+            slow_log: SlowLog::default(),
             usage: Usage::new(Instant::now()),
             contacts,
             cluster,
@@ -109,6 +112,11 @@ impl PeerManager {
     /// This store's Redis connections.
     pub(crate) fn clients(&self) -> &Arc<Clients> {
         &self.clients
+    }
+
+    /// This store's slow requests.
+    pub(crate) fn slow_log(&self) -> &SlowLog {
+        &self.slow_log
     }
 
     /// This store's recent operations.
@@ -387,9 +395,15 @@ impl PeerHandler for PeerManager {
             return Box::pin(async move { Ok(peer_response::Body::Relay(reply)) });
         }
         if let peer_request::Body::ListClients(body) = &request {
-            let reply =
-                raft::ListClientsReply { clients: self.clients.lines(body.token.as_deref()) };
+            let reply = self.clients.handle(body);
             return Box::pin(async move { Ok(peer_response::Body::ListClients(reply)) });
+        }
+        if let peer_request::Body::SlowLog(body) = &request {
+            if body.reset {
+                self.slow_log.clear();
+            }
+            let reply = raft::SlowLogReply { requests: self.slow_log.requests() };
+            return Box::pin(async move { Ok(peer_response::Body::SlowLog(reply)) });
         }
         if let peer_request::Body::LogLevel(body) = &request {
             let mut reply = raft::LogLevelReply::default();

@@ -120,6 +120,7 @@ const ALL_KEYS: &[&str] = &[
     "resp.script_timeout",
     "log.level",
     "log.format",
+    "slowlog.threshold",
 ];
 
 // ---------------------------------------------------------------- accepted values
@@ -255,6 +256,9 @@ script_timeout = "2s"
 [log]
 level = "warn,rdb_server::raft=debug"
 format = "json"
+
+[slowlog]
+threshold = "250ms"
 "#;
 
 #[test]

@@ -9,6 +9,8 @@
 
 #[path = "test_security/browsers.rs"]
 mod browsers;
+#[path = "test_security/diagnostics.rs"]
+mod diagnostics;
 #[path = "test_security/dry_run.rs"]
 mod dry_run;
 #[path = "test_security/endings.rs"]

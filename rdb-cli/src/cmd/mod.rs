@@ -21,6 +21,7 @@ pub(crate) mod put;
 mod receipt;
 pub(crate) mod reload;
 pub(crate) mod scan;
+pub(crate) mod slow_log;
 pub(crate) mod status;
 pub(crate) mod token;
 pub(crate) mod top;

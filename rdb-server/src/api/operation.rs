@@ -76,6 +76,10 @@ operations! {
     InspectRestore: Need::AdminOfAll;
     Restore: Need::AdminOfAll, audited;
     Scrub: Need::Keys(Admin);
+    ListSlowRequests: Need::Monitor;
+    ListOwnSlowRequests: Need::AnyToken;
+    ResetSlowLog: Need::Root, audited;
+    KillClients: Need::Root, audited;
     Routing: Need::AnyToken;
     ClusterStatus: Need::Monitor;
     TransferLeader: Need::Root, audited;

@@ -212,6 +212,9 @@ pub struct Cli {
     /// text or json [default: text]
     #[arg(long, value_name = "FORMAT", help_heading = "Log")]
     pub log_format: Option<String>,
+    /// Record requests that take at least this long; 0 records none [default: 100ms]
+    #[arg(long, value_name = "DURATION", help_heading = "Log")]
+    pub slowlog_threshold: Option<String>,
 }
 
 const AFTER_HELP: &str = "\
@@ -219,7 +222,8 @@ File:
   Sections [store] [cluster] [consistency] [raft] [namespaces.NAME] [storage] [limits] [log]; a key
   has the name of its flag with underscores: --quorum-timeout is quorum_timeout in [consistency].
   These differ: --store-id is store.id, --cluster-name is cluster.name, --log-level is log.level,
-  --log-format is log.format, and --peer is an entry of cluster.peers = { 1 = \"host:port\" }.
+  --log-format is log.format, --slowlog-threshold is slowlog.threshold,
+  and --peer is an entry of cluster.peers = { 1 = \"host:port\" }.
 
   Keys of a namespace that have no flag:
     namespaces.NAME.ttl           default time to live of writes

@@ -57,7 +57,7 @@ pub(crate) const NAMESPACES: &str = "namespaces";
 /// The key of `[cluster]` that holds one entry per store.
 pub(crate) const PEERS: &str = "peers";
 /// All sections.
-pub(crate) const SECTIONS: [&str; 13] = [
+pub(crate) const SECTIONS: [&str; 14] = [
     "store",
     "cluster",
     "consistency",
@@ -71,6 +71,7 @@ pub(crate) const SECTIONS: [&str; 13] = [
     "http",
     "resp",
     "log",
+    "slowlog",
 ];
 
 pub(crate) const MODES: &str = "a mode (strong or eventual)";
@@ -218,6 +219,12 @@ pub(crate) static KEYS: &[Key<Config>] = &[
         Restart,
         |v: &Value| v.word(LogFormat::parse, "a log format (text or json)"),
         text
+    ),
+    key!(
+        slowlog.threshold as slowlog_threshold,
+        Live,
+        |v: &Value| v.duration(Duration::ZERO..=HOUR),
+        duration
     ),
 ];
 

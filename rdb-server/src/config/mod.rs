@@ -49,7 +49,7 @@ pub use reload::KeyChange;
 pub use schema::{
     AuditConfig, AuthConfig, ClusterConfig, Config, ConsistencyConfig, EngineKind, HttpConfig,
     LimitsConfig, LogConfig, LogFormat, MIN_MEMORY, NamespaceConfig, RaftConfig, RespConfig,
-    SplitKey, StorageConfig, StoreConfig, TlsConfig,
+    SlowlogConfig, SplitKey, StorageConfig, StoreConfig, TlsConfig,
 };
 pub use units::{ByteSize, UnitError, parse_duration, show_duration, try_parse_duration};
 pub(crate) use value::parse_log_level;

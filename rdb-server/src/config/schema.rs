@@ -41,6 +41,8 @@ pub struct Config {
     pub resp: RespConfig,
     /// Log level and format.
     pub log: LogConfig,
+    /// The log of slow requests.
+    pub slowlog: SlowlogConfig,
 }
 
 /// `[store]`
@@ -259,6 +261,19 @@ pub struct LogConfig {
     pub level: String,
     /// The format of log lines.
     pub format: LogFormat,
+}
+
+/// `[slowlog]`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SlowlogConfig {
+    /// A request that takes at least this long is recorded. Zero records none.
+    pub threshold: Duration,
+}
+
+impl Default for SlowlogConfig {
+    fn default() -> SlowlogConfig {
+        SlowlogConfig { threshold: Duration::from_millis(100) }
+    }
 }
 
 /// The format of log lines.

@@ -1,4 +1,4 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Join`, `Scrub` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Join`, `Scrub`, `SlowLog` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
@@ -15,6 +15,7 @@ mod lists;
 mod middleware;
 mod request_body;
 mod scrub;
+mod slow_log;
 
 pub(crate) use admin::AdminService;
 pub(crate) use admission::AdmissionLayer;
@@ -27,6 +28,7 @@ pub(crate) use join::{JoinService, join_client};
 pub(crate) use kv::KvService;
 pub(crate) use middleware::{ClientLayer, accept};
 pub(crate) use scrub::ScrubService;
+pub(crate) use slow_log::SlowLogService;
 
 use crate::api::{ApiError, ApiResult, ApiStream};
 use futures::TryStreamExt;

@@ -10,8 +10,8 @@ use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{
     AdminService, AdmissionLayer, AuthService, BackupService, ClientLayer, ClusterIdLayer,
-    CollectionsService, JoinService, KvService, ScrubService, health_service, join_client,
-    report_health,
+    CollectionsService, JoinService, KvService, ScrubService, SlowLogService, health_service,
+    join_client, report_health,
 };
 use crate::frontend::{http, resp};
 use crate::raft_service::{self, ModeService};
@@ -25,6 +25,7 @@ use rdb_proto::kv::kv_server::KvServer;
 use rdb_proto::raft::join_server::JoinServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
 use rdb_proto::scrub::scrub_server::ScrubServer;
+use rdb_proto::slowlog::slow_log_server::SlowLogServer;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::transport::grpc::{
     Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, TcpWithTls,
@@ -151,6 +152,8 @@ impl FrontEnds {
             .max_encoding_message_size(usize::MAX);
         let scrub =
             ScrubServer::new(ScrubService { api: api() }).max_decoding_message_size(max_request);
+        let slow_log = SlowLogServer::new(SlowLogService { api: api() })
+            .max_decoding_message_size(max_request);
         let (health_reporter, health) = health_service(self.health());
         let reflection = || {
             tonic_reflection::server::Builder::configure()
@@ -182,6 +185,7 @@ impl FrontEnds {
             .add_service(backup)
             .add_service(collections)
             .add_service(scrub)
+            .add_service(slow_log)
             .add_service(
                 AuthServer::new(AuthService { api: api() }).max_decoding_message_size(max_request),
             )

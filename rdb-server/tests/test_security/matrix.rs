@@ -163,6 +163,8 @@ fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("Collections/Load", message!(rdb_proto::collections::LoadRequest { namespace: "shop", key: "k1" }), WRITE_KEY),
         ("Collections/Load", message!(rdb_proto::collections::LoadRequest { namespace: "shop", key: "1" }), WRITE_ALL),
         ("Scrub/Poll", message!(scrub::PollRequest { namespace: "gone" }), ADMIN),
+        ("SlowLog/ListSlowRequests", vec![], ANY_TOKEN),
+        ("SlowLog/ResetSlowLog", vec![], ROOT),
         ("Auth/Status", vec![], ANY_TOKEN),
         ("Auth/Enable", vec![], ROOT),
         ("Auth/CreateToken", vec![], ROOT),

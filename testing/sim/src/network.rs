@@ -451,6 +451,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::LogLevel(_) => "log_level",
         Body::Relay(_) => "relay",
         Body::ListClients(_) => "list-clients",
+        Body::SlowLog(_) => "slow-log",
         Body::PushOrigins(_) => "push-origins",
         Body::Reports(_) => "reports",
         Body::CompareRange(_) => "compare-range",
