@@ -158,11 +158,19 @@ impl Client {
     }
 }
 
+/// The value of a field in a connection's line. `ip` is the address in `addr`.
+fn field_of<'a>(line: &'a str, name: &str) -> &'a str {
+    if name == "ip" {
+        let (ip, _port) = field_of(line, "addr").rsplit_once(':').unwrap_or_default();
+        return ip.trim_matches(['[', ']']);
+    }
+    line.split(' ').find_map(|it| it.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
+}
+
 /// Whether a connection's line passes all filters.
 pub(crate) fn passes(line: &str, filters: &[ClientFilter]) -> bool {
     filters.iter().all(|filter| {
-        let mut fields = line.split(' ').filter_map(|field| field.split_once('='));
-        let field = fields.find(|(name, _)| *name == filter.field).unwrap_or_default().1;
+        let field = field_of(line, &filter.field);
         let (mut values, number) = (filter.values.iter(), |text: &str| text.parse::<u64>().ok());
         let holds = match filter.test() {
             Test::Is => values.any(|value| value == field),
@@ -276,10 +284,11 @@ mod tests {
 
     #[test]
     fn a_filter_tests_exactly_its_own_field() {
-        let line = "id=7 name=user=app age=10 flags=Pb user=root lib-name=";
+        let line = "id=7 addr=[::1]:5000 name=user=app age=10 flags=Pb user=root lib-name=";
         for (field, test, values, expected) in [
             ("id", Test::Is, &["77", "7"][..], true),
             ("id", Test::Is, &[], false),
+            ("ip", Test::Is, &["::1"], true),
             ("user", Test::Is, &["app"], false),
             ("name", Test::Is, &["user=app"], true),
             ("lib-name", Test::Is, &[""], true),

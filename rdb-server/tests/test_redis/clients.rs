@@ -45,6 +45,8 @@ async fn connections_of_any_store_are_described_and_killed() {
         .expect(&[
             ("CLIENT KILL ID 0", "-ERR client-id should be greater than 0"),
             ("CLIENT KILL TYPE x", "-ERR Unknown client type 'x'"),
+            ("CLIENT KILL NOT-FLAGS z", "-ERR Unknown flags"),
+            ("CLIENT KILL NOT-IP 127.0.0.1", ":0"),
             ("CLIENT KILL MAXAGE x", "-ERR maxage is not an integer"),
             ("CLIENT KILL TYPE normal SKIPME", "-ERR syntax error"),
             ("CLIENT KILL TYPE normal UNKNOWN 1", "-ERR syntax error"),

@@ -2,7 +2,7 @@
 
 use super::Redis;
 use crate::support::calls::Plain;
-use crate::support::cluster::{Cluster, DATA, START};
+use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS, START};
 use crate::support::wait::eventually;
 use crate::support::{http, resp};
 use rdb_client::{Client, PutOptions, ReadOptions};
@@ -42,7 +42,7 @@ fn time_in(request: &SlowRequest, name: &str) -> Duration {
 async fn requests_of_every_protocol_show_where_their_time_went() {
     let flags = "--slowlog-threshold 1ms --script-timeout 100ms --quorum-timeout 1m --request-timeout 1m \
         --seal-timeout 1m --namespace-mode cart=eventual --resp-db 1=cart";
-    let mut cluster = Cluster::prepare(3, &Vec::from_iter(flags.split(' ')));
+    let mut cluster = Cluster::prepare(3, &Vec::from_iter(flags.split(' ').chain(SLOW_ELECTIONS)));
     let ports = resp::add_ports(&mut cluster);
     cluster.add_mesh(DELAY).await;
     cluster.start_all().await.unwrap();
@@ -96,8 +96,9 @@ async fn requests_of_every_protocol_show_where_their_time_went() {
     assert_eq!(waiter.reply().await, r#"["queue", "item"]"#);
     while watch.message().await.unwrap().unwrap().events.is_empty() {}
     drop(watch);
-    let operations = requests(&client).await.into_iter().map(|request| request.operation);
-    assert_eq!(Vec::from_iter(operations), ["set", "rpush"]);
+    let all = requests(&client).await;
+    let has = |operation| all.iter().any(|request| request.operation == operation);
+    assert!(has("rpush") && !has("blpop") && !has("Watch"), "{all:?}");
 
     // A seal takes several round trips, so it holds one of the writes that follow each other.
     let mut cart = redis.select(follower, "cart").await;

@@ -21,7 +21,7 @@ const HELP: &[&str] = &[
     "    Close the matching connections on all stores. SKIPME defaults to YES.",
     "LIST [<filter> <value> ...]",
     "    Describe the matching connections of all stores. The filters are SKIPME, MAXAGE and IDLE, and with an",
-    "    optional prefix NOT-: ID, TYPE, USER, ADDR, LADDR, NAME, LIB-NAME, LIB-VER, DB and FLAGS.",
+    "    optional prefix NOT-: ID, TYPE, USER, ADDR, LADDR, IP, NAME, LIB-NAME, LIB-VER, DB and FLAGS.",
     "NO-EVICT (ON|OFF) | NO-TOUCH (ON|OFF)",
     "    Accepted, with no effect.",
     "SETINFO (LIB-NAME|LIB-VER) <value> | SETNAME <name>",

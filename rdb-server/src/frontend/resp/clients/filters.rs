@@ -11,6 +11,8 @@ use rdb_types::counter::parse_integer;
 /// Every store tests each of its connections against each argument.
 const MAX_ARGUMENTS: usize = 1024;
 const MAX_ARGUMENT_BYTES: usize = 1024;
+/// The flags that Valkey knows. A connection here can have `b`, `x`, `P` and `N`.
+const FLAGS: &str = "ABEIMNOPRSTUbcdeirtux";
 
 fn filter(field: &str, test: Test, values: impl IntoIterator<Item: ToString>) -> ClientFilter {
     let values = values.into_iter().map(|value| value.to_string()).collect();
@@ -84,14 +86,21 @@ fn at_least(field: &str, name: &str, seconds: &[u8]) -> Outcome<ClientFilter> {
 fn by_value(name: &str, value: &[u8]) -> Outcome<ClientFilter> {
     let text = String::from_utf8_lossy(value);
     Ok(match name {
-        "addr" | "laddr" | "user" | "name" | "lib-name" | "lib-ver" => {
+        "addr" | "laddr" | "ip" | "user" | "name" | "lib-name" | "lib-ver" => {
             filter(name, Test::Is, [text])
         }
         "db" => match parse_integer(value) {
             Some(number @ 0..) => filter(name, Test::Is, [number]),
             _ => return err("DB is not an integer or out of range"),
         },
-        "flags" if !text.is_empty() => filter(name, Test::Contains, text.chars()),
+        // A mistyped flag in `NOT-FLAGS` would select every connection.
+        "flags" if text.is_empty() || !text.chars().all(|flag| FLAGS.contains(flag)) => {
+            return err(format_args!(
+                "Unknown flags found in the provided filter: {}",
+                quoted(value)
+            ));
+        }
+        "flags" => filter(name, Test::Contains, text.chars()),
         "type" => match &*word(value) {
             "pubsub" => filter("flags", Test::Contains, ['P']),
             "normal" => negated(filter("flags", Test::Contains, ['P'])),
