@@ -219,8 +219,8 @@ pub struct Cli {
 
 const AFTER_HELP: &str = "\
 File:
-  Sections [store] [cluster] [consistency] [raft] [namespaces.NAME] [storage] [limits] [log]; a key
-  has the name of its flag with underscores: --quorum-timeout is quorum_timeout in [consistency].
+  Sections [store] [cluster] [consistency] [raft] [namespaces.NAME] [storage] [limits] [log] [slowlog];
+  a key has the name of its flag with underscores: --quorum-timeout is quorum_timeout in [consistency].
   These differ: --store-id is store.id, --cluster-name is cluster.name, --log-level is log.level,
   --log-format is log.format, --slowlog-threshold is slowlog.threshold,
   and --peer is an entry of cluster.peers = { 1 = \"host:port\" }.

@@ -99,7 +99,7 @@ fn the_help_shows_the_real_defaults() {
             section = header.trim_end_matches(']');
         } else if let Some((name, value)) = line.split_once(" = ") {
             let flag = match (section, name) {
-                ("store", "id") | ("cluster", "name") | ("log", _) => {
+                ("store", "id") | ("cluster", "name") | ("log" | "slowlog", _) => {
                     format!("--{section}-{name} ")
                 }
                 _ => format!("--{} ", name.replace('_', "-")),
