@@ -103,6 +103,7 @@ sim-others: sim-build
 	"$(bin)/rdb-sim" search --first 1 --seeds 20 --collections --seconds 15 --minutes $(or $(MINUTES),8)
 	"$(bin)/rdb-sim" search --first 1 --seeds 20 --merging --seconds 15 --minutes $(or $(MINUTES),8)
 	"$(bin)/rdb-sim" tonic --seeds 24
+	"$(bin)/rdb-sim" forming --seeds 20
 
 sim-bugs: sim-build ## check that the simulator catches every planted bug
 	"$(bin)/rdb-sim" bugs --seeds 200 --seconds 30 --known testing/sim/caught-by

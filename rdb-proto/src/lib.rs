@@ -95,7 +95,7 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 4 | membership changes |
 /// | 5 | tokens and quotas |
 /// | 6 | transactions |
-/// | 7 | collections, Redis commands at the leader, and pub/sub |
+/// | 7 | collections, Redis commands at the leader, pub/sub, and assigned store ids |
 pub const WIRE_MINOR: u32 = 7;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;

@@ -25,7 +25,8 @@
 //!    promised in both would hold two promises (1, 2). A second cluster would need a second data directory for
 //!    every id in the list, which amounts to starting over.
 //!
-//! A store with `--join` takes no part in this. It adopts the config once the roster names its disk.
+//! A store with `--join` takes no part in this. It adopts the config once the roster names its disk. A store with
+//! `--store-id auto` has its config before it starts ([`candidates`]).
 //!
 //! # Invariants
 //!
@@ -38,6 +39,8 @@
 //! - A store stops when a handshake shows that its cluster was recovered without it, or is a second one ([`foreign`]).
 
 mod addresses;
+pub(crate) mod bootstrap;
+pub(crate) mod candidates;
 mod foreign;
 mod handshake;
 pub mod incarnations;

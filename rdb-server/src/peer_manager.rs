@@ -5,6 +5,7 @@ pub(crate) mod watches;
 use crate::client_buffers::budget_for;
 use crate::clients::Clients;
 use crate::cluster::Cluster;
+use crate::cluster::bootstrap::declared_namespaces;
 use crate::peer::{Peer, PeerContext};
 use crate::pubsub::Hub;
 use crate::scrub::{self, Scrubs};
@@ -14,7 +15,6 @@ use crate::store::reload::Reloader;
 use crate::usage::Usage;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use rdb_proto::convert;
 use rdb_proto::raft::{self, peer_request, peer_response};
 use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::PeerHandler;
@@ -26,7 +26,7 @@ use rdb_runtime::disk_space;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::host::{DiskWatch, Process, memory_limit_bytes};
 use rdb_storage::KeyRange;
-use rdb_types::{Atomics, ClusterTag, NamespaceId, Policies, Reason, RegionId, StoreId};
+use rdb_types::{ClusterTag, NamespaceId, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -297,32 +297,8 @@ impl PeerManager {
     pub fn declared(&self) -> Vec<raft::DeclaredNamespace> {
         let meta = self.peer(RegionId::META);
         let tables = meta.and_then(|meta| meta.cell().with(|summary| summary.meta.clone()));
-        self.declared_with(tables.is_some_and(|tables| tables.require_local_atomics().is_ok()))
-    }
-
-    /// Like [`PeerManager::declared`], for a caller that knows whether every member supports `atomics`.
-    pub(crate) fn declared_with(&self, has_atomics: bool) -> Vec<raft::DeclaredNamespace> {
-        let atomics = |declared| if has_atomics { declared } else { Atomics::Reject };
-        let config = self.context.config.load();
-        let with_mode = config
-            .namespaces
-            .iter()
-            .filter_map(|(name, namespace)| Some((name, namespace, namespace.mode?)));
-        with_mode
-            .map(|(name, namespace, mode)| raft::DeclaredNamespace {
-                name: name.clone(),
-                mode: convert::mode_to_wire(mode),
-                policies: Some(raft::Policies {
-                    atomics: convert::atomics_to_row(atomics(namespace.atomics)),
-                    ..convert::policies_to_wire(&Policies {
-                        durability: namespace.durability,
-                        max_lag_ms: namespace.max_lag.map_or(0, |lag| lag.as_millis() as u64),
-                        ttl_ms: namespace.ttl.map_or(0, |ttl| ttl.as_millis() as u64),
-                        conflict_log_bytes: namespace.conflict_log.as_bytes(),
-                    })
-                }),
-            })
-            .collect()
+        let has_atomics = tables.is_some_and(|tables| tables.require_local_atomics().is_ok());
+        declared_namespaces(&self.context.config.load(), has_atomics)
     }
 
     /// This store's entry for the store table.

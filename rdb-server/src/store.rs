@@ -6,6 +6,7 @@
 //! simulator runs the same core with simulated I/O.
 
 pub(crate) mod clocks;
+pub mod discovery;
 pub mod disk_monitor;
 mod format;
 mod incarnations;
@@ -196,7 +197,12 @@ impl StoreCore {
         let member = Member {
             store_id: u32::from(me.get()),
             store_uuid,
-            address: joining::advertised(address, me, members.map_or(&[], Vec::as_slice)),
+            address: joining::advertised(
+                address,
+                me,
+                members.map_or(&[], Vec::as_slice),
+                &config.cluster.join,
+            ),
         };
         let peers: BTreeMap<StoreId, String> = config
             .cluster
@@ -418,14 +424,14 @@ impl StoreCore {
             self.transport.clone(),
             self.incarnation,
         ));
-        // Only the store that bootstrapped the cluster initializes the Raft groups.
-        let is_coordinator = self.engine.get(Family::Region, &layout::row("bootstraps"))?.is_some();
+        // Only initial members initialize the Raft groups.
+        let initializes = self.engine.get(Family::Region, &layout::row("bootstraps"))?.is_some();
         for descriptor in &bootstrap.regions {
             let peer = self.manager.open(descriptor.clone()).await?;
             if peer.id() == RegionId::META {
                 self.report_replacement();
             }
-            if is_coordinator {
+            if initializes {
                 peer.initialize(Cluster::nodes(&bootstrap)).await?;
             }
         }

@@ -73,6 +73,8 @@ const ALL_KEYS: &[&str] = &[
     "cluster.name",
     "cluster.peers",
     "cluster.join",
+    "cluster.bootstrap_expect",
+    "cluster.replace_lost",
     "cluster.replace",
     "cluster.non_voting",
     "cluster.separate_from",

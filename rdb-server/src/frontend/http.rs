@@ -43,13 +43,13 @@ mod watch;
 
 pub(crate) use listener::serve;
 pub use listener::{IDLE_TIMEOUT, MAX_CONNECTIONS};
+pub(crate) use problem::Problem;
 
 use crate::api::Api;
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware;
 use axum::routing::get;
-use problem::Problem;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::sync::Arc;

@@ -89,9 +89,10 @@ async fn tampered_data_is_counted_and_repaired_or_held() {
     lose(&engine, cart_id, "kept");
     postdate(&engine, logs_id);
     drop(engine);
-    // Do not heal earlier: the store's last messages stay in flight until the links notice that it is down.
+    // The blocked links may hold the write with its original timestamp. They would deliver it to running stores.
+    cluster.kill_all(&[0, 1]);
     cluster.mesh().heal();
-    cluster.restart(TAMPERED).await;
+    cluster.restart_all(&[0, 1, TAMPERED]).await;
 
     let held = [("namespace", "logs"), ("store", "3")];
     wait_for_nonzero(&cluster, &[0, 1], "flaredb_held_streams", &held).await;

@@ -68,7 +68,7 @@ pub(super) struct Document {
 
 /// An error response with its headers.
 #[derive(Debug)]
-pub(super) struct Problem(Box<Inner>);
+pub(crate) struct Problem(Box<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -98,7 +98,7 @@ impl Problem {
     }
 
     /// Rejects a write before it reaches the API.
-    pub(super) fn rejected(error: Error) -> Problem {
+    pub(crate) fn rejected(error: Error) -> Problem {
         Problem::of(&error.outcome(Outcome::NotApplied))
     }
 
