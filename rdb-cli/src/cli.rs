@@ -111,6 +111,11 @@ enum Command {
     /// Shows one store's view, with advice for each problem. Exits with code 4 if a region has no
     /// quorum or too many disks are full, and with 0 otherwise.
     Status,
+    /// Check that one store is ready, as its /readyz reports
+    ///
+    /// Works with and without TLS. It sends no token, and does not verify the store's certificate.
+    /// Exits with code 4, and prints the reasons, if the store is not ready or does not respond.
+    Ready(cmd::ready::Ready),
     /// Show live status and request rates; press q to quit
     Top(cmd::top::Top),
     /// Show the latest slow requests, and where their time went
@@ -191,6 +196,7 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Export(export) => export.run(&shared).await,
         Command::Import(import) => import.run(&shared).await,
         Command::Status => cmd::status::run(&shared).await,
+        Command::Ready(ready) => ready.run(&shared).await,
         Command::Top(top) => top.run(&shared).await,
         Command::SlowLog(log) => log.run(&shared).await,
         Command::Reload => cmd::reload::run(&shared).await,

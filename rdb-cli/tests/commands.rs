@@ -17,6 +17,8 @@ mod fixtures;
 mod forwarded;
 #[path = "commands/lock.rs"]
 mod lock;
+#[path = "commands/ready.rs"]
+mod ready;
 #[path = "commands/real_stores.rs"]
 mod real_stores;
 #[path = "commands/s3.rs"]

@@ -18,6 +18,7 @@ pub(crate) mod man;
 pub(crate) mod member;
 pub(crate) mod ns;
 pub(crate) mod put;
+pub(crate) mod ready;
 mod receipt;
 pub(crate) mod reload;
 pub(crate) mod scan;
