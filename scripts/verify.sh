@@ -17,7 +17,7 @@ scripts/check-vocabulary.sh
 
 step "shell scripts"
 if have shellcheck; then
-  shellcheck --external-sources --severity=warning .ci/run scripts/*.sh deploy/debian/{postinst,postrm,prerm}
+  shellcheck --external-sources --severity=warning .ci/run scripts/*.sh deploy/container/flaredb-secrets deploy/debian/{postinst,postrm,prerm}
 else
   skipped "the shell scripts were not checked" "shellcheck is not installed"
 fi
