@@ -11,6 +11,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "src/backup.proto",
         "src/scrub.proto",
         "src/slowlog.proto",
+        "src/events.proto",
         "src/collections.proto",
     ];
     for file in files {

@@ -116,6 +116,11 @@ enum Command {
     /// Works with and without TLS. It sends no token, and does not verify the store's certificate.
     /// Exits with code 4, and prints the reasons, if the store is not ready or does not respond.
     Ready(cmd::ready::Ready),
+    /// List elections, outages, membership changes, switches, backups and restores
+    ///
+    /// Prints the newest events of the whole cluster, oldest first, and needs no quorum. With -n,
+    /// lists only that namespace's events. Stores that could not be asked are named on stderr.
+    Events(cmd::events::Events),
     /// Show live status and request rates; press q to quit
     Top(cmd::top::Top),
     /// Show the latest slow requests, and where their time went
@@ -197,6 +202,7 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Import(import) => import.run(&shared).await,
         Command::Status => cmd::status::run(&shared).await,
         Command::Ready(ready) => ready.run(&shared).await,
+        Command::Events(events) => events.run(&shared).await,
         Command::Top(top) => top.run(&shared).await,
         Command::SlowLog(log) => log.run(&shared).await,
         Command::Reload => cmd::reload::run(&shared).await,

@@ -10,6 +10,8 @@ mod bench;
 mod collections;
 #[path = "commands/credentials.rs"]
 mod credentials;
+#[path = "commands/events.rs"]
+mod events;
 #[path = "commands/export.rs"]
 mod export;
 mod fixtures;

@@ -39,6 +39,7 @@ mod discovery;
 mod discovery_schedule;
 mod endpoints;
 mod error;
+mod events;
 mod failure;
 mod fallback;
 mod kv;

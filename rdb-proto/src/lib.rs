@@ -33,6 +33,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.slowlog.v1");
         }
     }
+    pub mod events {
+        pub mod v1 {
+            tonic::include_proto!("flaredb.events.v1");
+        }
+    }
     pub mod collections {
         pub mod v1 {
             tonic::include_proto!("flaredb.collections.v1");
@@ -63,6 +68,8 @@ pub use flaredb::auth::v1 as auth;
 pub use flaredb::backup::v1 as backup;
 /// `flaredb.collections.v1`: reading and loading collections.
 pub use flaredb::collections::v1 as collections;
+/// `flaredb.events.v1`: the cluster's event log.
+pub use flaredb::events::v1 as events;
 /// `flaredb.kv.v1`: the key-value API for applications.
 pub use flaredb::kv::v1 as kv;
 /// `flaredb.raft.v1`: the mode endpoints of `raft_server.proto`, and the internal messages of `peer.proto` and

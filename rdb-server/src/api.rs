@@ -18,6 +18,7 @@
 //! | [`scrub`] | check a namespace on the disks of all stores |
 //! | [`slow`] | record, list and reset slow requests |
 //! | [`admin`] | cluster status, leadership transfer, reload, log level, clock |
+//! | [`events`] | list the cluster's events |
 //! | [`members`] | add, list, remove, promote and demote stores |
 //! | [`tokens`] | enable auth; create, list, rotate and revoke tokens |
 //! | [`health`] | readiness and metrics |
@@ -33,6 +34,7 @@ mod connections;
 mod context;
 mod copies;
 mod error;
+mod events;
 mod health;
 mod kv;
 mod members;

@@ -29,6 +29,7 @@ pub mod switch;
 
 use crate::cluster::Cluster;
 use crate::config::LiveConfig;
+use crate::events::EventLog;
 use crate::timeline::{Phase, Timing};
 use commits::Commits;
 use consensus::Consensus;
@@ -116,6 +117,8 @@ pub struct PeerContext {
     pub desired_state: Arc<DesiredState>,
     /// Metrics for eventual writes.
     pub counters: Arc<dyn Counters>,
+    /// The cluster's event log.
+    pub(crate) events: Arc<EventLog>,
 }
 
 /// One region's replica.

@@ -381,6 +381,10 @@ impl PeerHandler for PeerManager {
             let reply = raft::SlowLogReply { requests: self.slow_log.requests() };
             return Box::pin(async move { Ok(peer_response::Body::SlowLog(reply)) });
         }
+        if let peer_request::Body::SyncEvents(request) = request {
+            let reply = self.context.events.answer(request);
+            return Box::pin(async move { Ok(peer_response::Body::SyncEvents(reply)) });
+        }
         if let peer_request::Body::LogLevel(body) = &request {
             let mut reply = raft::LogLevelReply::default();
             match self.reloader.set_log_level(&body.level) {

@@ -37,6 +37,7 @@ use crate::telemetry::logging::LogLevel;
 pub use disk::memory_budget_bytes;
 use disk::open_disk;
 pub use front_ends::{FrontEnds, WrapTransport};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use rdb_raft::transport::grpc::Tcp;
 use rdb_runtime::clock::{PhysicalClock, SystemClock};
@@ -187,6 +188,8 @@ impl Store {
         }
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
+        let events = stop.clone().run_until_cancelled_owned(front_ends.core().keep_events());
+        tasks.spawn(events.map(drop));
         front_ends.serve(&mut tasks, listener, &stop);
         let served = http::serve(
             http_listener,
@@ -281,6 +284,7 @@ impl Store {
             return;
         }
         let until = Instant::now() + delay;
+        core.announce_stop();
         self.front_ends.health().begin_shutdown();
         core.manager().hand_over(TRANSFER_TIMEOUT).await;
         tokio::time::sleep_until(until).await;
@@ -292,6 +296,7 @@ impl Store {
     }
 
     async fn run_shutdown(mut self) {
+        self.front_ends.core().announce_stop();
         self.front_ends.health().begin_shutdown();
         // The store may have been re-elected since an earlier transfer.
         self.front_ends.core().manager().hand_over(TRANSFER_TIMEOUT).await;
@@ -312,6 +317,9 @@ impl Store {
             tracing::info!("closing streams that did not finish in time");
         }
         self.tasks.shutdown().await;
+        if let Err(error) = self.front_ends.core().manager().context().events.save().await {
+            tracing::warn!(%error, "cannot write the event log");
+        }
         // A region on a full disk waits for its writes, which only the committer's shutdown below releases.
         let regions = self.front_ends.core().manager().shutdown();
         if tokio::time::timeout(REGION_STOP_TIMEOUT, regions).await.is_err() {

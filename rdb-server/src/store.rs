@@ -8,6 +8,7 @@
 pub(crate) mod clocks;
 pub mod discovery;
 pub mod disk_monitor;
+mod events;
 mod format;
 mod incarnations;
 pub mod joining;
@@ -23,6 +24,7 @@ pub mod unreplicated;
 
 use crate::cluster::{Cluster, Configured, StoredMembership, first_members};
 use crate::config::{Config, LiveConfig};
+use crate::events::EventLog;
 use crate::namespace::Namespaces;
 use crate::peer::PeerContext;
 use crate::peer::desired_state::DesiredState;
@@ -252,6 +254,7 @@ impl StoreCore {
         let desired_state = Arc::<DesiredState>::default();
         let context = PeerContext {
             me,
+            events: EventLog::new(me, incarnation, clock.clone()),
             engine: engine.clone(),
             committer: committer.clone(),
             clock,

@@ -15,6 +15,8 @@ mod diagnostics;
 mod dry_run;
 #[path = "test_security/endings.rs"]
 mod endings;
+#[path = "test_security/events.rs"]
+mod events;
 #[path = "test_security/fuzz.rs"]
 mod fuzz;
 #[path = "test_security/matrix.rs"]

@@ -82,6 +82,8 @@ operations! {
     KillClients: Need::Root, audited;
     Routing: Need::AnyToken;
     ClusterStatus: Need::Monitor;
+    ListEvents: Need::Monitor;
+    ListNamespaceEvents: Need::AnyToken;
     TransferLeader: Need::Root, audited;
     Reload: Need::Root, audited;
     SetLogLevel: Need::Root, audited;

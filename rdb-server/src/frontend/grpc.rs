@@ -1,4 +1,4 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Join`, `Scrub`, `SlowLog` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Events`, `Join`, `Scrub`, `SlowLog` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
@@ -8,6 +8,7 @@ mod auth;
 mod backup;
 mod cluster_id;
 mod collections;
+mod events;
 mod health;
 mod join;
 mod kv;
@@ -23,6 +24,7 @@ pub(crate) use auth::AuthService;
 pub(crate) use backup::BackupService;
 pub(crate) use cluster_id::ClusterIdLayer;
 pub(crate) use collections::CollectionsService;
+pub(crate) use events::EventsService;
 pub(crate) use health::{health_service, report_health};
 pub(crate) use join::JoinService;
 pub use join::join_client;

@@ -4,7 +4,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`kv`], [`scan`], [`watch`], [`txn`], [`collections`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`] | the `/v1` handlers |
+//! | [`kv`], [`scan`], [`watch`], [`txn`], [`collections`], [`namespaces`], [`modes`], [`conflicts`], [`cluster`], [`members`], [`event_log`] | the `/v1` handlers |
 //! | [`probes`], [`openapi`] | health, metrics and API documentation |
 //! | [`console`] | the files of the web console |
 //! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
@@ -23,6 +23,7 @@ mod conflicts;
 mod console;
 mod encoding;
 mod etag;
+mod event_log;
 mod events;
 mod json;
 mod kv;
@@ -82,6 +83,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .route("/v1/cluster", get(cluster::show))
         .route("/v1/status", get(cluster::diagnose))
         .route("/v1/auth", get(cluster::caller))
+        .route("/v1/events", get(event_log::list))
         .route("/v1/members", get(members::list))
         .route("/v1/members/{id}", axum::routing::delete(members::remove))
         .route("/v1/members/{id}/role", axum::routing::put(members::set_role))

@@ -448,6 +448,7 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::SyncWaiters(_) => "sync-waiters",
         Body::Status(_) => "status",
         Body::Scrub(_) => "scrub",
+        Body::SyncEvents(_) => "sync-events",
         Body::LogLevel(_) => "log_level",
         Body::Relay(_) => "relay",
         Body::ListClients(_) => "list-clients",

@@ -46,6 +46,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::conflicts::dismiss,
         super::cluster::show,
         super::cluster::diagnose,
+        super::event_log::list,
         super::cluster::caller,
         super::members::list,
         super::members::remove,

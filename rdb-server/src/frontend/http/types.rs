@@ -8,6 +8,7 @@
 pub(super) mod cluster;
 pub(crate) mod collections;
 pub(crate) mod conflicts;
+pub(crate) mod events;
 pub(crate) mod kv;
 pub(crate) mod members;
 pub(crate) mod modes;
