@@ -4,7 +4,7 @@
 #   scripts/dist.sh BINARIES OUTPUT     both are directories
 #
 # OUTPUT gets flaredb-VERSION-SYSTEM-MACHINE.tar.gz, SHA256SUMS for the tarballs in it, and the unpacked files in flaredb/.
-# The same binaries and commit give the same tarball.
+# The same binaries and commit give the same tarball. COMPRESSION is gzip's level, 6 by default.
 set -euo pipefail
 binaries=$(realpath "$1") output=$(realpath -m "$2")
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -36,7 +36,7 @@ chmod -R u=rwX,go=rX "$files"
 
 epoch=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 tar --create --directory "$output" --exclude .staged --transform "s/^flaredb/$name/" \
-  --sort=name --mtime="@$epoch" --owner=0 --group=0 --numeric-owner flaredb | gzip --no-name >"$output/$name.new"
+  --sort=name --mtime="@$epoch" --owner=0 --group=0 --numeric-owner flaredb | gzip "-${COMPRESSION:-6}" --no-name >"$output/$name.new"
 mv "$output/$name.new" "$output/$name.tar.gz"
 (cd "$output" && sha256sum flaredb-*.tar.gz >SHA256SUMS)
 echo "$output/$name.tar.gz"

@@ -61,7 +61,7 @@ prepare_engine() {
   mount --mkdir -t tmpfs tmpfs "$work/storage"
 
   export CONTAINERS_CONF=$work/containers.conf CONTAINERS_STORAGE_CONF=$work/storage.conf
-  export DOCKER_HOST=unix:///run/podman.sock DOCKER_CONFIG=$work/docker COMPOSE_PROGRESS=quiet
+  export DOCKER_HOST=unix:///run/podman.sock DOCKER_CONFIG=$work/docker COMPOSE_PROGRESS=quiet DISABLE_HC_SYSTEMD=true
   unset DOCKER_CONTEXT CONTAINER_HOST CONTAINER_CONNECTION {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
   mkdir "$DOCKER_CONFIG"
   echo '{}' >"$DOCKER_CONFIG/config.json"
@@ -162,7 +162,7 @@ secrets() { in_store store1 cat /etc/flaredb/{store.pem,credentials/ca.crt,crede
 
 check_artifacts() {
   local version
-  make --no-print-directory image BUILT="$binaries" DIST="$work/dist" ENGINE=podman BASE=localhost/base ARGS='--quiet --pull=never --layers=false'
+  COMPRESSION=1 make --no-print-directory image BUILT="$binaries" DIST="$work/dist" ENGINE=podman BASE=localhost/base ARGS='--quiet --pull=never --layers=false'
   cd "$work/dist"
   sha256sum --check --quiet SHA256SUMS
   mkdir "$work/unpacked"
@@ -250,10 +250,16 @@ check_renewal() {
   ok "running stores pick up a renewed certificate"
 }
 
+# is_unhealthy CONTAINER: whether its check fails, and the engine has recorded a region as the reason
+is_unhealthy() {
+  local state
+  ! podman healthcheck run "$1" && state=$(podman inspect --format '{{json .State}}' "$1") && echo "$state" \
+    && [[ $state == *'is not ready:\n[-] '*region* ]]
+}
+
 check_health() {
   docker compose stop store2 store3
-  eventually "a store without a quorum fails its health check" eval '! podman healthcheck run flaredb-store1-1'
-  [[ $(podman inspect --format '{{json .State}}' flaredb-store1-1) == *quorum* ]]
+  eventually "a store without a quorum fails its health check" is_unhealthy flaredb-store1-1
   ok "the health check fails without a quorum, and says why"
 }
 
