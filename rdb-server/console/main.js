@@ -6,6 +6,7 @@ import { call, failedWith, sleep } from "./lib/api.js";
 import { h, show } from "./lib/dom.js";
 import { restart, secret, setToken } from "./lib/session.js";
 import { conflictsPage } from "./pages/conflicts.js";
+import { eventsPage } from "./pages/events.js";
 import { keysPage } from "./pages/keys.js";
 import { membersPage } from "./pages/members.js";
 import { namespacePage } from "./pages/namespace.js";
@@ -20,6 +21,7 @@ const account = /** @type {HTMLElement} */ (document.getElementById("account"));
 /** @returns {[string, Child]} the title and the content */
 function route() {
   const [section, namespace, tab] = location.pathname.split("/").slice(2);
+  if (section === "events") return ["Events", eventsPage()];
   if (section === "") return ["Overview", overviewPage()];
   if (section === "members") return ["Members", membersPage()];
   // Pages put the name into request paths as it is.
@@ -49,7 +51,7 @@ function askForToken(event) {
 
 document.getElementById("zone")?.append(zonePicker());
 addEventListener("unauthenticated", askForToken, { once: true });
-document.querySelector(`.top nav a[href="${location.pathname === "/ui/members" ? "/ui/members" : "/ui/"}"]`)?.setAttribute("aria-current", "true");
+document.querySelector(`.top nav a[href="${location.pathname.startsWith("/ui/namespaces/") ? "/ui/" : location.pathname}"]`)?.setAttribute("aria-current", "true");
 
 for (;;) {
   try {

@@ -5,6 +5,20 @@ type Attributes = Record<string, string | number | boolean | undefined | ((event
 type Bytes = Uint8Array<ArrayBuffer>;
 type Tone = "good" | "warn" | "bad" | "strong" | "eventual" | "plain";
 
+interface ClusterEvent {
+  id: string;
+  time_ms: string;
+  kind: string;
+  severity: string;
+  message: string;
+}
+
+interface ClusterEvents {
+  events: ClusterEvent[];
+  omitted: number;
+  missing: { store_id: number; error: string }[];
+}
+
 interface Problem {
   status: number;
   reason: string;

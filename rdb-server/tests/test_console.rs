@@ -52,6 +52,11 @@ async fn a_store_that_is_cut_off_warns_of_stale_values() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_are_listed_live_and_filtered() {
+    play_in_plaintext("events.js").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_event_source_outlasts_a_lost_quorum() {
     play_in_plaintext("event-source.js").await;
 }

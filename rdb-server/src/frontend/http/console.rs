@@ -14,13 +14,14 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// These all serve `index.html`. `main.js` picks the page.
-const PAGES: [&str; 6] = [
+const PAGES: &[&str] = &[
     "/ui/",
     "/ui/members",
     "/ui/namespaces/{ns}",
     "/ui/namespaces/{ns}/",
     "/ui/namespaces/{ns}/keys",
     "/ui/namespaces/{ns}/conflicts",
+    "/ui/events",
 ];
 
 macro_rules! embed {
@@ -52,6 +53,7 @@ const FILES: &[(&str, &str)] = embed![
     "parts/widgets.js",
     "parts/zone-picker.js",
     "pages/conflicts.js",
+    "pages/events.js",
     "pages/keys.js",
     "pages/members.js",
     "pages/namespace.js",
@@ -60,11 +62,11 @@ const FILES: &[(&str, &str)] = embed![
 ];
 
 pub(super) fn routes() -> Router<Arc<Api>> {
-    let pages = PAGES.map(|path| (path, include_str!("../../../console/index.html")));
+    let pages = PAGES.iter().map(|path| (*path, include_str!("../../../console/index.html")));
     let router = ["/", "/ui", "/ui/namespaces", "/ui/namespaces/"]
         .iter()
         .fold(Router::new(), |router, path| router.route(path, get(async || Redirect::to("/ui/"))));
-    let files = pages.iter().chain(FILES);
+    let files = pages.chain(FILES.iter().copied());
     files.fold(router, |router, (path, text)| router.route(path, file(path, text)))
 }
 
