@@ -145,9 +145,14 @@ enum Command {
     /// Unlike a backup, an export has no mode, policies or conflicts. The export of a strong namespace
     /// is one point in time, or the command fails.
     Export(cmd::export::Export),
-    /// Write the records of a JSON or CSV file to a namespace
+    /// Copy a file or a running Redis or Valkey into a namespace
     ///
-    /// Overwrites existing keys. A bad record is reported with its line, and nothing is imported.
+    /// Overwrites existing keys. A file holds JSON or CSV records, or the output of `etcdctl get -w json`
+    /// or `consul kv export`, and may be gzipped. A bad record is reported with its line, and nothing
+    /// is imported.
+    ///
+    /// The copy of a server is not a snapshot, so stop its writers first. Whatever cannot be copied
+    /// is listed on stderr, and the exit code is then 1.
     Import(cmd::import::Import),
     /// Reload the configuration of each store in --endpoints, like SIGHUP
     Reload,

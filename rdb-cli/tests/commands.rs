@@ -17,6 +17,8 @@ mod export;
 mod fixtures;
 #[path = "commands/forwarded.rs"]
 mod forwarded;
+#[path = "commands/import_redis.rs"]
+mod import_redis;
 #[path = "commands/lock.rs"]
 mod lock;
 #[path = "commands/ready.rs"]
