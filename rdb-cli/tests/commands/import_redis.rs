@@ -24,6 +24,7 @@ struct Valkey {
 
 impl Valkey {
     /// Reports the test as skipped if Valkey is missing.
+    #[allow(clippy::print_stdout, reason = "the test runner shows this line")]
     async fn start(flags: &[(&str, &str)]) -> Option<Valkey> {
         let Some(program) = find_on_path("valkey-server") else {
             println!("\nSKIPPED: valkey-server is not installed (scripts/test-setup.sh)\n");
