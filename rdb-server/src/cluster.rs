@@ -463,9 +463,14 @@ impl Cluster {
 
     /// Whether this store was drained and removed while it ran, as opposed to started after its removal.
     pub fn has_left(&self) -> bool {
+        self.is_drained() && self.state.lock().admitted
+    }
+
+    /// Whether this store was drained and removed, in this run or an earlier one.
+    pub fn is_drained(&self) -> bool {
         let state = self.state.lock();
         let mut removed = state.own_handshake.roster.iter().flat_map(|roster| &roster.removed);
-        state.admitted && removed.any(|it| it.drained && it.store_id == u32::from(self.me.get()))
+        removed.any(|it| it.drained && it.store_id == u32::from(self.me.get()))
     }
 
     /// Returns the next action during startup.

@@ -390,6 +390,11 @@ impl StoreCore {
                 outdated = core.cluster.ended() => Err(outdated),
                 result = core.run() => result,
             };
+            if core.cluster.is_drained()
+                && let Some(Err(error)) = core.data_dir.as_ref().map(DataDir::mark_drained)
+            {
+                tracing::warn!(%error, "could not mark this data directory as drained");
+            }
             if let Some(outdated) = core.cluster.outdated() {
                 let (engine, why) = (core.engine.as_ref(), &outdated.message);
                 // If this fails, the other stores reject the next start again.

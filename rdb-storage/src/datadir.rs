@@ -4,6 +4,7 @@
 //! DIR/LOCK     locked while in use; contains the process id
 //! DIR/STORE    format version, store id and UUID, cluster id (see `store_file`)
 //! DIR/RESERVE  space reserved for when the disk is full (see `reserve`)
+//! DIR/DRAINED  empty; tells scripts that the cluster has all the data of this removed store
 //! DIR/db/      the database and its journal
 //! DIR/CANDIDATE  only until the cluster has assigned a store id (see `candidate`)
 //! ```
@@ -44,6 +45,7 @@ use self::store_file::{COLLECTIONS_VERSION, FORMAT_VERSION, ParseError};
 const LOCK_FILE: &str = "LOCK";
 pub(crate) const STORE_FILE: &str = "STORE";
 const NEW_STORE_FILE: &str = "STORE.new";
+const DRAINED_FILE: &str = "DRAINED";
 const DB_DIRECTORY: &str = "db";
 
 /// Entries that file systems, storage appliances and deployment tools create on a new volume. A
@@ -350,6 +352,16 @@ impl DataDir {
     /// The write failed, and nothing was recorded.
     pub fn mark_journal(&self) -> Result<(), DataDirError> {
         self.raise_format(FORMAT_VERSION)
+    }
+
+    /// Creates the file that tells scripts that this directory can be deleted. The store itself never reads it.
+    ///
+    /// # Errors
+    /// The file could not be created.
+    pub fn mark_drained(&self) -> Result<(), DataDirError> {
+        let file = self.path.join(DRAINED_FILE);
+        File::create(&file).map_err(io_error("create", &file))?;
+        sync_directory(&self.path)
     }
 
     fn raise_format(&self, version: u64) -> Result<(), DataDirError> {
