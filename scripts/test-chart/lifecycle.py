@@ -1,4 +1,4 @@
-"""Takes a release through its life with Helm, on a real control plane. Each step ends with a check of all data.
+"""Takes a release through its life with Helm, on a real control plane, and checks that no write is lost.
 
 Usage: lifecycle.py BUILT WORK, in new mount, network and PID namespaces (scripts/test-chart.sh).
 """
@@ -162,6 +162,11 @@ class Release:
         self.kubelet.held.clear()
         self.check(before)
 
+    def scale_down_to_one(self) -> None:
+        staying = [store for store, ordinal in self.members().items() if ordinal == 0]
+        self.helm("upgrade", replicas=1)
+        self.check(staying)
+
     # ---- actions and observations ----
 
     def helm(self, verb: str, **changes: object) -> None:
@@ -266,6 +271,7 @@ def main() -> None:
             release.scale_up_on_a_drained_volume_and_roll_back,
             release.back_up,
             release.upgrade_but_do_not_shrink_a_cluster_that_is_down,
+            release.scale_down_to_one,
         ]:
             start = time.monotonic()
             step()
