@@ -12,6 +12,7 @@ import { membersPage } from "./pages/members.js";
 import { namespacePage } from "./pages/namespace.js";
 import { overviewPage } from "./pages/overview.js";
 import { signInPage } from "./pages/sign-in.js";
+import { tokensPage } from "./pages/tokens.js";
 import { button, failure, notice } from "./parts/widgets.js";
 import { zonePicker } from "./parts/zone-picker.js";
 
@@ -24,6 +25,7 @@ function route() {
   if (section === "events") return ["Events", eventsPage()];
   if (section === "") return ["Overview", overviewPage()];
   if (section === "members") return ["Members", membersPage()];
+  if (section === "tokens") return ["Tokens", tokensPage()];
   // Pages put the name into request paths as it is.
   if (!/^[a-z][a-z0-9_.-]*$/.test(namespace)) {
     return ["Not found", [h("h1", {}, "Not found"), notice("bad", "This is not a namespace name. Pick one in the ", h("a", { href: "/ui/" }, "overview"), ".")]];

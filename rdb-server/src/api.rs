@@ -59,7 +59,7 @@ pub(crate) use context::{Credentials, MAX_TIMEOUT, require_tls};
 pub(crate) use copies::Copies;
 pub use error::{ApiError, ApiResult, ApiStream};
 pub(crate) use health::Health;
-pub(crate) use kv::{Snapshot, Write};
+pub(crate) use kv::{FolderRequest, Snapshot, Write};
 pub(crate) use pubsub::{Channels, Subscriber};
 pub(crate) use slow::Subject;
 

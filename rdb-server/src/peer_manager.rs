@@ -57,6 +57,7 @@ pub struct PeerManager {
     mismatches: Mutex<Mismatches>,
     switches: Mutex<SwitchTimes>,
     disk: DiskWatch,
+    memory_limit_bytes: Option<u64>,
     watches: Watches,
     hub: Arc<Hub>,
     clients: Arc<Clients>,
@@ -76,11 +77,11 @@ impl PeerManager {
         facts: StoreFacts,
         reloader: Arc<Reloader>,
     ) -> Arc<PeerManager> {
-        let contacts = context.contacts.clone();
+        let (contacts, memory_limit_bytes) = (context.contacts.clone(), memory_limit_bytes());
         Arc::new(PeerManager {
             context,
             peers: RwLock::default(),
-            hub: Arc::new(Hub::new(contacts.clone(), budget_for(memory_limit_bytes()))),
+            hub: Arc::new(Hub::new(contacts.clone(), budget_for(memory_limit_bytes))),
             clients: Arc::default(),
             slow_log: SlowLog::default(),
             usage: Usage::new(Instant::now()),
@@ -91,6 +92,7 @@ impl PeerManager {
             mismatches: Mutex::default(),
             switches: Mutex::default(),
             disk: DiskWatch::default(),
+            memory_limit_bytes,
             watches: Watches::default(),
             jobs: OnceLock::new(),
             scrubs: Arc::default(),
@@ -234,8 +236,8 @@ impl PeerManager {
             stalled: self.context.disk_levels.stalled(),
             ..disk
         });
-        // A store without a disk is embedded in another process, so the process's memory usage is not its own.
-        let resident_bytes = disk.and_then(|_| Process::now().resident_bytes);
+        // A store without a disk is embedded in another process, so the process's resource usage is not its own.
+        let process = disk.map(|_| Process::now()).unwrap_or_default();
         let in_flight = self.switches().in_flight(Instant::now()).into_iter();
         let switches = in_flight.map(|(id, since)| raft::SwitchUnderWay {
             namespace_id: id.0,
@@ -265,7 +267,9 @@ impl PeerManager {
             clock: Some(self.clock_status()),
             mismatches: self.mismatches().to_wire(),
             disk,
-            resident_bytes: resident_bytes.unwrap_or(0),
+            resident_bytes: process.resident_bytes.unwrap_or(0),
+            memory_limit_bytes: disk.and(self.memory_limit_bytes),
+            cpu_time_ms: process.cpu_seconds.map(|seconds| (seconds * 1000.0).round() as u64),
             switches: switches.collect(),
             served: self.context.counters.served(),
             latency: self.context.counters.latency(),

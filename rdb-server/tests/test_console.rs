@@ -138,6 +138,7 @@ async fn play(
                 };
                 reply = client.create_token(request).await.unwrap().secret;
             }
+            ["root", "token"] => ROOT_TOKEN.clone_into(&mut reply),
             ["redis", ref args @ ..] => reply = redis.as_mut().unwrap().call(args).await,
             ["revoke", name] => drop(client.revoke_token(name).await.unwrap()),
             _ => panic!("unknown command: {line}"),

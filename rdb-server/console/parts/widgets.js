@@ -137,14 +137,17 @@ export function namespaceHeader(namespace, ...more) {
 export function prefixForm(namespace, onchange, ...more) {
   const given = fromQuery("prefix");
   const prefix = given.length || may("read", namespace) ? given : fromText(prefixes("read", namespace)[0] ?? "");
-  const input = h("input", { type: "search", value: toText(prefix) ?? label(prefix), spellcheck: "false", autocapitalize: "off" });
+  const input = h("input", { type: "search", spellcheck: "false", autocapitalize: "off" });
+  /** @param {Bytes} bytes */
+  const set = (bytes) => (input.value = toText(bytes) ?? label(bytes));
+  set(prefix);
   /** @param {Event} event */
   const onsubmit = (event) => {
     event.preventDefault();
     onchange(fromText(input.value));
   };
   const form = h("form", { class: "row", onsubmit }, h("label", { class: "row grow" }, "Key prefix", input), h("button", {}, "Filter"), more);
-  return { prefix, form };
+  return { prefix, form, set };
 }
 
 /**

@@ -8,6 +8,7 @@
 mod batch;
 mod collections;
 mod combining;
+mod folders;
 mod group;
 mod held;
 mod jobs;
@@ -18,6 +19,7 @@ mod txn;
 mod validate;
 
 pub(super) use combining::Combiner;
+pub(crate) use folders::FolderRequest;
 pub(super) use jobs::no_op;
 pub(super) use quota::Quotas;
 pub(super) use retrying::Backoff;

@@ -106,7 +106,11 @@ impl Api {
     }
 
     /// Validates a read of the keys with a prefix.
-    fn spec_of(&self, prefix: &Bytes, read: Option<kv::ReadOptions>) -> Result<ScanSpec, Error> {
+    pub(super) fn spec_of(
+        &self,
+        prefix: &Bytes,
+        read: Option<kv::ReadOptions>,
+    ) -> Result<ScanSpec, Error> {
         let scan = kv::ScanRequest { prefix: prefix.clone(), read, ..Default::default() };
         self.validate_scan(scan, None)
     }

@@ -17,6 +17,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const PAGES: &[&str] = &[
     "/ui/",
     "/ui/members",
+    "/ui/tokens",
     "/ui/namespaces/{ns}",
     "/ui/namespaces/{ns}/",
     "/ui/namespaces/{ns}/keys",
@@ -38,6 +39,7 @@ const FILES: &[(&str, &str)] = embed![
     "lib/api.js",
     "lib/bytes.js",
     "lib/dom.js",
+    "lib/folders.js",
     "lib/format.js",
     "lib/session.js",
     "lib/zone.js",
@@ -45,7 +47,12 @@ const FILES: &[(&str, &str)] = embed![
     "parts/collection.js",
     "parts/dialog.js",
     "parts/feed.js",
+    "parts/form.js",
     "parts/key-editor.js",
+    "parts/list-card.js",
+    "parts/new-namespace.js",
+    "parts/resources.js",
+    "parts/secret.js",
     "parts/switch.js",
     "parts/topology.js",
     "parts/traffic.js",
@@ -59,6 +66,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/namespace.js",
     "pages/overview.js",
     "pages/sign-in.js",
+    "pages/tokens.js",
 ];
 
 pub(super) fn routes() -> Router<Arc<Api>> {

@@ -24,6 +24,8 @@ pub(super) const MEDIA_TYPE: &str = "application/problem+json";
 
 /// The requested key does not exist.
 const KEY_NOT_FOUND: &str = "KEY_NOT_FOUND";
+/// The requested token does not exist.
+const TOKEN_NOT_FOUND: &str = "TOKEN_NOT_FOUND";
 /// A precondition of the request (`If-Match`, `If-None-Match`) does not hold.
 const PRECONDITION_FAILED: &str = "PRECONDITION_FAILED";
 /// No route matches the path.
@@ -114,6 +116,12 @@ impl Problem {
             format!("namespace {namespace} has no such key"),
         )
         .with("namespace", namespace)
+    }
+
+    /// 404 for a change of a missing token.
+    pub(super) fn no_token(detail: &str) -> Problem {
+        Problem::new(StatusCode::NOT_FOUND, TOKEN_NOT_FOUND, detail)
+            .with("outcome", Outcome::NotApplied.as_str())
     }
 
     /// 412 for a failed precondition on a key. `current_version` is 0 if the key does not exist.

@@ -14,6 +14,7 @@ pub(crate) mod members;
 pub(crate) mod modes;
 pub(crate) mod namespaces;
 pub(super) mod replication;
+pub(super) mod tokens;
 pub(crate) mod txn;
 
 use rdb_proto::kv::Mode as WireMode;
