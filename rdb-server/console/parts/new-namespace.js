@@ -8,8 +8,8 @@ export function newNamespaceDialog() {
   const name = nameInput();
   const mode = choice([["", "The cluster's default"], ["strong", "Strong"], ["eventual", "Eventual"]]);
   const ttl = h("input", { placeholder: "none", spellcheck: "false", autocapitalize: "off" });
-  const durability = choice([["sync", "Sync: acknowledge after the disk sync"], ["relaxed", "Relaxed: a power loss can lose writes"]]);
-  const atomics = choice([["reject", "Reject conditions and transactions"], ["local", "Local: atomic on one store only"]]);
+  const durability = choice([["sync", "Sync: wait for the disk"], ["relaxed", "Relaxed: may lose writes"]]);
+  const atomics = choice([["reject", "Reject them"], ["local", "Local: on one store only"]]);
   const fields = [
     field("Name", name, NAME_RULE),
     field("Mode", mode, "Strong is linearizable and needs a quorum. Eventual accepts writes on any store, even one that is cut off. You can switch later."),
