@@ -15,7 +15,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
 #[derive(Args, Debug)]
 pub(crate) struct Ready {
-    /// The store's HTTP address; 0.0.0.0 and [::] mean this machine
+    /// The store's HTTP address; a wildcard address means this machine
     #[arg(long, value_name = "HOST:PORT", env = "FLAREDB_STORE__HTTP_ADDR")]
     #[arg(default_value = "127.0.0.1:50061", value_parser = readyz_url)]
     http_addr: Url,
