@@ -8,7 +8,7 @@
 //! |---|---|
 //! | [`kind`] | the kinds of event |
 //! | [`metadata`], [`observer`] | derive events from the meta region's tables, and from samples of the store's state |
-//! | [`history`], [`file`], [`sync`] | the bounded log in memory, on disk, and between stores |
+//! | [`history`], [`file`](mod@file), [`sync`] | the bounded log in memory, on disk, and between stores |
 //! | [`listing`] | filters |
 //!
 //! # Invariants
