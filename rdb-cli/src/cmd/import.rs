@@ -18,7 +18,7 @@ use std::process::ExitCode;
 /// Arguments of `import`.
 #[derive(Args, Debug)]
 pub(crate) struct Import {
-    /// A path, - for stdin, s3://BUCKET/KEY, or redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DB]
+    /// A path, - for stdin, s3://BUCKET/KEY, or `redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DB]`
     ///
     /// Other users can see command lines, so prefer FLAREDB_SOURCE_PASSWORD to a password in the URL.
     // Not parsed by clap, whose errors would repeat a password.
