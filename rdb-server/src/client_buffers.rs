@@ -18,7 +18,6 @@ mod receive;
 
 pub(crate) use receive::{ReceiveBudget, Received};
 
-use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_runtime::error::Error;
@@ -259,7 +258,7 @@ impl Charge {
                 return Err(error);
             }
             self.account.buffers.evict(self.max_held_by_others(bytes));
-            sleep(RETRY_INTERVAL).during(Phase::Admission).await;
+            sleep(RETRY_INTERVAL).await;
         }
         Ok(())
     }

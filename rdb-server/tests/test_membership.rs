@@ -9,8 +9,6 @@
 
 #[path = "test_membership/addresses.rs"]
 mod addresses;
-#[path = "test_membership/auto_ids.rs"]
-mod auto_ids;
 #[path = "test_membership/joining.rs"]
 mod joining;
 #[path = "test_membership/recovery.rs"]

@@ -8,7 +8,6 @@
 //! - The trailer is sent only after everything else.
 
 mod records;
-mod report;
 
 use super::conflicts::ConflictLogs;
 use super::namespaces::find_row;
@@ -24,7 +23,6 @@ use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::collection::Kind as RecordKind;
 use rdb_types::{Reason, RegionId, StoreId};
-use report::Report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -47,7 +45,6 @@ impl Api {
         request: &backup::CreateRequest,
     ) -> ApiResult<ApiStream<Block>> {
         let (names, stale) = (&request.namespaces, request.stale);
-        let report = &Report::new(self, names);
         let work = |deadline| async move {
             let created_at_ms = self.router.unix_ms();
             let (tables, statuses, consistency) = if stale {
@@ -131,7 +128,7 @@ impl Api {
             });
             let (blocks, receiver) = mpsc::channel(1);
             let sender = Sender { blocks, missed, totals: backup::Trailer::default() };
-            tasks::spawn(sender.run(header, namespaces.collect(), pages, report.clone()));
+            tasks::spawn(sender.run(header, namespaces.collect(), pages));
             Ok(ReceiverStream::new(receiver).boxed())
         };
         let mut calls: Vec<_> =
@@ -142,11 +139,7 @@ impl Api {
             self.admit(context, other).map_err(ApiError::idempotent)?;
         }
         let operation = call.operation;
-        let reported = |deadline| async move {
-            let started = work(deadline).await;
-            started.inspect_err(|error| report.failed(error))
-        };
-        let (caller, blocks) = self.run_as(context, call, reported).await?;
+        let (caller, blocks) = self.run_as(context, call, work).await?;
         Ok(self.access.guard(context, (operation, caller), blocks).boxed())
     }
 
@@ -205,20 +198,12 @@ type Namespaces = Vec<(backup::Namespace, ConflictLogs)>;
 type NumberedPages = Pages<(usize, Vec<backup::Record>)>;
 
 impl Sender {
-    async fn run(
-        mut self,
-        header: backup::Header,
-        namespaces: Namespaces,
-        pages: NumberedPages,
-        report: Report,
-    ) {
-        let Err(mut error) = self.send_all(header, namespaces, pages).await else {
-            return report.sent(&self.missed);
-        };
-        report.failed(&error);
-        error.message = format!("the backup is incomplete: {}", error.message);
-        // This fails only if the reader is gone.
-        let _ = self.blocks.send(Err(ApiError::idempotent(error))).await;
+    async fn run(mut self, header: backup::Header, namespaces: Namespaces, pages: NumberedPages) {
+        if let Err(mut error) = self.send_all(header, namespaces, pages).await {
+            error.message = format!("the backup is incomplete: {}", error.message);
+            // This fails only if the reader is gone.
+            let _ = self.blocks.send(Err(ApiError::idempotent(error))).await;
+        }
     }
 
     async fn send_all(

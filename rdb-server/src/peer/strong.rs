@@ -18,7 +18,6 @@ pub use attempt::result_of;
 
 use super::admission::{AdmissionLimiter, AdmissionPermit};
 use super::quorum::{QuorumWatch, Route};
-use crate::timeline::{self, Phase, Progress, Responder, Response};
 use bytes::Bytes;
 use rdb_proto::raft::{WriteOp, WriteResult, command_outcome};
 use rdb_raft::Replica;
@@ -32,7 +31,7 @@ use rdb_types::{NamespaceId, Reason, RegionId};
 use scheduler::{Demand, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -69,13 +68,13 @@ pub struct StrongSettings {
 enum Work {
     Writes {
         ops: Vec<WriteOp>,
-        reply: Responder<Result<Vec<WriteResult>, Error>>,
+        reply: oneshot::Sender<Result<Vec<WriteResult>, Error>>,
     },
     Command {
         command: Bytes,
         /// The command is not idempotent: applied a second time, it may have a different effect.
         once: bool,
-        reply: Responder<Result<command_outcome::Outcome, Error>>,
+        reply: oneshot::Sender<Result<command_outcome::Outcome, Error>>,
     },
 }
 
@@ -136,13 +135,6 @@ impl QueuedWork {
         match &self.work {
             Work::Writes { reply, .. } => reply.is_closed(),
             Work::Command { reply, .. } => reply.is_closed(),
-        }
-    }
-
-    fn progress(&mut self) -> &mut Progress {
-        match &mut self.work {
-            Work::Writes { reply, .. } => &mut reply.progress,
-            Work::Command { reply, .. } => &mut reply.progress,
         }
     }
 
@@ -244,7 +236,7 @@ impl StrongQueue {
         proposer: Proposer,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
-        let (reply, answer) = timeline::channel();
+        let (reply, answer) = oneshot::channel();
         self.submit(Work::Writes { ops, reply }, proposer, deadline, answer).await
     }
 
@@ -257,7 +249,7 @@ impl StrongQueue {
         proposer: Proposer,
         deadline: Instant,
     ) -> Result<command_outcome::Outcome, Error> {
-        let (reply, answer) = timeline::channel();
+        let (reply, answer) = oneshot::channel();
         let work = Work::Command { command, once, reply };
         self.submit(work, proposer, deadline, answer).await
     }
@@ -267,7 +259,7 @@ impl StrongQueue {
         work: Work,
         proposer: Proposer,
         deadline: Instant,
-        answer: Response<Result<T, Error>>,
+        answer: oneshot::Receiver<Result<T, Error>>,
     ) -> Result<T, Error> {
         let demand = work.demand();
         let Demand { namespace, ops, bytes, .. } = demand;
@@ -281,8 +273,8 @@ impl StrongQueue {
         let waiting =
             QueuedWork { work, demand, deadline, proposer, maybe_applied: false, _permit: permit };
         self.sender.try_send(waiting).map_err(|_| shutting_down().outcome(Outcome::NotApplied))?;
-        match tokio::time::timeout_at(deadline, answer.receive()).await {
-            Ok(result) => result.unwrap_or_else(|| Err(shutting_down().outcome(Outcome::Unknown))),
+        match tokio::time::timeout_at(deadline, answer).await {
+            Ok(result) => result.unwrap_or_else(|_| Err(shutting_down().outcome(Outcome::Unknown))),
             Err(_) => Err(Error::new(
                 Reason::DeadlineExceeded,
                 match name {
@@ -328,8 +320,6 @@ impl StrongCore {
         let mut attempts: JoinSet<Attempt> = JoinSet::new();
         let mut pause_until: Option<Instant> = None;
         let mut last_begun = Instant::now();
-        // When queued work was last found to have no leader.
-        let mut leaderless_at = last_begun;
         let mut received = Vec::new();
         loop {
             let idle = queue.is_empty();
@@ -341,8 +331,7 @@ impl StrongCore {
                         if attempt.pause && !attempt.to_retry.is_empty() {
                             pause_until = Some(Instant::now() + RECHECK_INTERVAL);
                         }
-                        for mut waiting in attempt.to_retry.into_iter().rev() {
-                            waiting.progress().relabel(Phase::Leader);
+                        for waiting in attempt.to_retry.into_iter().rev() {
                             queue.retry(waiting.demand, waiting);
                         }
                     }
@@ -372,8 +361,7 @@ impl StrongCore {
                 let may_begin = may_begin(attempts.len(), last_begun.elapsed());
                 let (leader, misplaced) = match self.quorum.route() {
                     Route::Lost => {
-                        for mut waiting in queue.extract(|_| true) {
-                            waiting.progress().relabel(Phase::Leader);
+                        for waiting in queue.extract(|_| true) {
                             let outcome = waiting.outcome();
                             waiting.reject_no_quorum(&self.quorum, outcome);
                         }
@@ -382,7 +370,6 @@ impl StrongCore {
                     Route::Lead if may_begin => (None, Proposer::Elsewhere),
                     Route::Follow(leader) if may_begin => (Some(leader), Proposer::Here),
                     Route::Wait => {
-                        leaderless_at = Instant::now();
                         self.reject_misplaced(&mut queue, Proposer::Here);
                         break;
                     }
@@ -390,16 +377,12 @@ impl StrongCore {
                 };
                 self.reject_misplaced(&mut queue, misplaced);
                 let now = Instant::now();
-                let Some((mut batch, flight)) =
+                let Some((batch, flight)) =
                     queue.take_batch(now, || self.quorum.commit_round_trip())
                 else {
                     break;
                 };
                 last_begun = now;
-                for progress in batch.iter_mut().map(QueuedWork::progress) {
-                    progress.count_until(leaderless_at, Phase::Leader);
-                    progress.enter(Phase::Replication, now);
-                }
                 let core = Arc::clone(&self);
                 attempts.spawn(tasks::inherit(async move {
                     let _flight = flight;
@@ -451,7 +434,7 @@ mod tests {
     fn non_idempotent_command_is_not_proposed_again() {
         let limiter = AdmissionLimiter::new(4);
         let waiting = |once| {
-            let work = Work::Command { command: Bytes::new(), once, reply: timeline::channel().0 };
+            let work = Work::Command { command: Bytes::new(), once, reply: oneshot::channel().0 };
             QueuedWork {
                 demand: work.demand(),
                 work,
@@ -469,7 +452,7 @@ mod tests {
         let limiter = AdmissionLimiter::new(4);
         let waiting = |(namespace_id, count): (u32, usize)| {
             let ops = vec![WriteOp { namespace_id, ..WriteOp::default() }; count];
-            let work = Work::Writes { ops, reply: timeline::channel().0 };
+            let work = Work::Writes { ops, reply: oneshot::channel().0 };
             QueuedWork {
                 demand: work.demand(),
                 work,

@@ -211,10 +211,9 @@ pub(super) async fn guard(
     if verdict == Verdict::Proceed {
         return Ok(next.run(request).await);
     }
-    let path = request.uri().path();
-    let names_other = path.starts_with("/v1/members/") || path.starts_with("/v1/tokens/");
+    let names_a_store = request.uri().path().starts_with("/v1/members/");
     let call = HttpRequest::of(&api, request).map_err(reject)?;
-    if !call.namespace.is_empty() && !names_other {
+    if !call.namespace.is_empty() && !names_a_store {
         let found = api.describe_namespace(&call.context(), &call.namespace).await;
         found.map_err(|failed| reject(failed.error))?;
     }

@@ -43,8 +43,7 @@ impl Query {
         self.0.get(name).cloned()
     }
 
-    /// Takes a parameter that is UTF-8 text.
-    pub(super) fn text(&mut self, name: &str) -> Result<Option<String>, Error> {
+    fn text(&mut self, name: &str) -> Result<Option<String>, Error> {
         let Some(bytes) = self.0.remove(name) else {
             return Ok(None);
         };

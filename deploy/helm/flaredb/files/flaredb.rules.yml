@@ -1,1 +1,0 @@
-../../../prometheus/flaredb.rules.yml
