@@ -198,15 +198,14 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
             delete_soon(&store, number).await;
         }
         assert_found(&store, 20).await;
-        // A flush or a compaction can free enough space for a put at any moment.
-        let rejection = eventually(RECOVERY_TIMEOUT, "the disk is full again", async || {
+        // A flush or a compaction may have freed enough space for puts by now.
+        eventually(RECOVERY_TIMEOUT, "the disk is full again", async || {
             Filler::take_all(&disk);
             let level = metric(&cluster, 0, "flaredb_storage_room_level").await;
-            rdb_testkit::wait::ensure(level >= 1.0, level)?;
-            put(&store, written).await.err().ok_or_else(|| "a put was accepted".to_owned())
+            rdb_testkit::wait::ensure(level >= 1.0, level)
         })
         .await;
-        assert_no_space(&rejection);
+        assert_no_space(&put(&store, written).await.unwrap_err());
         assert_alive(&mut cluster);
 
         // Removing the filler only restores the previous disk space level.
