@@ -9,8 +9,8 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down demo test verify fix bench bench-heal openapi api-check upgrade-check
-.PHONY: sim sim-build sim-three sim-others sim-bugs sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
-.PHONY: dist image image-test chart-test
+.PHONY: sim sim-build sim-three sim-others sim-bugs sim-placement sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
+.PHONY: dist image image-test chart-test scale-test
 
 PREFIX ?= $(HOME)/.local
 # Some shells do not expand the tilde in PREFIX=~/dir.
@@ -90,6 +90,9 @@ api-check: ## fuzz the HTTP API with Schemathesis
 upgrade-check: setup ## test compatibility with each release, including a rolling upgrade (OLD=VERSION or DIR)
 	scripts/upgrade-check.sh $(OLD)
 
+scale-test: setup ## grow a loaded cluster to nine stores, lose a zone and shrink it, with the CLI of 0.2.0
+	scripts/upgrade-check.sh --scale 0.2.0
+
 sim: sim-three sim-others ## simulate fixed seeds (SEEDS=270 with three stores, PERCENT=100 of the others, at most MINUTES=8)
 
 sim-build:
@@ -113,6 +116,9 @@ sim-others: sim-build
 sim-bugs: sim-build ## check that the simulator catches every planted bug
 	"$(bin)/rdb-sim" bugs --seeds 200 --seconds 30 --known testing/sim/caught-by
 	"$(bin)/rdb-sim" tonic --controls --seeds 40
+
+sim-placement: sim-build ## simulate nine stores whose regions move and split (SEEDS=100)
+	"$(bin)/rdb-sim" placement --seeds $(or $(SEEDS),100)
 
 sim-search: sim-build ## simulate new seeds, continuing the last search (MINUTES=10)
 	"$(bin)/rdb-sim" search --state target/sim-next-seed --minutes $(or $(MINUTES),10)

@@ -1,4 +1,4 @@
-# Three stores on one machine, with TLS and a root token. See docs/containers.md.
+# Three stores on one machine, each in a zone of its own, with TLS and a root token. See docs/containers.md.
 #
 #   make image
 #   docker compose up --wait
@@ -18,7 +18,7 @@ x-store: &store
     secrets:
       condition: service_completed_successfully
   tmpfs: [/tmp]
-  environment:
+  environment: &environment
     FLAREDB_STORE__ID: auto
     FLAREDB_CLUSTER__JOIN: store1:50051,store2:50051,store3:50051
     FLAREDB_CLUSTER__BOOTSTRAP_EXPECT: "3"
@@ -47,14 +47,17 @@ services:
   # The ports are gRPC, HTTP with the console, and Redis. 6379 stays free for the server that you import from.
   store1:
     <<: *store
+    environment: {<<: *environment, FLAREDB_STORE__ZONE: a}
     ports: ["127.0.0.1:50051:50051", "127.0.0.1:50061:50061", "127.0.0.1:6381:6379"]
     volumes: ["store1:/var/lib/flaredb", "secrets:/etc/flaredb:ro"]
   store2:
     <<: *store
+    environment: {<<: *environment, FLAREDB_STORE__ZONE: b}
     ports: ["127.0.0.1:50052:50051", "127.0.0.1:50062:50061", "127.0.0.1:6382:6379"]
     volumes: ["store2:/var/lib/flaredb", "secrets:/etc/flaredb:ro"]
   store3:
     <<: *store
+    environment: {<<: *environment, FLAREDB_STORE__ZONE: c}
     ports: ["127.0.0.1:50053:50051", "127.0.0.1:50063:50061", "127.0.0.1:6383:6379"]
     volumes: ["store3:/var/lib/flaredb", "secrets:/etc/flaredb:ro"]
 

@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "src/slowlog.proto",
         "src/events.proto",
         "src/collections.proto",
+        "src/placement.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");

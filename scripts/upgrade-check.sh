@@ -2,13 +2,14 @@
 # Tests this build against each release (`make upgrade-check`): the old CLI with new stores, a rolling upgrade under load,
 # a rollback halfway, and leadership transfer and membership changes in a mixed cluster. The tests are in rdb-server/tests/test_compat.
 #
-#   scripts/upgrade-check.sh [--build | --write-fixtures] [OLD]
+#   scripts/upgrade-check.sh [--build | --write-fixtures | --scale] [OLD]
 #
 #   OLD                a release's version, or a directory with its rdb-server and flaredb. The default is every release.
 #                      A release is built from git history and cached in the target directory. A clone without its
 #                      commit reports SKIPPED.
 #   --build            only compile
 #   --write-fixtures   have the release rewrite its committed data directory fixtures
+#   --scale            grow and shrink a cluster under load and with the release's CLI (`make scale-test`)
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -44,10 +45,11 @@ build_release() {
 }
 
 action=--test
-case ${1:-} in --build | --write-fixtures) action=$1 && shift ;; esac
+case ${1:-} in --build | --write-fixtures | --scale) action=$1 && shift ;; esac
 (($#)) || set -- 0.2.0 0.1.0
 
 tests=(cargo test --workspace --locked --test test_compat)
+[[ $action != --scale ]] || tests[-1]=test_placement
 for old; do
   commit=$(commit_of "$old")
   if [[ -z $commit ]]; then
@@ -66,5 +68,6 @@ for old; do
   version=0_1_0 filters=(upgrade::)
   ! "$dir/flaredb" txn --help >/dev/null 2>&1 || version=0_2_0 filters+=(upgrade_0_2::)
   [[ $action != --write-fixtures ]] || filters=("write_fixtures_of_$version")
+  [[ $action != --scale ]] || filters=(growth:: --nocapture)
   [[ $action == --build ]] || RELEASED_BIN_DIR=$(realpath "$dir") "${tests[@]}" -- --ignored "${filters[@]}"
 done

@@ -1035,3 +1035,64 @@ tests:
               summary: 'cart is at or near its max_keys quota'
               description: 'Namespace cart uses 100% of max_keys. Writes that would exceed it are rejected.'
               runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotanearlyfull
+  # FlareDBRegionsUnreachable: one store is cut off, and later all replicas of two regions are down.
+  - interval: 1m
+    input_series:
+      - series: 'flaredb_placement_unreachable_regions{instance="s1:50061",job="flaredb"}'
+        values: '40x10'
+      - series: 'flaredb_placement_unreachable_regions{instance="s2:50061",job="flaredb"}'
+        values: '0x4 2x5'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: FlareDBRegionsUnreachable
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: FlareDBRegionsUnreachable
+        exp_alerts:
+          - exp_labels:
+              job: 'flaredb'
+              severity: 'critical'
+            exp_annotations:
+              summary: 'Some regions have no reachable replica'
+              description: 'No store reaches a replica of 2 regions. Their namespaces are unavailable.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbregionsunreachable
+  # FlareDBUnderReplicated: a repair that takes long.
+  - interval: 1m
+    input_series:
+      - series: 'flaredb_placement_under_replicated_regions{instance="s1:50061",job="flaredb"}'
+        values: '2x40'
+      - series: 'flaredb_placement_under_replicated_regions{instance="s2:50061",job="flaredb"}'
+        values: '3x40'
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: FlareDBUnderReplicated
+        exp_alerts: []
+      - eval_time: 35m
+        alertname: FlareDBUnderReplicated
+        exp_alerts:
+          - exp_labels:
+              job: 'flaredb'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'Some regions are under-replicated'
+              description: '5 regions have too few voters that respond.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbunderreplicated
+  # FlareDBMovesPaused: a pause that was forgotten.
+  - interval: 1m
+    input_series:
+      - series: 'flaredb_placement_paused{instance="s1:50061",job="flaredb"}'
+        values: '1x400'
+    alert_rule_test:
+      - eval_time: 5h
+        alertname: FlareDBMovesPaused
+        exp_alerts: []
+      - eval_time: 6h10m
+        alertname: FlareDBMovesPaused
+        exp_alerts:
+          - exp_labels:
+              job: 'flaredb'
+              severity: 'warning'
+            exp_annotations:
+              summary: 'Automatic moves are paused'
+              description: 'Moves have been paused for six hours. The replicas of a dead store are not replaced.'
+              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbmovespaused

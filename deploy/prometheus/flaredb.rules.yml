@@ -117,6 +117,35 @@ groups:
           summary: 'Requests to {{ or $labels.exported_namespace $labels.namespace }} fail with QUOTA_EXCEEDED'
           description: '{{ $value | humanize }} requests per second to namespace {{ or $labels.exported_namespace $labels.namespace }} are rejected by {{ $labels.quota }}.'
           runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotaexceeded
+  - name: flaredb-placement
+    rules:
+      - alert: FlareDBRegionsUnreachable
+        expr: 'min by (job) (flaredb_placement_unreachable_regions) > 0'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Some regions have no reachable replica'
+          description: 'No store reaches a replica of {{ $value }} regions. Their namespaces are unavailable.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbregionsunreachable
+      - alert: FlareDBUnderReplicated
+        expr: 'sum by (job) (flaredb_placement_under_replicated_regions) > 0'
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Some regions are under-replicated'
+          description: '{{ $value }} regions have too few voters that respond.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbunderreplicated
+      - alert: FlareDBMovesPaused
+        expr: 'max by (job) (flaredb_placement_paused) == 1'
+        for: 6h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Automatic moves are paused'
+          description: 'Moves have been paused for six hours. The replicas of a dead store are not replaced.'
+          runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbmovespaused
   - name: flaredb-replication
     rules:
       - alert: FlareDBLagOverObjective

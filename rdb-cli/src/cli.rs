@@ -94,6 +94,12 @@ enum Command {
     /// List, remove, promote or demote stores; `rdb-server --join` adds one
     #[command(subcommand)]
     Member(cmd::member::Member),
+    /// Enable placement, or pause and resume its moves
+    #[command(subcommand)]
+    Cluster(cmd::cluster::Cluster),
+    /// List regions and their stores, or move a replica
+    #[command(subcommand)]
+    Region(cmd::region::Region),
     /// Create a CA, and TLS certificates for stores and clients
     ///
     /// Run `cert init` once and `cert store` for each store. Start each with --tls-ca, --tls-cert and
@@ -197,6 +203,8 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Watch(watch) => watch.run(&shared).await,
         Command::Ns(ns) => ns.run(&shared).await,
         Command::Member(member) => member.run(&shared).await,
+        Command::Cluster(cluster) => cluster.run(&shared).await,
+        Command::Region(region) => region.run(&shared).await,
         Command::Cert(cert) => cert.run(),
         Command::Auth(auth) => auth.run(&shared).await,
         Command::Token(token) => token.run(&shared).await,

@@ -21,6 +21,8 @@ mod forwarded;
 mod import_redis;
 #[path = "commands/lock.rs"]
 mod lock;
+#[path = "commands/placement.rs"]
+mod placement;
 #[path = "commands/ready.rs"]
 mod ready;
 #[path = "commands/real_stores.rs"]

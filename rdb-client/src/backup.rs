@@ -41,7 +41,8 @@ impl Client {
         &self,
         namespaces: Vec<String>,
     ) -> Result<BackupBlocks, ClientError> {
-        self.start_backup(backup::CreateRequest { namespaces, stale: true, max_format: 0 }).await
+        self.start_backup(backup::CreateRequest { namespaces, stale: true, ..Default::default() })
+            .await
     }
 
     /// Starts a backup with any options. Set `max_format` to 2 to back up collections.

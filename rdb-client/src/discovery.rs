@@ -17,7 +17,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rdb_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, admin_client::AdminClient};
 use rdb_proto::kv::{self, kv_client::KvClient};
-use rdb_proto::raft::MemberState;
+use rdb_proto::raft::planned_replica::Role;
+use rdb_proto::raft::{MemberState, NamespaceRow};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -235,20 +236,28 @@ fn topology_of(status: &ClusterStatusResponse) -> Topology {
             *highest_term = (*highest_term).max((region.term, region.leader));
         }
     }
-    let leader_of = |namespace_id: u32| {
+    let leader_of = |row: &NamespaceRow| {
+        let reported = |region| addresses.get(&leaders.get(&region)?.1);
+        if row.region_id != 0 {
+            // During an election, any voter is better than a store that must forward.
+            let plan = status.plans.iter().filter(|plan| plan.id == row.region_id);
+            let mut voters = plan.flat_map(|it| &it.members).filter(|it| it.role() == Role::Voter);
+            let voter = || voters.find_map(|voter| addresses.get(&voter.store_id));
+            return reported(row.region_id).or_else(voter).cloned();
+        }
         // A namespace's keys begin with its id, so it lies where its first key would.
-        let first_key = namespace_id.to_be_bytes();
+        let first_key = row.id.to_be_bytes();
         let region = status.regions.iter().find(|region| {
             region.start[..] <= first_key[..]
                 && (region.end.is_empty() || first_key[..] < region.end[..])
         })?;
-        addresses.get(&leaders.get(&region.id)?.1).cloned()
+        reported(region.id).cloned()
     };
     let leaders = status
         .namespaces
         .iter()
         .filter(|row| !row.deleted)
-        .filter_map(|row| Some((row.name.clone(), leader_of(row.id)?)))
+        .filter_map(|row| Some((row.name.clone(), leader_of(row)?)))
         .collect();
     Topology { addresses: addresses.values().cloned().collect(), leaders }
 }
@@ -257,7 +266,9 @@ fn topology_of(status: &ClusterStatusResponse) -> Topology {
 mod tests {
     use super::*;
     use rdb_proto::admin::StoreSummary;
-    use rdb_proto::raft::{Member, NamespaceRow, RegionDescriptor, RegionReport, StoreStatus};
+    use rdb_proto::raft::{
+        Member, PlannedReplica, RegionDescriptor, RegionPlan, RegionReport, StoreStatus,
+    };
 
     fn store(id: u32, reachable: bool, regions: &[(u64, u32, u64)]) -> StoreSummary {
         let regions = regions
@@ -288,6 +299,7 @@ mod tests {
             start: start.to_vec().into(),
             end: end.to_vec().into(),
             generation: 1,
+            ..Default::default()
         };
         let namespace =
             |id, name: &str| NamespaceRow { id, name: name.into(), ..Default::default() };
@@ -305,6 +317,34 @@ mod tests {
         assert_eq!(topology.addresses, ["s1:1", "s2:1"]);
         // Region 3 is led by store 3, which cannot be reached: no preference for `logs`.
         assert_eq!(topology.leaders, [("default".to_owned(), "s2:1".to_owned())].into());
+    }
+
+    #[test]
+    fn a_placed_namespace_prefers_its_own_leader_or_else_a_voter() {
+        let namespace = |name: &str, region_id| NamespaceRow {
+            name: name.into(),
+            region_id,
+            ..Default::default()
+        };
+        let voter = |store_id| PlannedReplica { store_id, ..Default::default() };
+        let status = ClusterStatusResponse {
+            stores: vec![
+                store(1, true, &[(2, 1, 5)]),
+                store(2, true, &[(7, 2, 1)]),
+                store(3, true, &[]),
+                store(4, false, &[]),
+            ],
+            regions: vec![RegionDescriptor { id: 2, ..Default::default() }],
+            plans: vec![RegionPlan {
+                id: 8,
+                members: vec![voter(4), voter(3)],
+                ..Default::default()
+            }],
+            namespaces: vec![namespace("a", 0), namespace("b", 7), namespace("c", 8)],
+            ..Default::default()
+        };
+        let leaders = Vec::from_iter(topology_of(&status).leaders.into_values());
+        assert_eq!(leaders, ["s1:1", "s2:1", "s3:1"]);
     }
 
     /// Regression: every three seconds, all calls returned to an unresponsive store.

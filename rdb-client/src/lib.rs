@@ -48,6 +48,7 @@ mod members;
 mod namespaces;
 mod node;
 mod options;
+mod placement;
 mod retry;
 mod scan;
 mod scrub;

@@ -64,12 +64,16 @@ fn require_atomics(
         "namespace {} exists, but the store is too old for the atomics policy; upgrade every store, then set it",
         namespace.name
     );
-    Err(ClientError {
+    Err(too_old(operation, text))
+}
+
+fn too_old(operation: &'static str, text: String) -> ClientError {
+    ClientError {
         kind: ErrorKind::Refused,
         reason: Some(Reason::Unimplemented),
         code: tonic::Code::Unimplemented,
         ..ClientError::usage(operation, text)
-    })
+    }
 }
 
 impl Client {
@@ -80,7 +84,7 @@ impl Client {
         mode: Option<Mode>,
         policies: Option<Policies>,
     ) -> Result<raft::Namespace, ClientError> {
-        self.create_with(name, mode, policies.as_ref().map(convert::policies_to_wire)).await
+        self.create_with(name, mode, policies.as_ref().map(convert::policies_to_wire), None).await
     }
 
     /// Like [`Client::create_namespace`], with an atomics policy. [`Atomics::Local`] needs every store to be newer than
@@ -94,8 +98,44 @@ impl Client {
     ) -> Result<raft::Namespace, ClientError> {
         let policies =
             raft::Policies { atomics: atomics.to_string(), ..convert::policies_to_wire(&policies) };
-        let made = self.create_with(name, mode, Some(policies)).await?;
+        let made = self.create_with(name, mode, Some(policies), None).await?;
         require_atomics("creating a namespace", made, atomics)
+    }
+
+    /// Like [`Client::create_namespace`], with a number of replicas. 0 means one on every store, and any other number needs
+    /// [placement](Client::enable_placement).
+    pub async fn create_namespace_with_replicas(
+        &self,
+        name: &str,
+        mode: Option<Mode>,
+        replicas: u32,
+    ) -> Result<raft::Namespace, ClientError> {
+        self.create_with(name, mode, None, Some(replicas)).await
+    }
+
+    /// Creates a namespace with any combination of settings.
+    pub async fn create_namespace_from(
+        &self,
+        request: raft::CreateNamespaceRequest,
+    ) -> Result<raft::Namespace, ClientError> {
+        let (name, replicas) = (request.name.clone(), request.replicas);
+        let atomics = convert::atomics(request.policies.as_ref());
+        let operation = "creating a namespace";
+        let made = self
+            .raft(Call::declaration(operation, &name), request, |mut client, request| async move {
+                client.create_namespace(request).await
+            })
+            .await?;
+        if replicas.is_some_and(|replicas| replicas != made.replicas) {
+            let text = format!(
+                "namespace {name} exists, but the store is too old for a number of replicas; upgrade every store, enable placement, then set it"
+            );
+            return Err(too_old(operation, text));
+        }
+        match atomics {
+            Atomics::Local => require_atomics(operation, made, atomics),
+            Atomics::Reject => Ok(made),
+        }
     }
 
     async fn create_with(
@@ -103,17 +143,15 @@ impl Client {
         name: &str,
         mode: Option<Mode>,
         policies: Option<raft::Policies>,
+        replicas: Option<u32>,
     ) -> Result<raft::Namespace, ClientError> {
         let request = raft::CreateNamespaceRequest {
             name: name.to_owned(),
             mode: mode.map_or(kv::Mode::Unspecified as i32, convert::mode_to_wire),
             policies,
+            replicas,
         };
-        let call = Call::declaration("creating a namespace", name);
-        self.raft(call, request, |mut client, request| async move {
-            client.create_namespace(request).await
-        })
-        .await
+        self.create_namespace_from(request).await
     }
 
     /// Replaces all of a namespace's policies except atomics. To change only some, use [`Client::change_policies`].

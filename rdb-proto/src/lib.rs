@@ -43,6 +43,11 @@ mod flaredb {
             tonic::include_proto!("flaredb.collections.v1");
         }
     }
+    pub mod placement {
+        pub mod v1 {
+            tonic::include_proto!("defaults/flaredb.placement.v1");
+        }
+    }
     pub mod auth {
         pub mod v1 {
             tonic::include_proto!("defaults/flaredb.auth.v1");
@@ -72,6 +77,8 @@ pub use flaredb::collections::v1 as collections;
 pub use flaredb::events::v1 as events;
 /// `flaredb.kv.v1`: the key-value API for applications.
 pub use flaredb::kv::v1 as kv;
+/// `flaredb.placement.v1`: the stores that hold each region.
+pub use flaredb::placement::v1 as placement;
 /// `flaredb.raft.v1`: the mode endpoints of `raft_server.proto`, and the internal messages of `peer.proto` and
 /// `storage.proto`.
 pub use flaredb::raft::v1 as raft;
@@ -102,7 +109,7 @@ pub const WIRE_MAJOR: u32 = 1;
 /// | 4 | membership changes |
 /// | 5 | tokens and quotas |
 /// | 6 | transactions |
-/// | 7 | collections, Redis commands at the leader, pub/sub, and assigned store ids |
+/// | 7 | collections, Redis commands at the leader, pub/sub, assigned store ids, and placement |
 pub const WIRE_MINOR: u32 = 7;
 /// The first minor version whose stores apply namespace deletions.
 pub const WIRE_MINOR_DELETES: u32 = 1;
@@ -118,6 +125,8 @@ pub const WIRE_MINOR_SECURITY: u32 = 5;
 pub const WIRE_MINOR_TRANSACTIONS: u32 = 6;
 /// The first minor version whose stores apply writes of collections.
 pub const WIRE_MINOR_COLLECTIONS: u32 = 7;
+/// The first minor version whose stores keep zones and follow the map of regions.
+pub const WIRE_MINOR_PLACEMENT: u32 = 7;
 
 /// The gRPC header that carries a cluster id. In a response it names the store's cluster. In a
 /// request it names the only cluster that may serve the call, or any cluster if it is empty.

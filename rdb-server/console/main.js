@@ -11,6 +11,7 @@ import { keysPage } from "./pages/keys.js";
 import { membersPage } from "./pages/members.js";
 import { namespacePage } from "./pages/namespace.js";
 import { overviewPage } from "./pages/overview.js";
+import { regionsPage } from "./pages/regions.js";
 import { signInPage } from "./pages/sign-in.js";
 import { tokensPage } from "./pages/tokens.js";
 import { button, failure, notice } from "./parts/widgets.js";
@@ -25,6 +26,7 @@ function route() {
   if (section === "events") return ["Events", eventsPage()];
   if (section === "") return ["Overview", overviewPage()];
   if (section === "members") return ["Members", membersPage()];
+  if (section === "regions") return ["Regions", regionsPage()];
   if (section === "tokens") return ["Tokens", tokensPage()];
   // Pages put the name into request paths as it is.
   if (!/^[a-z][a-z0-9_.-]*$/.test(namespace)) {

@@ -49,6 +49,7 @@ interface Status {
   verdict: "healthy" | "degraded" | "no quorum" | "no space";
   findings: string[];
   notes: string[];
+  placement: Placement | null;
   stores: Store[];
   regions: Region[];
   namespaces: NamespaceStatus[];
@@ -62,6 +63,9 @@ interface Store {
   reachable: boolean;
   state: string;
   non_voting: boolean;
+  zone: string;
+  regions: number;
+  leaders: number;
   uptime_ms: string | null;
   disk_free_bytes: string | null;
   disk_total_bytes: string | null;
@@ -87,6 +91,25 @@ interface Region {
   leader: number;
   quorum: boolean;
   replicas: { store_id: number; quorum: boolean }[];
+  state: string;
+  stores: number[];
+}
+
+interface Placement {
+  paused: boolean;
+}
+
+interface RegionPlacement {
+  id: string;
+  keys: string;
+  bytes: string;
+  leader: number;
+  voters: number[];
+  replicas: number | "all";
+  namespaces: string[];
+  state: string;
+  unavailable: number[];
+  pending: string[];
 }
 
 interface NamespaceStatus {
@@ -105,6 +128,7 @@ interface Namespace {
   mode: string;
   keys: string;
   bytes: string;
+  replicas: number | "all";
   policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string };
   quota: { max_bytes: string; max_keys: string; max_rate: string };
 }

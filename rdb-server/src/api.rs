@@ -11,15 +11,17 @@
 //! | [`pubsub`] | publish and subscribe |
 //! | [`connections`], [`copies`] | list and close Redis connections, list databases; count the stores that hold a write |
 //! | [`redis`] | Redis commands, transactions and scripts; blocking |
+//! | [`forwarded`] | the requests of stores that have no replica of a namespace |
 //! | [`namespaces`] | create, update, delete, describe, list, replication status |
 //! | [`modes`] | show and switch consistency modes |
 //! | [`conflicts`] | list, restore and dismiss writes that lost a conflict |
 //! | [`backup`], [`restore`] | stream a backup, and load one |
-//! | [`scrub`] | check a namespace on the disks of all stores |
+//! | [`scrub`] | check a namespace on the disks of its stores |
 //! | [`slow`] | record, list and reset slow requests |
 //! | [`admin`] | cluster status, leadership transfer, reload, log level, clock |
 //! | [`events`] | list the cluster's events |
 //! | [`members`] | add, list, remove, promote and demote stores |
+//! | [`placement`] | enable and pause placement, set a number of replicas, list and move regions |
 //! | [`tokens`] | enable auth; create, list, rotate and revoke tokens |
 //! | [`health`] | readiness and metrics |
 //!
@@ -35,12 +37,14 @@ mod context;
 mod copies;
 mod error;
 mod events;
+mod forwarded;
 mod health;
 mod kv;
 mod members;
 mod modes;
 mod namespaces;
 mod operation;
+mod placement;
 mod pubsub;
 mod rate;
 pub(crate) mod redis;
@@ -52,7 +56,6 @@ mod tokens;
 mod usage;
 mod walk;
 
-pub(crate) use crate::region::KeyMark;
 pub use conflicts::element_of;
 pub use context::{Caller, RequestContext};
 pub(crate) use context::{Credentials, MAX_TIMEOUT, require_tls};
@@ -75,6 +78,7 @@ use crate::stores::Stores;
 use crate::telemetry::metrics::{Metrics, Timed};
 use access::{Access, Principal};
 use operation::{Call, Operation};
+use rdb_proto::raft::peer_request::Body;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::sync::Arc;
@@ -97,6 +101,8 @@ pub struct Api {
     quotas: kv::Quotas,
     combiner: kv::Combiner,
     jobs: redis::Jobs,
+    cursors: forwarded::Cursors,
+    backups: backup::Sessions,
     paused_restores: conflicts::PausedRestores,
     slow_lines: slow::LogLines,
     buffers: Arc<ClientBuffers>,
@@ -117,6 +123,8 @@ impl Api {
             quotas: kv::Quotas::default(),
             combiner: kv::Combiner::default(),
             jobs: redis::Jobs::default(),
+            cursors: forwarded::Cursors::default(),
+            backups: backup::Sessions::default(),
             paused_restores: conflicts::PausedRestores::default(),
             slow_lines: slow::LogLines::default(),
             buffers: ClientBuffers::new(budget_for(rdb_runtime::host::memory_limit_bytes())),
@@ -133,8 +141,14 @@ impl Api {
             health: Health::new(core),
         });
         let weak = Arc::downgrade(&api);
-        core.manager().serve_jobs(Box::new(move |from, request| {
-            Some(weak.upgrade()?.handle_peer(from, request))
+        core.manager().serve_jobs(Box::new(move |from, request, timeout| {
+            let api = weak.upgrade()?;
+            Some(match request {
+                Body::HoldWrites(_) | Body::Backup(_) | Body::Restore(_) => {
+                    api.handle_backup_peer(from, request, timeout)
+                }
+                request => api.handle_peer(from, request, timeout),
+            })
         }));
         if let Some(path) =
             api.config().auth.root_token_file.clone().filter(|_| api.access.has_tls())
@@ -212,7 +226,7 @@ impl Api {
 
     /// The part of [`Api::admit`] that follows authorization.
     fn start(&self, context: &RequestContext, operation: Operation) -> Result<Instant, Error> {
-        if operation.needs_replica() {
+        if operation.needs_replica() && !context.is_forwarded {
             self.namespaces.check_serving()?;
         }
         let Some(deadline) = context.deadline else {

@@ -23,6 +23,7 @@ pub(crate) mod kind;
 pub(crate) mod listing;
 mod metadata;
 pub(crate) mod observer;
+mod placement;
 mod sync;
 
 pub(crate) use metadata::store_list;

@@ -90,7 +90,7 @@ fn run_process() -> ExitCode {
         Err(error) => return fail_with(&format!("cannot start: {error}"), true),
     };
     if cli.recover {
-        let recovered = runtime.block_on(recover(&loaded.config, cli.yes));
+        let recovered = runtime.block_on(recover(&loaded.config, &cli));
         return recovered.unwrap_or_else(|error| fail(&error.to_string()));
     }
     runtime.block_on(run(loaded, cli, level))
@@ -144,9 +144,18 @@ fn is_shortage(error: &io::Error) -> bool {
 }
 
 /// Runs `--recover`.
-async fn recover(config: &Config, mut confirmed: bool) -> Result<ExitCode, StartError> {
+async fn recover(config: &Config, cli: &Cli) -> Result<ExitCode, StartError> {
     let store = StoppedStore::open_with(&config.store.data_dir, config.storage.clone())?;
+    if let Some(file) = &cli.survivors {
+        let text = match cli.yes {
+            true => store.recover_with_survivors(file, cli.accept_lost).await?,
+            false => store.add_to_survivors(file).await?,
+        };
+        print!("{text}");
+        return Ok(ExitCode::SUCCESS);
+    }
     print!("{}", store.report().await?);
+    let mut confirmed = cli.yes;
     if !confirmed && std::io::stdin().is_terminal() {
         eprint!("Make this store a new cluster of one? [y/N] ");
         let answer = std::io::stdin().lines().next().and_then(Result::ok);
@@ -156,7 +165,7 @@ async fn recover(config: &Config, mut confirmed: bool) -> Result<ExitCode, Start
     if !confirmed {
         return Ok(fail("nothing was changed: pass --yes to recover"));
     }
-    let (cluster, id) = (store.recover().await?, store.disk.me);
+    let (cluster, id) = (store.recover_alone(cli.accept_lost).await?, store.disk.me);
     println!(
         "Store {id} is now the only member of cluster {cluster}. Start it as before (--store-id {id}), \
          restart its clients, and add stores with --join."

@@ -3,6 +3,8 @@
 //!
 //! Invariant: a name is reported as unknown only after a linearizable read of the meta region.
 
+mod installing;
+
 use crate::peer::desired_state::DesiredMode;
 use crate::peer_manager::PeerManager;
 use crate::region::{Region, Regions};
@@ -11,7 +13,8 @@ use rdb_proto::raft::{
     self, CreateNamespaceCommand, MemberState, NamespaceRow, command, command_outcome,
 };
 use rdb_region::meta::{self, MetaState, WriteRules};
-use rdb_region::modes::data_regions;
+use rdb_region::placement;
+use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Atomics, Mode, NamespaceId, NamespaceName, Policies, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
@@ -55,7 +58,7 @@ impl Namespaces {
     fn local_row(&self, name: &NamespaceName) -> Option<NamespaceRow> {
         let tables = self.tables();
         let row = tables.namespace(name.as_str())?;
-        (!self.regions.has_dropped(NamespaceId(row.id))).then(|| row.clone())
+        (!self.regions.has_dropped(row)).then(|| row.clone())
     }
 
     /// The cluster metadata as applied on this store.
@@ -273,6 +276,24 @@ impl Namespaces {
         }
     }
 
+    /// Changes the map of regions. The change is in the local metadata when this returns.
+    ///
+    /// # Errors
+    /// The change is impossible, a store is too old for it, or the meta region has no quorum.
+    pub async fn change_placement(
+        &self,
+        change: raft::change_placement::Change,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        if self.tables().placement().is_none() {
+            let tables = self.refresh_versions(deadline).await;
+            let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
+            tables.require_wire_minor(rdb_proto::WIRE_MINOR_PLACEMENT, "use placement")?;
+        }
+        let kind = command::Kind::ChangePlacement(raft::ChangePlacement { change: Some(change) });
+        self.meta_region()?.propose(kind, deadline).await
+    }
+
     /// Changes the policies named in `only`, or all if it is empty. They are in effect on this
     /// store when the call returns, and on the others once they apply the change.
     ///
@@ -385,19 +406,33 @@ impl Namespaces {
         if convert::atomics(create.policies.as_ref()) == Atomics::Local {
             self.require_local_atomics(deadline).await?;
         }
+        if create.replicas.is_some_and(|replicas| replicas != placement::ALL) {
+            // An older replica would ignore the field, and create the namespace.
+            let tables = self.refresh(deadline).await;
+            let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
+            tables.placement().ok_or_else(meta::placement::not_enabled)?;
+        }
+        create.avoid = self.unfit_stores();
         let row = self
             .change(command::Kind::CreateNamespace(create), deadline)
             .await
             .map_err(add_creation_hint)?;
         tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), from_default = row.from_default, "namespace created or already present");
-        for region in self.regions.data() {
-            // The namespace now exists. If a region is unavailable, the first write to it or the reconciler installs it
-            // there.
-            if let Err(error) = region.install(&row, deadline).await {
-                tracing::warn!(namespace = %row.name, region = region.id().0, %error, "could not install the namespace in the region yet");
-            }
-        }
+        self.install(&row, deadline).await;
         Ok(row)
+    }
+
+    /// The stores that should not get a new region: silent ones, and those short of disk space.
+    fn unfit_stores(&self) -> Vec<u32> {
+        let (tables, context) = (self.tables(), self.regions.context());
+        let level = |store| match store == context.me {
+            true => context.disk_levels.local(),
+            false => context.disk_levels.of(store),
+        };
+        let stores = tables.stores.keys().filter(|_| tables.placement().is_some());
+        let unfit =
+            stores.filter(|it| self.regions.is_silent(**it) || level(**it) != Level::Normal);
+        unfit.map(|store| store.get().into()).collect()
     }
 
     /// Deletes a namespace. Its name no longer resolves once this returns. Its regions drop its data, immediately if
@@ -421,7 +456,7 @@ impl Namespaces {
             result => result?,
         };
         tracing::info!(namespace = %row.name, id = row.id, mode = convert::mode(row.mode).map_or("none", Mode::as_str), "namespace deleted");
-        if let Err(error) = self.finish_deletion(&row, deadline).await {
+        if let Err(error) = self.await_deletion(&row, deadline).await {
             tracing::warn!(namespace = %row.name, %error, "some regions have not dropped a deleted namespace yet");
         }
         Ok(())
@@ -436,56 +471,6 @@ impl Namespaces {
         let tables = self.refresh(deadline).await.ok()?;
         let row = tables.namespaces.get(&id?)?;
         row.deleted.then(|| row.clone())
-    }
-
-    /// Drops a deleted namespace from every region, and records that in the meta region.
-    async fn finish_deletion(&self, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
-        let namespace = NamespaceId(row.id);
-        // A region that never installed the namespace has no epoch for it.
-        let mut last_epoch = row.first_epoch;
-        for id in data_regions(self.tables().cluster.as_ref()) {
-            let region = self
-                .regions
-                .get(id)
-                .ok_or_else(|| Error::new(Reason::NotReady, format!("region {id} is not here")))?;
-            let dropped = || region.dropped_in(namespace);
-            if dropped().is_none() {
-                let drop = raft::DropNamespace { namespace_id: row.id };
-                let command = command::Kind::DropNamespace(drop);
-                if let command_outcome::Outcome::Error(error) =
-                    region.command(command, deadline).await?
-                {
-                    return Err(Error::from_wire(error));
-                }
-                region.barrier(deadline).await?;
-            }
-            let epoch = dropped().ok_or_else(|| {
-                let text = format!("region {id} has not dropped it on this store");
-                Error::new(Reason::NotReady, text)
-            })?;
-            last_epoch = epoch.0.max(last_epoch);
-        }
-        let settle = raft::SettleDeletion { namespace_id: row.id, last_epoch };
-        self.change(command::Kind::SettleDeletion(settle), deadline).await.map(drop)
-    }
-
-    /// Installs missing namespaces in the regions and drops deleted ones. Level-triggered: the meta region's leader
-    /// calls it periodically.
-    pub(crate) async fn reconcile(&self, deadline: Instant) -> Result<(), Error> {
-        let tables = self.tables();
-        for row in tables.namespaces.values() {
-            if row.deleted && row.last_epoch == 0 {
-                self.finish_deletion(row, deadline).await?;
-            }
-        }
-        for region in self.regions.data() {
-            for (id, row) in tables.namespaces.iter().filter(|(_, row)| !row.deleted) {
-                if region.mode(*id).is_none() {
-                    region.install(row, deadline).await?;
-                }
-            }
-        }
-        Ok(())
     }
 }
 

@@ -8,7 +8,7 @@
 pub mod admission;
 pub(crate) mod claims;
 mod commits;
-mod consensus;
+pub(crate) mod consensus;
 pub mod corruption;
 pub mod desired_state;
 mod disk_space;
@@ -22,7 +22,8 @@ pub mod quorum;
 pub mod reads;
 mod records;
 pub mod report;
-mod resync;
+pub(crate) mod resync;
+mod sleep;
 mod snapshot_server;
 pub mod strong;
 pub mod switch;
@@ -32,7 +33,7 @@ use crate::config::LiveConfig;
 use crate::events::EventLog;
 use crate::timeline::{Phase, Timing};
 use commits::Commits;
-use consensus::Consensus;
+use consensus::{Consensus, Opening};
 use corruption::Corruption;
 use desired_state::DesiredState;
 use eventual::{Counters, Eventual, EventualCore, PolicyTable};
@@ -111,12 +112,16 @@ pub struct PeerContext {
     pub request_id_retention: Duration,
     /// The memory for the tails of the store's origin logs.
     pub tail_budget: TailBudget,
+    /// The memory for the queues of all regions.
+    pub queue_budgets: admission::QueueBudgets,
     /// The policies of each namespace.
     pub policies: Arc<PolicyTable>,
     /// The desired mode of each namespace, from the cluster metadata.
     pub desired_state: Arc<DesiredState>,
     /// Metrics for eventual writes.
     pub counters: Arc<dyn Counters>,
+    /// Notified when a split may have created a replica on this store.
+    pub(crate) births: Arc<tokio::sync::Notify>,
     /// The cluster's event log.
     pub(crate) events: Arc<EventLog>,
 }
@@ -125,6 +130,7 @@ pub struct PeerContext {
 pub struct Peer {
     me: StoreId,
     cluster: ClusterTag,
+    is_first_region: bool,
     raft: Replica<RegionMachine>,
     cell: Arc<SummaryCell>,
     engine: Arc<dyn Engine>,
@@ -152,25 +158,23 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Opens the region from disk and starts the replica. `founders` are the region's initial voters.
-    pub async fn start(
+    /// Opens the region from disk and starts the replica. A new one first fetches a snapshot.
+    pub(crate) async fn start(
         context: &PeerContext,
         cluster: ClusterTag,
-        descriptor: raft::RegionDescriptor,
-        founders: Vec<StoreId>,
+        opening: Opening,
     ) -> Result<Arc<Peer>, Error> {
-        let region = RegionId(descriptor.id);
+        let region = RegionId(opening.descriptor.id);
         let (stop, corruption) = (CancellationToken::new(), Arc::new(Corruption::none(region)));
-        let is_founder = founders.contains(&context.me);
-        let mut opened =
-            Consensus::open(context, &descriptor, is_founder, &corruption, &stop).await?;
+        let mut opened = Consensus::open(context, &opening, &corruption, &stop).await?;
         if opened.is_ahead_of_log().await {
             // A snapshot was installed during open, so openraft's last log id is ahead of the log.
             opened.raft.shutdown().await;
-            opened = Consensus::open(context, &descriptor, is_founder, &corruption, &stop).await?;
+            opened = Consensus::open(context, &opening, &corruption, &stop).await?;
         }
         let Consensus { raft, cell, log, snapshots_in_flight, view, network } = opened;
         cell.history().bound(context.config.load().limits.watch_history);
+        let is_first_region = !opening.founders.is_empty();
         let quorum = Arc::new(QuorumWatch::new(
             context.me,
             region,
@@ -178,7 +182,7 @@ impl Peer {
             raft.status().clone(),
             context.contacts.clone(),
             view.clone(),
-            founders,
+            opening.founders,
         ));
         let queue = StrongQueue::start(StrongCore {
             region,
@@ -190,6 +194,7 @@ impl Peer {
             settings: StrongSettings {
                 max_batch: context.max_batch,
                 max_inflight: context.max_inflight,
+                budget: context.queue_budgets.writes.clone(),
                 request_id_retention: context.request_id_retention,
             },
         });
@@ -210,6 +215,7 @@ impl Peer {
                 clock: context.clock.clone(),
                 cell: cell.clone(),
                 quorum: quorum.clone(),
+                sleep: raft.sleep().clone(),
                 disk_levels: context.disk_levels.clone(),
                 transport: context.transport.clone(),
                 config: context.config.clone(),
@@ -220,19 +226,24 @@ impl Peer {
                 max_inflight: context.max_inflight,
                 request_id_retention: context.request_id_retention,
                 tail_budget: context.tail_budget.clone(),
+                queue_budgets: context.queue_budgets.clone(),
             },
             stop.clone(),
         )?;
         let peer = Arc::new(Peer {
             me: context.me,
             cluster,
+            is_first_region,
             inbound: raft.inbound(context.spool.clone()),
             log,
             raft,
             cell,
             engine: context.engine.clone(),
             queue,
-            held_writes: admission::AdmissionLimiter::new(context.max_inflight),
+            held_writes: admission::AdmissionLimiter::within(
+                context.max_inflight,
+                &context.queue_budgets.writes,
+            ),
             fences: eventual.fences().clone(),
             reads,
             eventual,
@@ -287,6 +298,16 @@ impl Peer {
         RegionId(self.descriptor().id)
     }
 
+    /// The id that prefixes the rows of the region's namespaces, and that clients see. It differs after a split.
+    pub fn home(&self) -> RegionId {
+        rdb_region::placement::home(self.descriptor())
+    }
+
+    /// Whether the region is in the bootstrap config.
+    pub(crate) fn is_first_region(&self) -> bool {
+        self.is_first_region
+    }
+
     /// The store that holds this replica.
     pub(crate) fn store_id(&self) -> StoreId {
         self.me
@@ -312,6 +333,11 @@ impl Peer {
         &self.cell
     }
 
+    /// The Raft log.
+    pub(crate) fn log(&self) -> &RaftLogStore {
+        &self.log
+    }
+
     /// Tracks the region's leader and whether it has a quorum.
     pub fn quorum(&self) -> &QuorumWatch {
         &self.quorum
@@ -320,6 +346,11 @@ impl Peer {
     /// Limits the writes that wait for a seal. They are in neither write queue, so other namespaces are not affected.
     pub(crate) fn held_writes(&self) -> &admission::AdmissionLimiter {
         &self.held_writes
+    }
+
+    /// The holds on this replica's proposals.
+    pub(crate) fn holds(&self) -> &Arc<strong::hold::Holds> {
+        self.queue.holds()
     }
 
     /// The corruption found in this replica.
@@ -436,11 +467,13 @@ impl Peer {
         // A deletion must not be retried: the name may belong to a new namespace by then.
         let once = matches!(command.kind, Some(raft::command::Kind::DeleteNamespace(_)));
         let encoded = command.encode_to_vec().into();
+        self.wake();
         self.queue.command(encoded, once, Proposer::Any, deadline).await
     }
 
     /// Resolves when a read here is linearizable.
     pub async fn barrier(&self, deadline: Instant) -> Result<u64, Error> {
+        self.wake();
         self.reads.barrier(false, deadline).during(Phase::ReadBarrier).await
     }
 
@@ -465,6 +498,7 @@ impl Peer {
         request: peer_request::Body,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
+        self.wake_for(&request);
         if let peer_request::Body::Append(append) = &request {
             self.quorum.record_leader_contact(Duration::from_millis(append.quorum_age_ms));
             if !self.log.agrees(append) {
@@ -510,6 +544,10 @@ impl Peer {
                     let reply = raft::RemoveConflictsReply {};
                     Ok(peer_response::Body::RemoveConflicts(reply))
                 }
+                peer_request::Body::MoveLeader(raft::MoveLeader { to_store }) => {
+                    let accepted = peer.transfer_leader(StoreId::new(to_store.into())).await?;
+                    Ok(peer_response::Body::TransferLeader(raft::TransferLeaderReply { accepted }))
+                }
                 peer_request::Body::ReadIndex(_) => {
                     let index = peer.reads.barrier(true, deadline).await?;
                     Ok(peer_response::Body::ReadIndex(raft::ReadIndexReply { index }))
@@ -545,7 +583,8 @@ impl Peer {
         remove: raft::RemoveConflicts,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let (region, namespace) = (self.id(), NamespaceId(remove.namespace_id));
+        let (region, namespace) = (self.home(), NamespaceId(remove.namespace_id));
+        self.check_holds(namespace)?;
         let is_strong = self.is_strong(namespace);
         let mut rows = Vec::new();
         for row in &remove.rows {

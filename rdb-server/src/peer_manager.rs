@@ -1,11 +1,15 @@
 //! Maps region ids to this store's peers, manages their lifecycle, and dispatches requests from other stores.
 
+mod budgets;
+mod heartbeats;
+mod replicas;
 pub(crate) mod watches;
 
 use crate::client_buffers::budget_for;
 use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::cluster::bootstrap::declared_namespaces;
+use crate::peer::resync::Sources;
 use crate::peer::{Peer, PeerContext};
 use crate::pubsub::Hub;
 use crate::scrub::{self, Scrubs};
@@ -18,20 +22,22 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use rdb_proto::raft::{self, peer_request, peer_response};
 use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::PeerHandler;
-use rdb_region::layout;
 use rdb_region::modes::mismatch::Mismatches;
 use rdb_region::modes::since::SwitchTimes;
 use rdb_runtime::clock::SkewState;
 use rdb_runtime::disk_space;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::host::{DiskWatch, Process, memory_limit_bytes};
-use rdb_storage::KeyRange;
-use rdb_types::{ClusterTag, NamespaceId, Reason, RegionId, StoreId};
-use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use rdb_runtime::watch;
+use rdb_types::{RegionId, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 use watches::Watches;
+
+/// See [`PeerManager::is_silent`].
+const SILENCE: Duration = Duration::from_secs(3);
 
 /// This store's identity, as reported in its status.
 #[derive(Clone, Debug, Default)]
@@ -42,14 +48,19 @@ pub struct StoreFacts {
     pub http_address: String,
 }
 
-/// Serves the requests about Redis jobs, which run above the peers. Returns `None` once the store is stopping.
-type JobHandler = dyn Fn(StoreId, peer_request::Body) -> Option<Answer> + Send + Sync;
+/// Serves Redis jobs, backups and forwarded requests, which run above the peers. Returns `None` once the store is stopping.
+type JobHandler = dyn Fn(StoreId, peer_request::Body, Duration) -> Option<Answer> + Send + Sync;
 type Answer = BoxFuture<'static, Result<peer_response::Body, Error>>;
 
 /// All peers of this store.
 pub struct PeerManager {
     context: PeerContext,
+    this: Weak<PeerManager>,
     peers: RwLock<BTreeMap<RegionId, Arc<Peer>>>,
+    /// Counts the changes of `peers`.
+    changes: watch::Sender<u64>,
+    opening: Mutex<BTreeSet<RegionId>>,
+    sources: Arc<Sources>,
     contacts: Arc<Contacts>,
     cluster: Arc<Cluster>,
     facts: StoreFacts,
@@ -64,6 +75,8 @@ pub struct PeerManager {
     slow_log: SlowLog,
     usage: Usage,
     jobs: OnceLock<Box<JobHandler>>,
+    /// Set once this store sends heartbeats.
+    echo_clock: OnceLock<heartbeats::EchoClock>,
     scrubs: Arc<Scrubs>,
     security: Arc<Security>,
     started: Instant,
@@ -78,8 +91,12 @@ impl PeerManager {
         reloader: Arc<Reloader>,
     ) -> Arc<PeerManager> {
         let (contacts, memory_limit_bytes) = (context.contacts.clone(), memory_limit_bytes());
-        Arc::new(PeerManager {
+        Arc::new_cyclic(|this| PeerManager {
             context,
+            this: this.clone(),
+            changes: watch::channel(0).0,
+            opening: Mutex::default(),
+            sources: Arc::new(Sources::new(this.clone())),
             peers: RwLock::default(),
             hub: Arc::new(Hub::new(contacts.clone(), budget_for(memory_limit_bytes))),
             clients: Arc::default(),
@@ -95,6 +112,7 @@ impl PeerManager {
             memory_limit_bytes,
             watches: Watches::default(),
             jobs: OnceLock::new(),
+            echo_clock: OnceLock::new(),
             scrubs: Arc::default(),
             security: Arc::default(),
             started: Instant::now(),
@@ -151,69 +169,15 @@ impl PeerManager {
         &self.context
     }
 
-    /// Starts the peer of a region, unless it is already running.
-    pub async fn open(&self, descriptor: raft::RegionDescriptor) -> Result<Arc<Peer>, Error> {
-        let region = RegionId(descriptor.id);
-        if let Some(peer) = self.peer(region) {
-            return Ok(peer);
-        }
-        let bootstrap = self.cluster.bootstrap_config().ok_or_else(Error::joining)?;
-        let founders = bootstrap.members.iter();
-        let founders = founders.filter_map(|member| StoreId::new(u64::from(member.store_id)));
-        let cluster = ClusterTag::of(&bootstrap.cluster_id);
-        let peer = Peer::start(&self.context, cluster, descriptor, founders.collect()).await?;
-        self.peers.write().insert(region, peer.clone());
-        Ok(peer)
-    }
-
-    /// The peer of a region.
-    pub fn peer(&self, region: RegionId) -> Option<Arc<Peer>> {
-        self.peers.read().get(&region).cloned()
-    }
-
-    /// Every peer, in the order of their ids.
-    pub fn peers(&self) -> Vec<Arc<Peer>> {
-        self.peers.read().values().cloned().collect()
-    }
-
-    /// Whether any local region has dropped this deleted namespace.
-    pub fn has_dropped(&self, namespace: NamespaceId) -> bool {
-        let peers = self.peers.read();
-        let dropped = |peer: &Arc<Peer>| peer.cell().with(|s| s.dropped.contains_key(&namespace));
-        peers.values().any(dropped)
-    }
-
-    /// The peers of data regions, in the order of their ranges.
-    pub fn data_peers(&self) -> Vec<Arc<Peer>> {
-        let mut peers: Vec<_> =
-            self.peers().into_iter().filter(|peer| peer.id() != RegionId::META).collect();
-        peers.sort_by(|a, b| a.descriptor().start.cmp(&b.descriptor().start));
-        peers
-    }
-
-    /// The peers that hold a range of global keys, in key order, each with its part of the range. Returns `None` if
-    /// some are not open yet, as after a restart.
-    pub(crate) fn peers_of_range(&self, range: &KeyRange) -> Option<Vec<(Arc<Peer>, KeyRange)>> {
-        let peers = self.data_peers();
-        let parts = layout::parts(peers.iter().map(|peer| peer.descriptor()), range)?;
-        let held = peers.into_iter().zip(parts);
-        Some(held.filter(|(_, part)| !part.is_empty()).collect())
-    }
-
-    /// The status reports of the local data region replicas.
-    pub(crate) fn data_reports(&self) -> Vec<raft::RegionReport> {
-        self.data_peers().iter().map(|peer| peer.report()).collect()
-    }
-
-    /// The peer of the region that holds a global key.
-    pub(crate) fn peer_of_key(&self, global: &[u8]) -> Option<Arc<Peer>> {
-        self.peers.read().values().find(|peer| peer.covers(global)).cloned()
-    }
-
     /// Time since the last contact with a store, or this store's uptime if there has been none.
     pub(crate) fn contact_age(&self, store: StoreId) -> Duration {
         let age = self.contacts.age(store);
         age.unwrap_or_else(|| self.started.elapsed())
+    }
+
+    /// Whether another store has not been heard from lately. Stores probe each other every second.
+    pub(crate) fn is_silent(&self, store: StoreId) -> bool {
+        store != self.context.me && self.contact_age(store) > SILENCE
     }
 
     /// Time since this store started.
@@ -228,6 +192,13 @@ impl PeerManager {
 
     /// This store's status.
     pub fn status(&self) -> raft::StoreStatus {
+        self.status_of(&[])
+    }
+
+    /// Like [`PeerManager::status`], with the reports of only these regions, unless there are none.
+    fn status_of(&self, regions: &[u64]) -> raft::StoreStatus {
+        let mut peers = self.peers();
+        peers.retain(|peer| regions.is_empty() || regions.contains(&peer.id().0));
         let disk = self.disk.last();
         let disk = disk.map(|disk| raft::DiskStatus {
             reserve_bytes: disk_space::kept_bytes(self.context.reserve_bytes, disk.total_bytes),
@@ -250,16 +221,16 @@ impl PeerManager {
             let age = self.contacts.age(store)?;
             Some((u32::from(store.get()), age.as_millis() as u64))
         });
-        let tables =
-            self.peer(RegionId::META).and_then(|meta| meta.cell().with(|it| it.meta.clone()));
-        let auth_enabled = tables.is_some_and(|tables| tables.auth.row.enabled);
+        let auth_enabled = self.tables().auth.row.enabled;
         raft::StoreStatus {
             usage: None,
             security: Some(self.security.status(&self.context.config.load(), auth_enabled)),
             contact_age_ms: contact_ages.collect(),
             round_trip_us: round_trips.collect(),
             member: Some(self.facts.member.clone()),
-            regions: self.peers().iter().map(|peer| peer.report()).collect(),
+            regions: peers.iter().map(|peer| peer.report()).collect(),
+            opening_regions: self.opening.lock().iter().map(|region| region.0).collect(),
+            zone: self.context.config.load().store.zone.clone().unwrap_or_default(),
             declared: self.declared(),
             version: crate::version::VERSION.to_owned(),
             uptime_ms: self.started.elapsed().as_millis() as u64,
@@ -299,10 +270,16 @@ impl PeerManager {
 
     /// The namespaces declared in the current configuration. `atomics` is left out until every member can store it.
     pub fn declared(&self) -> Vec<raft::DeclaredNamespace> {
-        let meta = self.peer(RegionId::META);
-        let tables = meta.and_then(|meta| meta.cell().with(|summary| summary.meta.clone()));
-        let has_atomics = tables.is_some_and(|tables| tables.require_local_atomics().is_ok());
+        let has_atomics = self.tables().require_local_atomics().is_ok();
         declared_namespaces(&self.context.config.load(), has_atomics)
+    }
+
+    /// The zone to record in the store table. It is empty until every member can store it.
+    pub(crate) fn declared_zone(&self) -> String {
+        let tables = self.tables();
+        let is_supported = tables.cluster.is_some()
+            && tables.require_wire_minor(rdb_proto::WIRE_MINOR_PLACEMENT, "use zones").is_ok();
+        self.context.config.load().store.zone.clone().filter(|_| is_supported).unwrap_or_default()
     }
 
     /// This store's entry for the store table.
@@ -367,8 +344,15 @@ impl PeerHandler for PeerManager {
         }
         if let peer_request::Body::Status(body) = &request {
             let usage = body.usage_of.map(|namespace| self.usage.report(namespace, Instant::now()));
-            let status = raft::StoreStatus { usage, ..self.status() };
+            let mut status = raft::StoreStatus { usage, ..self.status_of(&body.regions) };
+            if body.brief {
+                crate::stores::abridge(&mut status);
+            }
             return Box::pin(async move { Ok(peer_response::Body::Status(status)) });
+        }
+        if let peer_request::Body::StoreHeartbeat(heartbeat) = &request {
+            let reply = self.answer_heartbeat(from, heartbeat);
+            return Box::pin(async move { Ok(peer_response::Body::StoreHeartbeat(reply)) });
         }
         if let peer_request::Body::Relay(relay) = request {
             let reply = self.hub.receive(from, relay);
@@ -397,9 +381,16 @@ impl PeerHandler for PeerManager {
             }
             return Box::pin(async move { Ok(peer_response::Body::LogLevel(reply)) });
         }
-        if let peer_request::Body::RunJobs(_) | peer_request::Body::SyncWaiters(_) = request {
+        if let peer_request::Body::RunJobs(_)
+        | peer_request::Body::SyncWaiters(_)
+        | peer_request::Body::HoldWrites(_)
+        | peer_request::Body::Backup(_)
+        | peer_request::Body::Restore(_)
+        | peer_request::Body::Forward(_)
+        | peer_request::Body::NextPiece(_) = request
+        {
             let not_ready = async { Err(Error::joining().outcome(Outcome::NotApplied)) };
-            let answer = self.jobs.get().and_then(|handler| handler(from, request));
+            let answer = self.jobs.get().and_then(|handler| handler(from, request, timeout));
             return answer.unwrap_or_else(|| Box::pin(not_ready));
         }
         if let peer_request::Body::Scrub(poll) = &request {
@@ -407,16 +398,6 @@ impl PeerHandler for PeerManager {
                 self.scrubs.poll(&self.context, poll, |range| self.peers_of_range(range));
             return Box::pin(async move { progress.map(peer_response::Body::Scrub) });
         }
-        match self.peer(region) {
-            Some(peer) => {
-                // Tasks spawned for the request belong to this store, whichever task delivered it.
-                let tasks = self.context.tasks.clone();
-                let answer = tasks.within(|| peer.handle(from, request, timeout));
-                Box::pin(async move { tasks.enter(answer).await })
-            }
-            None => Box::pin(async move {
-                Err(Error::new(Reason::NotReady, format!("region {region} is not open here yet")))
-            }),
-        }
+        self.dispatch(from, region, request, timeout)
     }
 }

@@ -9,6 +9,8 @@
 //! | watch | [`Region::watch`] |
 //! | report | [`Region::report`] and the narrower queries of [`mod@report`] |
 //! | Redis jobs | [`Region::ask_leader`], and the rest of [`leader`] |
+//! | a replica on another store | [`Search`], and [`Regions::serving`] to tell whether one is needed |
+//! | one point in time in several regions | [`cut`] |
 //! | administration | [`control`] |
 //!
 //! Requests and results are plain data. A scan or a watch returns an opaque cursor, which yields plain data.
@@ -17,12 +19,15 @@
 //! Invariant: no `Peer`, and no reference into one, leaves this module.
 
 mod control;
+mod cut;
 mod leader;
 mod pause;
 mod read;
 mod report;
 mod route;
 mod scan;
+mod search;
+mod serving;
 mod snapshot;
 mod table;
 mod watch;
@@ -30,6 +35,7 @@ mod write;
 
 pub(crate) use crate::peer::admission::AdmissionLimiter;
 pub(crate) use crate::peer::claims::{Claim, Claims};
+pub(crate) use cut::{Cut, Leaders, WriteHold};
 pub(crate) use leader::{ChangedKeys, no_answer};
 #[cfg(test)]
 pub(crate) use pause::announce_hold;
@@ -37,12 +43,13 @@ pub(crate) use pause::notify_on_hold;
 pub(crate) use read::{Found, Read, Waits, is_stale};
 pub(crate) use route::{local_atomics_hint, needs_strong_text, strong_only};
 pub(crate) use scan::{Part, ScanCursor, ScanShape};
+pub(crate) use search::{Earlier, Search, is_about_replica, is_moved};
 pub(crate) use snapshot::{KeyMark, Snapshot};
 pub(crate) use table::Regions;
 pub(crate) use watch::{RegionWatch, WatchSpec};
 #[cfg(test)]
 pub(crate) use write::mark_unrecorded;
-pub(crate) use write::{Receipts, Written, is_unrecorded};
+pub(crate) use write::{Receipts, WriteResults, Written, is_unrecorded};
 
 use crate::peer::Peer;
 use rdb_types::{GlobalKey, RegionId};

@@ -2,12 +2,14 @@
 //!
 //! A request uses one barrier for all its reads, and one queue entry for all its writes to a region. [`scan`] and
 //! [`pages`] serve scans, [`snapshot`] reads of several keys, [`watch`] watches, and [`mod@write`] writes. [`absent`]
-//! answers writes that need no namespace.
+//! answers writes that need no namespace. [`mod@forward`] sends a request to another store if this one has no replica.
 //!
 //! The router is protocol-neutral and expects decoded, validated requests. It knows a region only through
 //! [`crate::region`], which checks modes, epochs and sessions.
 
 mod absent;
+mod forward;
+mod one_time;
 mod pages;
 mod scan;
 mod snapshot;
@@ -17,15 +19,16 @@ mod write;
 pub(crate) use pages::{PageTimeout, Pages};
 
 use crate::namespace::Namespaces;
-use crate::peer::admission::AdmissionLimiter;
-use crate::region::{Found, Read, Region, Regions, Waits, is_stale};
+use crate::peer::admission::{AdmissionLimiter, AdmissionPermit};
+use crate::region::{Found, Read, Region, Regions, Waits, is_moved, is_stale};
 use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
+use rdb_proto::raft::forward::{self as wire, Request};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::prefetch::{Readers, prefetch};
-use rdb_types::{GlobalKey, NamespaceId, Reason, StoreId};
+use rdb_types::{GlobalKey, NamespaceId, Reason, Record, StoreId};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -59,6 +62,7 @@ pub struct Router {
     namespaces: Namespaces,
     scans: Arc<Semaphore>,
     reads: AdmissionLimiter,
+    affinities: Arc<forward::Affinities>,
 }
 
 /// Limit on the value bytes in one response, exceeded by at most one value. A 1 MB request can name keys that hold 100
@@ -87,6 +91,7 @@ impl Router {
         Router {
             me,
             reads: AdmissionLimiter::new(regions.context().max_inflight),
+            affinities: Arc::new(forward::Affinities::new(me, regions.context().clock.unix_ms())),
             regions,
             namespaces,
             scans: Arc::new(Semaphore::new(scan::MAX_SCANS)),
@@ -111,7 +116,7 @@ impl Router {
     fn region_of(&self, row: &NamespaceRow, key: &[u8]) -> Result<Region, Error> {
         let global = GlobalKey::new(NamespaceId(row.id), key);
         let region = self.regions.of_key(global.as_bytes());
-        region.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
+        region.ok_or_else(|| self.regions.missing(row))
     }
 
     /// Reads keys of one namespace, with one barrier per region. Results are in request order.
@@ -121,8 +126,7 @@ impl Router {
         reads: Vec<Read>,
         deadline: Instant,
     ) -> Vec<Result<Found, Error>> {
-        let key_bytes = reads.iter().map(|read| read.key.len()).sum();
-        let _read_permit = match self.reads.take_reads(reads.len(), key_bytes) {
+        let _read_permit = match self.admit_reads(&reads) {
             Ok(slots) => slots,
             Err(error) => return reads.iter().map(|_| Err(error.clone())).collect(),
         };
@@ -139,6 +143,32 @@ impl Router {
                 return reads.iter().map(|_| Err(error.clone())).collect();
             }
         };
+        let is_served = |answers: &Vec<Result<Found, Error>>| {
+            !answers.iter().any(|answer| answer.as_ref().is_err_and(is_moved))
+        };
+        let local = match self.is_local(&row) {
+            true => Some(self.read_here(&row, &reads, deadline).await).filter(is_served),
+            false => None,
+        };
+        let answers = match local {
+            Some(answers) => answers,
+            None => Box::pin(self.forward_reads(&row, reads, deadline)).await,
+        };
+        self.map_recreated_errors(&row, answers, Error::without_outcome, deadline).await
+    }
+
+    /// Counts reads against the store's limit.
+    pub(crate) fn admit_reads(&self, reads: &[Read]) -> Result<AdmissionPermit, Error> {
+        self.reads.take_reads(reads.len(), reads.iter().map(|read| read.key.len()).sum())
+    }
+
+    /// Reads from this store's replicas.
+    pub(crate) async fn read_here(
+        &self,
+        row: &NamespaceRow,
+        reads: &[Read],
+        deadline: Instant,
+    ) -> Vec<Result<Found, Error>> {
         let key = |read: &Read| GlobalKey::new(NamespaceId(row.id), &read.key);
         let loaded =
             prefetch(&self.regions.context().engine, &mut reads.iter().map(key), Readers::One);
@@ -147,8 +177,8 @@ impl Router {
         let (mut answers, mut bytes) = (Vec::with_capacity(reads.len()), 0);
         for read in reads {
             let answer = match bytes < MAX_RESPONSE_VALUE_BYTES {
-                true => match self.region_of(&row, &read.key) {
-                    Ok(region) => region.read(&row, read, &mut waits).await,
+                true => match self.region_of(row, &read.key) {
+                    Ok(region) => region.read(row, read, &mut waits).await,
                     Err(error) => Err(error.without_outcome()),
                 },
                 false => Err(response_too_large()),
@@ -158,7 +188,34 @@ impl Router {
             }
             answers.push(answer);
         }
-        self.map_recreated_errors(&row, answers, Error::without_outcome, deadline).await
+        answers
+    }
+
+    async fn forward_reads(
+        &self,
+        row: &NamespaceRow,
+        reads: Vec<Read>,
+        deadline: Instant,
+    ) -> Vec<Result<Found, Error>> {
+        let count = reads.len();
+        let get = |Read { key, options }| kv::GetRequest {
+            key,
+            read: Some(options),
+            ..Default::default()
+        };
+        let request = Request::Reads(wire::Reads { reads: reads.into_iter().map(get).collect() });
+        let replied = async { self.forward(row, request, deadline).await?.only().await };
+        let found = |result: wire::Result| {
+            result.error.map_or(Ok(()), |error| Err(Error::from_wire(error)))?;
+            let record = (!result.record.is_empty()).then(|| Record::decode(result.record));
+            let record =
+                record.transpose().map_err(|it| Error::new(Reason::Corruption, it.to_string()))?;
+            Ok(Found { record, receipt: result.receipt.unwrap_or_default() })
+        };
+        match replied.during(Phase::Forward).await {
+            Ok(wire::Results { results }) => results.into_iter().map(found).collect(),
+            Err(error) => vec![Err(error.without_outcome()); count],
+        }
     }
 
     /// The retryable error that replaces "namespace deleted" if the namespace was recreated without this store's
@@ -233,6 +290,9 @@ impl Router {
         let Ok(row) = self.namespaces.find(namespace, deadline).await else {
             return Ok(());
         };
-        self.region_of(&row, key)?.order_after_session(&row, session, deadline).await
+        let here =
+            async { self.region_of(&row, key)?.order_after_session(&row, session, deadline).await };
+        let request = || Request::CatchUp(Bytes::copy_from_slice(session));
+        self.read_anywhere(namespace, here, request, deadline).await
     }
 }

@@ -120,6 +120,10 @@ async fn run_request(
                 return Err(Error::new(Reason::DeadlineExceeded, "nobody polls the scrub"));
             }
         }
+        // The rows may have been deleted, or have passed to a child, before they were read.
+        peer.check_holds(namespace).map_err(|error| {
+            Error::new(error.reason, "the namespace moved during the scrub; run it again")
+        })?;
         if let Some(found) = peer.corruption().first() {
             let corruption = &mut request.lock().progress.corruption;
             corruption.insert(peer.id().0, found.to_owned());

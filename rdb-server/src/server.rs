@@ -19,6 +19,8 @@ mod front_ends;
 pub mod offline;
 pub mod open_files;
 pub mod preflight;
+mod recover;
+mod survivors;
 mod task_scope;
 
 use crate::config::{AUTO_STORE_ID, Config};

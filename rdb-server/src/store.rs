@@ -2,9 +2,10 @@
 //!
 //! Wires the components together and runs their lifecycle: joins the cluster ([`joining`]), compares clocks,
 //! monitors disk space ([`disk_monitor`]), opens the regions, and reconciles them with the cluster metadata
-//! ([`membership`], [`switches`], [`mismatches`]). [`crate::server`] adds listeners, connections and process handling. The
+//! ([`replicas`], [`membership`], [`allocator`], [`switches`], [`mismatches`]). [`crate::server`] adds listeners, connections and process handling. The
 //! simulator runs the same core with simulated I/O.
 
+mod allocator;
 pub(crate) mod clocks;
 pub mod discovery;
 pub mod disk_monitor;
@@ -18,7 +19,10 @@ mod mismatches;
 mod neighbours;
 pub mod recovery;
 pub mod reload;
+mod removals;
+mod replicas;
 mod security;
+mod splits;
 mod switches;
 pub mod unreplicated;
 
@@ -27,6 +31,7 @@ use crate::config::{Config, LiveConfig};
 use crate::events::EventLog;
 use crate::namespace::Namespaces;
 use crate::peer::PeerContext;
+use crate::peer::admission::QueueBudgets;
 use crate::peer::desired_state::DesiredState;
 use crate::peer::eventual::PolicyTable;
 use crate::peer_manager::{PeerManager, StoreFacts};
@@ -35,7 +40,7 @@ use crate::router::Router;
 use crate::telemetry::metrics::Metrics;
 use arc_swap::ArcSwap;
 use joining::{SendJoin, same_members, stored_bootstrap_config, stored_promise, stored_roster};
-pub(crate) use mismatches::declared_mode;
+pub(crate) use mismatches::{declared_mode, staying_reports};
 use rdb_proto::raft::Member;
 use rdb_raft::contacts::{ContactTracker, Contacts};
 use rdb_raft::transport::SharedTransport;
@@ -281,6 +286,8 @@ impl StoreCore {
             max_inflight: config.limits.max_inflight as usize,
             request_id_retention: config.consistency.request_id_retention,
             tail_budget: Default::default(),
+            queue_budgets: QueueBudgets::new(rdb_runtime::host::memory_limit_bytes()),
+            births: Arc::default(),
             policies: policies.clone(),
             desired_state: desired_state.clone(),
             counters: metrics.clone(),
@@ -421,7 +428,7 @@ impl StoreCore {
     }
 
     /// Joins the cluster and runs the store's background loops.
-    async fn run(&self) -> Result<(), Error> {
+    async fn run(self: &Arc<Self>) -> Result<(), Error> {
         let bootstrap = self.join().await?;
         tracing::info!(cluster = %bootstrap.cluster_id, members = self.cluster.others().len() + 1, regions = bootstrap.regions.len(), "member of the cluster");
         // Start before the regions open: no timestamp may be issued until the clock knows that there are other stores.
@@ -446,6 +453,8 @@ impl StoreCore {
         self.follow_meta_clock();
         let scrub = self.manager.clone().scrub_in_background();
         self.tasks.spawn(scrub);
+        self.tasks.spawn(self.manager.clone().enforce_budgets());
+        self.tasks.spawn(self.manager.clone().send_heartbeats());
         let registered = async {
             self.register(&bootstrap).await?;
             futures::join!(
@@ -453,6 +462,8 @@ impl StoreCore {
                 self.install_namespaces(),
                 self.finish_joining(),
                 self.change_members(),
+                self.finish_removals(),
+                self.allocate(),
                 self.drive_switches(),
                 self.monitor_mismatches(),
             );
@@ -463,6 +474,8 @@ impl StoreCore {
             registered = registered => registered,
             () = self.follow_metadata() => Ok(()),
             () = self.sync_auth() => Ok(()),
+            // Data regions serve without the meta region's quorum, which registering needs.
+            () = self.manage_replicas() => Ok(()),
         }
     }
 
@@ -474,12 +487,13 @@ impl StoreCore {
 
     /// Reconciles the regions' namespaces with the cluster metadata.
     async fn install_namespaces(&self) {
+        let mut index = self.namespaces.applied_index();
         loop {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            self.namespaces.changed(index, Duration::from_secs(1)).await;
+            index = self.namespaces.applied_index();
             // A failure is retried in a second.
-            if self.leads_meta()
-                && let Err(error) =
-                    self.namespaces.reconcile(Instant::now() + Duration::from_secs(5)).await
+            if let Err(error) =
+                self.namespaces.reconcile(Instant::now() + Duration::from_secs(5)).await
             {
                 tracing::debug!(%error, "regions do not know all namespaces yet");
             }

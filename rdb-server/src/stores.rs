@@ -2,11 +2,11 @@
 
 use crate::peer_manager::PeerManager;
 use futures::future::join_all;
-use rdb_proto::raft::{StoreStatus, StoreStatusRequest, peer_request, peer_response};
-use rdb_raft::transport::{Lane, PeerHandler, SharedTransport};
+use rdb_proto::raft::{RegionReport, StoreStatus, StoreStatusRequest, peer_request, peer_response};
+use rdb_raft::transport::{Lane, PeerHandler, SharedTransport, TransportError};
 use rdb_region::meta::MetaState;
 use rdb_types::{RegionId, StoreId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -14,7 +14,51 @@ use tokio::time::Instant;
 /// A store that takes longer to report its status counts as unreachable.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks all stores for their status.
+/// A store that has been silent for this long counts as down without being asked. Probes run every second.
+pub(crate) const SILENCE: Duration = Duration::from_secs(3);
+
+/// The parts of a status to ask for. An older store ignores this, and sends all of it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Query(StoreStatusRequest);
+
+impl Query {
+    /// A status without the parts that grow with the number of stores. See [`abridge`].
+    pub(crate) fn brief() -> Query {
+        Query(StoreStatusRequest { brief: true, ..StoreStatusRequest::default() })
+    }
+
+    /// Only the reports of these regions, or all if there is none.
+    pub(crate) fn of(mut self, regions: impl IntoIterator<Item = RegionId>) -> Query {
+        self.0.regions = regions.into_iter().map(|region| region.0).collect();
+        self
+    }
+}
+
+/// Removes what a brief status leaves out.
+pub(crate) fn abridge(status: &mut StoreStatus) {
+    (status.served, status.latency) = (Vec::new(), Vec::new());
+    for report in status.regions.iter_mut().flat_map(|region| &mut region.namespaces) {
+        (report.vector, report.written, report.skipped) = (Vec::new(), Vec::new(), Vec::new());
+        (report.lags, report.checkpoint) = (Vec::new(), None);
+    }
+}
+
+/// The reports of these regions in a status, and of any between them. A status sorts its reports by region id.
+pub(crate) fn reports_of<'s>(status: &'s StoreStatus, regions: &[RegionId]) -> &'s [RegionReport] {
+    let (Some(first), Some(last)) = (regions.iter().min(), regions.iter().max()) else {
+        return &[];
+    };
+    let start = status.regions.partition_point(|report| report.region_id < first.0);
+    let end = status.regions.partition_point(|report| report.region_id <= last.0);
+    status.regions.get(start..end).unwrap_or_default()
+}
+
+/// The pause between polls that returned this many reports. It is at least `least`, and keeps the rate of requests bounded.
+pub(crate) fn poll_interval(least: Duration, reports: usize) -> Duration {
+    least.max(Duration::from_millis(10 * reports.min(100) as u64))
+}
+
+/// Asks stores for their status.
 #[derive(Clone)]
 pub(crate) struct Stores {
     me: StoreId,
@@ -36,8 +80,35 @@ impl Stores {
         &self,
         tables: &MetaState,
     ) -> BTreeMap<StoreId, Result<StoreStatus, String>> {
-        let timed = self.timed_statuses(tables, None).await.into_iter();
-        timed.map(|(store, (status, _))| (store, status)).collect()
+        self.query(tables.stores.keys().copied(), &Query::default()).await
+    }
+
+    /// The status of each of these stores, or the error that prevented it.
+    pub(crate) async fn query(
+        &self,
+        stores: impl IntoIterator<Item = StoreId>,
+        query: &Query,
+    ) -> BTreeMap<StoreId, Result<StoreStatus, String>> {
+        let mut queries = Vec::new();
+        for store in stores {
+            queries.push(async move { (store, self.status_with(store, query.0.clone()).await) });
+        }
+        join_all(queries).await.into_iter().collect()
+    }
+
+    /// Brief reports of these regions, from the stores that hold them and respond.
+    pub(crate) async fn reports(
+        &self,
+        tables: &MetaState,
+        regions: BTreeSet<RegionId>,
+    ) -> Vec<RegionReport> {
+        let mut holders = BTreeSet::new();
+        for region in &regions {
+            holders.extend(tables.holders(*region));
+        }
+        holders.retain(|store| self.contact_age(*store).is_none_or(|age| age < SILENCE));
+        let statuses = self.query(holders, &Query::brief().of(regions)).await;
+        statuses.into_values().flatten().flat_map(|status| status.regions).collect()
     }
 
     /// Like [`Stores::statuses`], with each store's response time, and its recent operations in the namespace `usage_of`.
@@ -48,22 +119,36 @@ impl Stores {
     ) -> BTreeMap<StoreId, (Result<StoreStatus, String>, Duration)> {
         let queries = tables.stores.keys().map(|store| async move {
             let sent = Instant::now();
-            let status = self.status_with(*store, usage_of).await;
+            let request = StoreStatusRequest { usage_of, ..StoreStatusRequest::default() };
+            let status = self.status_with(*store, request).await;
             (*store, (status, sent.elapsed()))
         });
         join_all(queries).await.into_iter().collect()
     }
 
     pub(crate) async fn status(&self, store: StoreId) -> Result<StoreStatus, String> {
-        self.status_with(store, None).await
+        self.status_with(store, StoreStatusRequest::default()).await
+    }
+
+    /// A store's status with the reports of only these regions.
+    pub(crate) async fn status_of(
+        &self,
+        store: StoreId,
+        regions: Vec<u64>,
+    ) -> Result<StoreStatus, String> {
+        self.status_with(
+            store,
+            StoreStatusRequest { usage_of: None, regions, ..Default::default() },
+        )
+        .await
     }
 
     async fn status_with(
         &self,
         store: StoreId,
-        usage_of: Option<u32>,
+        request: StoreStatusRequest,
     ) -> Result<StoreStatus, String> {
-        let request = peer_request::Body::Status(StoreStatusRequest { usage_of });
+        let request = peer_request::Body::Status(request);
         match self.ask(store, Lane::Control, RegionId(0), request, TIMEOUT).await? {
             peer_response::Body::Status(status) => Ok(status),
             _ => Err("unexpected response".to_owned()),
@@ -88,6 +173,21 @@ impl Stores {
         }
         let answer = self.transport.call(store, lane, region, request, call_timeout);
         answer.await.map_err(|error| error.to_string())
+    }
+
+    /// Queues a request to a store as a whole, which may be this one.
+    pub(crate) fn send(
+        &self,
+        store: StoreId,
+        lane: Lane,
+        request: peer_request::Body,
+        timeout: Duration,
+    ) -> futures::future::BoxFuture<'static, Result<peer_response::Body, TransportError>> {
+        if store != self.me {
+            return self.transport.call(store, lane, RegionId(0), request, timeout);
+        }
+        let answer = self.manager.handle(store, RegionId(0), request, timeout);
+        Box::pin(async move { answer.await.map_err(TransportError::Refused) })
     }
 
     /// Time since the last contact with a store. Zero for this store.

@@ -48,6 +48,8 @@ phases! {
     Retry = "retry",
     /// Running, on the runtime or on a blocking thread.
     Execution = "execution",
+    /// Waiting for another store, because this one has no replica.
+    Forward = "forward",
     /// Waiting for a [`Responder`]. Its response divides this time among the other phases.
     Unanswered = "unanswered",
     /// A wait that has no label.

@@ -67,6 +67,7 @@ const ALL_KEYS: &[&str] = &[
     "store.addr",
     "store.http_addr",
     "store.advertise_addr",
+    "store.zone",
     "store.data_dir",
     "store.engine",
     "store.shutdown_delay",
@@ -102,6 +103,9 @@ const ALL_KEYS: &[&str] = &[
     "storage.reserve",
     "storage.scrub_interval",
     "storage.scrub_rate",
+    "placement.dead_after",
+    "placement.region_size",
+    "placement.move_rate",
     "limits.max_key",
     "limits.max_value",
     "limits.max_request",
@@ -178,6 +182,7 @@ advertise_addr = "db2.example:6000"
 data_dir = "/var/lib/flaredb"
 engine = "memory"
 shutdown_delay = "20s"
+zone = "rack-1"
 
 [cluster]
 name = "prod"
@@ -258,6 +263,11 @@ script_timeout = "2s"
 [log]
 level = "warn,rdb_server::raft=debug"
 format = "json"
+
+[placement]
+dead_after = "1m"
+region_size = "2GiB"
+move_rate = "8MiB"
 
 [slowlog]
 threshold = "250ms"

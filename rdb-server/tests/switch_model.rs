@@ -2,27 +2,29 @@
 //!
 //! Mode switches and tombstone collection have separate models, which keeps each state space small. Production code
 //! makes the decisions. The models supply the environment: an agreed log, replicas that write and sync, delayed and
-//! lost messages, crashes that lose unsynced writes, leader changes and membership changes.
+//! lost messages, crashes that lose unsynced writes, leader changes, membership changes, moves and splits.
 //!
 //! | File | Contents |
 //! |---|---|
 //! | `world.rs`, `model.rs` | state and actions of the switch model |
-//! | `leader.rs`, `membership.rs`, `replica.rs`, `log.rs` | state transitions |
+//! | `leader.rs`, `membership.rs`, `placement.rs`, `replica.rs`, `log.rs` | state transitions |
 //! | `properties.rs` | safety and reachability properties |
-//! | `switches.rs`, `joins.rs`, `removals.rs` | tests and their bounds |
+//! | `switches.rs`, `joins.rs`, `removals.rs`, `moves.rs` | tests and their bounds |
 //! | `gc.rs`, `gc/` | the GC model: tombstone collection and the initial state of a joining store |
 //! | `rules.rs` | protocol rules that a test can disable to show that each is necessary |
 //!
 //! Production code under test:
 //! - [`rdb_server::peer::switch::SwitchMachine`] queries replicas and proposes steps;
-//! - [`rdb_region::member_steps`] chooses the steps of a join or a removal;
+//! - [`rdb_region::member_steps`] chooses the steps of a join, a removal or a move;
+//! - [`rdb_region::meta::MetaState`] changes the map of regions, and [`rdb_region::replicas`] chooses when a store
+//!   fetches or deletes a replica;
 //! - [`rdb_region::switching`] applies steps, validates replicas and distinguishes eventual periods;
 //! - [`rdb_region::eventual::Reports`] determines which writes are causally stable;
 //! - [`rdb_region::eventual::EventualState`] decides what may be merged, how collection advances the GC watermark,
 //!   and what a replica retains after a snapshot resync;
 //! - [`rdb_types::merge`] resolves conflicts between records.
 //!
-//! Neither model covers time (a timeout may fire in any state), Raft quorums, elections and joint consensus (there is
+//! Neither model covers time (a timeout may fire in any state), Raft quorums and elections (there is
 //! one agreed log, and the leader has all of it), expiry or disk corruption. A partitioned or dead store is one whose
 //! messages are lost or stay in flight.
 //!
@@ -44,6 +46,10 @@ mod log;
 mod membership;
 #[path = "switch_model/model.rs"]
 mod model;
+#[path = "switch_model/moves.rs"]
+mod moves;
+#[path = "switch_model/placement.rs"]
+mod placement;
 #[path = "switch_model/properties.rs"]
 mod properties;
 #[path = "switch_model/removals.rs"]

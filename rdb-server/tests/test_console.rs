@@ -67,6 +67,17 @@ async fn a_join_a_backup_and_a_dead_store_are_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn zones_and_regions_are_shown_also_in_a_large_cluster() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    for (store, node) in cluster.nodes.iter_mut().enumerate() {
+        node.set_flag("--zone", &format!("zone-{store}"));
+    }
+    cluster.start_all().await.unwrap();
+    let client = cluster.client();
+    play("regions.js", "http", cluster, client, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_limits_what_the_console_shows_and_does() {
     let mut cluster = Cluster::prepare(3, &CART);
     let ca = Authority::create(cluster.dir().join("certs")).unwrap();
@@ -120,6 +131,9 @@ async fn play(
             ["stall", "a", "join"] => {
                 let args = ["--advertise-addr", &nowhere.addr().to_string()];
                 cluster.join(0, &args).unwrap();
+            }
+            ["enable", "placement"] => {
+                drop(client.enable_placement(Default::default()).await.unwrap())
             }
             ["backup"] => {
                 // The store replaces a time in the future with its own.

@@ -168,6 +168,7 @@ impl RocksEngine {
         let write_buffer_bytes = options.write_buffer_bytes;
         let cache_bytes = options.block_cache_bytes;
         let records = RecordCache::new(options.record_cache_bytes);
+        let ids = IdFilters::new(cache_bytes + options.record_cache_bytes);
         let mut settings =
             options::Settings::new(options, scaling).map_err(|error| opening(&error))?;
         let flush_hook = is_base.then(Arc::<OnceLock<FlushHook>>::default);
@@ -229,7 +230,7 @@ impl RocksEngine {
             database: Arc::new(database),
             reads: PointReads::new(None),
             records,
-            ids: IdFilters::default(),
+            ids,
             writer: parking_lot::Mutex::new(()),
             writes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),

@@ -53,6 +53,8 @@ class ControlPlane:
             f"--service-account-issuer={SERVER}",
             f"--service-account-key-file={key}",
             f"--service-account-signing-key-file={key}",
+            # On by default since 1.35.
+            "--feature-gates=PodTopologyLabelsAdmission=true",
             # No controller would remove the taint of a new node.
             "--disable-admission-plugins=TaintNodesByCondition",
         )

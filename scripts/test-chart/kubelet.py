@@ -35,6 +35,7 @@ RESTART_DELAY_S = 1
 class Pod:
     name: str
     spec: Json
+    labels: dict[str, str]
     ip: str
     directory: Path
     process: subprocess.Popen[bytes] | None = None
@@ -163,7 +164,8 @@ class Kubelet:
         name, uid = wanted["metadata"]["name"], wanted["metadata"]["uid"]
         if "nodeName" not in wanted["spec"]:
             return
-        pod = self.pods.get(uid) or self.pods.setdefault(uid, self.create(name, wanted["spec"]))
+        labels = wanted["metadata"].get("labels", {})
+        pod = self.pods.get(uid) or self.pods.setdefault(uid, self.create(name, wanted["spec"], labels))
         if pod.process and (code := pod.process.poll()) is not None:
             pod.exits.append(code if code >= 0 else 128 - code)
             pod.process, pod.restart_at = None, time.monotonic() + RESTART_DELAY_S
@@ -196,9 +198,9 @@ class Kubelet:
         """All probes must pass before a pod is first ready. From then on, only readiness is probed."""
         return probe in pod.container and (probe == "readinessProbe" or not pod.was_ready)
 
-    def create(self, name: str, spec: Json) -> Pod:
+    def create(self, name: str, spec: Json, labels: dict[str, str]) -> Pod:
         number = next(self.numbers)
-        pod = Pod(name, spec, f"10.244.0.{number}", self.work / "pods" / str(number))
+        pod = Pod(name, spec, labels, f"10.244.0.{number}", self.work / "pods" / str(number))
         pod.directory.mkdir(parents=True)
         (pod.directory / "log").touch()
         outside = (
@@ -231,7 +233,10 @@ class Kubelet:
     def resolve(self, pod: Pod, variable: Json, env: dict[str, str]) -> str | None:
         source = variable.get("valueFrom", {})
         if "fieldRef" in source:
-            return {"metadata.name": pod.name}[source["fieldRef"]["fieldPath"]]
+            path = source["fieldRef"]["fieldPath"]
+            if path.startswith("metadata.labels['"):
+                return pod.labels.get(path.split("'")[1], "")
+            return {"metadata.name": pod.name}[path]
         if reference := source.get("configMapKeyRef"):
             return self.read("configmaps", reference).get(reference["key"])
         return expand(variable["value"], env)

@@ -59,8 +59,10 @@ class Release:
     # ---- the steps ----
 
     def install_with_the_defaults(self) -> None:
-        self.helm("install", **SMALL)
+        self.helm("install", **SMALL, zone={"podLabel": "absent", "byOrdinal": ["x", "y"]})
         self.check([1, 2, 3])
+        eventually("the listed zones apply", lambda: self.zones() == ["x", "y", ""])
+        self.values["zone"] = {}
         assert "helm uninstall" in failure(lambda: self.helm("upgrade", **SECURE))
 
     def install_again_with_tls_and_auth(self) -> None:
@@ -81,6 +83,8 @@ class Release:
 
     def spread_and_limit_evictions(self) -> None:
         assert {it["spec"]["nodeName"][0] for it in self.pods()} == set("abc")
+        on_nodes = [it["spec"]["nodeName"][0] for it in sorted(self.pods(), key=lambda it: it["metadata"]["name"])]
+        eventually("each store has its node's zone", lambda: self.zones() == on_nodes)
         self.stop(2)
         eventually("the budget forbids an eviction", lambda: not self.can_evict(0))
         self.kubelet.held.clear()
@@ -221,6 +225,11 @@ class Release:
         """Returns the ordinal of each member, by store id."""
         members = json.loads(self.flaredb(0, "member", "list", "-o", "json"))
         return {it["store_id"]: int(it["address"].split(".")[0].split("-")[-1]) for it in members}
+
+    def zones(self) -> list[str]:
+        """Returns the zones of the members, in the order of their ordinals."""
+        members = json.loads(self.flaredb(0, "member", "list", "-o", "json"))
+        return [it["zone"] for it in sorted(members, key=lambda it: it["address"])]
 
     def scan(self, ordinal: int, namespace: str) -> set[str]:
         lines = self.flaredb(ordinal, "scan", "--stale", "-n", namespace, "-o", "raw").splitlines()

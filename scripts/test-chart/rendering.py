@@ -40,6 +40,7 @@ class Rendering(unittest.TestCase):
             ("replica=5", "replica"),
             ("persistence.size=10GB", "size"),
             ("spread.zones=always", "zones"),
+            ("zone.byOrdinal={a b}", "byOrdinal"),
             ("auth.rootTokenSecret=root", "needs TLS"),
             ("tls.secretName=tls,tls.certManager.enabled=true", "not both"),
             ("backup.enabled=true", "one destination"),

@@ -78,6 +78,13 @@ spread:
   zones: preferred
   nodes: preferred
 
+# A store takes its zone from its pod's label. Kubernetes 1.35 and later copy this label from the node.
+zone:
+  podLabel: topology.kubernetes.io/zone
+  # For pods without the label: the zone of each pod, in the order of their ordinals. It does not affect scheduling, so list
+  # the zones in which the pods' volumes are.
+  byOrdinal: []
+
 disruptionBudget:
   enabled: true
   maxUnavailable: 1

@@ -9,6 +9,7 @@
 //!   rejected position.
 //! - Queues are bounded. A sender that exceeds its window gets an error instead of blocking.
 
+use crate::sleep::Sleep;
 use crate::snapshot_receiver::{Received, SnapshotReceiver, SnapshotSpool};
 use crate::{RaftOf, SnapshotData, TypeConfig, WireError, runtime, wire};
 use futures::future::BoxFuture;
@@ -45,6 +46,7 @@ where
 {
     region: RegionId,
     raft: RaftOf<SM>,
+    sleep: Arc<Sleep>,
     /// The append queue of each sender. Dropping a queue ends the task that drains it.
     senders: Mutex<BTreeMap<StoreId, mpsc::Sender<Append>>>,
     /// Locked while a chunk is written or a snapshot is installed.
@@ -72,11 +74,17 @@ where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     /// Serves `raft`, the replica of `region`. Holding the handle keeps the replica running.
-    pub fn new(raft: RaftOf<SM>, region: RegionId, spool: Arc<dyn SnapshotSpool>) -> Inbound<SM> {
+    pub fn new(
+        raft: RaftOf<SM>,
+        region: RegionId,
+        spool: Arc<dyn SnapshotSpool>,
+        sleep: Arc<Sleep>,
+    ) -> Inbound<SM> {
         let snapshots = Arc::new(tokio::sync::Mutex::new(SnapshotReceiver::new(region, spool)));
         Inbound {
             region,
             raft,
+            sleep,
             senders: Mutex::new(BTreeMap::new()),
             snapshots,
             last_no_space_at: Mutex::default(),
@@ -163,10 +171,11 @@ where
 
     /// Handles a vote request.
     pub fn vote(&self, request: raft::VoteRequest) -> Reply<raft::VoteReply> {
-        let (raft, region) = (self.raft.clone(), self.region);
+        let (raft, region, sleep) = (self.raft.clone(), self.region, self.sleep.clone());
         async move {
             let request = wire::vote_request(&request).map_err(|error| invalid("vote", &error))?;
             let reply = raft.vote(request).await.map_err(|error| stopped(region, error))?;
+            sleep.record_vote(reply.vote.leader_id.term);
             Ok(wire::vote_reply_to_wire(&reply))
         }
         .boxed()
@@ -174,11 +183,12 @@ where
 
     /// Handles a pre-vote request.
     pub(crate) fn pre_vote(&self, request: raft::VoteRequest) -> Reply<raft::VoteReply> {
-        let (raft, region) = (self.raft.clone(), self.region);
+        let (raft, region, sleep) = (self.raft.clone(), self.region, self.sleep.clone());
         async move {
             let request =
                 wire::vote_request(&request).map_err(|error| invalid("pre_vote", &error))?;
-            let reply = raft.pre_vote(request).await.map_err(|error| stopped(region, error))?;
+            let mut reply = raft.pre_vote(request).await.map_err(|error| stopped(region, error))?;
+            reply.vote_granted &= !sleep.has_lease();
             Ok(wire::vote_reply_to_wire(&reply))
         }
         .boxed()

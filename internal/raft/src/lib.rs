@@ -11,6 +11,7 @@
 //! | [`network`] | outgoing messages |
 //! | [`inbound`], [`snapshot_receiver`] | incoming messages |
 //! | [`followers`] | leadership confirmation for reads |
+//! | [`sleep`] | stopping the timers of an idle replica |
 //! | [`snapshot`] | the snapshot format: sorted rows of a frozen view, in chunks |
 //! | [`transport`], [`contacts`] | connections between stores, and when each store was last heard |
 //!
@@ -35,6 +36,7 @@ pub mod recovery;
 mod replica;
 mod runtime;
 mod settings;
+pub mod sleep;
 pub mod snapshot;
 mod snapshot_receiver;
 mod status;

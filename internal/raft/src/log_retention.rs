@@ -47,7 +47,13 @@ pub struct LogRetention {
 }
 
 impl LogRetention {
-    pub(crate) fn tick(&mut self, sizes: &EntrySizes, inputs: &RetentionInputs) -> Option<Purge> {
+    /// `share_bytes` is the log's share of the store's budget.
+    pub(crate) fn tick(
+        &mut self,
+        sizes: &EntrySizes,
+        inputs: &RetentionInputs,
+        share_bytes: u64,
+    ) -> Option<Purge> {
         self.applied.push_back(inputs.applied);
         let is_full = self.applied.len() > KEPT_TICKS;
         let aged = is_full.then(|| self.applied.pop_front()).flatten();
@@ -58,6 +64,7 @@ impl LogRetention {
         });
         let total_bytes = sizes.bytes_through(u64::MAX);
         let limit_bytes = inputs.region_bytes.clamp(LIMIT_BYTES.0, LIMIT_BYTES.1);
+        let limit_bytes = limit_bytes.min(share_bytes.max(2 * MIN_PURGE_BYTES));
         let excess = match total_bytes > limit_bytes {
             true => sizes.index_reaching(total_bytes - limit_bytes / 2),
             false => None,
@@ -94,7 +101,7 @@ impl EntrySizes {
         self.ends.drain(..purged);
     }
 
-    fn bytes_through(&self, index: u64) -> u64 {
+    pub(crate) fn bytes_through(&self, index: u64) -> u64 {
         let count = self.ends.partition_point(|(at, _)| *at <= index);
         let last = count.checked_sub(1);
         last.map_or(0, |last| self.ends[last].1 - self.purged_bytes)
@@ -125,7 +132,7 @@ mod tests {
     fn ticks(sizes: &EntrySizes, applied: u64, replicated: Option<u64>) -> [Option<u64>; 5] {
         let mut retention = LogRetention::default();
         let inputs = RetentionInputs { applied, replicated, region_bytes: 0 };
-        [(); 5].map(|()| Some(retention.tick(sizes, &inputs)?.through))
+        [(); 5].map(|()| Some(retention.tick(sizes, &inputs, u64::MAX)?.through))
     }
 
     #[test]
@@ -152,13 +159,22 @@ mod tests {
                 replicated: None,
                 region_bytes: region_mib * MIB,
             };
-            let purge = LogRetention::default().tick(&log(log_mib, MIB), &inputs)?;
+            let purge = LogRetention::default().tick(&log(log_mib, MIB), &inputs, u64::MAX)?;
             Some((log_mib - purge.through, purge.overrides_transfers))
         };
         assert_eq!(purge(500, 500), None);
         assert_eq!(purge(501, 500), Some((250, false)));
         assert_eq!(purge(1025, 9000), Some((512, false)));
         assert_eq!(purge(513, 0), Some((64, true)));
+    }
+
+    #[test]
+    fn the_stores_budget_lowers_the_limit() {
+        let inputs = RetentionInputs { applied: 100, replicated: None, region_bytes: 0 };
+        let through = |share_mib: u64| {
+            Some(LogRetention::default().tick(&log(100, MIB), &inputs, share_mib * MIB)?.through)
+        };
+        assert_eq!([100, 40, 0].map(through), [None, Some(80), Some(99)]);
     }
 
     #[test]

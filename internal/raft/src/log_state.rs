@@ -112,6 +112,11 @@ impl LogContents {
         self.tail.size_bytes()
     }
 
+    /// See [`LogTail::limit`].
+    pub(crate) fn limit_cache(&mut self, now_bytes: usize, limit_bytes: usize) {
+        self.tail.limit(now_bytes, limit_bytes);
+    }
+
     /// Checks log ids from the leader of `term` against the committed log, and returns whether they are consistent.
     /// A leader holds every entry committed in earlier terms, and terms never decrease along a log.
     pub(crate) fn agrees(&mut self, term: u64, ids: impl IntoIterator<Item = LogId>) -> bool {

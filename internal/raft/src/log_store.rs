@@ -34,6 +34,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Memory limits for a region's log.
 #[derive(Clone, Debug)]
@@ -63,6 +64,8 @@ struct Shared {
     committer: Committer,
     options: LogStoreOptions,
     contents: Mutex<LogContents>,
+    /// This log's share of the store's disk budget.
+    share_bytes: AtomicU64,
 }
 
 impl RaftLogStore {
@@ -90,7 +93,8 @@ impl RaftLogStore {
     ) -> Result<RaftLogStore, StorageError> {
         let stored = log_disk::load(&*engine, region)?;
         let contents = LogContents::new(stored, options.cache_bytes);
-        let shared = Shared { region, engine, committer, options, contents: Mutex::new(contents) };
+        let (contents, share_bytes) = (Mutex::new(contents), AtomicU64::new(u64::MAX));
+        let shared = Shared { region, engine, committer, options, contents, share_bytes };
         Ok(RaftLogStore { shared: Arc::new(shared) })
     }
 
@@ -138,13 +142,31 @@ impl RaftLogStore {
         self.shared.contents.lock().cached_bytes()
     }
 
+    /// Shrinks the cache to `now_bytes`, and lets it grow to `limit_bytes`. [`LogStoreOptions::cache_bytes`] caps both.
+    pub fn limit_cache(&self, now_bytes: usize, limit_bytes: usize) {
+        let max_bytes = self.shared.options.cache_bytes;
+        let mut contents = self.shared.contents.lock();
+        contents.limit_cache(now_bytes.min(max_bytes), limit_bytes.min(max_bytes));
+    }
+
+    /// The encoded size of all entries.
+    pub fn stored_bytes(&self) -> u64 {
+        self.shared.contents.lock().sizes.bytes_through(u64::MAX)
+    }
+
+    /// Sets the size above which [`RaftLogStore::purge_due`] purges, unless the region's own limit is lower.
+    pub fn limit_size(&self, bytes: u64) {
+        self.shared.share_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Asks `retention` what to purge from this log. Call it once a second.
     pub fn purge_due(
         &self,
         retention: &mut LogRetention,
         inputs: &RetentionInputs,
     ) -> Option<Purge> {
-        retention.tick(&self.shared.contents.lock().sizes, inputs)
+        let share_bytes = self.shared.share_bytes.load(Ordering::Relaxed);
+        retention.tick(&self.shared.contents.lock().sizes, inputs, share_bytes)
     }
 
     /// Reads the existing entries in `start..end`, stopping at `limit_bytes`.

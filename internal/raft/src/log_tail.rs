@@ -66,6 +66,17 @@ impl LogTail {
         self.shrink();
     }
 
+    /// Evicts durable entries down to `now_bytes`, and sets a new limit.
+    pub(crate) fn limit(&mut self, now_bytes: usize, limit_bytes: usize) {
+        self.limit_bytes = now_bytes;
+        self.shrink();
+        self.limit_bytes = limit_bytes;
+        // The size does not count unused slots.
+        if self.entries.capacity() > 4 * self.entries.len() {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
+    }
+
     /// Removes the entries from `index` on.
     pub(crate) fn truncate_from(&mut self, index: u64) {
         while self.entries.back().is_some_and(|last| last.entry.log_id.index >= index) {
@@ -170,6 +181,15 @@ mod tests {
         // A late completion of an older write changes nothing.
         tail.synced(12);
         assert_eq!(tail.first(), Some(13));
+    }
+
+    #[test]
+    fn a_lower_limit_evicts_only_durable_entries() {
+        let mut tail = tail(100, 10..15);
+        tail.synced(12);
+        tail.limit(0, 3 * COST);
+        tail.synced(14);
+        assert_eq!(read(&tail, 0, 99, 1 << 20), [13, 14]);
     }
 
     #[test]

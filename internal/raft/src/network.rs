@@ -16,6 +16,7 @@ mod piggyback;
 mod snapshot_sender;
 
 use crate::settings::ElectionTimers;
+use crate::sleep::Sleep;
 use crate::transport::{Lane, SharedTransport, TransportError};
 use crate::{RaftSettings, Snapshot, SnapshotData, TypeConfig, Vote, WireError, runtime, wire};
 use append_stream::{AppendStream, Timeouts};
@@ -34,6 +35,7 @@ use parking_lot::Mutex;
 use piggyback::Piggyback;
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_types::{RegionId, StoreId};
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -42,12 +44,17 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) type RpcError = RPCError<TypeConfig>;
 
+/// The delay before a sleeping leader retries an unreachable replica.
+const ASLEEP_BACKOFF: Duration = Duration::from_secs(5);
+
 /// The leader's quorum contact and whether a quorum has disk space. The quorum monitor sets it, and
 /// every append carries it to the followers.
 #[derive(Debug, Default)]
 pub struct QuorumView {
     quorum_age_ms: AtomicU64,
     full: AtomicBool,
+    /// The followers that get fewer heartbeats, and the interval between those.
+    slow_followers: Mutex<(BTreeSet<StoreId>, Duration)>,
 }
 
 impl QuorumView {
@@ -69,6 +76,16 @@ impl QuorumView {
     /// Whether a quorum has disk space for more data.
     pub fn accepting_data(&self) -> bool {
         !self.full.load(Ordering::Relaxed)
+    }
+
+    /// Limits the heartbeats to these followers to one per `interval`. None of them may be a voter.
+    pub fn set_slow_followers(&self, followers: BTreeSet<StoreId>, interval: Duration) {
+        *self.slow_followers.lock() = (followers, interval);
+    }
+
+    fn min_heartbeat_interval(&self, to: StoreId) -> Duration {
+        let (followers, interval) = &*self.slow_followers.lock();
+        if followers.contains(&to) { *interval } else { Duration::ZERO }
     }
 
     /// Age of the last acknowledgement by a quorum.
@@ -139,6 +156,7 @@ pub(crate) struct Outbound {
     pub(crate) quorum: Arc<QuorumView>,
     pub(crate) settings: NetworkSettings,
     pub(crate) on_corruption: OnCorruption,
+    sleep: Arc<Sleep>,
 }
 
 /// Called when data read for another replica is corrupt.
@@ -153,9 +171,14 @@ impl RegionNetwork {
         settings: NetworkSettings,
         on_corruption: OnCorruption,
     ) -> RegionNetwork {
-        RegionNetwork {
-            outbound: Arc::new(Outbound { region, transport, quorum, settings, on_corruption }),
-        }
+        let sleep = Arc::new(Sleep::new(settings.election));
+        let outbound = Outbound { region, transport, quorum, settings, on_corruption, sleep };
+        RegionNetwork { outbound: Arc::new(outbound) }
+    }
+
+    /// The sleep state of the replica.
+    pub fn sleep(&self) -> &Arc<Sleep> {
+        &self.outbound.sleep
     }
 
     /// Queues a heartbeat before it returns. The future yields the response.
@@ -312,6 +335,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        self.outbound.sleep.record_vote(request.vote.leader_id.term);
         let message = peer_request::Body::Vote(wire::vote_request_to_wire(&request));
         match self.call_control(message).await? {
             peer_response::Body::Vote(reply) => wire::vote_reply(&reply).map_err(wire_error),
@@ -372,7 +396,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(self.outbound.settings.backoff()))
+        let sleep = self.outbound.sleep.clone();
+        let pause = move |pause| if sleep.is_asleep() { ASLEEP_BACKOFF } else { pause };
+        Some(Backoff::new(self.outbound.settings.backoff().map(pause)))
     }
 }
 

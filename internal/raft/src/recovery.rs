@@ -1,4 +1,5 @@
-//! Reads and resets a region's log while no replica runs, for recovery from a permanent loss of quorum.
+//! Reads and resets a region's log while no replica runs: to create or delete a replica, or to recover from a permanent
+//! loss of quorum.
 
 use crate::log_disk::{self, next_index};
 use crate::log_keys as keys;
@@ -46,13 +47,37 @@ pub fn read(
 
 /// A batch that leaves an empty log which ends at `last`.
 pub fn reset(region: RegionId, me: StoreId, last: LogId) -> WriteBatch {
-    let (mut batch, last) = (WriteBatch::new(), wire::log_id_to_wire(&last));
-    let entries = (keys::entry(region, 0), keys::entry(region, u64::MAX));
-    batch.delete_range(Family::RaftLog, entries.0, entries.1);
+    let mut batch = WriteBatch::new();
+    delete_entries(&mut batch, region);
+    begin_after(&mut batch, region, me, last);
+    batch
+}
+
+/// Starts the log of a new replica after `last`, with a vote in that entry's term.
+pub fn begin_after(batch: &mut WriteBatch, region: RegionId, me: StoreId, last: LogId) {
+    let last = wire::log_id_to_wire(&last);
     for name in [keys::PURGED, keys::COMMITTED] {
         batch.put(Family::RaftState, keys::state(region, name), last.encode_to_vec());
     }
-    let vote = wire::vote_to_wire(&Vote::new(last.term, me.get().into()));
+    put_vote(batch, region, me, last.term);
+}
+
+/// Stores a vote in a term in which the replica has not voted, so that it neither campaigns nor votes in that term or
+/// an earlier one.
+pub fn put_vote(batch: &mut WriteBatch, region: RegionId, me: StoreId, term: u64) {
+    let vote = wire::vote_to_wire(&Vote::new(term, me.get().into()));
     batch.put(Family::RaftState, keys::state(region, keys::VOTE), vote.encode_to_vec());
-    batch
+}
+
+/// Deletes a log. A store that may get another replica of the region must keep its vote.
+pub fn erase(batch: &mut WriteBatch, region: RegionId, keeps_vote: bool) {
+    delete_entries(batch, region);
+    let vote = (!keeps_vote).then_some(keys::VOTE);
+    for name in [keys::PURGED, keys::COMMITTED].into_iter().chain(vote) {
+        batch.delete(Family::RaftState, keys::state(region, name));
+    }
+}
+
+fn delete_entries(batch: &mut WriteBatch, region: RegionId) {
+    batch.delete_range(Family::RaftLog, keys::entry(region, 0), keys::entry(region, u64::MAX));
 }

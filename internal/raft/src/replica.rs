@@ -1,13 +1,15 @@
 //! The handle to one member of a Raft group: proposals, read indexes, leadership and log compaction.
 
 use crate::machine::{Adapter, StateMachine};
+use crate::sleep::Sleep;
 use crate::{
-    Command, Followers, Inbound, Outcome, RaftLogStore, RaftOf, RaftSettings, RaftStatus,
+    Command, Followers, Inbound, LogId, Outcome, RaftLogStore, RaftOf, RaftSettings, RaftStatus,
     RegionNetwork, Snapshot, SnapshotSpool, StoreNode, raft_config,
 };
 use openraft::ChangeMembers;
 use openraft::LinearizerOption;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
+use openraft::raft::Precondition;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::{Reason, RegionId, StoreId};
@@ -21,6 +23,7 @@ pub struct Replica<M: StateMachine> {
     region: RegionId,
     raft: RaftOf<Adapter<M>>,
     status: RaftStatus,
+    sleep: Arc<Sleep>,
 }
 
 /// The reason that a proposal has no result.
@@ -43,6 +46,13 @@ pub enum MemberChange {
     Promote(StoreId),
     /// Makes a voter a learner.
     Demote(StoreId),
+    /// Gives a voter's vote to a learner, in one joint change.
+    Exchange {
+        /// The voter.
+        from: StoreId,
+        /// The learner.
+        to: StoreId,
+    },
     /// Removes a learner.
     RemoveLearner(StoreId),
     /// Completes a change of voters that an earlier leader left in a joint configuration.
@@ -61,11 +71,12 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<Replica<M>, Error> {
         let config = raft_config(&format!("region {region}"), settings)
             .map_err(|error| Error::new(Reason::InvalidArgument, error.to_string()))?;
+        let sleep = network.sleep().clone();
         let raft = RaftOf::new(me.get().into(), config, network, log, Adapter(machine))
             .await
             .map_err(cannot(region, "start"))?;
         let status = RaftStatus(raft.metrics());
-        Ok(Replica { region, raft, status })
+        Ok(Replica { region, raft, status, sleep })
     }
 
     /// Forms the group with its first members. Does nothing if the group exists.
@@ -86,14 +97,36 @@ impl<M: StateMachine> Replica<M> {
         &self.status
     }
 
+    /// The replica's sleep state.
+    pub fn sleep(&self) -> &Arc<Sleep> {
+        &self.sleep
+    }
+
+    /// Starts or stops the timers of heartbeats and elections, as [`Sleep::needs_ticks`] requires.
+    pub async fn set_ticks(&self, is_enabled: bool) {
+        self.raft.runtime_config().tick(is_enabled);
+        if is_enabled {
+            // A sleeping leader retries rarely. A stopped replica ignores this.
+            let _ = self.raft.trigger().reset_backoff([]).await;
+        }
+    }
+
+    /// Wakes the replica. openraft rejects proposals once a leader's lease has expired, as it does during sleep.
+    async fn wake_to_propose(&self) {
+        self.sleep.wake();
+        let option = LinearizerOption::new(None, true);
+        self.sleep.renew_lease(|| Box::pin(self.raft.get_read_linearizer(option))).await;
+    }
+
     /// Creates the handler of Raft messages from other replicas.
     pub fn inbound(&self, spool: Arc<dyn SnapshotSpool>) -> Inbound<Adapter<M>> {
-        Inbound::new(self.raft.clone(), self.region, spool)
+        Inbound::new(self.raft.clone(), self.region, spool, self.sleep.clone())
     }
 
     /// Replicates a command and returns the result of applying it. Never returns on an isolated leader.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         use ClientWriteError::{ForwardToLeader, LogEntryDiscarded};
+        self.wake_to_propose().await;
         match self.raft.client_write(command).await {
             Ok(response) => Ok(response.data),
             Err(RaftError::APIError(ForwardToLeader(_))) => Err(ProposeError::NotLeader),
@@ -120,20 +153,30 @@ impl<M: StateMachine> Replica<M> {
         confirmed.then_some(index)
     }
 
-    /// Commits a membership change. Fails unless this replica leads and the previous change is committed. Never returns on
-    /// an isolated leader.
-    pub async fn change_members(&self, change: MemberChange) -> Result<(), Error> {
+    /// Commits a membership change. Fails unless this replica leads, and the last change is the committed entry
+    /// `after`. Never returns on an isolated leader.
+    pub async fn change_members(
+        &self,
+        change: MemberChange,
+        after: Option<LogId>,
+    ) -> Result<(), Error> {
         let id = |store: StoreId| u64::from(store.get());
+        self.wake_to_propose().await;
         let change = match change {
             MemberChange::AddLearner(store, node) => {
                 ChangeMembers::AddNodes([(id(store), node)].into())
             }
             MemberChange::Promote(store) => ChangeMembers::AddVoterIds([id(store)].into()),
             MemberChange::Demote(store) => ChangeMembers::RemoveVoters([id(store)].into()),
+            MemberChange::Exchange { from, to } => {
+                let voters = self.status.voters().into_iter().filter(|voter| *voter != from);
+                ChangeMembers::ReplaceAllVoters(voters.chain([to]).map(id).collect())
+            }
             MemberChange::RemoveLearner(store) => ChangeMembers::RemoveNodes([id(store)].into()),
             MemberChange::LeaveJoint => ChangeMembers::AddVoterIds([].into()),
         };
-        let changed = self.raft.change_membership(change, true).await;
+        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: after };
+        let changed = self.raft.change_membership_if(change, true, [unchanged]).await;
         changed.map(drop).map_err(cannot(self.region, "change its members"))
     }
 
@@ -142,8 +185,15 @@ impl<M: StateMachine> Replica<M> {
         self.raft.runtime_config().elect(allow);
     }
 
+    /// Starts an election without waiting for the election timeout, unless the group has a leader.
+    pub async fn campaign(&self) {
+        // A stopped replica ignores this.
+        let _ = self.raft.trigger().elect(true).await;
+    }
+
     /// Starts a leadership transfer without waiting for it.
     pub async fn transfer_leader(&self, to: StoreId) -> Result<(), Error> {
+        self.sleep.wake();
         let result = self.raft.trigger().transfer_leader(to.get().into()).await;
         result.map_err(cannot(self.region, "transfer leadership"))
     }
@@ -174,7 +224,12 @@ impl<M: StateMachine> Replica<M> {
 
 impl<M: StateMachine> Clone for Replica<M> {
     fn clone(&self) -> Self {
-        Replica { region: self.region, raft: self.raft.clone(), status: self.status.clone() }
+        Replica {
+            region: self.region,
+            raft: self.raft.clone(),
+            status: self.status.clone(),
+            sleep: self.sleep.clone(),
+        }
     }
 }
 

@@ -47,6 +47,11 @@ impl RaftSettings {
     pub fn election_timers(&self) -> ElectionTimers {
         ElectionTimers { min: self.election_min, max: self.election_max }
     }
+
+    /// The interval between the heartbeats of stores. A follower can miss one within its lease.
+    pub fn store_heartbeat(&self) -> Duration {
+        (self.heartbeat * 2).min(self.election_max / 3)
+    }
 }
 
 /// `election_min` and `election_max`, and the times that follow from them.
@@ -60,6 +65,11 @@ impl ElectionTimers {
     /// The range of time for which a follower waits for its leader before it starts an election.
     pub(crate) fn wait(self) -> RangeInclusive<Duration> {
         self.max + self.min..=self.max * 2
+    }
+
+    /// The time after a leader's heartbeat during which a follower supports no other candidate.
+    pub(crate) fn lease(self) -> Duration {
+        self.max
     }
 
     /// The timeout of a heartbeat or a vote request.

@@ -206,6 +206,11 @@ impl FrozenSnapshot {
         }
     }
 
+    /// The view that it reads.
+    pub fn view(&self) -> &dyn View {
+        self.view.as_ref()
+    }
+
     /// The registry in which senders record their transfers.
     pub fn snapshots_in_flight(&self) -> &InFlightSnapshots {
         &self.snapshots_in_flight

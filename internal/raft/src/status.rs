@@ -4,6 +4,7 @@
 //! writer.
 
 use crate::Metrics;
+use crate::sleep::Mark;
 use futures::FutureExt;
 use openraft::{Instant as _, ServerState};
 use rdb_runtime::watch;
@@ -43,6 +44,16 @@ impl RaftStatus {
             commit_index: metrics.local_committed.map_or(0, |id| id.index),
             last_index: metrics.last_log_index.unwrap_or(0),
         }
+    }
+
+    /// The position of a replica that has a leader, has applied its whole log and is in no joint configuration.
+    pub fn mark(&self) -> Option<Mark> {
+        let metrics = self.0.borrow();
+        let (leader, index) = (StoreId::new(metrics.current_leader?)?, metrics.last_log_index?);
+        let is_settled = metrics.running_state.is_ok()
+            && metrics.last_applied.is_some_and(|applied| applied.index == index)
+            && metrics.membership_config.membership().get_joint_config().len() == 1;
+        is_settled.then_some(Mark { term: metrics.current_term, leader, index })
     }
 
     /// The last index that a snapshot covers. Only entries up to it can be purged.

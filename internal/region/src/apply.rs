@@ -42,9 +42,6 @@ pub(crate) const EXPIRED_PER_TICK: usize = 1000;
 const EXPIRED_BYTES_PER_TICK: usize = 8 << 20;
 /// The approximate size of a record's row, excluding its key and value.
 const ROW_OVERHEAD_BYTES: usize = 64;
-/// A recovery skips this many revisions, so that those the survivor missed count as compacted. The gap is far larger than
-/// that of a restore, which the survivor may have missed too.
-const RECOVERY_REVISION_GAP: u64 = 1_000_000_000_000;
 
 /// Applies entries in order to a state and a view, and collects their changes in a batch.
 pub struct Applier<'a> {
@@ -105,7 +102,17 @@ impl<'a> Applier<'a> {
         self.sweep_budget = collections::ENTRY_BUDGET;
         self.state.applied = Some(log_id);
         if let Some(membership) = membership {
+            let before = self.state.members().all;
             self.state.membership = StoredMembership::new(Some(log_id), membership);
+            // A store that returns has a new replica.
+            for added in &self.state.members().all - &before {
+                self.state.retired.remove(&added);
+                for (namespace, state) in &mut self.state.namespaces {
+                    if state.fence_due.as_mut().is_some_and(|may_miss| may_miss.remove(&added)) {
+                        self.touched.insert(*namespace);
+                    }
+                }
+            }
         }
     }
 
@@ -153,6 +160,7 @@ impl<'a> Applier<'a> {
             Some(
                 command::Kind::Tick(_)
                     | command::Kind::DropNamespace(_)
+                    | command::Kind::SplitOff(_)
                     | command::Kind::SwitchStep(_)
                     | command::Kind::QuarantineWrites(_)
                     | command::Kind::RemoveQuarantined(_)
@@ -168,7 +176,7 @@ impl<'a> Applier<'a> {
     pub fn finish(mut self) -> Result<(WriteBatch, BTreeSet<NamespaceId>), StorageError> {
         self.sweep()?;
         for (namespace, local_state) in &self.local_states {
-            local_state.write_row(self.state.id(), *namespace, &mut self.batch);
+            local_state.write_row(self.state.home(), *namespace, &mut self.batch);
         }
         for namespace in &self.touched {
             self.state.write_namespace_row(*namespace, &mut self.batch);
@@ -229,15 +237,13 @@ impl<'a> Applier<'a> {
             Some(command::Kind::SetQuota(set)) => {
                 self.meta(|meta| meta.set_quota(set).map(|rows| (done(), rows)))?
             }
-            Some(command::Kind::RetireStore(retire)) => self.retire(retire),
-            Some(command::Kind::RecoverCluster(recover)) if self.state.meta.is_some() => {
-                self.meta(|meta| meta.recover(recover).map(|rows| (done(), rows)))?
+            Some(command::Kind::ChangePlacement(change)) => {
+                self.meta(|meta| meta.change_placement(change).map(|rows| (done(), rows)))?
             }
+            Some(command::Kind::SplitOff(split)) => self.split_off(split)?,
+            Some(command::Kind::RetireStore(retire)) => self.retire(retire),
             Some(command::Kind::RecoverCluster(recover)) => {
-                let retired = &mut self.state.retired;
-                retired.retain(|store| u32::from(store.get()) != recover.survivor);
-                self.state.revision += RECOVERY_REVISION_GAP;
-                done()
+                self.meta(|meta| meta.recover(recover).map(|rows| (done(), rows)))?
             }
             None => return Err(unknown_to_this_build("command")),
         };
@@ -251,9 +257,11 @@ impl<'a> Applier<'a> {
     ) -> Result<raft::WriteForwardReply, StorageError> {
         let mut reserved = Timestamp(writes.timestamp);
         let retention_ms = writes.request_id_retention_ms;
-        let region = self.state.id();
+        let region = self.state.home();
         let now = reserved.at_least_after(self.state.last_timestamp);
-        self.state.ids.rotate_generation(&mut self.batch, region, now, retention_ms);
+        let RegionState { descriptor, namespaces, splits, ids, .. } = &mut *self.state;
+        let owned = || split::id_runs(descriptor, namespaces, splits);
+        ids.rotate_generation(&mut self.batch, (region, owned), now, retention_ms);
         self.vacant = self.vacant_range(&writes.ops);
         let row_bytes = |op: &WriteOp| op.key.len() + op.value.len() + ROW_OVERHEAD_BYTES;
         let count = writes.ops.len();
@@ -286,8 +294,14 @@ impl<'a> Applier<'a> {
         retention_ms: u64,
     ) -> Result<Result<Applied, Error>, StorageError> {
         let global = GlobalKey::new(NamespaceId(op.namespace_id), &op.key);
-        let region = self.state.id();
+        let region = self.state.home();
         let id = RequestId::new(op.request_id.clone());
+        if self.state.splits.contains_key(&global.namespace()) {
+            // The child has the request ids, so only it knows whether an earlier attempt was applied.
+            let is_repeatable = id.is_some() || !op.jobs.is_empty();
+            let outcome = if is_repeatable { Outcome::Unknown } else { Outcome::NotApplied };
+            return Ok(Err(Error::moved(region).outcome(outcome)));
+        }
         let identified = id.as_ref().map(|id| IdentifiedWrite {
             region,
             namespace: NamespaceId(op.namespace_id),
@@ -390,7 +404,7 @@ impl<'a> Applier<'a> {
     /// Checks that the write belongs to this region, mode and epoch.
     fn admit(&self, op: &WriteOp, global: &GlobalKey) -> Result<(), Error> {
         let namespace = NamespaceId(op.namespace_id);
-        let region = self.state.id();
+        let region = self.state.home();
         if !layout::covers(&self.state.descriptor, global.as_bytes())
             || namespace == NamespaceId::META
         {
@@ -425,7 +439,8 @@ impl<'a> Applier<'a> {
     fn missing_namespace_error(&self, namespace: NamespaceId) -> Error {
         match self.state.dropped.contains_key(&namespace) {
             true => was_deleted(namespace),
-            false => not_installed(self.state.id(), namespace),
+            false if self.state.splits.contains_key(&namespace) => Error::moved(self.state.home()),
+            false => not_installed(self.state.home(), namespace),
         }
     }
 
@@ -468,7 +483,7 @@ impl<'a> Applier<'a> {
 
     /// Replaces `old` with `new`, and updates the expiry index, digest and counts.
     fn replace(&mut self, global: &GlobalKey, old: Option<Record>, new: Option<Record>) {
-        let region = self.state.id();
+        let region = self.state.home();
         let namespace = global.namespace();
         let (key, is_row) = (global.user_key(), layout::is_row(global.as_bytes()));
         if let Some(state) = self.state.namespaces.get_mut(&namespace) {
@@ -528,11 +543,12 @@ impl<'a> Applier<'a> {
     fn tick(&mut self, timestamp: Timestamp) -> Result<Answer, StorageError> {
         let now = timestamp.at_least_after(self.state.last_timestamp);
         self.state.last_timestamp = now;
-        let region = self.state.id();
+        let region = self.state.home();
         debug_assert!(self.fresh.is_empty(), "a tick starts its batch");
         self.sweep_budget = sweep::SLICE;
         let mut due = Vec::new();
-        for first in expiring::earliest_per_namespace(self.view, region) {
+        let first_owned = |from| self.state.namespaces.range(from..).next().map(|(id, _)| *id);
+        for first in expiring::earliest_per_namespace(self.view, region, first_owned) {
             let (namespace, at_ms) = first?;
             if at_ms > now.unix_ms() || !self.state.is_strong(namespace) {
                 continue;
@@ -577,8 +593,9 @@ impl<'a> Applier<'a> {
         let Some(mode) = convert::mode(install.mode) else {
             return refuse(Error::invalid("mode", format!("{} is not a mode", install.mode)));
         };
-        if self.state.dropped.contains_key(&namespace) {
-            return refuse(was_deleted(namespace));
+        if self.state.dropped.contains_key(&namespace) || self.state.splits.contains_key(&namespace)
+        {
+            return refuse(self.missing_namespace_error(namespace));
         }
         if let std::collections::btree_map::Entry::Vacant(entry) =
             self.state.namespaces.entry(namespace)
@@ -595,19 +612,16 @@ impl<'a> Applier<'a> {
         if self.state.dropped.contains_key(&namespace) || namespace == NamespaceId::META {
             return Ok(done());
         }
+        if self.state.splits.contains_key(&namespace) {
+            return Ok(refuse(self.missing_namespace_error(namespace)));
+        }
         let removed = self.state.namespaces.remove(&namespace);
         let last = removed.map_or(rdb_types::Epoch(0), |state| state.epoch);
         self.state.dropped.insert(namespace, last);
         self.state.unswept.remove(&namespace);
         self.local_states.remove(&namespace);
         self.touched.insert(namespace);
-        let ranges = dropping::ranges(self.view, self.state, namespace)?;
-        for (family, range) in ranges {
-            // Every range of `dropping` has an end.
-            if let Some(end) = range.end {
-                self.batch.delete_range(family, range.start, end);
-            }
-        }
+        layout::owned::delete(&mut self.batch, dropping::ranges(self.view, self.state, namespace)?);
         Ok(done())
     }
 
@@ -627,7 +641,7 @@ impl<'a> Applier<'a> {
                 }
                 for (key, value) in rows {
                     let global = GlobalKey::new(NamespaceId::META, &key);
-                    let old = self.record(&global)?;
+                    let (old, is_deleted) = (self.record(&global)?, meta::deletes(&key, &value));
                     self.state.revision += 1;
                     let revision = self.state.revision;
                     let record = Record {
@@ -637,7 +651,7 @@ impl<'a> Applier<'a> {
                         value,
                         ..Record::default()
                     };
-                    self.replace(&global, old, Some(record));
+                    self.replace(&global, old, Some(record).filter(|_| !is_deleted));
                 }
                 Ok(answer)
             }
@@ -684,6 +698,8 @@ pub(crate) fn was_deleted(namespace: NamespaceId) -> Error {
 mod collections;
 pub(crate) use collections::prefix_in_use;
 pub use collections::reserved_key;
+
+pub(crate) mod split;
 
 mod switch;
 

@@ -5,6 +5,7 @@
 use crate::eventual::state::load_ids;
 use crate::layout;
 use crate::layout::eventual as eventual_layout;
+use crate::placement::home;
 use crate::state::RegionState;
 use rdb_proto::raft::RegionDescriptor;
 use rdb_storage::{Family, KeyRange, StorageError, View};
@@ -19,8 +20,8 @@ pub(crate) fn ranges(
     state: &RegionState,
     namespace: NamespaceId,
 ) -> Result<Vec<(Family, KeyRange)>, StorageError> {
-    let region = state.id();
-    let mut ranges = local_namespace_ranges(view, region, namespace)?;
+    let region = state.home();
+    let mut ranges = local_namespace_ranges(view, &state.descriptor, namespace)?;
     ranges.push((Family::Data, data(&state.descriptor, namespace)));
     let index = layout::region_namespace(region, namespace);
     ranges.push((Family::Expiry, KeyRange::prefix(&index)));
@@ -39,15 +40,16 @@ pub(crate) fn ranges(
 /// A read failed.
 pub(crate) fn local_namespace_ranges(
     view: &dyn View,
-    region: RegionId,
+    descriptor: &RegionDescriptor,
     namespace: NamespaceId,
 ) -> Result<Vec<(Family, KeyRange)>, StorageError> {
+    let region = home(descriptor);
     let mut ranges = vec![
         (Family::OriginLog, eventual_layout::all_entries(region, namespace)),
         (Family::Conflicts, eventual_layout::all_conflicts(region, namespace)),
         (Family::Region, KeyRange::prefix(&eventual_layout::state(region, namespace))),
     ];
-    ranges.extend(response_ranges(view, region, namespace)?);
+    ranges.extend(response_ranges(view, descriptor, namespace)?);
     Ok(ranges)
 }
 
@@ -57,10 +59,10 @@ pub(crate) fn local_namespace_ranges(
 /// A read failed.
 pub(crate) fn response_ranges(
     view: &dyn View,
-    region: RegionId,
+    descriptor: &RegionDescriptor,
     namespace: NamespaceId,
 ) -> Result<Vec<(Family, KeyRange)>, StorageError> {
-    let ids = load_ids(region, view)?;
+    let (region, ids) = (home(descriptor), load_ids(RegionId(descriptor.id), view)?);
     let range = |generation| {
         let prefix =
             layout::request_id(eventual_layout::with_top_bit(region), generation, namespace, &[]);

@@ -17,7 +17,7 @@
 //!
 //! - Changes are in log order in strong mode, and in the order of local visibility in eventual mode.
 //! - A namespace retains at most the configured number of changes, or one batch if that is larger. A region never
-//!   retains more than [`HISTORY_BYTES`].
+//!   retains more than [`HISTORY_BYTES`], or than its share of the store's budget.
 //! - A reader blocks writers only while it scans a few thousand changes.
 
 pub mod position;
@@ -52,8 +52,12 @@ pub struct History {
 #[derive(Default)]
 struct Inner {
     rings: BTreeMap<NamespaceId, Ring>,
+    /// Namespaces that were split off. A new ring would carry their watches past entries of the child's log.
+    split_off: BTreeSet<NamespaceId>,
     head: Head,
     bytes: usize,
+    /// The region's share of the store's budget.
+    share_bytes: Option<usize>,
     /// The id of the last [`Hold`].
     holds: u64,
 }
@@ -149,6 +153,13 @@ impl History {
         self.changes.store(changes, Ordering::Relaxed);
     }
 
+    /// Evicts changes down to `now_bytes`, and lets the history grow to `limit_bytes`.
+    pub fn limit_bytes(&self, now_bytes: usize, limit_bytes: usize) {
+        let mut inner = self.inner.write();
+        inner.share_bytes = Some(limit_bytes);
+        inner.shrink_to(now_bytes);
+    }
+
     /// Returns a receiver that is notified of new changes and of events that end watches.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.notifier.subscribe()
@@ -211,12 +222,32 @@ impl History {
         {
             let inner = &mut *self.inner.write();
             for namespace in deleted {
-                dropped |= inner.drop_namespace(*namespace);
+                dropped |= inner.take(*namespace).is_some();
             }
         }
         if dropped {
             self.notify();
         }
+    }
+
+    /// Removes the changes of a namespace that was split off, and ends its watches here.
+    pub(crate) fn take(&self, namespace: NamespaceId) -> Option<Ring> {
+        let ring = {
+            let inner = &mut *self.inner.write();
+            inner.split_off.insert(namespace);
+            inner.take(namespace)
+        };
+        self.notify();
+        ring
+    }
+
+    /// Continues the history that [`History::take`] removed. Its eventual writes must be synced.
+    pub(crate) fn adopt(&self, namespace: NamespaceId, mut ring: Ring) {
+        let inner = &mut *self.inner.write();
+        inner.take(namespace);
+        ring.release_all();
+        inner.bytes += ring.bytes();
+        inner.rings.insert(namespace, ring);
     }
 
     /// Hides the next batch of these namespaces, and all later changes to them, from watches.
@@ -288,8 +319,9 @@ impl History {
                 next_index: state.applied.map_or(0, |id| id.index + 1),
                 revision: state.revision,
             };
-            for namespace in state.dropped.keys() {
-                inner.drop_namespace(*namespace);
+            inner.split_off.extend(state.splits.keys());
+            for namespace in state.dropped.keys().chain(state.splits.keys()) {
+                inner.take(*namespace);
             }
             for (namespace, namespace_state) in &state.namespaces {
                 let local = local_states.get(namespace);
@@ -378,7 +410,7 @@ impl History {
         keys: &Keys,
     ) -> Result<ChangeBatch, Ended> {
         let inner = self.inner.read();
-        match inner.rings.get(&namespace) {
+        match inner.rings.get(&namespace).filter(|_| !inner.split_off.contains(&namespace)) {
             Some(ring) => ring.read_changes(cursor, keys, inner.head),
             None => Err(Ended::Deleted),
         }
@@ -391,10 +423,10 @@ impl History {
 }
 
 impl Inner {
-    fn drop_namespace(&mut self, namespace: NamespaceId) -> bool {
+    fn take(&mut self, namespace: NamespaceId) -> Option<Ring> {
         let ring = self.rings.remove(&namespace);
         self.bytes -= ring.as_ref().map_or(0, Ring::bytes);
-        ring.is_some()
+        ring
     }
 
     fn push(&mut self, changes: Vec<(NamespaceId, Change)>, max_changes: usize) {
@@ -416,12 +448,16 @@ impl Inner {
                 self.bytes -= before - ring.bytes();
             }
         }
-        while self.bytes > HISTORY_BYTES {
+        self.shrink_to(self.share_bytes.map_or(HISTORY_BYTES, |share| share.min(HISTORY_BYTES)));
+    }
+
+    fn shrink_to(&mut self, limit_bytes: usize) {
+        while self.bytes > limit_bytes {
             let largest = self.rings.values_mut().max_by_key(|ring| ring.bytes());
             let Some(ring) = largest else { return };
             let before = ring.bytes();
             // Evict in bulk, because finding the largest ring scans them all.
-            let target_bytes = before - before.min(HISTORY_BYTES / 64);
+            let target_bytes = before - before.min(limit_bytes / 64 + 1);
             while ring.bytes() > target_bytes && ring.evict_oldest() {}
             self.bytes -= before - ring.bytes();
             if before == ring.bytes() {

@@ -12,8 +12,11 @@
 //! own data. Any other replica first quarantines the writes that only it may hold ([`super::quarantine`]), then
 //! replaces its data.
 //!
+//! If the snapshot shows that a local namespace was split off, its rows stay for the child ([`replicas::create_heir`]).
+//!
 //! # Invariants
 //!
+//! - Only the rows of namespaces that the replica owned are deleted.
 //! - Nothing is deleted until all records are verified to belong to the region and to end at the snapshot's index,
 //!   and quarantined writes are durable.
 //! - The region's rows are not used while the marker exists. Opening the region completes the install first.
@@ -23,7 +26,10 @@ use crate::dropping;
 use crate::eventual::EventualState;
 use crate::layout;
 use crate::layout::eventual as eventual_layout;
+use crate::layout::owned;
+use crate::placement::home;
 use crate::quarantine::{FenceScan, SnapshotCheck};
+use crate::replicas;
 use crate::state::{NamespaceState, RegionState};
 use crate::switching;
 use bytes::Bytes;
@@ -36,7 +42,7 @@ use rdb_runtime::tasks;
 use rdb_storage::{
     Committer, Durability, Engine, Family, KeyRange, StorageError, View, WriteBatch,
 };
-use rdb_types::{Mode, NamespaceId, RegionId, StoreId, VersionVector};
+use rdb_types::{GlobalKey, Mode, NamespaceId, RegionId, StoreId, VersionVector};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -67,6 +73,10 @@ pub(crate) struct Plan {
     replaced: BTreeMap<NamespaceId, Replaced>,
     /// Local namespaces that the snapshot marks as deleted.
     dropped: BTreeSet<NamespaceId>,
+    /// The splits of local namespaces that this replica missed, if it belongs to their children.
+    missed_splits: Vec<raft::Split>,
+    /// The replica's state before the install.
+    before: RegionState,
 }
 
 #[derive(Debug)]
@@ -83,13 +93,18 @@ impl Plan {
     /// Eventual namespaces that must not be read or written here until the install completes.
     pub(crate) fn replacing(&self) -> BTreeSet<NamespaceId> {
         let replaced = self.replaced.keys();
-        replaced.chain(&self.dropped).copied().collect()
+        let split_off = self.missed_splits.iter().map(|split| NamespaceId(split.namespace_id));
+        replaced.chain(&self.dropped).copied().chain(split_off).collect()
     }
 }
 
 impl Installer {
     fn region(&self) -> RegionId {
         RegionId(self.descriptor.id)
+    }
+
+    fn home(&self) -> RegionId {
+        home(&self.descriptor)
     }
 
     /// The spool slot for a snapshot that this replica fetches, separate from one that a leader may be sending.
@@ -113,7 +128,8 @@ impl Installer {
         let meta = wire::snapshot_meta(&meta).map_err(|error| corruption(error.to_string()))?;
         tracing::info!(region = self.descriptor.id, "resuming an interrupted snapshot install");
         if is_begun {
-            self.replace(mark).await?;
+            // The old rows were deleted with the marker's batch.
+            self.replace(mark, WriteBatch::new()).await?;
         } else {
             let plan = self.plan(&meta, self.region(), false).await?;
             self.fill(plan).await?;
@@ -133,11 +149,11 @@ impl Installer {
         self.commit(batch, Durability::Synced).await
     }
 
-    /// The ranges that a snapshot replaces.
+    /// The ranges in which a snapshot's rows are written.
     fn ranges(&self, kept: &BTreeSet<NamespaceId>, first: bool) -> Vec<(Family, KeyRange)> {
         let mut ranges = layout::replicated_ranges(&self.descriptor, kept);
         if first {
-            ranges.extend(layout::local_ranges(self.region()));
+            ranges.extend(layout::local_ranges(&self.descriptor));
         }
         ranges
     }
@@ -173,9 +189,10 @@ impl Installer {
         let (descriptor, engine, records) =
             (self.descriptor.clone(), self.engine.clone(), self.records(slot)?);
         let (meta, ranges) = (meta.clone(), self.ranges(&BTreeSet::new(), first));
+        let me = u32::from(self.me.get());
         blocking(move || {
-            let found = check(RegionId(descriptor.id), &ranges, meta.last_log_id, records)
-                .map_err(io::Error::other)?;
+            let found =
+                check(&descriptor, &ranges, meta.last_log_id, records).map_err(io::Error::other)?;
             let local_state =
                 RegionState::load(descriptor, engine.as_ref()).map_err(io::Error::other)?;
             let (mut kept, mut replaced) = (BTreeSet::new(), BTreeMap::new());
@@ -202,9 +219,18 @@ impl Installer {
                 let replace = Replaced { fence, took_part_in_seal, row: row.unwrap_or_default() };
                 replaced.insert(*namespace, replace);
             }
-            let known = local_state.namespaces.into_keys();
-            let dropped = known.filter(|namespace| found.dropped.contains(namespace));
-            Ok(Plan { meta, slot, first, kept, replaced, dropped: dropped.collect() })
+            let (mut dropped, mut missed_splits) = (BTreeSet::new(), Vec::new());
+            for namespace in local_state.namespaces.keys() {
+                match found.splits.get(namespace) {
+                    Some(split) if split.voters.contains(&me) || split.learners.contains(&me) => {
+                        missed_splits.push(split.clone());
+                    }
+                    None if !found.dropped.contains(namespace) => {}
+                    _ => drop(dropped.insert(*namespace)),
+                }
+            }
+            let before = local_state;
+            Ok(Plan { meta, slot, first, kept, replaced, dropped, missed_splits, before })
         })
         .await
     }
@@ -220,9 +246,15 @@ impl Installer {
             dropped: plan.dropped.iter().map(|namespace| namespace.0).collect(),
             ..raft::InstallMark::default()
         };
+        // An earlier replica on this store may have been of the region that the namespace was split from.
+        let mut used_sequences = BTreeMap::new();
+        for region in [self.home(), self.region()] {
+            let stored = replicas::load(self.engine.as_ref(), region).map_err(io::Error::other)?;
+            used_sequences.extend(stored.unwrap_or_default().sequence_bounds);
+        }
         for (namespace, replaced) in plan.replaced {
             let engine = self.engine.clone();
-            let local_state = EventualState::load(self.region(), namespace, engine.as_ref())
+            let local_state = EventualState::load(self.home(), namespace, engine.as_ref())
                 .map_err(io::Error::other)?;
             if replaced.fence.is_none() {
                 mark.answered.push(namespace.0);
@@ -240,7 +272,19 @@ impl Installer {
             };
             mark.local.insert(namespace.0, row.to_row());
         }
-        self.replace(mark).await
+        for (namespace, bound) in used_sequences.into_iter().filter(|_| plan.first) {
+            if let Some(row) = mark.local.get_mut(&namespace) {
+                row.sequence_bound = bound;
+            }
+        }
+        let (mut batch, mut before) = (WriteBatch::new(), plan.before);
+        for split in &plan.missed_splits {
+            replicas::create_heir(&mut batch, self.engine.as_ref(), &before, split)
+                .map_err(io::Error::other)?;
+            before.namespaces.remove(&NamespaceId(split.namespace_id));
+        }
+        owned::delete(&mut batch, owned::replicated(&before, &plan.kept));
+        self.replace(mark, batch).await
     }
 
     /// Commits the batches that `next` returns, until it returns `None`.
@@ -262,12 +306,12 @@ impl Installer {
         }
     }
 
-    async fn replace(&self, mark: raft::InstallMark) -> io::Result<()> {
-        let (region, slot) = (self.region(), RegionId(mark.slot));
+    /// Sets the marker along with `batch`, and writes the snapshot's rows.
+    async fn replace(&self, mark: raft::InstallMark, mut batch: WriteBatch) -> io::Result<()> {
+        let (region, home, slot) = (self.region(), self.home(), RegionId(mark.slot));
         let kept = mark.kept.iter().copied().map(NamespaceId).collect();
         let ranges = self.ranges(&kept, mark.first);
         let key = store_keys::installing(region);
-        let mut batch = WriteBatch::new();
         batch.put(Family::Region, key.clone(), mark.encode_to_vec());
         batch.delete(Family::Region, store_keys::received(region));
         let (view, mut to_delete) = (self.engine.as_ref(), Vec::new());
@@ -275,23 +319,20 @@ impl Installer {
             // The origin logs no longer describe the data, and stored responses may be for quarantined writes.
             let is_answered = mark.answered.contains(namespace);
             let namespace = NamespaceId(*namespace);
-            to_delete.push((Family::OriginLog, eventual_layout::all_entries(region, namespace)));
+            to_delete.push((Family::OriginLog, eventual_layout::all_entries(home, namespace)));
             if !is_answered {
                 to_delete.extend(
-                    dropping::response_ranges(view, region, namespace).map_err(io::Error::other)?,
+                    dropping::response_ranges(view, &self.descriptor, namespace)
+                        .map_err(io::Error::other)?,
                 );
             }
         }
         for namespace in &mark.dropped {
-            let local = dropping::local_namespace_ranges(view, region, NamespaceId(*namespace));
+            let local =
+                dropping::local_namespace_ranges(view, &self.descriptor, NamespaceId(*namespace));
             to_delete.extend(local.map_err(io::Error::other)?);
         }
-        for (family, range) in ranges.iter().chain(&to_delete) {
-            // All of these ranges are bounded.
-            if let Some(end) = &range.end {
-                batch.delete_range(*family, range.start.clone(), end.clone());
-            }
-        }
+        owned::delete(&mut batch, to_delete);
         // No sync is needed. The batches share one write-ahead log, so a crash leaves a prefix of them, and any
         // non-empty prefix includes the marker.
         self.commit(batch, Durability::Written).await?;
@@ -305,13 +346,13 @@ impl Installer {
             self.commit(batch, Durability::Written).await?;
         }
         for namespace in mark.local.keys() {
-            let mut snapshot_check = SnapshotCheck::new(region, NamespaceId(*namespace));
+            let mut snapshot_check = SnapshotCheck::new(home, NamespaceId(*namespace));
             self.commit_batches(Durability::Written, move |view| snapshot_check.next_batch(view))
                 .await?;
         }
         let mut batch = WriteBatch::new();
         for (namespace, row) in &mark.local {
-            let key = eventual_layout::state(region, NamespaceId(*namespace));
+            let key = eventual_layout::state(home, NamespaceId(*namespace));
             batch.put(Family::Region, key, row.encode_to_vec());
         }
         batch.delete(Family::Region, key);
@@ -347,24 +388,30 @@ type Records = Box<dyn Iterator<Item = Result<SnapshotItem, StorageError>> + Sen
 struct SnapshotStates {
     namespaces: BTreeMap<NamespaceId, NamespaceState>,
     dropped: BTreeSet<NamespaceId>,
+    splits: BTreeMap<NamespaceId, raft::Split>,
     local: BTreeMap<NamespaceId, EventualState>,
 }
 
 /// Verifies that the records are a complete snapshot of this region that ends at `last`. Changes nothing.
 fn check(
-    region: RegionId,
+    descriptor: &RegionDescriptor,
     ranges: &[(Family, KeyRange)],
     last: Option<rdb_raft::LogId>,
     records: Records,
 ) -> Result<SnapshotStates, StorageError> {
+    let region = RegionId(descriptor.id);
     let corruption =
         |why: String| StorageError::corruption(format!("a snapshot of region {region}"), why);
-    let states = eventual_layout::states(region);
+    let states = eventual_layout::states(home(descriptor));
+    let mut with_records = BTreeSet::new();
     let (mut applied, mut found) = (None, SnapshotStates::default());
     for item in records {
         let item = item?;
         if !in_ranges(ranges, &item) {
             return Err(corruption("it holds a row that does not belong to it".into()));
+        }
+        if item.family == Family::Data {
+            with_records.insert(GlobalKey::from_bytes(item.key.clone()).map(|it| it.namespace()));
         }
         if item.family != Family::Region || item.key == eventual_layout::ids(region) {
             continue;
@@ -385,6 +432,10 @@ fn check(
             Some(namespace) => {
                 let row = raft::RegionNamespaceRow::decode(item.value)
                     .map_err(|error| corruption(error.to_string()))?;
+                if let Some(split) = row.split {
+                    found.splits.insert(namespace, split);
+                    continue;
+                }
                 if row.dropped {
                     found.dropped.insert(namespace);
                     continue;
@@ -395,6 +446,9 @@ fn check(
                 found.namespaces.insert(namespace, state);
             }
         }
+    }
+    if !with_records.iter().all(|it| it.is_some_and(|it| found.namespaces.contains_key(&it))) {
+        return Err(corruption("it holds records of another region's namespace".into()));
     }
     if applied != last {
         return Err(corruption(format!("it ends at {applied:?} but says {last:?}")));

@@ -14,9 +14,12 @@
 //! ([`crate::removals`]).
 //!
 //! Like `data`, all kinds are grouped by namespace, so a mode switch transfers ownership without rewriting them.
+//! So does a split: only the `region` family uses a region's own id, and the others use its [home](crate::placement::home).
 
 pub mod eventual;
+pub mod owned;
 
+use crate::placement::home;
 use bytes::{BufMut, Bytes, BytesMut};
 use rdb_proto::raft::{RegionDescriptor, WriteOp};
 use rdb_storage::{Family, KeyRange};
@@ -190,13 +193,13 @@ pub fn parts<'a>(
     (reached >= end.min(KEY_SPACE_END)).then_some(parts)
 }
 
-/// The ranges in a region's snapshot, in stream order. An install replaces all of them, except for the eventual
-/// namespaces in `kept`, whose local data stays.
+/// The ranges that a region's snapshot may have rows in, except for the eventual namespaces in `kept`. Other regions may
+/// have rows there too; see [`owned`].
 pub(crate) fn replicated_ranges(
     descriptor: &RegionDescriptor,
     kept: &BTreeSet<NamespaceId>,
 ) -> Vec<(Family, KeyRange)> {
-    let id = RegionId(descriptor.id);
+    let id = home(descriptor);
     let prefix = region(id);
     let without = |family: Family, whole: KeyRange, range_of: &dyn Fn(NamespaceId) -> KeyRange| {
         let parts = subtract_ranges(whole, kept.iter().map(|namespace| range_of(*namespace)));
@@ -212,18 +215,19 @@ pub(crate) fn replicated_ranges(
     ranges.extend(without(Family::Expiry, KeyRange::prefix(&prefix), &index));
     ranges.push((Family::RequestIds, KeyRange::prefix(&prefix)));
     ranges.push((Family::Conflicts, eventual::quarantined_in(id)));
-    ranges.push((Family::Region, KeyRange::prefix(&prefix)));
+    ranges.push((Family::Region, KeyRange::prefix(&region(RegionId(descriptor.id)))));
     let states = KeyRange::prefix(&eventual::states(id));
     ranges.extend(without(Family::Region, states, &state));
     ranges
 }
 
-/// The rows that a new replica's first snapshot has in addition: the source's own conflict logs and eventual request ids.
-pub fn local_ranges(id: RegionId) -> Vec<(Family, KeyRange)> {
+/// The further ranges of a new replica's first snapshot: the source's own conflict logs and eventual request ids.
+pub(crate) fn local_ranges(descriptor: &RegionDescriptor) -> Vec<(Family, KeyRange)> {
+    let id = home(descriptor);
     vec![
         (Family::RequestIds, KeyRange::prefix(&region(eventual::with_top_bit(id)))),
         (Family::Conflicts, KeyRange::prefix(&region(id))),
-        (Family::Region, KeyRange::prefix(&eventual::ids(id))),
+        (Family::Region, KeyRange::prefix(&eventual::ids(RegionId(descriptor.id)))),
     ]
 }
 
@@ -323,6 +327,7 @@ mod tests {
             start: Bytes::copy_from_slice(start.as_bytes()),
             end: Bytes::copy_from_slice(end.as_bytes()),
             generation: 1,
+            ..Default::default()
         };
         let all = [region(2, "", "f"), region(3, "f", "p"), region(4, "p", "")];
         let ranges = [("a", "z"), ("a", "c"), ("f", "p"), ("g", "q")];
@@ -366,6 +371,7 @@ mod tests {
             start: GlobalKey::namespace_start(NamespaceId(1)),
             end: Bytes::new(),
             generation: 1,
+            ..Default::default()
         };
         let region = RegionId(2);
         let holds = |kept: &[u32], namespace| {
@@ -419,6 +425,7 @@ mod tests {
             start: Bytes::from_static(b"b"),
             end: Bytes::new(),
             generation: 1,
+            ..Default::default()
         };
         assert!(covers(&open, b"b") && covers(&open, &[0xff; 9]) && !covers(&open, b"a"));
         let closed = RegionDescriptor { end: Bytes::from_static(b"d"), ..open };

@@ -9,6 +9,7 @@
 //! | [`switching`], [`modes`] | a mode switch within one region, and across regions |
 //! | [`member_steps`] | the next step of a join, a removal or a change of role |
 //! | [`meta`] | the meta region's tables of namespaces and stores |
+//! | [`placement`], [`replicas`] | which stores shall hold each region, and which regions one store holds |
 //! | [`history`], [`change`] | recent changes, for watches |
 //! | [`session`] | what a read with a session token must wait for |
 //! | [`scrub`] | reading all rows to find corruption |
@@ -33,8 +34,11 @@ pub mod member_steps;
 pub mod members;
 pub mod meta;
 pub mod modes;
+pub mod placement;
 pub mod quarantine;
+pub mod recovery;
 pub mod removals;
+pub mod replicas;
 pub mod request_ids;
 pub mod scrub;
 pub mod session;

@@ -12,8 +12,9 @@ use crate::apply::Applier;
 use crate::eventual::EventualState;
 use crate::history::History;
 use crate::install::Installer;
-use crate::layout;
+use crate::layout::owned;
 use crate::meta::MetaState;
+use crate::replicas;
 use crate::state::RegionState;
 use crate::switching;
 use futures::future::BoxFuture;
@@ -31,6 +32,7 @@ use rdb_types::{GlobalKey, Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use tokio::sync::Notify;
 
 /// The maximum number of entries applied in one batch.
 const ENTRIES_PER_BATCH: usize = 256;
@@ -47,8 +49,8 @@ pub trait SnapshotSource: Send + Sync {
 pub enum Wanted {
     /// One that includes the entry at this index.
     Through(u64),
-    /// A new replica's first: taken after the entry that adds the replica, with [`layout::local_ranges`].
-    First,
+    /// A new replica's first: taken after the entry that adds the replica, and this index, with [`owned::local`].
+    First(u64),
 }
 
 /// Receives the index of an entry that changed the meta region's tables, and the tables before and after it. It must not
@@ -69,6 +71,14 @@ pub struct RegionMachine {
     /// A snapshot from the leader that is accepted but not installed yet.
     received: Option<SnapshotMeta>,
     meta_observer: Option<MetaObserver>,
+    /// Notified when a split may have created a replica.
+    births: Arc<Notify>,
+}
+
+impl Drop for RegionMachine {
+    fn drop(&mut self) {
+        self.cell.record_stop();
+    }
 }
 
 impl RegionMachine {
@@ -98,7 +108,7 @@ impl RegionMachine {
         spool.discard(state.id())?;
         spool.discard(installer.fetched_slot())?;
         let history = History::open(&state, |namespace| {
-            EventualState::load(state.id(), namespace, engine.as_ref())
+            EventualState::load(state.home(), namespace, engine.as_ref())
         })
         .map_err(io::Error::other)?;
         let cell = Arc::new(SummaryCell::new(&state, history));
@@ -113,12 +123,24 @@ impl RegionMachine {
             snapshots_in_flight: InFlightSnapshots::default(),
             received: None,
             meta_observer: None,
+            births: Arc::default(),
         })
     }
 
     /// Reports each later change of the meta region's tables to `observer`.
     pub fn observe_meta(&mut self, observer: MetaObserver) {
         self.meta_observer = Some(observer);
+    }
+
+    /// Notifies `births` whenever a split may have created a replica on this store.
+    pub fn observe_splits(&mut self, births: Arc<Notify>) {
+        self.births = births;
+    }
+
+    /// Durably deletes the replica. `may_return` says whether the region still exists.
+    pub async fn erase(self, may_return: bool) -> Result<(), StorageError> {
+        let batch = replicas::erase(self.engine.as_ref(), self.me, &self.state, may_return)?;
+        self.committer.commit(batch, Durability::Synced).await
     }
 
     /// The last entry that was applied.
@@ -149,7 +171,7 @@ impl RegionMachine {
         if switching::take(&mut state.clone(), &self.state.members(), step).is_err() {
             return Ok(None);
         }
-        let local = EventualState::load(self.state.id(), namespace, self.engine.as_ref())
+        let local = EventualState::load(self.state.home(), namespace, self.engine.as_ref())
             .map_err(io::Error::other)?;
         Ok(switching::check_can_seal(state, self.me, seal, &local).err())
     }
@@ -165,7 +187,7 @@ impl RegionMachine {
             "this replica needs a snapshot resync; writes that no other replica has will be quarantined"
         );
         self.cell.begin_resync(why);
-        self.fetch(Wanted::Through(index)).await?;
+        self.fetch(Wanted::Through(index), std::future::pending()).await?;
         tracing::info!(region = region.0, index, "snapshot resync complete");
         Ok(())
     }
@@ -174,18 +196,30 @@ impl RegionMachine {
     ///
     /// It must not start from the log instead. The log does not hold eventual data, and origin logs alone could bring back
     /// a record whose tombstone the others have collected.
-    pub async fn take_first_snapshot(&mut self) -> io::Result<()> {
+    /// The snapshot includes the entry at `min_index`. If `cancelled` resolves before it has arrived, this fails.
+    pub async fn take_first_snapshot(
+        &mut self,
+        min_index: u64,
+        cancelled: impl Future<Output = ()>,
+    ) -> io::Result<()> {
         if self.state.applied.is_some() {
             return Ok(());
         }
         let region = self.state.id().0;
         tracing::info!(region, "fetching the region's data from another store");
-        self.fetch(Wanted::First).await?;
+        // A replica that missed its split has a namespace already, and perhaps eventual writes that only it holds.
+        let is_heir = self.state.meta.is_none() && !self.state.namespaces.is_empty();
+        let wanted = if is_heir { Wanted::Through(min_index) } else { Wanted::First(min_index) };
+        self.fetch(wanted, cancelled).await?;
         tracing::info!(region, "installed the region's data");
         Ok(())
     }
 
-    async fn fetch(&mut self, wanted: Wanted) -> io::Result<()> {
+    async fn fetch(
+        &mut self,
+        wanted: Wanted,
+        cancelled: impl Future<Output = ()>,
+    ) -> io::Result<()> {
         let Some(source) = &self.source else {
             return Err(io::Error::other(format!(
                 "region {} needs a snapshot, but there is no other replica",
@@ -193,8 +227,12 @@ impl RegionMachine {
             )));
         };
         let slot = self.installer.fetched_slot();
-        let meta = source.fetch(wanted, slot).await?;
-        self.install(&meta, slot, wanted == Wanted::First).await
+        let meta = tokio::select! {
+            biased;
+            () = cancelled => return Err(io::Error::other("the replica is no longer wanted")),
+            meta = source.fetch(wanted, slot) => meta?,
+        };
+        self.install(&meta, slot, matches!(wanted, Wanted::First(_))).await
     }
 
     /// Replaces the region with a spooled snapshot.
@@ -223,6 +261,7 @@ impl RegionMachine {
         self.state = state;
         self.reset_history(&replacing).await?;
         self.cell.replace(&self.state);
+        self.births.notify_one();
         Ok(())
     }
 
@@ -233,7 +272,7 @@ impl RegionMachine {
         let states = self.state.namespaces.keys();
         let kept = states.filter(|namespace| !replaced.contains(namespace));
         let load =
-            |namespace| EventualState::load(self.state.id(), namespace, self.engine.as_ref());
+            |namespace| EventualState::load(self.state.home(), namespace, self.engine.as_ref());
         let result = self.cell.history().replace(&self.state, &kept.copied().collect(), load);
         result.map_err(io::Error::other)
     }
@@ -246,6 +285,7 @@ impl RegionMachine {
     }
 }
 
+#[expect(clippy::large_enum_variant, reason = "nearly every entry is a command")]
 enum Decoded {
     Command(raft::Command),
     Nothing,
@@ -256,7 +296,10 @@ impl Decoded {
     fn changes_owner(&self) -> bool {
         let dropped = match self {
             Decoded::Command(command) => {
-                matches!(command.kind, Some(command::Kind::DropNamespace(_)))
+                matches!(
+                    command.kind,
+                    Some(command::Kind::DropNamespace(_) | command::Kind::SplitOff(_))
+                )
             }
             Decoded::Nothing => false,
         };
@@ -351,6 +394,11 @@ impl StateMachine for RegionMachine {
                     };
                     applier.applied(entry.log_id, membership);
                     let before = applier.tables().cloned();
+                    // A watch of the namespace must not pass the position at which the child continues.
+                    let ends_batch = matches!(
+                        &decoded,
+                        Decoded::Command(raft::Command { kind: Some(command::Kind::SplitOff(_)) })
+                    );
                     let outcome =
                         Self::apply_one(&mut applier, decoded).map_err(io::Error::other)?;
                     if let (Some(before), Some(after)) = (&before, applier.tables())
@@ -364,6 +412,7 @@ impl StateMachine for RegionMachine {
                     }
                     // Take only entries that are ready. A batch never waits for one.
                     if applier.entries() < ENTRIES_PER_BATCH
+                        && !ends_batch
                         && let Some(Some(item)) = entries.next().now_or_never()
                     {
                         let item = item?;
@@ -385,6 +434,9 @@ impl StateMachine for RegionMachine {
             };
             self.committer.write_inline(batch).await.map_err(io::Error::other)?;
             self.cell.publish(&self.state, &touched, changes);
+            if owner.is_some() {
+                self.births.notify_one();
+            }
             drop(owner);
             for (responder, outcome) in answers {
                 responder.send(outcome);
@@ -408,7 +460,7 @@ impl StateMachine for RegionMachine {
         if is_eventual {
             id = format!("{id}-{:016x}", rdb_runtime::tasks::random().next_u64());
         }
-        let ranges = layout::replicated_ranges(&self.state.descriptor, &BTreeSet::new());
+        let ranges = owned::replicated(&self.state, &BTreeSet::new());
         let view = self.engine.snapshot_without_logs();
         if is_eventual {
             // Nothing leaves a store before it is synced.

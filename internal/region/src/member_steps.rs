@@ -5,6 +5,8 @@
 //! remove    Retire, (each eventual namespace is sealed), TransferLeader, Demote, RemoveLearner
 //! ```
 //!
+//! Once placement is enabled, [`planned`] follows the region's plan instead.
+//!
 //! # Invariants
 //!
 //! - Voters change only if a majority of the resulting voters has caught up.
@@ -12,13 +14,16 @@
 //! - A store is removed only if the table says so, so a stale table cannot undo a join.
 //! - No change is proposed during a seal. One may still commit during a seal, which is safe.
 
+pub mod planned;
+
 use crate::Summary;
 use crate::members::stores_from_wire;
 use crate::meta::MetaState;
 use crate::meta::members::is_abandoned;
 use crate::switching::Members;
 use rdb_proto::raft::{MemberState, StoreRow};
-use rdb_types::StoreId;
+use rdb_raft::LogId;
+use rdb_types::{Mode, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -37,6 +42,15 @@ pub enum Step {
     Demote(StoreId),
     /// Stop replicating to a store.
     RemoveLearner(StoreId),
+    /// Give a voter's vote to a learner.
+    Exchange {
+        /// The voter.
+        from: StoreId,
+        /// The learner.
+        to: StoreId,
+    },
+    /// Record in the map that a store is no longer a replica.
+    RecordRemoval(StoreId),
     /// Complete an interrupted change of the voters.
     LeaveJoint,
 }
@@ -76,9 +90,13 @@ impl fmt::Display for Health {
 pub struct Region {
     me: StoreId,
     members: Members,
-    is_joint: bool,
+    /// The entry that last changed the members.
+    pub last_change: Option<LogId>,
+    /// Whether a change of voters is incomplete.
+    pub is_joint: bool,
     /// Whether a namespace is being sealed.
     pub is_sealing: bool,
+    has_eventual: bool,
     retired: BTreeSet<StoreId>,
     /// For each namespace that needs a fence, the stores that the fence may leave out.
     fences_due: Vec<BTreeSet<StoreId>>,
@@ -102,6 +120,18 @@ impl Next {
     pub fn is_idle(&self) -> bool {
         self.step.is_none() && self.waits.is_empty()
     }
+
+    /// Keeps the first step that may be taken now.
+    fn add(&mut self, region: &Region, store: StoreId, decision: Decision) {
+        match decision {
+            Ok(Some(step)) if matches!(step, Step::Retire(_)) || !region.is_sealing => {
+                self.step.get_or_insert(step);
+            }
+            Ok(Some(_)) => drop(self.waits.insert(store, "a namespace is being sealed".to_owned())),
+            Ok(None) => {}
+            Err(why) => drop(self.waits.insert(store, why)),
+        }
+    }
 }
 
 /// A store's next step, or why it must wait.
@@ -121,16 +151,7 @@ pub fn next(tables: &MetaState, region: &Region) -> Next {
                 region.step_for_leaving(tables, *store, row)
             }
         };
-        match decision {
-            Ok(Some(step)) if matches!(step, Step::Retire(_)) || !region.is_sealing => {
-                next.step.get_or_insert(step);
-            }
-            Ok(Some(_)) => {
-                drop(next.waits.insert(*store, "a namespace is being sealed".to_owned()))
-            }
-            Ok(None) => {}
-            Err(why) => drop(next.waits.insert(*store, why)),
-        }
+        next.add(region, *store, decision);
     }
     next
 }
@@ -142,13 +163,20 @@ impl Region {
         Region {
             me,
             members: summary.members(),
+            last_change: *summary.membership.log_id(),
             is_joint: summary.membership.membership().get_joint_config().len() > 1,
             is_sealing: states().any(|state| state.sealing.is_some()),
+            has_eventual: states().any(|state| state.mode == Mode::Eventual),
             retired: summary.retired.clone(),
             fences_due: states().filter_map(|state| state.fence_due.clone()).collect(),
             data_replicas: None,
             health: BTreeMap::new(),
         }
+    }
+
+    /// Whether a seal is in progress or due.
+    pub fn is_fencing(&self) -> bool {
+        self.is_sealing || !self.fences_due.is_empty()
     }
 
     fn health(&self, store: StoreId) -> Health {
@@ -169,7 +197,7 @@ impl Region {
             };
         }
         match (self.members.voters.contains(&store), row.non_voting) {
-            (true, true) => self.demote(tables, store),
+            (true, true) => self.demote(&tables.voters(), store),
             (false, false) if self.health(store) != Health::CaughtUp => {
                 Err(format!("store {store} {}", self.health(store)))
             }
@@ -209,18 +237,17 @@ impl Region {
             _ => {}
         }
         match self.members.voters.contains(&store) {
-            true => self.demote(tables, store),
+            true => self.demote(&tables.voters(), store),
             false => Ok(Some(Step::RemoveLearner(store))),
         }
     }
 
-    fn demote(&self, tables: &MetaState, store: StoreId) -> Decision {
+    fn demote(&self, staying: &BTreeSet<StoreId>, store: StoreId) -> Decision {
         let others = self.members.voters.iter().copied().filter(|voter| *voter != store);
         self.has_quorum(others.clone())?;
         if store != self.me {
             return Ok(Some(Step::Demote(store)));
         }
-        let staying = tables.voters();
         let mut successors = others.filter(|voter| staying.contains(voter));
         let successor = successors.find(|voter| self.health(*voter) == Health::CaughtUp);
         let successor = successor.ok_or("no other voter can take over leadership yet")?;

@@ -1,6 +1,6 @@
 //! The meta region's tables (namespaces, stores, tokens, region map) and the commands that change them.
 //!
-//! Mode commands are in [`modes`], membership commands in [`members`], and token commands in [`auth`].
+//! Mode commands are in [`modes`], membership commands in [`members`], and token commands in [`auth`]. The map of regions has its own module too.
 //! The rows are ordinary records of namespace 0, so snapshots, digests and reads
 //! need no special cases.
 //!
@@ -13,13 +13,17 @@
 pub mod auth;
 pub mod members;
 pub mod modes;
+pub mod placement;
+mod recovery;
 
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::{convert, raft};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, KeyRange, StorageError, View};
-use rdb_types::{Atomics, GlobalKey, Mode, NamespaceId, NamespaceName, Reason, Record, StoreId};
+use rdb_types::{
+    Atomics, GlobalKey, Mode, NamespaceId, NamespaceName, Reason, Record, RegionId, StoreId,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -40,12 +44,19 @@ pub struct MetaState {
     pub stores: BTreeMap<StoreId, raft::StoreRow>,
     /// Former members.
     pub removed: BTreeMap<StoreId, raft::StoreRow>,
+    /// The map of regions. It is empty until placement is enabled.
+    pub plans: BTreeMap<RegionId, raft::RegionPlan>,
     /// The tokens.
     pub auth: Arc<auth::AuthState>,
 }
 
 /// Rows to write, by user key in namespace 0.
 pub type Rows = Vec<(Bytes, Bytes)>;
+
+/// Whether an entry of [`Rows`] deletes its row.
+pub(crate) fn deletes(key: &[u8], value: &[u8]) -> bool {
+    key.starts_with(placement::PLAN) && value.is_empty()
+}
 
 /// The settings that decide which writes a namespace accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +96,9 @@ impl MetaState {
             let row = raft::NamespaceRow::decode(value)?;
             self.by_name.insert(row.name.clone(), NamespaceId(row.id));
             self.namespaces.insert(NamespaceId(row.id), row);
+        } else if key.starts_with(placement::PLAN) {
+            let plan = raft::RegionPlan::decode(value)?;
+            self.plans.insert(RegionId(plan.id), plan);
         } else if key == auth::AUTH {
             Arc::make_mut(&mut self.auth).row = raft::AuthRow::decode(value)?;
         } else if key.starts_with(auth::TOKEN) {
@@ -192,6 +206,7 @@ impl MetaState {
             default_mode: bootstrap.default_mode,
             last_backup_ms: 0,
             numbered_databases: bootstrap.numbered_databases,
+            placement: None,
         };
         self.put_cluster(&mut rows, row);
         rows
@@ -222,6 +237,7 @@ impl MetaState {
                     || row.mode == convert::mode_to_wire(mode)
                         && same_policies(row.policies.as_ref(), command.policies.as_ref())
                         && (!names_atomics || row.atomics() == atomics)
+                        && command.replicas.is_none_or(|replicas| replicas == row.replicas)
                 {
                     return Ok((row.clone(), Rows::new()));
                 }
@@ -244,9 +260,14 @@ impl MetaState {
             _ => {}
         }
         let first_epoch = known.map_or(0, |deleted| deleted.last_epoch + 1);
-        let mut rows = Rows::new();
+        // Otherwise its admin could escape the quota by recreating it.
+        let (quota, mut rows) = (known.and_then(|deleted| deleted.quota), Rows::new());
+        let (replicas, region_id) = self.place(&mut rows, command, mode)?;
+        let cluster = self.cluster.clone().unwrap_or(cluster);
         let row = raft::NamespaceRow {
             id: cluster.next_namespace_id,
+            replicas,
+            region_id,
             name: name.as_str().to_owned(),
             mode: convert::mode_to_wire(mode),
             target: convert::mode_to_wire(mode),
@@ -256,8 +277,7 @@ impl MetaState {
             }),
             from_default: convert::mode(command.mode).is_none(),
             first_epoch,
-            // Otherwise its admin could escape the quota by recreating it.
-            quota: known.and_then(|deleted| deleted.quota),
+            quota,
             ..raft::NamespaceRow::default()
         };
         self.put_namespace(&mut rows, row.clone());
@@ -408,6 +428,7 @@ impl MetaState {
         let row = raft::NamespaceRow { last_epoch: settle.last_epoch.max(1), ..known };
         let mut rows = Rows::new();
         self.put_namespace(&mut rows, row.clone());
+        self.delete_region_of(&mut rows, row.id);
         Ok((row, rows))
     }
 
@@ -440,6 +461,7 @@ impl MetaState {
             wire_minor: command.wire_minor,
             version: command.version.clone(),
             http_address: command.http_address.clone(),
+            zone: command.zone.clone(),
             registered: true,
             ..before.clone()
         };
@@ -520,7 +542,7 @@ mod tests {
     }
 
     fn create(name: &str, from_default: bool) -> raft::CreateNamespaceCommand {
-        raft::CreateNamespaceCommand { name: name.into(), mode: 0, policies: None, from_default }
+        raft::CreateNamespaceCommand { name: name.into(), from_default, ..Default::default() }
     }
 
     #[test]

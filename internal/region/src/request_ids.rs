@@ -8,6 +8,7 @@
 //! `rdb-client`. Other ids are treated as new after the retention period.
 
 use crate::layout;
+use crate::layout::owned::{self, Runs};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{self, write_result::Applied};
@@ -200,11 +201,11 @@ impl IdTable {
     }
 
     /// Starts a new generation if the current one is old or full, and drops the previous one. Called once per write
-    /// batch, before its ids are looked up.
+    /// batch, before its ids are looked up. `owned` gives the namespaces whose ids belong to this table.
     pub(crate) fn rotate_generation(
         &mut self,
         batch: &mut WriteBatch,
-        region: RegionId,
+        (region, owned): (RegionId, impl FnOnce() -> Runs),
         now: Timestamp,
         retention_ms: u64,
     ) {
@@ -217,11 +218,8 @@ impl IdTable {
             return;
         }
         if let Some(evicted) = self.generation.checked_sub(1) {
-            batch.delete_range(
-                Family::RequestIds,
-                layout::request_ids(region, evicted),
-                layout::request_ids(region, evicted + 1),
-            );
+            let ranges = owned().under(&layout::request_ids(region, evicted)).into_iter();
+            owned::delete(batch, ranges.map(|range| (Family::RequestIds, range)));
             // This drops every id applied before the current generation began.
             self.evicted_through_ms = self.evicted_through_ms.max(self.started_ms);
         }

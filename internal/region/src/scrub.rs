@@ -41,6 +41,7 @@ pub enum Step {
 /// A scrub of one replica.
 pub struct Scrub {
     region: RegionId,
+    home: RegionId,
     /// Ranges that were not started. Those of the data family name their namespace.
     pending: Vec<(Family, KeyRange, Option<NamespaceId>)>,
     current: Option<Cursor>,
@@ -72,17 +73,32 @@ enum StoredState {
 impl Scrub {
     /// Prepares a scrub of the records of `namespaces`, and of the region's rows in all other families.
     pub fn new(descriptor: &RegionDescriptor, namespaces: &[NamespaceId]) -> Scrub {
-        let region = RegionId(descriptor.id);
-        let mut pending = Vec::new();
+        let (region, home) = (RegionId(descriptor.id), crate::placement::home(descriptor));
+        let (mut pending, owned) = (Vec::new(), layout::owned::Runs::of(namespaces));
+        let inherited =
+            |prefix: &[u8]| if home == region { Vec::new() } else { owned.under(prefix) };
         for family in Family::ALL.into_iter().filter(|it| *it != Family::Data) {
             for id in [region, eventual_layout::with_top_bit(region)] {
                 pending.push((family, KeyRange::prefix(&layout::region(id)), None));
+            }
+            for id in [home, eventual_layout::with_top_bit(home)] {
+                let ranges = match family {
+                    Family::Expiry | Family::Conflicts | Family::OriginLog => {
+                        inherited(&layout::region(id))
+                    }
+                    // They are grouped by generation first.
+                    Family::RequestIds if home != region => {
+                        vec![KeyRange::prefix(&layout::region(id))]
+                    }
+                    _ => Vec::new(),
+                };
+                pending.extend(ranges.into_iter().map(|range| (family, range, None)));
             }
         }
         // The meta region's scrub covers the rows that belong to the store.
         let local = match region {
             RegionId::META => store_keys::row(""),
-            _ => eventual_layout::states(region),
+            _ => eventual_layout::states(home),
         };
         pending.push((Family::Region, KeyRange::prefix(&local), None));
         for namespace in namespaces {
@@ -93,7 +109,7 @@ impl Scrub {
             let range = layout::intersect(descriptor, &whole);
             pending.push((Family::Data, range, Some(*namespace)));
         }
-        Scrub { region, pending, current: None }
+        Scrub { region, home, pending, current: None }
     }
 
     /// Reads the next piece. Blocks on the disk.
@@ -161,7 +177,7 @@ impl Scrub {
             None => range.start.clone(),
         });
         let recount = match namespace {
-            Some(namespace) => Recount::start(self.region, namespace, snapshot)?,
+            Some(namespace) => Recount::start((self.region, self.home), namespace, snapshot)?,
             None => None,
         };
         self.current = Some(Cursor { family, range, recount });
@@ -172,7 +188,7 @@ impl Scrub {
 impl Recount {
     /// Returns `None` if the replica does not hold the namespace.
     fn start(
-        region: RegionId,
+        (region, home): (RegionId, RegionId),
         namespace: NamespaceId,
         snapshot: Arc<dyn View>,
     ) -> Result<Option<Recount>, StorageError> {
@@ -182,14 +198,14 @@ impl Recount {
         };
         let unreadable = || corrupt(region, namespace, "its state cannot be decoded".to_owned());
         let row = RegionNamespaceRow::decode(row).map_err(|_| unreadable())?;
-        if row.dropped {
+        if row.dropped || row.split.is_some() {
             return Ok(None);
         }
         let state = NamespaceState::from_row(&row).ok_or_else(unreadable)?;
         let stored = match state.mode {
             Mode::Strong => StoredState::Strong(state),
             Mode::Eventual => {
-                StoredState::Eventual(EventualState::load(region, namespace, snapshot.as_ref())?)
+                StoredState::Eventual(EventualState::load(home, namespace, snapshot.as_ref())?)
             }
         };
         Ok(Some(Recount {

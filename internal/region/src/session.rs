@@ -159,6 +159,9 @@ pub fn evaluate(token: &SessionToken, local: LocalState<'_>) -> Verdict {
                 continue;
             }
             let beyond = fence_ending_period(since, fences).map(|fence| fence.vector.missing(seen));
+            // Each move of a replica adds a fence, so old ones are soon gone.
+            let complete_since = state.and_then(|state| state.complete_since);
+            let beyond = beyond.or(complete_since.filter(|first| since >= *first).map(|_| 0));
             lost |= beyond != Some(0);
             writes = writes.zip(beyond).map(|(sum, beyond)| sum + beyond);
         }
@@ -366,6 +369,16 @@ mod tests {
         // The latest writes are also checked once their period has ended.
         let sealed = state(Mode::Strong, 6, &[(3, &[(1, 6)]), (6, &[(1, 8)])]);
         assert_eq!(verdict_for(&fresh, &sealed, 7, &[]), Verdict::Ready);
+    }
+
+    #[test]
+    fn a_dropped_fence_is_no_loss_if_no_seal_since_left_a_store_out() {
+        let ends: Vec<_> = (5..).take(FENCES_KEPT).map(|seal| (3 * seal, &[(1, 9)][..])).collect();
+        let old = |since| token(since + 1).with_writes(Epoch(since), &vector(&[(1, 5)]));
+        let state =
+            NamespaceState { complete_since: Some(Epoch(6)), ..state(Mode::Strong, 36, &ends) };
+        assert_eq!(verdict_for(&old(6), &state, 0, &[]), Verdict::Ready);
+        assert!(matches!(verdict_for(&old(3), &state, 0, &[]), Verdict::Lost { .. }));
     }
 
     #[test]

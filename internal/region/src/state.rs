@@ -8,6 +8,7 @@ use crate::eventual::EventualState;
 use crate::layout;
 use crate::members::{Members, stores_from_wire, stores_to_wire};
 use crate::meta::MetaState;
+use crate::placement::home;
 use crate::request_ids::IdTable;
 use bytes::Bytes;
 use prost::Message;
@@ -65,6 +66,8 @@ pub struct NamespaceState {
     /// Set if a store was retired during this eventual period, which must therefore end with a seal: the stores that the
     /// seal may leave out.
     pub fence_due: Option<BTreeSet<StoreId>>,
+    /// Every seal after the one of this epoch included all replicas, so it quarantined nothing. `None` if the last did not.
+    pub complete_since: Option<Epoch>,
 }
 
 /// Size accounting for the bounded, replicated list of quarantined writes.
@@ -123,6 +126,7 @@ impl NamespaceState {
             changed: Some((1, 0)),
             restore: None,
             fence_due: None,
+            complete_since: None,
         }
     }
 
@@ -213,6 +217,8 @@ impl NamespaceState {
                 .fence_due
                 .as_ref()
                 .map(|missing| raft::FenceDue { accept_missing: stores_to_wire(missing) }),
+            complete_since: self.complete_since.map(|epoch| epoch.0),
+            split: None,
         }
     }
 
@@ -248,6 +254,7 @@ impl NamespaceState {
             },
             changed: (row.changed_index > 0).then_some((row.changed_index, row.changed_next)),
             restore: row.restore.clone(),
+            complete_since: row.complete_since.map(Epoch),
             fence_due: match &row.fence_due {
                 Some(due) => Some(stores_from_wire(&due.accept_missing)?),
                 None => None,
@@ -278,6 +285,8 @@ pub struct RegionState {
     /// Deleted namespaces with their last epochs (0 if never installed). Ids are never reused, so these are never
     /// installed again.
     pub dropped: BTreeMap<NamespaceId, Epoch>,
+    /// The namespaces that other regions have taken over.
+    pub splits: BTreeMap<NamespaceId, raft::Split>,
     /// Strong namespaces that may still hold dead records from their last eventual period. Local to this replica, and
     /// invisible to clients.
     pub unswept: BTreeSet<NamespaceId>,
@@ -310,10 +319,11 @@ pub fn time_and_revision(
 /// # Errors
 /// The namespace's state is unreadable or corrupt.
 pub fn collections(
-    region: RegionId,
+    descriptor: &RegionDescriptor,
     namespace: NamespaceId,
     view: &dyn View,
 ) -> Result<u64, StorageError> {
+    let region = RegionId(descriptor.id);
     let stored = view.get(Family::Region, &layout::region_namespace(region, namespace))?;
     let row = raft::RegionNamespaceRow::decode(stored.unwrap_or_default());
     let row = row.map_err(|error| {
@@ -322,7 +332,7 @@ pub fn collections(
     let count = row.collections.unwrap_or(0);
     Ok(match convert::mode(row.mode) {
         Some(Mode::Eventual) => {
-            count.max(EventualState::load(region, namespace, view)?.collections)
+            count.max(EventualState::load(home(descriptor), namespace, view)?.collections)
         }
         _ => count,
     })
@@ -347,6 +357,7 @@ impl RegionState {
                 BTreeMap::new()
             },
             dropped: BTreeMap::new(),
+            splits: BTreeMap::new(),
             unswept: BTreeSet::new(),
             meta: is_meta.then(Arc::default),
             checkpoints: Arc::default(),
@@ -377,6 +388,11 @@ impl RegionState {
     /// The region's id.
     pub fn id(&self) -> RegionId {
         RegionId(self.descriptor.id)
+    }
+
+    /// The id that prefixes the rows of the region's namespaces.
+    pub fn home(&self) -> RegionId {
+        home(&self.descriptor)
     }
 
     /// The region's members, as of the last membership entry applied.
@@ -425,6 +441,10 @@ impl RegionState {
                 Some(namespace) => {
                     let row = raft::RegionNamespaceRow::decode(value)
                         .map_err(|error| corrupt_row("a namespace", error.to_string()))?;
+                    if let Some(split) = row.split {
+                        state.splits.insert(namespace, split);
+                        continue;
+                    }
                     if row.dropped {
                         state.dropped.insert(namespace, Epoch(row.epoch));
                         continue;
@@ -454,8 +474,12 @@ impl RegionState {
             let epoch = self.dropped.get(&namespace)?.0;
             Some(raft::RegionNamespaceRow { epoch, dropped: true, ..Default::default() })
         };
+        let split = || {
+            let split = Some(self.splits.get(&namespace)?.clone());
+            Some(raft::RegionNamespaceRow { split, ..Default::default() })
+        };
         let state = self.namespaces.get(&namespace);
-        if let Some(row) = state.map(NamespaceState::to_row).or_else(dropped) {
+        if let Some(row) = state.map(NamespaceState::to_row).or_else(dropped).or_else(split) {
             let key = layout::region_namespace(self.id(), namespace);
             batch.put(Family::Region, key, row.encode_to_vec());
         }
@@ -487,6 +511,8 @@ impl RegionState {
             revision: self.revision,
             namespaces: self.namespaces.clone(),
             dropped: self.dropped.clone(),
+            splits: self.splits.clone(),
+            is_closed: false,
             ids: self.ids,
             unswept: !self.unswept.is_empty(),
             meta: self.meta.clone(),
@@ -525,6 +551,10 @@ pub struct Summary {
     pub namespaces: BTreeMap<NamespaceId, NamespaceState>,
     /// Deleted namespaces with their last epochs.
     pub dropped: BTreeMap<NamespaceId, Epoch>,
+    /// The namespaces that other regions have taken over.
+    pub splits: BTreeMap<NamespaceId, raft::Split>,
+    /// Whether the replica is being deleted.
+    pub is_closed: bool,
     /// The state of the request-id table.
     pub ids: IdTable,
     /// Whether a strong namespace may still hold dead records from an eventual period.

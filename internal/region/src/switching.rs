@@ -100,6 +100,9 @@ pub fn take(
             else {
                 return Err(stale_step_error(namespace, "it has no fence or digest".to_owned()));
             };
+            let is_complete = sealing.participants.is_superset(&members.all);
+            let since = state.complete_since.unwrap_or(state.last_seal());
+            state.complete_since = is_complete.then_some(since);
             state.mode = Mode::Strong;
             state.sealing = None;
             state.digest = digest;

@@ -289,6 +289,13 @@ impl Error {
         }
     }
 
+    /// The error of a store whose replica of `region` does not serve a request.
+    pub fn moved(region: rdb_types::RegionId) -> Error {
+        let text = format!("region {region} does not serve this on this store now; try again");
+        let error = Error::new(Reason::NotReady, text).with("region", region);
+        error.kind(Kind::Moved).outcome(Outcome::NotApplied)
+    }
+
     /// Converts to the result of one write.
     pub fn to_write_result(&self) -> raft::WriteResult {
         raft::WriteResult { outcome: Some(raft::write_result::Outcome::Error(self.to_wire())) }

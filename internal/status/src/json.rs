@@ -1,25 +1,31 @@
 //! The document of `flaredb status -o json` and `GET /v1/status`. Its fields are a released interface.
 
-use crate::lag;
 use crate::text::mode;
 use crate::verdict::Verdict;
 use crate::view::{Region, keys, name, reports, switches, total};
+use crate::{lag, regions};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::convert::member_state_name;
+use rdb_proto::placement::RegionState;
 use rdb_proto::raft::{LatencyBucket, ServedRequests, StoreStatus};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The status and its verdict as JSON.
 pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
+    let all = regions::list(answer);
     let stores: Vec<Value> = answer
         .stores
         .iter()
         .map(|store| {
             let (id, address) = name(store);
             let status = store.status.as_ref();
+            let (held, led) = regions::share(&all, id);
             json!({
                 "store_id": id,
+                "zone": store.zone,
+                "regions": held,
+                "leaders": led,
                 "address": address,
                 "reachable": store.reachable,
                 "state": member_state_name(store.state()),
@@ -44,12 +50,12 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
             })
         })
         .collect();
-    let regions: Vec<Value> = answer
-        .regions
+    let regions: Vec<Value> = all
         .iter()
-        .map(|descriptor| {
-            let region = Region::of(answer, descriptor.id);
-            let replicas: Vec<Value> = reports(answer, descriptor.id)
+        .filter(|info| info.state() != RegionState::Splitting)
+        .map(|info| {
+            let region = Region::of(answer, info.id);
+            let replicas: Vec<Value> = reports(answer, info.id)
                 .map(|(store, report)| {
                     json!({
                         "store_id": name(store).0,
@@ -64,12 +70,14 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
                 })
                 .collect();
             json!({
-                "region_id": descriptor.id.to_string(),
+                "region_id": info.id.to_string(),
                 "leader": region.leader,
                 "term": region.term.to_string(),
                 "quorum": region.quorum,
                 "applied_index": region.applied.to_string(),
                 "replicas": replicas,
+                "state": regions::state_name(info.state()),
+                "stores": info.stores,
             })
         })
         .collect();
@@ -92,6 +100,7 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
                 "conflicts": total(answer, row.id, |report| report.conflicts).to_string(),
                 "max_lag_ms": lag::objective_ms(row).to_string(),
                 "mismatched_stores": mismatches.remove(&row.id).unwrap_or_default(),
+                "replication_factor": replicas_json(row.replicas),
                 "keys": keys(answer, row.id).to_string(),
                 "replicas": replicas,
             })
@@ -118,11 +127,20 @@ pub fn document(answer: &ClusterStatusResponse, verdict: &Verdict) -> Value {
         "findings": verdict.findings().collect::<Vec<_>>(),
         "notes": verdict.notes,
         "foreign_endpoints": verdict.foreign_endpoints,
+        "placement": answer.placement.map(|settings| json!({
+            "paused": settings.is_paused,
+            "default_replicas": replicas_json(settings.default_replicas),
+        })),
         "stores": stores,
         "regions": regions,
         "namespaces": namespaces,
         "switches": switches.collect::<Vec<Value>>(),
     })
+}
+
+/// A number of replicas: the number, or `"all"` for 0.
+pub fn replicas_json(count: u32) -> Value {
+    if count == 0 { "all".into() } else { count.into() }
 }
 
 /// A replica of an eventual namespace.

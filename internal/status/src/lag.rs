@@ -3,9 +3,10 @@
 //! A reachable replica's lag is the difference between its version vector and the union of all
 //! vectors. An unreachable replica's lag is what the others last recorded.
 
-use crate::view::{name, reports};
+use crate::view::{name, plan, regions_of, reports};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::convert::{self, known, vector};
+use rdb_proto::raft::planned_replica::Role;
 use rdb_proto::raft::{HeldStream, NamespaceReport, NamespaceRow};
 use rdb_types::{Mode, VersionVector};
 use std::collections::BTreeMap;
@@ -36,24 +37,33 @@ pub fn of(answer: &ClusterStatusResponse) -> Vec<(&NamespaceRow, Vec<Replica>)> 
     let eventual =
         |row: &&NamespaceRow| !row.deleted && convert::mode(row.mode) == Some(Mode::Eventual);
     let rows = answer.namespaces.iter().filter(eventual);
-    rows.map(|row| (row, replicas(answer, row.id))).collect()
+    rows.map(|row| (row, replicas(answer, row))).collect()
 }
 
-fn replicas(answer: &ClusterStatusResponse, namespace: u32) -> Vec<Replica> {
+fn replicas(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Vec<Replica> {
+    let plan = plan(answer, row.region_id).filter(|plan| plan.replicas > 0);
+    let holds = |store: u32| {
+        plan.is_none_or(|plan| {
+            let mut members = plan.members.iter();
+            members.any(|it| it.store_id == store && it.role() != Role::Removed && !it.is_deleted)
+        })
+    };
     let mut replicas: BTreeMap<u32, Replica> = answer
         .stores
         .iter()
+        .filter(|store| holds(name(store).0))
         .map(|store| {
             let replica =
                 Replica { store: name(store).0, reachable: store.reachable, ..Replica::default() };
             (replica.store, replica)
         })
         .collect();
-    for region in &answer.regions {
-        let reports: BTreeMap<u32, &NamespaceReport> = reports(answer, region.id)
+    for region in regions_of(answer, row) {
+        let reports: BTreeMap<u32, &NamespaceReport> = reports(answer, region)
+            .filter(|(store, _)| holds(name(store).0))
             .filter_map(|(store, report)| {
                 let mut namespaces = report.namespaces.iter();
-                let report = namespaces.find(|report| report.namespace_id == namespace)?;
+                let report = namespaces.find(|report| report.namespace_id == row.id)?;
                 Some((name(store).0, report))
             })
             .collect();

@@ -5,12 +5,14 @@
 //! | Module | Provides |
 //! |---|---|
 //! | [`view`], [`lag`] | one view of each region, namespace and switch; replication lag |
+//! | [`regions`] | the replicas and moves of each region |
 //! | [`verdict`] | problems and advice |
 //! | [`json`] | the JSON document |
 //! | [`text`] | sizes, durations, times and modes as text |
 
 pub mod json;
 pub mod lag;
+pub mod regions;
 pub mod text;
 pub mod verdict;
 pub mod view;

@@ -53,3 +53,22 @@ pub fn mode(wire: i32) -> &'static str {
         (None, Err(_)) => "unknown to this build",
     }
 }
+
+/// A number of replicas, where 0 stands for one on every store.
+pub fn replicas(count: u32) -> String {
+    if count == 0 { "all".to_owned() } else { count.to_string() }
+}
+
+/// Formats ids as `store 3` or `stores 1, 2`.
+pub fn stores(ids: &[u32]) -> String {
+    let noun = if ids.len() == 1 { "store" } else { "stores" };
+    format!("{noun} {}", Vec::from_iter(ids.iter().map(u32::to_string)).join(", "))
+}
+
+/// The warning for an eventual namespace that only some stores hold.
+pub fn needs_a_replica(namespace: &str, replicas: u32) -> String {
+    format!(
+        "with --replicas {replicas}, a store that reaches no replica of {namespace} rejects its eventual reads and writes: \
+         use `flaredb ns update {namespace} --replicas all` if every store must serve it in a partition"
+    )
+}

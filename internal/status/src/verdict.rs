@@ -6,7 +6,7 @@
 //!
 //! The verdict is "healthy" only if:
 //! - every endpoint belongs to this cluster;
-//! - every store responds, none is joining or leaving, and every region has a quorum;
+//! - every store responds, none is joining or leaving, and every region has a quorum and all its replicas;
 //! - no data is corrupt and no replica is behind its leader;
 //! - no clock is skewed and no disk is filling;
 //! - every store has applied the cluster's modes and no switch is stuck;
@@ -16,16 +16,17 @@
 
 mod members;
 mod namespaces;
+mod placement;
 mod quotas;
 mod security;
 #[cfg(test)]
 mod tests;
 mod trust;
 
-use crate::lag;
 use crate::text::{age, bytes};
 use crate::view::{Region, name, now_ms, reports, switches};
-use members::voting;
+use crate::{lag, regions};
+use members::{voting, voting_in};
 use namespaces::{
     Findings, Kind, conflict_findings, mode_findings, replica_findings, switch_findings,
 };
@@ -48,6 +49,9 @@ const BACKUP_OVERDUE_MS: u64 = 26 * 3_600_000;
 
 /// The number of findings listed per kind. The rest are only counted.
 const MAX_LISTED_PER_KIND: usize = 3;
+
+/// The number of findings about stores listed per kind, with placement.
+const MAX_LISTED_STORES: usize = 5;
 
 /// The cluster's problems by severity, each with advice.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -74,25 +78,15 @@ impl Verdict {
     pub fn knowing(answer: &ClusterStatusResponse, running: &BTreeSet<u32>) -> Verdict {
         let mut verdict = Verdict::default();
         verdict.check_quorums(answer, running);
-        for store in &answer.stores {
-            match store.status.as_ref().filter(|_| store.reachable) {
-                None if trust::is_rejected(answer, name(store).0) => {}
-                None if running.contains(&name(store).0) => {
-                    verdict.report_partitioned(answer, store)
-                }
-                _ if store.state() != MemberState::Up => verdict.report_membership_change(store),
-                None => verdict.report_unreachable(answer, store),
-                Some(status) => {
-                    verdict.check_leader_contact(answer, store, status);
-                    verdict.check_unopened_regions(answer, store, status);
-                    verdict.check_corruption(answer, store, status);
-                    verdict.check_store(store, status, answer.stores.len() > 1);
-                }
-            }
-        }
+        let regions = regions::list(answer);
+        verdict.check_placement(answer, &regions);
+        verdict.check_stores(answer, running);
         verdict.of_trust(answer);
         verdict.check_fault_tolerance(answer);
-        verdict.check_no_space(answer);
+        match answer.placement {
+            Some(_) => verdict.check_full_regions(answer, &regions),
+            None => verdict.check_no_space(answer),
+        }
         verdict.check_restores(answer);
         verdict.check_security(answer);
         verdict.check_backup(answer);
@@ -116,6 +110,67 @@ impl Verdict {
             verdict.add(found);
         }
         verdict
+    }
+
+    /// Adds the findings about each store. With placement, lists the first few of each kind and counts the rest.
+    fn check_stores(&mut self, answer: &ClusterStatusResponse, running: &BTreeSet<u32>) {
+        let limit = answer.placement.map_or(usize::MAX, |_| MAX_LISTED_STORES);
+        let lost_zones = self.check_lost_zones(answer, running);
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut check = |kind: &'static str, find: &dyn Fn(&mut Verdict)| {
+            let (before, count) = (self.degraded.len(), counts.entry(kind).or_default());
+            find(self);
+            let allowed = limit.saturating_sub(*count);
+            *count += self.degraded.len() - before;
+            self.degraded.truncate(before.saturating_add(allowed));
+        };
+        let unreachable = "stores that are unreachable: `flaredb member list`";
+        for store in &answer.stores {
+            match store.status.as_ref().filter(|_| store.reachable) {
+                None if trust::is_rejected(answer, name(store).0) => {}
+                None if running.contains(&name(store).0) => {
+                    check(unreachable, &|it| it.report_partitioned(answer, store));
+                }
+                _ if store.state() != MemberState::Up => {
+                    let kind = "stores that are joining or leaving: `flaredb member list`";
+                    check(kind, &|it| it.report_membership_change(store));
+                }
+                None if lost_zones.contains(store.zone.as_str()) => {}
+                None => check(unreachable, &|it| it.report_unreachable(answer, store)),
+                Some(status) => {
+                    let replicas = placement::settled_replicas(answer, name(store).0, status);
+                    check(
+                        "stores without contact with a leader: `flaredb status -o json`",
+                        &|it| {
+                            it.check_leader_contact(answer, store, &replicas);
+                        },
+                    );
+                    check("stores that are starting: `flaredb status -o json`", &|it| {
+                        it.check_unopened_regions(answer, store, status);
+                    });
+                    check(
+                        "replicas that are corrupt: `flaredb events --kind store.corrupt`",
+                        &|it| {
+                            it.check_corruption(answer, store, status);
+                        },
+                    );
+                    check("replicas that are behind: `flaredb status -o json`", &|it| {
+                        it.check_replicas(store, &replicas);
+                    });
+                    check("disks that are filling or full: `flaredb status -o json`", &|it| {
+                        let (id, address) = name(store);
+                        if let Some(disk) = status.disk.filter(|disk| disk.total_bytes > 0) {
+                            it.check_disk(id, address, disk, answer.stores.len() > 1);
+                        }
+                    });
+                    check("clocks that are off: `flaredb status -o json`", &|it| {
+                        it.check_clock(store, status);
+                    });
+                }
+            }
+        }
+        let omitted = counts.into_iter().filter(|(_, count)| *count > limit);
+        self.degraded.extend(omitted.map(|(kind, n)| format!("and {} more {kind}", n - limit)));
     }
 
     /// Adds a finding for each endpoint that is not in `cluster`. `endpoints` maps them to their
@@ -162,8 +217,9 @@ impl Verdict {
             let id = name(store).0;
             store.reachable || running.contains(&id) || trust::is_rejected(answer, id)
         };
-        let missing = || voting(answer).filter(|store| !is_up(store));
         for region in &answer.regions {
+            let id = answer.placement.map_or(RegionId::META.0, |_| region.id);
+            let missing = || voting_in(answer, id).filter(|store| !is_up(store));
             let view = Region::of(answer, region.id);
             if view.quorum {
                 continue;
@@ -259,13 +315,15 @@ impl Verdict {
         &mut self,
         answer: &ClusterStatusResponse,
         store: &StoreSummary,
-        status: &StoreStatus,
+        replicas: &[&RegionReport],
     ) {
         let (id, address) = name(store);
         let alone =
-            |region: &&RegionReport| !region.quorum && Region::of(answer, region.region_id).quorum;
-        let regions = status.regions.iter().filter(alone);
-        let regions: Vec<String> = regions.map(|it| it.region_id.to_string()).collect();
+            replicas.iter().filter(|it| !it.quorum && Region::of(answer, it.region_id).quorum);
+        let mut regions: Vec<String> = alone.map(|it| it.region_id.to_string()).collect();
+        if let further @ 1.. = regions.len().saturating_sub(MAX_LISTED_PER_KIND) {
+            regions.splice(MAX_LISTED_PER_KIND.., [format!("{further} more")]);
+        }
         if !regions.is_empty() {
             self.degraded.push(format!(
                 "store {id} at {address} has no contact with the leader of region {}: it rejects \
@@ -308,8 +366,9 @@ impl Verdict {
             );
         }
         if self.lost.is_empty() && there < all && there == all / 2 + 1 {
+            let what = answer.placement.map_or("stores", |_| "voters of the meta region");
             self.degraded.push(format!(
-                "{there} of {all} stores are left, the minimum for a quorum: reads and writes \
+                "{there} of {all} {what} are left, the minimum for a quorum: reads and writes \
                  continue unless another store fails"
             ));
         }
@@ -350,9 +409,9 @@ impl Verdict {
         }
     }
 
-    fn check_store(&mut self, store: &StoreSummary, status: &StoreStatus, has_others: bool) {
+    fn check_replicas(&mut self, store: &StoreSummary, replicas: &[&RegionReport]) {
         let (id, address) = name(store);
-        for region in &status.regions {
+        for region in replicas {
             if region.namespaces.iter().any(|it| it.fresh_copy_needed) {
                 self.degraded.push(format!(
                     "store {id} at {address} needs a snapshot resync of region {} and does not \
@@ -362,16 +421,17 @@ impl Verdict {
                 ));
             }
         }
-        for region in status.regions.iter().filter(|it| !it.behind.is_empty()) {
+        for region in replicas.iter().filter(|it| !it.behind.is_empty()) {
             self.degraded.push(format!(
                 "store {id} at {address} is behind in region {} ({}): linearizable reads there are answered by the \
                  other stores until it has caught up",
                 region.region_id, region.behind
             ));
         }
-        if let Some(disk) = status.disk.filter(|disk| disk.total_bytes > 0) {
-            self.check_disk(id, address, disk, has_others);
-        }
+    }
+
+    fn check_clock(&mut self, store: &StoreSummary, status: &StoreStatus) {
+        let (id, address) = name(store);
         if let Some(clock) = status.clock.filter(|clock| clock.off) {
             let skew_ms = clock.skew_ms.unwrap_or_default();
             let side = if skew_ms < 0 { "behind" } else { "ahead of" };
@@ -464,8 +524,8 @@ fn why_unreachable(store: &StoreSummary) -> &str {
 }
 
 /// Lists the first few names and counts the rest.
-fn abbreviate_list(names: &[&str]) -> String {
-    let listed = names.iter().take(MAX_LISTED_PER_KIND).copied();
+fn abbreviate_list(names: &[impl ToString]) -> String {
+    let listed = names.iter().take(MAX_LISTED_PER_KIND).map(ToString::to_string);
     let listed = listed.collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(MAX_LISTED_PER_KIND) {
         0 => listed,

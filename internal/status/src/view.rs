@@ -1,7 +1,8 @@
 //! Merges the stores' reports into one view of each region, namespace and switch.
 
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
-use rdb_proto::raft::{NamespaceReport, NamespaceRow, RegionReport};
+use rdb_proto::raft::planned_replica::Role;
+use rdb_proto::raft::{NamespaceReport, NamespaceRow, RegionPlan, RegionReport};
 
 /// A region's state, merged from the reports of its replicas.
 #[derive(Debug, Default)]
@@ -20,6 +21,8 @@ pub struct Region {
     pub voters: usize,
     /// The number of keys at the replica with the highest applied index.
     pub keys: u64,
+    /// The size of that replica's keys and values.
+    pub bytes: u64,
 }
 
 impl Region {
@@ -37,6 +40,7 @@ impl Region {
             if report.applied_index >= region.applied {
                 region.applied = report.applied_index;
                 region.keys = report.namespaces.iter().map(|namespace| namespace.keys).sum();
+                region.bytes = report.namespaces.iter().map(|namespace| namespace.bytes).sum();
             }
         }
         // Surviving replicas keep reporting a quorum for a while after it is lost.
@@ -52,24 +56,50 @@ impl Region {
     }
 }
 
-/// The ids of a region's voters. Stores of release 0.1.0 do not report them, and then all stores vote.
+/// The ids of a region's voters: as reported, or else as planned. Stores of release 0.1.0 do not report them, and then all
+/// stores vote.
 pub fn voters(answer: &ClusterStatusResponse, region: u64) -> Vec<u32> {
     let newest = reports(answer, region).max_by_key(|(_, report)| report.applied_index);
-    match newest.filter(|(_, report)| !report.voters.is_empty()) {
-        Some((_, report)) => report.voters.clone(),
-        None => answer.stores.iter().map(|store| name(store).0).collect(),
+    match (newest.filter(|(_, report)| !report.voters.is_empty()), plan(answer, region)) {
+        (Some((_, report)), _) => report.voters.clone(),
+        (None, Some(plan)) => {
+            let voters = plan.members.iter().filter(|it| it.role() == Role::Voter);
+            voters.map(|it| it.store_id).collect()
+        }
+        (None, None) => answer.stores.iter().map(|store| name(store).0).collect(),
     }
 }
 
-/// The reports of a region from the reachable stores.
+/// A region's plan. There is none until placement is enabled. Plans are sorted by id.
+pub fn plan(answer: &ClusterStatusResponse, region: u64) -> Option<&RegionPlan> {
+    answer.plans.get(answer.plans.binary_search_by_key(&region, |plan| plan.id).ok()?)
+}
+
+/// The reports of a region from the reachable stores. Each store sorts its reports by region id.
 pub fn reports(
     answer: &ClusterStatusResponse,
     region: u64,
 ) -> impl Iterator<Item = (&StoreSummary, &RegionReport)> {
-    answer.stores.iter().filter(|store| store.reachable).flat_map(move |store| {
-        let reports = store.status.iter().flat_map(|status| &status.regions);
-        reports.filter(move |report| report.region_id == region).map(move |report| (store, report))
+    answer.stores.iter().filter(|store| store.reachable).filter_map(move |store| {
+        let reports = &store.status.as_ref()?.regions;
+        let at = reports.binary_search_by_key(&region, |report| report.region_id).ok()?;
+        Some((store, reports.get(at)?))
     })
+}
+
+/// The report of a region's leader, or else of the replica that has applied most.
+pub(crate) fn newest(answer: &ClusterStatusResponse, region: u64) -> Option<&RegionReport> {
+    let newest = reports(answer, region)
+        .max_by_key(|(store, it)| (it.term, it.leader == name(store).0, it.applied_index));
+    newest.map(|(_, report)| report)
+}
+
+/// The regions in which to look for a namespace.
+pub(crate) fn regions_of(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Vec<u64> {
+    match row.region_id {
+        0 => answer.regions.iter().map(|region| region.id).collect(),
+        id => vec![id],
+    }
 }
 
 /// The id and address of a store.
@@ -109,7 +139,19 @@ pub(crate) fn total(
             .max()
             .unwrap_or(0)
     };
-    answer.regions.iter().map(|region| of_region(region.id)).sum()
+    let row = answer.namespaces.iter().find(|row| row.id == namespace);
+    row.into_iter().flat_map(|row| regions_of(answer, row)).map(of_region).sum()
+}
+
+/// Removes the parts of a status that grow with the square of the number of stores, and that no diagnosis needs.
+pub fn condense(answer: &mut ClusterStatusResponse) {
+    let unreachable = answer.stores.iter().filter(|store| !store.reachable);
+    let unreachable: Vec<u32> = unreachable.map(|store| name(store).0).collect();
+    let statuses = answer.stores.iter_mut().flat_map(|store| &mut store.status);
+    for report in statuses.flat_map(|it| &mut it.regions).flat_map(|it| &mut it.namespaces) {
+        report.lags.retain(|lag| lag.writes > 0 || unreachable.contains(&lag.store_id));
+        report.written.clear();
+    }
 }
 
 /// A mode switch in progress.

@@ -4,6 +4,7 @@
 
 mod unreplicated;
 
+use super::progress::{POLL_INTERVAL, Progress};
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::output::{Item, Output};
@@ -19,17 +20,14 @@ use rdb_server::json;
 use rdb_status::text::utc;
 use serde_json::json;
 use std::process::ExitCode;
-use std::time::Duration;
 use tokio::time::Instant;
 
-const COLUMNS: &[&str] = &["STORE", "ADDRESS", "ROLE", "STATE", "VERSION", "NOTES"];
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Progress is printed at most this often.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+const COLUMNS: &[&str] =
+    &["STORE", "ADDRESS", "ROLE", "STATE", "VERSION", "ZONE", "REGIONS", "NOTES"];
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Member {
-    /// List the stores, their roles and the progress of changes
+    /// List the stores, their roles and zones, and the progress of changes
     List {
         /// Include removed stores
         #[arg(long)]
@@ -204,9 +202,7 @@ async fn wait(
     id: u32,
     is_done: impl Fn(&MemberInfo) -> bool,
 ) -> Result<Option<MemberInfo>, Error> {
-    let (mut pending, mut changed_at) = (String::new(), Instant::now());
-    let mut printed: Option<(String, Instant)> = None;
-    let mut answered_at = Instant::now();
+    let (mut progress, mut answered_at) = (Progress::new(), Instant::now());
     loop {
         let members = match client.list_members().await {
             Ok(members) => members,
@@ -227,21 +223,12 @@ async fn wait(
         if is_done(&member) {
             return Ok(Some(member));
         }
-        let now = member.pending.join("; ");
-        if now != pending {
-            (pending, changed_at) = (now, Instant::now());
-        }
-        if changed_at.elapsed() >= shared.timeout {
+        if !progress.advances(client, &member.pending, shared.timeout).await {
+            let pending = &progress.pending;
             exit::note(&format!(
                 "flaredb: the change of store {id} is blocked: {pending}. It continues once that is resolved; follow it with `flaredb member list`"
             ));
             return Ok(None);
-        }
-        let should_print =
-            |(text, at): &(String, Instant)| *text != pending && at.elapsed() >= PROGRESS_INTERVAL;
-        if !pending.is_empty() && printed.as_ref().is_none_or(should_print) {
-            exit::note(&format!("flaredb: waiting: {pending}"));
-            printed = Some((pending.clone(), Instant::now()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -270,6 +257,8 @@ fn item(member: &MemberInfo) -> Item {
         role,
         shown_state,
         &member.version,
+        &member.zone,
+        &if member.regions == 0 { String::new() } else { member.regions.to_string() },
         &notes.join("; "),
     ];
     Item {

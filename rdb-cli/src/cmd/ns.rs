@@ -3,6 +3,7 @@
 //! The JSON is that of the HTTP API, except that a mode or state from a newer store is "unknown to
 //! this build" instead of "unspecified". Those fields are therefore set here.
 
+pub(super) mod replicas;
 mod set_mode;
 
 use crate::args::{Shared, duration};
@@ -90,17 +91,23 @@ pub(crate) enum Ns {
     List,
     /// Create a namespace
     Create(Create),
-    /// Show a namespace's mode, policies and size
+    /// Show a namespace's mode, policies, replicas and size
     Describe {
         /// The namespace
         name: String,
     },
     /// Show each namespace's mode and any mismatch between stores
     Modes,
-    /// Change the given policies and quotas of a namespace and keep the others
+    /// Change the given policies, quotas or replicas of a namespace and keep the others
     Update {
         /// The namespace
         name: String,
+        /// The number of stores that hold it; the cluster moves the data in the background
+        #[arg(long, value_name = "all|N", value_parser = replicas::parse)]
+        replicas: Option<u32>,
+        /// Only check --replicas and show the bytes to move
+        #[arg(long, requires = "replicas", conflicts_with = "PolicyArgs")]
+        dry_run: bool,
         #[command(flatten)]
         policies: PolicyArgs,
     },
@@ -130,6 +137,10 @@ pub(crate) struct Create {
     /// The mode; defaults to the one that all stores declare for it, or else the cluster default
     #[arg(long, value_parser = mode_parser())]
     mode: Option<Mode>,
+    /// The number of stores that hold it; a number needs `flaredb cluster enable-placement`
+    /// [default: the cluster's default if strong, all if eventual]
+    #[arg(long, value_name = "all|N", value_parser = replicas::parse)]
+    replicas: Option<u32>,
     #[command(flatten)]
     policies: PolicyArgs,
 }
@@ -204,20 +215,31 @@ impl Ns {
             Ns::List => show_namespaces(shared, client.list_namespaces().await?)?,
             Ns::Create(create) => {
                 let policies = create.policies.change().apply_to(Policies::default());
-                let (name, mode) = (&create.name, create.mode);
-                let made = match create.policies.atomics {
-                    Some(atomics) => {
-                        client.create_namespace_with_atomics(name, mode, policies, atomics).await?
-                    }
-                    None => client.create_namespace(name, mode, Some(policies)).await?,
+                let atomics = create.policies.atomics.map(|it| it.to_string()).unwrap_or_default();
+                let request = raft::CreateNamespaceRequest {
+                    name: create.name,
+                    mode: create.mode.map_or(0, convert::mode_to_wire),
+                    policies: Some(raft::Policies {
+                        atomics,
+                        ..convert::policies_to_wire(&policies)
+                    }),
+                    replicas: create.replicas,
                 };
+                let made = client.create_namespace_from(request).await?;
+                replicas::warn_of_new(&made);
                 show_namespace(shared, &create.policies.set_quota(&client, made).await?)?;
             }
             Ns::Describe { name } => {
                 show_namespace(shared, &client.describe_namespace(&name).await?)?
             }
             Ns::Modes => show_modes(shared, client.list_modes().await?)?,
-            Ns::Update { name, policies } => {
+            Ns::Update { name, replicas: Some(count), dry_run: true, .. } => {
+                replicas::plan(shared, &client, &name, count).await?;
+            }
+            Ns::Update { name, replicas, policies, .. } => {
+                if let Some(count) = replicas {
+                    replicas::change(&client, &name, count).await?;
+                }
                 if let Some(atomics) = policies.atomics {
                     client.set_atomics(&name, atomics).await?;
                 }
@@ -237,8 +259,19 @@ impl Ns {
     }
 }
 
-const NAMESPACE: &[&str] =
-    &["NAME", "MODE", "STATE", "KEYS", "BYTES", "REGIONS", "TTL", "DURABILITY", "QUOTA", "ATOMICS"];
+const NAMESPACE: &[&str] = &[
+    "NAME",
+    "MODE",
+    "STATE",
+    "KEYS",
+    "BYTES",
+    "REGIONS",
+    "TTL",
+    "DURABILITY",
+    "QUOTA",
+    "ATOMICS",
+    "REPLICAS",
+];
 
 fn show_namespaces(shared: &Shared, namespaces: Vec<raft::Namespace>) -> Result<(), Error> {
     let mut out = Output::list(shared.output, NAMESPACE);
@@ -265,6 +298,11 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
         Ok(ms @ 1..) => show_duration(Duration::from_millis(ms)),
         _ => "never expires".to_owned(),
     };
+    // No replica has reported a size.
+    let known = |count: u64| match (namespace.regions, namespace.replicas) {
+        (0, 1..) => "unknown".to_owned(),
+        _ => count.to_string(),
+    };
     let mut json = json!(json::Namespace::from(namespace.clone()));
     json["mode"] = mode(namespace.mode).into();
     json["state"] = state(namespace.state).into();
@@ -273,13 +311,14 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
             namespace.name.clone(),
             mode(namespace.mode).to_owned(),
             if namespace.restoring { "restoring" } else { state(namespace.state) }.to_owned(),
-            namespace.keys.to_string(),
-            namespace.bytes.to_string(),
+            known(namespace.keys),
+            known(namespace.bytes),
             namespace.regions.to_string(),
             ttl,
             policies.durability.clone(),
             if limits.is_empty() { "none".to_owned() } else { limits.join(", ") },
             convert::atomics(Some(&policies)).to_string(),
+            rdb_status::text::replicas(namespace.replicas),
         ],
         json,
         raw: namespace.name.clone().into_bytes(),

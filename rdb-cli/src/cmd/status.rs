@@ -5,26 +5,31 @@
 //! diagnoses problems.
 
 pub(crate) mod fetch;
+mod placement;
 #[cfg(test)]
 mod tests;
 
 use crate::args::{Format, Shared};
 use crate::exit::{self, Error};
 use crate::output;
+use crate::text::cell;
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert::member_state_name;
 use rdb_proto::raft::StoreStatus;
 use rdb_status::json::document;
-use rdb_status::lag;
-use rdb_status::text::{age, bytes, mode, uptime, utc};
+use rdb_status::text::{age, bytes, mode, replicas, uptime, utc};
 use rdb_status::verdict::Verdict;
 use rdb_status::view::{Region, keys, name, reports};
+use rdb_status::{lag, regions};
+use std::cmp::Reverse;
 use std::process::ExitCode;
 
 /// The maximum number of namespace rows, so that the output fits on a screen. The rest are only counted.
 const MAX_NAMESPACES: usize = 10;
 /// The same limit for eventual namespaces, which take one row per store.
 const EVENTUAL: usize = 5;
+/// The rows of an eventual namespace, in a cluster that is too large to list.
+const MAX_REPLICAS: usize = 3;
 
 pub(crate) async fn run(shared: &Shared) -> Result<ExitCode, Error> {
     let client = shared.client()?;
@@ -52,15 +57,14 @@ pub(crate) fn screen_of(answer: &ClusterStatusResponse) -> String {
 }
 
 fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> String {
-    let stores = answer.stores.iter().map(|store| {
+    let all = regions::list(answer);
+    let has_zones = answer.stores.iter().any(|store| !store.zone.is_empty());
+    let (shown, further_stores) = placement::notable_stores(answer);
+    let stores = shown.into_iter().map(|store| {
         let (id, address) = name(store);
-        let leads = answer
-            .regions
-            .iter()
-            .filter(|region| Region::of(answer, region.id).leader == id)
-            .count();
+        let (held, leads) = regions::share(&all, id);
         let status = store.status.as_ref();
-        vec![
+        let mut row = vec![
             id.to_string(),
             address.to_owned(),
             // The reason appears as a finding, because it would make the table too wide.
@@ -72,7 +76,10 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
             status.map_or_else(String::new, clock),
             status.map_or_else(String::new, round_trips),
             status.map_or_else(String::new, |status| status.version.clone()),
-        ]
+        ];
+        row.extend(answer.placement.map(|_| held.to_string()));
+        row.extend(has_zones.then(|| cell(store.zone.as_bytes())));
+        row
     });
     let regions = answer.regions.iter().map(|descriptor| {
         let region = Region::of(answer, descriptor.id);
@@ -95,12 +102,14 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     let further = rows.len().saturating_sub(MAX_NAMESPACES);
     let namespaces = rows.into_iter().take(MAX_NAMESPACES).map(|row| {
         let target = if row.target == row.mode || row.target == 0 { "" } else { mode(row.target) };
-        vec![
+        let mut cells = vec![
             row.name.clone(),
             mode(row.mode).to_owned(),
             target.to_owned(),
             keys(answer, row.id).to_string(),
-        ]
+        ];
+        cells.extend(answer.placement.map(|_| replicas(row.replicas)));
+        cells
     });
     let mut text = opening(verdict, colours);
     let cluster = match answer.cluster_id.as_str() {
@@ -111,35 +120,34 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     if answer.last_backup_ms > 0 {
         text += &format!("; last backup at {}", utc(answer.last_backup_ms));
     }
-    // The tables are empty until the cluster has formed.
-    let tables: [(&[&str], Vec<Vec<String>>); 3] = [
-        (
-            &[
-                "STORE",
-                "ADDRESS",
-                "STATE",
-                "LEADS",
-                "UP",
-                "DISK FREE",
-                "MEMORY",
-                "CLOCK",
-                "RTT",
-                "VERSION",
-            ],
-            stores.collect(),
-        ),
-        (&["REGION", "LEADER", "TERM", "QUORUM", "APPLIED", "MAX LAG", "KEYS"], regions.collect()),
-        (&["NAMESPACE", "MODE", "SWITCHING TO", "KEYS"], namespaces.collect()),
+    let mut store_columns = vec![
+        "STORE",
+        "ADDRESS",
+        "STATE",
+        "LEADS",
+        "UP",
+        "DISK FREE",
+        "MEMORY",
+        "CLOCK",
+        "RTT",
+        "VERSION",
     ];
-    for (header, rows) in tables {
-        if !rows.is_empty() {
-            text += "\n\n";
-            text += &output::table(header, rows);
+    store_columns.extend(answer.placement.map(|_| "REGIONS"));
+    store_columns.extend(has_zones.then_some("ZONE"));
+    if has_zones && further_stores > 0 {
+        text += &placement::zones(answer, &all);
+    }
+    text += &section(&store_columns, stores.collect(), further_stores, "flaredb member list");
+    text += &match answer.placement {
+        Some(settings) => placement::regions(&all, settings),
+        None => {
+            let columns = ["REGION", "LEADER", "TERM", "QUORUM", "APPLIED", "MAX LAG", "KEYS"];
+            section(&columns, regions.collect(), 0, "")
         }
-    }
-    if further > 0 {
-        text += &format!("\nand {further} more: `flaredb ns modes`");
-    }
+    };
+    let mut columns = vec!["NAMESPACE", "MODE", "SWITCHING TO", "KEYS"];
+    columns.extend(answer.placement.map(|_| "REPLICAS"));
+    text += &section(&columns, namespaces.collect(), further, "flaredb ns modes");
     let mut eventual = lag::of(answer);
     // List first the namespaces with lag, conflicts, held writes or differing digests.
     eventual.sort_by_key(|(row, replicas)| {
@@ -154,19 +162,35 @@ fn screen(answer: &ClusterStatusResponse, verdict: &Verdict, colours: bool) -> S
     if !eventual.is_empty() {
         text += "\n\n";
         let rows = eventual.iter().take(EVENTUAL).flat_map(|(row, replicas)| {
-            let rows = replicas.iter();
-            rows.map(|replica| lag_row(&row.name, replica))
+            let mut rows = Vec::from_iter(replicas);
+            if further_stores > 0 {
+                rows.sort_by_key(|it| (it.reachable, Reverse(it.lag_writes)));
+                rows.truncate(MAX_REPLICAS);
+            }
+            rows.into_iter().map(|replica| lag_row(&row.name, replica))
         });
         text += &output::table(
             &["EVENTUAL", "STORE", "LAG", "OLDEST", "CONFLICTS", "HELD"],
             rows.collect(),
         );
     }
+    if further_stores > 0 && !eventual.is_empty() {
+        text += &format!("\nat most the {MAX_REPLICAS} slowest replicas of each are shown");
+    }
     if eventual.len() > EVENTUAL {
         let further = eventual.len() - EVENTUAL;
         text += &format!("\nand {further} more eventual namespaces: `flaredb status -o json`");
     }
     text
+}
+
+/// A table after an empty line, and the command that lists the `further` rows. Tables are empty until the cluster has formed.
+fn section(header: &[&str], rows: Vec<Vec<String>>, further: usize, command: &str) -> String {
+    match further {
+        _ if rows.is_empty() => String::new(),
+        0 => format!("\n\n{}", output::table(header, rows)),
+        _ => format!("\n\n{}\nand {further} more: `{command}`", output::table(header, rows)),
+    }
 }
 
 fn state(store: &StoreSummary) -> String {

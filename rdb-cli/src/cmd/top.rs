@@ -3,7 +3,7 @@
 //! This module handles the terminal, key presses and polling, and always restores the terminal when
 //! it returns. `model` and `screen` are pure, so their tests need no terminal.
 
-mod model;
+pub(super) mod model;
 mod screen;
 
 use super::status::fetch::{Diagnosis, poll};

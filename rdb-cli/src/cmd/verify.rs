@@ -25,7 +25,7 @@ use tonic::Code;
 pub(crate) struct Verify {
     /// The namespace
     name: String,
-    /// First have every store read the namespace from disk, verify checksums and recompute digests.
+    /// First have every store that holds the namespace read it from disk, verify checksums and recompute digests.
     /// Exits with code 1 on corruption. This may take longer than --timeout
     #[arg(long)]
     deep: bool,

@@ -413,3 +413,40 @@ async fn a_file_of_format_1_restores() {
     assert_eq!(run(&at, &["-n", "cart", "get", "item"]).out(), "winner");
     assert_eq!(conflicts(&cluster)[0]["value"], "loser");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_keeps_the_number_of_replicas_where_the_cluster_can() {
+    let (old, new) = tokio::join!(start(2, &[]), start(1, &[]));
+    let (from, file) = (endpoints(&old), path(&old, "all.backup"));
+    let enable = async |cluster| {
+        let enabled = async || {
+            let request = rdb_proto::placement::EnablePlacementRequest::default();
+            client(cluster).enable_placement(request).await.map_err(|error| error.to_string())
+        };
+        eventually(TIMEOUT, "placement is enabled", enabled).await.unwrap();
+    };
+    enable(&old).await;
+    let source = client(&old);
+    source.create_namespace_with_replicas("bank", None, 2).await.unwrap();
+    put(&source, "bank", "k", "v").await;
+    assert_eq!(json(&from, &["backup", "create", &file])["namespaces"][1]["replicas"], 2);
+
+    let restore = async |cluster, name: &str, note: Option<&str>, replicas| {
+        let args = ["backup", "restore", &file, "-n", "bank", "--as", name, "--timeout", "30s"];
+        let ran = run(&endpoints(cluster), &args);
+        assert_eq!(
+            (ran.code, ran.err.contains("had 2 replicas")),
+            (0, note.is_some()),
+            "{}",
+            ran.err
+        );
+        assert!(ran.err.contains(note.unwrap_or_default()), "{}", ran.err);
+        assert_eq!(client(cluster).describe_namespace(name).await.unwrap().replicas, replicas);
+        assert_eq!(records(&client(cluster), name).await, records(&source, "bank").await);
+    };
+    restore(&old, "created", None, 2).await;
+    restore(&old, "default", None, 2).await;
+    restore(&new, "everywhere", Some("has not enabled placement"), 0).await;
+    enable(&new).await;
+    restore(&new, "fewer", Some("gets 1, the number of voting stores"), 1).await;
+}

@@ -4,6 +4,7 @@ import { call } from "../lib/api.js";
 import { h, update } from "../lib/dom.js";
 import { duration, size, time } from "../lib/format.js";
 import { mayMonitor } from "../lib/session.js";
+import { META_REGION } from "../parts/placement.js";
 import { Resources } from "../parts/resources.js";
 import { badge, card, empty, meter, notice, poll, prose, table } from "../parts/widgets.js";
 
@@ -12,13 +13,16 @@ export function membersPage() {
   if (!mayMonitor()) return [title, notice("plain", prose("This page needs a token with the grant `monitor`. Sign out to use another token."))];
   const [list, charts, changes, backup] = [h("div", { class: "stack" }), h("div", { class: "columns" }), h("div", { class: "stack" }), h("div")];
   const resources = new Resources();
-  const banner = poll(1000, [list, charts, changes, backup], async () => {
+  let pauseMs = 1000;
+  const banner = poll(() => pauseMs, [list, charts, changes, backup], async () => {
     /** @type {[{ members: Member[] }, Status]} */
     const [{ members }, status] = await Promise.all([call("/v1/members"), call("/v1/status")]);
     update(charts, resources.add(status.stores));
+    const columns = ["Store", "Address", "State", "Role", "Version", ">Uptime", ">CPU", "Memory", ">Database", "Disk", ...(isPlaced(status) ? ["Zone", ">Replicas", ">Leaders"] : [])];
+    pauseMs = Math.max(1000, 100 * status.stores.length);
     update(list,
-      table("Member list", ["Store", "Address", "State", "Role", "Version", ">Uptime", ">CPU", "Memory", ">Database", "Disk"], members.map((member) => memberRow(member, status, resources))),
-      status.verdict === "no quorum" && notice("plain", `Store ${status.answered_by} has no quorum, so this list is its last known copy.`));
+      table("Member list", columns, members.map((member) => memberRow(member, status, resources))),
+      status.regions.some((region) => !region.quorum && (!status.placement || region.region_id === META_REGION)) && notice("plain", `Store ${status.answered_by} has no quorum, so this list is its last known copy.`));
     update(changes, changesView(members));
     update(backup, Number(status.last_backup_ms)
       ? h("p", {}, "The last full backup was taken on ", h("b", {}, time(status.last_backup_ms)), ".")
@@ -27,12 +31,16 @@ export function membersPage() {
   return [title, banner, card("Stores", list), card("CPU and memory", charts), h("div", { class: "columns" }, card("Membership changes", changes), card("Backup", backup))];
 }
 
+/** @param {Status} status */
+const isPlaced = ({ placement, stores }) => placement !== null || stores.some((store) => store.zone);
+
 /**
  * @param {Member} member
  * @param {Status} status
  * @param {Resources} resources
  */
-function memberRow(member, { stores, regions }, resources) {
+function memberRow(member, status, resources) {
+  const { stores, regions } = status;
   const { store_id, address, state, reachable } = member;
   const store = stores.find((it) => it.store_id === store_id);
   const isRemoved = state === "removed";
@@ -53,6 +61,7 @@ function memberRow(member, { stores, regions }, resources) {
       ...resources.cells(store),
       store?.database_bytes ? size(store.database_bytes) : "–",
       store && Number(store.disk_total_bytes) ? disk(store) : "–",
+      ...(isPlaced(status) ? [store?.zone || "–", store?.regions ?? "–", store?.leaders ?? "–"] : []),
     ],
   };
 }

@@ -97,8 +97,9 @@ function modesView({ stores, mismatch, given_up }) {
 }
 
 /** @param {Namespace} namespace */
-const policiesView = ({ policies }) =>
+const policiesView = ({ policies, replicas }) =>
   facts([
+    ["Replicas", replicas === "all" ? "on all stores" : replicas],
     ["Durability", policies.durability],
     ["Atomics while eventual", policies.atomics],
     ["Lag objective", Number(policies.max_lag_ms) ? duration(policies.max_lag_ms) : "none"],

@@ -6,26 +6,33 @@ import { count, duration, plural, size, stores } from "../lib/format.js";
 import { mayCreateNamespaces, mayMonitor } from "../lib/session.js";
 import { listCard } from "../parts/list-card.js";
 import { newNamespaceDialog } from "../parts/new-namespace.js";
+import { META_REGION, regionSummary, zoneTable } from "../parts/placement.js";
 import { topology } from "../parts/topology.js";
 import { Traffic } from "../parts/traffic.js";
 import { badge, button, card, modeBadge, notice, poll, prose } from "../parts/widgets.js";
 
 /** A store waits 1 s for an unreachable one, so a partition shows within 1.5 s. */
 const PAUSE_MS = 500;
+/** Each poll asks every store, so a large cluster is polled less often. */
+const PAUSE_PER_STORE_MS = 60;
+/** With more stores, the diagram would be unreadable. */
+const MOST_DRAWN = 7;
 
 export function overviewPage() {
   return [h("h1", {}, "Overview"), mayMonitor() ? clusterOverview() : ownNamespaces()];
 }
 
 function clusterOverview() {
-  const [verdict, diagram, charts] = [h("div"), h("div", { class: "fill" }), h("div", { class: "stack" })];
+  const [verdict, diagram, charts] = [h("div"), h("div", { class: "stack grow" }), h("div", { class: "stack" })];
   const namespaces = namespaceTable(["Namespace", "Mode", ">Keys", ">Size", ">Lag", ">Conflicts", "Mismatches"]);
   const traffic = new Traffic();
-  const banner = poll(PAUSE_MS, [verdict, diagram, charts, namespaces.view], async () => {
+  let pauseMs = PAUSE_MS;
+  const banner = poll(() => pauseMs, [verdict, diagram, charts, namespaces.view], async () => {
     /** @type {Status} */
     const status = await call("/v1/status");
     update(verdict, verdictView(status));
-    update(diagram, topology(status));
+    update(diagram, storesView(status));
+    pauseMs = Math.max(PAUSE_MS, PAUSE_PER_STORE_MS * status.stores.length);
     update(charts, traffic.add(status.stores));
     namespaces.set(status.namespaces.map((namespace) => namespaceRow(namespace, status)));
   });
@@ -43,10 +50,20 @@ function ownNamespaces() {
 }
 
 /** @param {Status} status */
-function verdictView({ verdict, findings, notes, stores: all, regions, answered_by, cluster_id }) {
+function storesView(status) {
+  const { stores: all, regions, placement } = status;
+  return [
+    all.length <= MOST_DRAWN && h("div", { class: "fill" }, topology(status)),
+    (all.length > MOST_DRAWN || all.some((store) => store.zone)) && zoneTable(all),
+    placement && h("div", { class: "row" }, regionSummary(regions, placement), h("a", { href: "/ui/regions" }, "List the regions")),
+  ];
+}
+
+/** @param {Status} status */
+function verdictView({ verdict, findings, notes, stores: all, regions, placement, answered_by, cluster_id }) {
   const tone = { healthy: "good", degraded: "warn", "no quorum": "bad", "no space": "bad" }[verdict];
   const missing = all.filter((store) => !store.reachable).map((store) => store.store_id);
-  const hasQuorum = regions.every((region) => region.replicas.some((replica) => replica.store_id === answered_by && replica.quorum) && region.quorum);
+  const hasQuorum = regions.filter((region) => !placement || region.region_id === META_REGION).every((region) => region.replicas.some((replica) => replica.store_id === answered_by && replica.quorum) && region.quorum);
   const stale = [
     !hasQuorum && `Store ${answered_by} has no quorum, so the namespaces, modes, sizes and members shown are its last known copy. Other stores may still be serving: check their consoles. `,
     missing.length > 0 && `The traffic of ${stores(missing)} is missing, and writes accepted there are not counted in lag and size.`,

@@ -5,6 +5,8 @@ import { Chart } from "./chart.js";
 import { meter } from "./widgets.js";
 
 const MIB = 2 ** 20;
+/** The charts of a larger cluster show the stores that use most. */
+const MOST_CHARTED = 10;
 
 /** @param {number} value */
 const percent = (value) => `${Math.round(value)}%`;
@@ -36,7 +38,12 @@ export class Resources {
     this.#before = stores;
     const memory = new Map(stores.filter((store) => Number(store.resident_bytes)).map((store) => [name(store), Number(store.resident_bytes) / MIB]));
     const names = stores.filter(({ state }) => state !== "removed").map(name);
-    return [this.#cpuChart.add(names, this.#cpu), this.#memoryChart.add(names, memory)];
+    /** @param {Map<string, number>} use */
+    const top = (use) => {
+      const highest = names.toSorted((one, other) => (use.get(other) ?? 0) - (use.get(one) ?? 0)).slice(0, MOST_CHARTED);
+      return names.filter((it) => highest.includes(it));
+    };
+    return [this.#cpuChart.add(top(this.#cpu), this.#cpu), this.#memoryChart.add(top(memory), memory)];
   }
 
   /**

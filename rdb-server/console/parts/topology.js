@@ -2,8 +2,8 @@
 
 import { h, svg } from "../lib/dom.js";
 import { duration } from "../lib/format.js";
+import { META_REGION } from "./placement.js";
 
-const META_REGION = "1";
 const BOX = { width: 144, height: 68 };
 /** With more stores, the labels of healthy links would overlap. */
 const MOST_LABELLED = 5;
@@ -33,7 +33,7 @@ function role(store, regions) {
   if (store.state !== "up") return store.state;
   const led = regions.filter((region) => region.leader === store.store_id);
   if (led.length > 0) return `leader: ${[...new Set(led.map((region) => (region.region_id === META_REGION ? "meta" : "data")))].join(", ")}`;
-  if (regions.some((region) => !region.quorum)) return "no quorum";
+  if (regions.some((region) => !region.quorum && region.stores.includes(store.store_id))) return "no quorum";
   return store.non_voting ? "non-voting" : "follower";
 }
 

@@ -152,7 +152,7 @@ export function prefixForm(namespace, onchange, ...more) {
 
 /**
  * Calls `load` repeatedly while the tab is visible. Returns a banner, which reports failures and the age of what is shown.
- * @param {number} pauseMs between a response and the next request
+ * @param {number | (() => number)} pauseMs between a response and the next request
  * @param {Element[]} views they show that they are loading until `load` fills them, and are marked while they are stale
  * @param {() => Promise<unknown>} load
  */
@@ -178,7 +178,7 @@ export function poll(pauseMs, views, load) {
       report(error);
       if (failedWith(error, "UNAUTHENTICATED")) return;
       // Each denial is written to the audit log.
-      await sleep(failedWith(error, "PERMISSION_DENIED") ? 60_000 : pauseMs);
+      await sleep(failedWith(error, "PERMISSION_DENIED") ? 60_000 : typeof pauseMs === "number" ? pauseMs : pauseMs());
       await visible();
     }
   })();

@@ -42,6 +42,12 @@ impl Principal {
         Principal::Token(Arc::new(Token { row, grants }))
     }
 
+    /// The inverse of [`Principal::of`]. `None` if the caller is unrestricted.
+    pub(super) fn to_wire(&self) -> Option<TokenRow> {
+        let TokenRow { name, grants, .. } = &self.token()?.row;
+        Some(TokenRow { name: name.clone(), grants: grants.clone(), ..TokenRow::default() })
+    }
+
     pub(super) fn token(&self) -> Option<&Token> {
         match self {
             Principal::Unrestricted => None,
@@ -177,7 +183,7 @@ impl Access {
         operation: Operation,
     ) -> Result<Principal, Error> {
         if context.caller == Caller::Local {
-            return Ok(Principal::Unrestricted);
+            return Ok(context.principal.clone().unwrap_or(Principal::Unrestricted));
         }
         let (tables, config) = (self.namespaces.tables(), self.store.context().config.load());
         if !tables.auth.row.enabled {

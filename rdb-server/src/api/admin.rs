@@ -2,9 +2,13 @@
 
 use super::{Api, ApiResult, Call, Operation, RequestContext};
 use crate::config::KeyChange;
+use crate::stores::Query;
 use rdb_proto::{admin, raft};
 use rdb_raft::transport::{Lane, TransportError};
-use rdb_runtime::error::Error;
+use rdb_region::meta::MetaState;
+use rdb_region::placement::Role;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_status::view::condense;
 use rdb_types::{Reason, RegionId, StoreId};
 use std::time::Duration;
 
@@ -18,45 +22,12 @@ impl Api {
         routing_only: bool,
     ) -> ApiResult<admin::ClusterStatusResponse> {
         let work = |_| async move {
-            let tables = self.namespaces.tables();
-            let statuses = self.stores.statuses(&tables).await;
-            let stores = statuses
-                .into_iter()
-                .map(|(store, status)| {
-                    let row = tables.stores.get(&store).cloned().unwrap_or_default();
-                    let (status, error) = match status {
-                        Ok(status) => (Some(status), String::new()),
-                        Err(error) => (None, error),
-                    };
-                    admin::StoreSummary {
-                        member: row.member,
-                        state: row.state,
-                        non_voting: row.non_voting,
-                        reachable: status.is_some(),
-                        error,
-                        status,
-                    }
-                })
-                .collect();
-            let cluster = tables.cluster.clone().unwrap_or_default();
-            let tokens = tables.auth.tokens().map(|token| &token.row);
-            let expiries = tokens.filter(|row| row.expires_at_ms > 0 && !routing_only).map(|row| {
-                admin::TokenExpiry {
-                    name: row.name.clone(),
-                    expires_at_ms: row.expires_at_ms,
-                    ttl_ms: row.ttl_ms,
-                }
-            });
-            Ok(admin::ClusterStatusResponse {
-                token_expiries: expiries.collect(),
-                cluster_id: cluster.cluster_id,
-                stores,
-                removed_stores: tables.removed.keys().map(|id| u32::from(id.get())).collect(),
-                last_backup_ms: cluster.last_backup_ms,
-                regions: cluster.regions,
-                namespaces: tables.namespaces.values().cloned().collect(),
-                answered_by: u32::from(self.store_id.get()),
-            })
+            let query = if routing_only { Query::brief() } else { Query::default() };
+            let mut status = self.gather_status(&self.namespaces.tables(), &query).await;
+            if status.placement.is_some() {
+                condense(&mut status);
+            }
+            Ok(status)
         };
         if !routing_only {
             return self.run(context, Operation::ClusterStatus, work).await;
@@ -64,6 +35,50 @@ impl Api {
         let (caller, mut status) = self.run_as(context, Operation::Routing, work).await?;
         status.namespaces.retain(|row| !row.deleted && caller.can_list(&row.name));
         Ok(routes_of(status))
+    }
+
+    /// Combines the tables with the stores' answers to `query`.
+    pub(super) async fn gather_status(
+        &self,
+        tables: &MetaState,
+        query: &Query,
+    ) -> admin::ClusterStatusResponse {
+        let statuses = self.stores.query(tables.stores.keys().copied(), query).await;
+        let stores = statuses.into_iter().map(|(store, status)| {
+            let row = tables.stores.get(&store).cloned().unwrap_or_default();
+            let (status, error) = match status {
+                Ok(status) => (Some(status), String::new()),
+                Err(error) => (None, error),
+            };
+            admin::StoreSummary {
+                member: row.member,
+                state: row.state,
+                non_voting: row.non_voting,
+                zone: row.zone,
+                reachable: status.is_some(),
+                error,
+                status,
+            }
+        });
+        let cluster = tables.cluster.clone().unwrap_or_default();
+        let tokens = tables.auth.tokens().map(|token| &token.row);
+        let expiries = tokens.filter(|row| row.expires_at_ms > 0).map(|row| admin::TokenExpiry {
+            name: row.name.clone(),
+            expires_at_ms: row.expires_at_ms,
+            ttl_ms: row.ttl_ms,
+        });
+        admin::ClusterStatusResponse {
+            token_expiries: expiries.collect(),
+            cluster_id: cluster.cluster_id,
+            stores: stores.collect(),
+            removed_stores: tables.removed.keys().map(|id| u32::from(id.get())).collect(),
+            last_backup_ms: cluster.last_backup_ms,
+            regions: cluster.regions,
+            placement: cluster.placement,
+            plans: tables.plans.values().cloned().collect(),
+            namespaces: tables.namespaces.values().cloned().collect(),
+            answered_by: u32::from(self.store_id.get()),
+        }
     }
 
     /// Transfers leadership of one region, or of all regions that this store leads.
@@ -79,8 +94,21 @@ impl Api {
                     Error::invalid("to_store", format!("{id} is not a store id"))
                 })?),
             };
+            let tables = self.namespaces.tables();
+            let region = RegionId(request.region_id);
+            if tables.plans.contains_key(&region) && self.regions.get(region).is_none() {
+                self.transfer_remote_leader(&tables, region, request.to_store).await?;
+                return Ok(admin::TransferLeaderResponse { regions: vec![region.0] });
+            }
             let targets = match request.region_id {
-                0 => self.regions.all(),
+                0 => {
+                    let mut all = self.regions.all();
+                    // With placement, no store votes in every region.
+                    if let Some(to) = to.filter(|_| tables.placement().is_some()) {
+                        all.retain(|region| tables.role(region.id(), to) == Some(Role::Voter));
+                    }
+                    all
+                }
                 id => vec![self.regions.get(RegionId(id)).ok_or_else(|| {
                     Error::invalid("region_id", format!("there is no region {id} here"))
                 })?],
@@ -102,6 +130,37 @@ impl Api {
         let call = Call::from(Operation::TransferLeader)
             .detail(format!("region={} to_store={}", request.region_id, request.to_store));
         self.run(context, call, work).await
+    }
+
+    /// Asks the leader of a region that this store does not hold to hand over.
+    async fn transfer_remote_leader(
+        &self,
+        tables: &MetaState,
+        region: RegionId,
+        to_store: u32,
+    ) -> Result<(), Error> {
+        let reports = self.stores.reports(tables, [region].into()).await;
+        let newest = reports.iter().filter(|it| it.region_id == region.0 && it.quorum);
+        let newest = newest.max_by_key(|it| (it.term, it.applied_index));
+        let Some((leader, report)) =
+            newest.and_then(|it| Some((StoreId::new(it.leader.into())?, it)))
+        else {
+            let text = format!("region {region} has no leader with a quorum");
+            return Err(Error::new(Reason::NoQuorum, text).outcome(Outcome::NotApplied));
+        };
+        if to_store != 0 && !report.voters.contains(&to_store) {
+            let why = format!("store {to_store} is not a voter in region {region}");
+            return Err(Error::invalid("to_store", why).with("region", region));
+        }
+        let request = raft::peer_request::Body::MoveLeader(raft::MoveLeader { to_store });
+        match self.stores.ask(leader, Lane::Control, region, request, RELAY_TIMEOUT).await {
+            Ok(raft::peer_response::Body::TransferLeader(reply)) if reply.accepted => Ok(()),
+            Ok(_) => {
+                let text = format!("store {leader} did not hand region {region} over; try again");
+                Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied))
+            }
+            Err(why) => Err(Error::new(Reason::NotReady, why).outcome(Outcome::Unknown)),
+        }
     }
 
     /// Reloads this store's configuration.
@@ -207,12 +266,16 @@ fn routes_of(status: admin::ClusterStatusResponse) -> admin::ClusterStatusRespon
         id: row.id,
         name: row.name,
         mode: row.mode,
+        region_id: row.region_id,
+        replicas: row.replicas,
         ..Default::default()
     };
     admin::ClusterStatusResponse {
         stores: status.stores.into_iter().map(store).collect(),
         namespaces: status.namespaces.into_iter().map(namespace).collect(),
         last_backup_ms: 0,
+        token_expiries: Vec::new(),
+        plans: Vec::new(),
         ..status
     }
 }

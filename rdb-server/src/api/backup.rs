@@ -1,33 +1,43 @@
-//! Streams a backup from this store's replicas, and records when one was stored.
+//! Streams a backup from the stores that hold its namespaces, and records when one was stored.
+//!
+//! The store that the client calls coordinates. [`plan`] chooses a source for each namespace, and [`start`] has the sources
+//! pin their [`views`]. [`source`] is the other end.
 //!
 //! # Invariants
 //!
-//! - The records of all namespaces come from one storage snapshot.
-//! - That snapshot holds every strong write acknowledged before the call, and every eventual write
-//!   that a store not listed as missed had acknowledged. A stale backup promises neither, and needs no other store.
+//! - The strong namespaces are read at one point in time, which is after the start of the call.
+//! - The backup holds every eventual write that a store not listed as missed had acknowledged before the call.
+//! - A stale backup promises neither, and needs no other store.
+//! - Every namespace is in the backup, or named in its header.
 //! - The trailer is sent only after everything else.
 
+mod plan;
 mod records;
 mod report;
+mod source;
+mod start;
+mod views;
 
-use super::conflicts::ConflictLogs;
-use super::namespaces::find_row;
+pub(super) use source::Sessions;
+
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
-use crate::region::Region;
-use crate::router::{PageTimeout, Pages};
-use futures::{StreamExt, TryStreamExt};
+use crate::router::PageTimeout;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
 use prost::Message;
+use rdb_proto::WIRE_MINOR_BACKUPS;
 use rdb_proto::backup::{self, Block, block::Kind};
-use rdb_proto::raft::{self, StoreStatus, command};
-use rdb_proto::{WIRE_MINOR_BACKUPS, kv};
+use rdb_proto::raft::{self, NamespaceRow, command, peer_request, peer_response};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::collection::Kind as RecordKind;
-use rdb_types::{Reason, RegionId, StoreId};
+use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
 use report::Report;
+use start::Started;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, error::SendTimeoutError};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -37,101 +47,23 @@ pub(super) const READER_TIMEOUT: PageTimeout = PageTimeout(Duration::from_secs(6
 pub(super) const COLLECTIONS_FORMAT: u32 = 2;
 /// The size at which a block of conflicts is full.
 const BLOCK_BYTES: usize = 1 << 20;
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Api {
     /// Streams a backup of the named namespaces, or of all if the request names none.
-    pub(crate) async fn create_backup(
-        &self,
+    pub async fn create_backup(
+        self: &Arc<Self>,
         context: &RequestContext,
         request: &backup::CreateRequest,
     ) -> ApiResult<ApiStream<Block>> {
-        let (names, stale) = (&request.namespaces, request.stale);
+        let names = &request.namespaces;
         let report = &Report::new(self, names);
         let work = |deadline| async move {
             let created_at_ms = self.router.unix_ms();
-            let (tables, statuses, consistency) = if stale {
-                (self.namespaces.tables(), BTreeMap::new(), kv::Consistency::Stale)
-            } else {
-                let tables = self.namespaces.refresh(deadline).await?;
-                let statuses = self.stores.statuses(&tables).await;
-                for region in self.regions.data() {
-                    region.barrier(deadline).await?;
-                }
-                (tables, statuses, kv::Consistency::default())
-            };
-            let cluster = tables.cluster.as_ref().ok_or_else(Error::joining)?;
-            let regions = self.regions.data();
-            let (rows, skipped): (Vec<_>, Vec<_>) = if names.is_empty() {
-                let rows = tables.namespaces.values().filter(|row| !row.deleted);
-                rows.cloned().partition(|row| !self.is_restoring(row))
-            } else {
-                let names = names.iter().map(|name| find_row(&tables, name));
-                let by_id = names.map(|row| row.map(|row| (row.id, row.clone())));
-                let by_id: BTreeMap<_, _> = by_id.collect::<Result<_, _>>()?;
-                (by_id.into_values().collect(), Vec::new())
-            };
-            // An empty backup could replace a good one.
-            if rows.is_empty() {
-                let text = "every namespace has an unfinished restore, so there is nothing to back up: finish it, or run `flaredb backup restore --abort`";
-                return Err(Error::new(Reason::Refused, text));
-            }
-            let ids = rows.iter().map(|row| row.id).collect();
-            for region in &regions {
-                catch_up(region, &ids, &statuses, deadline).await?;
-            }
-            let snapshots = self.router.snapshot_all(&rows, consistency, deadline).await?;
-            let mut format = 0;
-            for (row, snapshot) in rows.iter().zip(&snapshots) {
-                if snapshot.has_collections()? {
-                    format = COLLECTIONS_FORMAT;
-                }
-                if format > request.max_format {
-                    let text = format!(
-                        "namespace {} has collections, and this client would leave their types out of the backup: upgrade flaredb",
-                        row.name
-                    );
-                    return Err(Error::new(Reason::Refused, text).with("namespace", &row.name));
-                }
-            }
-            let mut reader = records::Reader::new(snapshots);
-            let pages = self.router.stream(move || reader.next(), READER_TIMEOUT)?;
-            let is_missed = |store: &StoreId| match statuses.get(store) {
-                Some(status) => status.is_err(),
-                None => *store != self.store_id,
-            };
-            let missed: BTreeSet<_> = tables.stores.keys().copied().filter(is_missed).collect();
-            let header = backup::Header {
-                backup_id: uuid::Uuid::new_v4().to_string(),
-                cluster_id: cluster.cluster_id.clone(),
-                created_at_ms,
-                server_version: crate::version::VERSION.to_owned(),
-                missed_stores: missed.iter().map(|store| u32::from(store.get())).collect(),
-                tokens: tables
-                    .auth
-                    .tokens()
-                    .filter(|_| names.is_empty())
-                    .map(|token| token.row.clone())
-                    .collect(),
-                skipped_namespaces: skipped.into_iter().map(|row| row.name).collect(),
-                stale_store: if stale { self.store_id.get().into() } else { 0 },
-                format,
-            };
-            let revisions = regions.iter().map(Region::revision);
-            let revision = revisions.max().unwrap_or(0);
-            let namespaces = rows.into_iter().map(|row| {
-                let namespace = backup::Namespace {
-                    name: row.name.clone(),
-                    mode: row.mode,
-                    policies: self.describe(&row).policies,
-                    revision,
-                    quota: row.quota,
-                };
-                (namespace, self.conflict_logs_of(row))
-            });
+            let started = self.start_backup(request, deadline).await?;
+            let header = self.header(request, &started, created_at_ms)?;
             let (blocks, receiver) = mpsc::channel(1);
-            let sender = Sender { blocks, missed, totals: backup::Trailer::default() };
-            tasks::spawn(sender.run(header, namespaces.collect(), pages, report.clone()));
+            let sender = Sender { api: self.clone(), blocks, totals: backup::Trailer::default() };
+            tasks::spawn(sender.run(header, started, report.clone()));
             Ok(ReceiverStream::new(receiver).boxed())
         };
         let mut calls: Vec<_> =
@@ -148,6 +80,70 @@ impl Api {
         };
         let (caller, blocks) = self.run_as(context, call, reported).await?;
         Ok(self.access.guard(context, (operation, caller), blocks).boxed())
+    }
+
+    /// Serves a `HoldWrites`, `BackupStep` or `RestoreStep`. The first two take effect even if the future is dropped.
+    pub(super) fn handle_backup_peer(
+        self: Arc<Self>,
+        from: StoreId,
+        request: peer_request::Body,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
+        let deadline = Instant::now() + timeout;
+        match request {
+            peer_request::Body::HoldWrites(hold) => {
+                let reply = peer_response::Body::HoldWrites(raft::HoldWritesReply {});
+                self.regions.serve_hold(from, &hold).map(|()| Ok(reply)).boxed()
+            }
+            peer_request::Body::Backup(step) => {
+                let reply = self.backups.serve(&self.router, from, step, deadline);
+                reply.map_ok(peer_response::Body::Backup).boxed()
+            }
+            peer_request::Body::Restore(step) => Box::pin(async move {
+                let reply = self.serve_restore(step, deadline).boxed();
+                self.regions.context().tasks.enter(reply).await.map(peer_response::Body::Restore)
+            }),
+            _ => Box::pin(async { Err(Error::new(Reason::Unimplemented, "unknown request")) }),
+        }
+    }
+
+    /// Checks that the backup is of use to its caller, and describes it.
+    fn header(
+        &self,
+        request: &backup::CreateRequest,
+        started: &Started,
+        created_at_ms: u64,
+    ) -> Result<backup::Header, Error> {
+        let Started { tables, namespaces, .. } = started;
+        // An empty backup could replace a good one.
+        if namespaces.is_empty() {
+            let text = "every namespace has an unfinished restore, so there is nothing to back up: finish it, or run `flaredb backup restore --abort`";
+            return Err(Error::new(Reason::Refused, text));
+        }
+        let with_collections = namespaces.iter().find(|(_, _, pinned)| pinned.has_collections);
+        if let Some((row, ..)) = with_collections
+            && request.max_format < COLLECTIONS_FORMAT
+        {
+            let text = format!(
+                "namespace {} has collections, and this client would leave their types out of the backup: upgrade flaredb",
+                row.name
+            );
+            return Err(Error::new(Reason::Refused, text).with("namespace", &row.name));
+        }
+        let tokens = tables.auth.tokens().filter(|_| request.namespaces.is_empty());
+        Ok(backup::Header {
+            backup_id: uuid::Uuid::new_v4().to_string(),
+            cluster_id: tables.cluster.as_ref().ok_or_else(Error::joining)?.cluster_id.clone(),
+            created_at_ms,
+            server_version: crate::version::VERSION.to_owned(),
+            missed_stores: started.missed.iter().map(|store| u32::from(store.get())).collect(),
+            tokens: tokens.map(|token| token.row.clone()).collect(),
+            skipped_namespaces: started.skipped.clone(),
+            stale_store: if request.stale { self.store_id.get().into() } else { 0 },
+            format: with_collections.map_or(0, |_| COLLECTIONS_FORMAT),
+            absent_namespaces: started.absent.clone(),
+            spans_times: started.spans_times,
+        })
     }
 
     /// Records that a backup of all namespaces was stored.
@@ -168,75 +164,53 @@ impl Api {
     }
 }
 
-/// Waits until this replica has the eventual writes that the stores reported for these namespaces.
-async fn catch_up(
-    region: &Region,
-    namespaces: &BTreeSet<u32>,
-    statuses: &BTreeMap<StoreId, Result<StoreStatus, String>>,
-    deadline: Instant,
-) -> Result<(), Error> {
-    for (store, status) in statuses {
-        let replicas = status.iter().flat_map(|status| &status.regions);
-        let replicas = replicas.filter(|replica| replica.region_id == region.id().0);
-        let reports = replicas.flat_map(|replica| &replica.namespaces);
-        for report in reports.filter(|report| namespaces.contains(&report.namespace_id)) {
-            while region.lacks_writes_of(report) {
-                if Instant::now() + POLL_INTERVAL >= deadline {
-                    let text = format!(
-                        "this store has not received all eventual writes of store {store} yet; check the lag with `flaredb status`, or allow a longer timeout"
-                    );
-                    return Err(Error::new(Reason::StaleReplica, text).with("region", region.id()));
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Sends the blocks of one backup.
 struct Sender {
+    api: Arc<Api>,
     blocks: mpsc::Sender<ApiResult<Block>>,
-    missed: BTreeSet<StoreId>,
     totals: backup::Trailer,
 }
 
-type Namespaces = Vec<(backup::Namespace, ConflictLogs)>;
-type NumberedPages = Pages<(usize, Vec<backup::Record>)>;
-
 impl Sender {
-    async fn run(
-        mut self,
-        header: backup::Header,
-        namespaces: Namespaces,
-        pages: NumberedPages,
-        report: Report,
-    ) {
-        let Err(mut error) = self.send_all(header, namespaces, pages).await else {
-            return report.sent(&self.missed);
+    async fn run(mut self, header: backup::Header, started: Started, report: Report) {
+        let sent = tokio::select! {
+            biased;
+            sent = self.send_all(header, &started) => sent,
+            never = started.views.keep_alive() => match never {},
         };
+        let Err(mut error) = sent else {
+            return report.sent(&started.missed);
+        };
+        drop(started);
         report.failed(&error);
         error.message = format!("the backup is incomplete: {}", error.message);
+        drop(self.api);
         // This fails only if the reader is gone.
         let _ = self.blocks.send(Err(ApiError::idempotent(error))).await;
     }
 
-    async fn send_all(
-        &mut self,
-        header: backup::Header,
-        namespaces: Namespaces,
-        mut pages: NumberedPages,
-    ) -> Result<(), Error> {
+    async fn send_all(&mut self, header: backup::Header, started: &Started) -> Result<(), Error> {
         self.send(Kind::Header(header)).await?;
-        let mut next = pages.next().await.transpose()?;
-        for (position, (namespace, logs)) in namespaces.into_iter().enumerate() {
+        let mut pages_read = BTreeMap::<StoreId, u64>::new();
+        for (row, source, pinned) in &started.namespaces {
             self.totals.namespaces += 1;
+            let namespace = backup::Namespace {
+                name: row.name.clone(),
+                mode: row.mode,
+                policies: self.api.describe(row).policies,
+                revision: pinned.revision,
+                quota: row.quota,
+                replicas: started.tables.placement().map(|_| row.replicas),
+            };
             self.send(Kind::Namespace(namespace)).await?;
-            while let Some((_, page)) = next.take_if(|(at, _)| *at == position) {
-                self.send_records(page).await?;
-                next = pages.next().await.transpose()?;
+            let (number, mut is_last) = (pages_read.entry(*source).or_default(), false);
+            while !is_last {
+                *number += 1;
+                let page = started.views.read(*source, *number).await?;
+                is_last = page.is_last;
+                self.send_records(page.records).await?;
             }
-            self.send_conflicts(logs).await?;
+            self.send_conflicts(row, &started.missed).await?;
         }
         self.send(Kind::Trailer(self.totals)).await
     }
@@ -248,8 +222,15 @@ impl Sender {
         self.send(Kind::Records(backup::Records { records })).await
     }
 
-    async fn send_conflicts(&mut self, logs: ConflictLogs) -> Result<(), Error> {
-        let mut rows = logs.rows(&self.missed).await?;
+    async fn send_conflicts(
+        &mut self,
+        row: &NamespaceRow,
+        missed: &BTreeSet<StoreId>,
+    ) -> Result<(), Error> {
+        // The namespace may have moved since its view was pinned.
+        let tables = self.api.namespaces.tables();
+        let row = tables.namespaces.get(&NamespaceId(row.id)).unwrap_or(row);
+        let mut rows = self.api.conflict_logs_of(row.clone()).rows(missed).await?;
         loop {
             let (mut conflicts, mut bytes) = (Vec::new(), 0);
             while bytes < BLOCK_BYTES
@@ -278,7 +259,14 @@ impl Sender {
     }
 
     async fn send(&self, kind: Kind) -> Result<(), Error> {
-        let sent = self.blocks.send(Ok(Block { kind: Some(kind) })).await;
-        sent.map_err(|_| Error::new(Reason::NotReady, "the reader is gone"))
+        let block = Ok(Block { kind: Some(kind) });
+        self.blocks.send_timeout(block, READER_TIMEOUT.0).await.map_err(|error| match error {
+            SendTimeoutError::Closed(_) => Error::new(Reason::NotReady, "the reader is gone"),
+            SendTimeoutError::Timeout(_) => {
+                let limit = format!("{}s", READER_TIMEOUT.0.as_secs());
+                let text = format!("it was read too slowly: no block was taken for {limit}");
+                Error::new(Reason::Overloaded, text).with("limit", limit)
+            }
+        })
     }
 }

@@ -17,14 +17,16 @@ pub use element::element_of;
 pub(super) use step::PausedRestores;
 
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
+use crate::region::{Region, Regions, is_moved};
 use crate::router::Router;
-use crate::stores::Stores;
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use id::ConflictId;
 use merge::{Listing, MergedRow};
-use rdb_proto::raft::{self, NamespaceRow};
+use rdb_proto::raft::forward::{Conflicts, Request, Restore, Restored};
+use rdb_proto::raft::{self, NamespaceRow, peer_request, peer_response};
+use rdb_raft::transport::{Lane, TransportError};
 use rdb_runtime::error::Error;
 use rdb_types::element::Element;
 use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
@@ -38,6 +40,11 @@ use tokio::time::Instant;
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Rows in a page.
 const PAGE_ROWS: u32 = 512;
+/// Rows in a message to the store that forwarded a listing.
+const FORWARDED_ROWS: usize = 32;
+
+type Rows = BoxStream<'static, Result<raft::Conflict, Error>>;
+
 impl Api {
     /// Streams the conflicts of a namespace. Also returns the stores whose logs are missing.
     pub(crate) async fn list_conflicts(
@@ -46,24 +53,67 @@ impl Api {
         request: &raft::ListConflictsRequest,
     ) -> ApiResult<(ApiStream<raft::Conflict>, BTreeSet<StoreId>)> {
         let work = |deadline| async move {
-            let logs = self.conflict_logs(&request.namespace, deadline).await?;
-            let (listing, missing) = logs.list(request.prefix.clone(), None).await?;
-            let limit = match request.limit {
-                0 => usize::MAX,
-                limit => limit as usize,
+            let (name, here) = (&request.namespace, self.list_conflicts_here(request, deadline));
+            let (rows, missing) = match self.router.try_here(name, here).await {
+                Some(listed) => listed?,
+                None => self.list_conflicts_remotely(request, deadline).await?,
             };
-            let rows = futures::stream::try_unfold(listing, async |mut listing| {
-                let row = listing.next().await.map_err(ApiError::idempotent)?;
-                Ok(row.map(|row| (row, listing)))
-            });
-            let (router, namespace) = (self.router.clone(), logs.id());
-            let rows =
-                rows.map(move |row: ApiResult<_>| row.map(|row| to_wire(row, &router, namespace)));
-            Ok((rows.take(limit).boxed(), missing))
+            Ok((rows.map_err(ApiError::idempotent).boxed(), missing))
         };
         let call = Operation::ListConflicts.on(&request.namespace).prefix(&request.prefix);
         let (caller, (rows, missing)) = self.run_as(context, call, work).await?;
         Ok((self.access.guard(context, (Operation::ListConflicts, caller), rows).boxed(), missing))
+    }
+
+    /// A listing shows the current state of elements, so it needs a replica.
+    async fn list_conflicts_here(
+        &self,
+        request: &raft::ListConflictsRequest,
+        deadline: Instant,
+    ) -> Result<(Rows, BTreeSet<StoreId>), Error> {
+        let logs = self.conflict_logs_here(&request.namespace, deadline).await?;
+        let (listing, missing) = logs.list(request.prefix.clone(), None).await?;
+        let limit = match request.limit {
+            0 => usize::MAX,
+            limit => limit as usize,
+        };
+        let rows = stream::try_unfold(listing, async |mut listing| {
+            Ok(listing.next().await?.map(|row| (row, listing)))
+        });
+        let router = self.router.clone();
+        Ok((rows.map_ok(move |row| to_wire(row, &router, &logs)).take(limit).boxed(), missing))
+    }
+
+    async fn list_conflicts_remotely(
+        &self,
+        request: &raft::ListConflictsRequest,
+        deadline: Instant,
+    ) -> Result<(Rows, BTreeSet<StoreId>), Error> {
+        let forwarded = Request::ListConflicts(request.clone());
+        let mut answer = self.router.forward_to(&request.namespace, forwarded, deadline).await?;
+        let first: Conflicts = answer.next().await?.unwrap_or_default();
+        let missing = first.missing_stores.into_iter().filter_map(|id| StoreId::new(id.into()));
+        let pages = stream::try_unfold(answer, async |mut answer| {
+            let page: Option<Conflicts> = answer.next().await?;
+            Ok::<_, Error>(page.map(|page| (stream::iter(page.conflicts).map(Ok), answer)))
+        });
+        Ok((pages.try_flatten().boxed(), missing.collect()))
+    }
+
+    /// Lists conflicts for another store. The first message has only the missing stores.
+    pub(super) async fn serve_conflicts(
+        &self,
+        request: &raft::ListConflictsRequest,
+        deadline: Instant,
+    ) -> Result<BoxStream<'static, Result<Conflicts, Error>>, Error> {
+        let (rows, missing) = self.list_conflicts_here(request, deadline).await?;
+        let missing_stores = missing.into_iter().map(|store| store.get().into()).collect();
+        let first = Conflicts { conflicts: Vec::new(), missing_stores };
+        let pages = rows.ready_chunks(FORWARDED_ROWS).map(|rows| {
+            let conflicts = rows.into_iter().collect::<Result<_, Error>>()?;
+            Ok(Conflicts { conflicts, missing_stores: Vec::new() })
+        });
+        Ok(stream::iter([Ok(first)]).chain(pages).boxed())
     }
 
     /// Writes the selected conflicts again as new writes. With a `cursor`, it does one [`step`] and returns the next
@@ -77,16 +127,38 @@ impl Api {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
-            let (selection, step) = (selection?, Step::parse(cursor, deadline)?);
-            let logs = self.conflict_logs(&request.namespace, deadline).await?;
-            let steps = (&step, &self.paused_restores);
-            logs.restore(&self.router, &selection, request.if_untouched, steps, deadline).await
+            let (name, cursor) = (&request.namespace, cursor.map(str::to_owned));
+            let restore = Restore { request: Some(request.clone()), cursor };
+            let here = self.restore_conflicts_here(&restore, deadline);
+            let restored = match self.router.try_here(name, here).await {
+                Some(restored) => restored?,
+                None => {
+                    let restore = Request::RestoreConflicts(restore);
+                    self.router.forward_to(name, restore, deadline).await?.only().await?
+                }
+            };
+            Ok((restored.response.unwrap_or_default(), restored.cursor))
         };
         let call = Operation::RestoreConflict
             .on(&request.namespace)
             .detail(format!("id={} all={} prefix={:?}", request.id, request.all, request.prefix))
             .prefix(&prefix);
         self.run(context, call, work).await
+    }
+
+    pub(super) async fn restore_conflicts_here(
+        &self,
+        restore: &Restore,
+        deadline: Instant,
+    ) -> Result<Restored, Error> {
+        let request = restore.request.clone().unwrap_or_default();
+        let selection = Selection::parse(&request.id, request.all, &request.prefix)?;
+        let step = Step::parse(restore.cursor.as_deref(), deadline)?;
+        let logs = self.conflict_logs_here(&request.namespace, deadline).await?;
+        let steps = (&step, &self.paused_restores);
+        let (response, cursor) =
+            logs.restore(&self.router, &selection, request.if_untouched, steps, deadline).await?;
+        Ok(Restored { response: Some(response), cursor })
     }
 
     /// Removes the selected conflicts from the logs without changing any key. `cursor` is as in a restore.
@@ -115,31 +187,75 @@ impl Api {
         Ok(self.conflict_logs_of(namespace))
     }
 
+    /// Like [`Api::conflict_logs`], but fails with `Kind::Moved` if another store must serve the request.
+    async fn conflict_logs_here(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<ConflictLogs, Error> {
+        let logs = self.conflict_logs(name, deadline).await?;
+        match self.regions.serving(&logs.namespace) {
+            Err(error) if is_moved(&error) => Err(error),
+            _ => Ok(logs),
+        }
+    }
+
     pub(super) fn conflict_logs_of(&self, namespace: NamespaceRow) -> ConflictLogs {
         let tables = self.namespaces.tables();
-        let regions = tables.cluster.iter().flat_map(|cluster| &cluster.regions);
-        let regions = regions.map(|region| RegionId(region.id));
-        ConflictLogs {
-            namespace,
-            regions: regions.filter(|region| *region != RegionId::META).collect(),
-            members: tables.stores.keys().copied().collect(),
-            stores: self.stores.clone(),
-        }
+        let regions = tables.regions_of(&namespace);
+        let members = match namespace.region_id {
+            0 => tables.stores.keys().copied().collect(),
+            id => BTreeSet::from_iter(tables.holders(RegionId(id))).into_iter().collect(),
+        };
+        let homes = regions.into_iter().map(|region| self.regions.home_of(region)).collect();
+        ConflictLogs { namespace, homes, members, regions: self.regions.clone() }
     }
 }
 
-/// The conflict logs of one namespace, on all stores.
+/// The conflict logs of one namespace, on all of its stores.
 #[derive(Clone)]
 pub(super) struct ConflictLogs {
     namespace: NamespaceRow,
-    regions: Vec<RegionId>,
+    /// The ids by which clients know its regions.
+    homes: Vec<RegionId>,
     members: Vec<StoreId>,
-    stores: Stores,
+    regions: Regions,
 }
 
 impl ConflictLogs {
     fn id(&self) -> NamespaceId {
         NamespaceId(self.namespace.id)
+    }
+
+    /// The region that has the rows of a home region now.
+    fn serving(&self, home: RegionId) -> RegionId {
+        match self.homes.len() {
+            1 => self.regions.region_of(&self.namespace),
+            _ => home,
+        }
+    }
+
+    /// This store's replica of a home region.
+    fn replica(&self, home: RegionId) -> Result<Region, Error> {
+        self.regions.require(self.serving(home))
+    }
+
+    /// Sends a request to a store's replica. Returns `None` if the replica has yet to arrive there, or has left.
+    async fn ask(
+        &self,
+        store: StoreId,
+        home: RegionId,
+        request: peer_request::Body,
+    ) -> Result<Option<peer_response::Body>, String> {
+        match self.regions.call(store, Lane::Bulk, self.serving(home), request, PEER_TIMEOUT).await
+        {
+            Err(TransportError::Refused(error))
+                if is_moved(&error) && self.namespace.region_id != 0 =>
+            {
+                Ok(None)
+            }
+            response => response.map(Some).map_err(|error| error.to_string()),
+        }
     }
 
     /// Streams the rows of all stores except `skipped`.
@@ -156,7 +272,7 @@ impl ConflictLogs {
             let text = format!("store {store} did not return its conflict log; try again");
             return Err(Error::new(Reason::NotReady, text));
         }
-        let rows = futures::stream::try_unfold(listing, async |mut listing| {
+        let rows = stream::try_unfold(listing, async |mut listing| {
             Ok(listing.next().await?.map(|merged| (merged.row, listing)))
         });
         Ok(rows.boxed())
@@ -171,16 +287,16 @@ impl ConflictLogs {
         prefix: Bytes,
         after: Option<&ConflictId>,
     ) -> Result<(Listing, BTreeSet<StoreId>), Error> {
-        let sources = self.regions.iter().flat_map(|region| {
+        let sources = self.homes.iter().flat_map(|region| {
             let stores = self.members.iter();
             stores.map(move |store| (*region, *store))
         });
-        Listing::open(self.stores.clone(), self.id(), prefix, sources.collect(), after).await
+        Listing::open(self.clone(), prefix, sources.collect(), after).await
     }
 }
 
 /// Converts a row to its public form.
-fn to_wire(row: MergedRow, router: &Router, namespace: NamespaceId) -> raft::Conflict {
+fn to_wire(row: MergedRow, router: &Router, logs: &ConflictLogs) -> raft::Conflict {
     let id = ConflictId::from_row(&row).to_string();
     let MergedRow { mut row, stores, region } = row;
     let element = Element::of_key(&row.key).zip(element_of(&row)).map(|(element, shown)| {
@@ -188,9 +304,9 @@ fn to_wire(row: MergedRow, router: &Router, namespace: NamespaceId) -> raft::Con
         let (kind, key) = (&shown.r#type, shown.key.escape_ascii());
         row.reason = format!("{} (an element of the {kind} {key})", row.reason);
         (row.key, row.value, row.deletion) = Default::default();
-        let region = router.regions().require(region);
+        let region = logs.replica(region);
         let now =
-            region.and_then(|it| element::current(&it, namespace, &element, router.unix_ms()));
+            region.and_then(|it| element::current(&it, logs.id(), &element, router.unix_ms()));
         let (current_type, current_value) = now.unwrap_or_default();
         raft::ConflictElement { current_type: current_type.to_owned(), current_value, ..shown }
     });

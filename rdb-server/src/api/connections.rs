@@ -92,14 +92,6 @@ impl Api {
         self.config.load().resp.numbered_databases.or_else(cluster_setting)
     }
 
-    /// The number of keys in this store's replica of a namespace, if it exists and the caller may list them.
-    pub(crate) fn visible_keys(&self, context: &RequestContext, namespace: &str) -> Option<u64> {
-        let caller = self.access.authenticate(context, Operation::Scan).ok()?;
-        let tables = self.namespaces.tables();
-        let row = tables.namespace(namespace)?;
-        caller.may(&Operation::Scan.on(namespace)).then(|| self.count(row).0)
-    }
-
     /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys.
     pub(crate) async fn check_flush(
         &self,

@@ -1,5 +1,6 @@
 //! Per-request information that is common to all operations.
 
+use super::Principal;
 use crate::client_buffers::Account;
 use bytes::Bytes;
 use rdb_region::session;
@@ -85,8 +86,10 @@ pub struct RequestContext {
     pub(super) credentials: Credentials,
     /// See [`rdb_proto::PROBE_HEADER`].
     pub(super) is_probe: bool,
-    /// The store that received the request audits its denials.
+    /// The store that received the request has admitted and counted it, and audits its denials.
     pub(super) is_forwarded: bool,
+    /// The caller of a forwarded request, if it has grants to check.
+    pub(super) principal: Option<Principal>,
     pub(super) deadline: Option<Instant>,
     /// Empty if the request has no session.
     pub(super) session: Bytes,
@@ -103,13 +106,14 @@ impl RequestContext {
             credentials: Credentials::default(),
             is_probe: false,
             is_forwarded: false,
+            principal: None,
             deadline,
             session: Bytes::new(),
             account: None,
         }
     }
 
-    /// The context in which the leader runs Redis jobs.
+    /// The context of work that is done for another store, or for several clients.
     pub(super) fn forwarded(deadline: Instant) -> RequestContext {
         RequestContext { is_forwarded: true, ..RequestContext::new(Caller::Local, Some(deadline)) }
     }

@@ -5,6 +5,7 @@
 use super::{Api, RequestContext};
 use futures::stream::{self, Stream, StreamExt};
 use rdb_proto::convert;
+use rdb_proto::raft::forward::inspect::Subject;
 use rdb_proto::raft::{NamespaceReport, RegionReport, VectorPart};
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, StoreId};
@@ -38,35 +39,36 @@ fn sequence_of(vector: &[VectorPart], origin: u32) -> u64 {
 }
 
 impl Target {
-    /// The position of this store's replica of a namespace.
-    fn for_local_replica(
-        me: StoreId,
+    /// The position of a store's replica of a namespace. With `is_placed`, the client's writes may have gone to other
+    /// replicas before.
+    fn of_replica(
+        store: StoreId,
         region: &RegionReport,
         namespace: &NamespaceReport,
-    ) -> Target {
-        let origin = u32::from(me.get());
-        match convert::mode(namespace.mode) {
-            Some(Mode::Eventual) => Target::Origin {
-                region: region.region_id,
-                namespace: namespace.namespace_id,
-                epoch: namespace.epoch,
-                origin,
-                sequence: sequence_of(&namespace.written, origin)
-                    .max(sequence_of(&namespace.vector, origin)),
-            },
-            _ => Target::Log { region: region.region_id, index: region.applied_index },
+        is_placed: bool,
+    ) -> Vec<Target> {
+        if convert::mode(namespace.mode) != Some(Mode::Eventual) {
+            return vec![Target::Log { region: region.region_id, index: region.applied_index }];
         }
+        let others = namespace.vector.iter().filter(|_| is_placed).map(|part| part.origin);
+        let target = |origin| Target::Origin {
+            region: region.region_id,
+            namespace: namespace.namespace_id,
+            epoch: namespace.epoch,
+            origin,
+            sequence: sequence_of(&namespace.written, origin)
+                .max(sequence_of(&namespace.vector, origin)),
+        };
+        others.chain([u32::from(store.get())]).map(target).collect()
     }
 
     fn is_reached_by(&self, store: StoreId, reports: &Reports) -> bool {
-        let (Target::Log { region, .. } | Target::Origin { region, .. }) = self;
-        let report_of = |store| reports.get(&store)?.iter().find(|it| it.region_id == *region);
-        let Some(replica) = report_of(store) else {
-            return false;
-        };
         match *self {
             // A follower can apply an entry before it has synced it. Only the leader knows when it has.
-            Target::Log { index, .. } => {
+            Target::Log { region, index } => {
+                let report_of =
+                    |store| reports.get(&store)?.iter().find(|it| it.region_id == region);
+                let Some(replica) = report_of(store) else { return false };
                 let id = u32::from(store.get());
                 let is_acknowledged = |leader: &RegionReport| {
                     let mut lags = leader.namespaces.iter().flat_map(|it| &it.lags);
@@ -76,13 +78,34 @@ impl Target {
                 replica.applied_index >= index
                     && (replica.leader == id || leader.is_some_and(is_acknowledged))
             }
-            Target::Origin { namespace, epoch, origin, sequence, .. } => {
-                replica.namespaces.iter().any(|it| {
+            Target::Origin { region, namespace, epoch, origin, sequence } => {
+                // A split may have given the namespace to a child since.
+                let replicas = reports.get(&store).into_iter().flatten();
+                let replicas = replicas.filter(|it| it.region_id == region || it.home_id == region);
+                replicas.flat_map(|it| &it.namespaces).any(|it| {
                     it.namespace_id == namespace
                         && (it.epoch, sequence_of(&it.vector, origin)) >= (epoch, sequence)
                 })
             }
         }
+    }
+}
+
+/// The targets of one namespace, and the store that serves it. For a store without a replica, that one counts as local.
+struct Written {
+    local: StoreId,
+    targets: Vec<Target>,
+}
+
+impl Written {
+    fn copies(&self, reports: &Reports) -> Copies {
+        let has_all = |store: &&StoreId| {
+            !reports[*store].is_empty()
+                && self.targets.iter().all(|it| it.is_reached_by(**store, reports))
+        };
+        let holders = Vec::from_iter(reports.keys().filter(has_all));
+        let is_local = holders.contains(&&self.local);
+        Copies { is_local, others: holders.len() as u64 - u64::from(is_local) }
     }
 }
 
@@ -94,20 +117,35 @@ impl Api {
         context: &RequestContext,
         namespaces: &BTreeSet<String>,
     ) -> Result<impl Stream<Item = (Copies, usize)> + Send + Unpin + '_, Error> {
-        let mut targets = Vec::new();
+        let (mut written, mut stores) = (Vec::new(), BTreeSet::new());
+        let everyone = || self.store.context().cluster.others().into_iter().chain([self.store_id]);
         for name in namespaces {
-            // In a strong namespace, this waits until the local replica has applied the writes.
-            self.snapshot(context, name, false).await?;
-            let id = self.namespaces.tables().namespace(name).map(|row| row.id);
-            for region in self.regions.data_reports() {
-                let reports = region.namespaces.iter().filter(|it| Some(it.namespace_id) == id);
+            // In a strong namespace, this waits until the replica has applied the writes.
+            let replica = self.inspect_anywhere(context, name, Subject::Report).await?;
+            let tables = self.namespaces.tables();
+            let Some(row) = tables.namespace(name) else { continue };
+            let local = StoreId::new(replica.store_id.into()).unwrap_or(self.store_id);
+            let own = || {
+                self.regions.of_namespace(row).into_iter().flatten().map(|it| it.report()).collect()
+            };
+            let (mut targets, is_placed) = (Vec::new(), row.region_id != 0);
+            for region in replica.report.map_or_else(own, |report| vec![report]) {
+                let reports = region.namespaces.iter().filter(|it| it.namespace_id == row.id);
                 targets.extend(
-                    reports.map(|it| Target::for_local_replica(self.store_id, &region, it)),
+                    reports.flat_map(|it| Target::of_replica(local, &region, it, is_placed)),
                 );
             }
+            match is_placed {
+                true => stores.extend(tables.holders(self.regions.region_of(row))),
+                false => stores.extend(everyone()),
+            }
+            stores.insert(local);
+            written.push(Written { local, targets });
         }
-        let mut stores = self.store.context().cluster.others();
-        stores.push(self.store_id);
+        if written.is_empty() {
+            stores.extend(everyone());
+            written.push(Written { local: self.store_id, targets: Vec::new() });
+        }
         let (mut reports, count) = (Reports::new(), stores.len());
         let polls = stores.into_iter().map(|store| {
             let polls = stream::unfold(Duration::ZERO, move |pause| async move {
@@ -122,13 +160,12 @@ impl Api {
             if let Ok(regions) = regions {
                 *latest = regions;
             }
-            let has_all = |store: &StoreId| {
-                !reports[store].is_empty()
-                    && targets.iter().all(|it| it.is_reached_by(*store, &reports))
+            let least = |one: Copies, other: Copies| Copies {
+                is_local: one.is_local && other.is_local,
+                others: one.others.min(other.others),
             };
-            let others = reports.keys().filter(|it| **it != self.store_id && has_all(it)).count();
-            let is_local = reports.contains_key(&self.store_id) && has_all(&self.store_id);
-            (Copies { is_local, others: others as u64 }, count - reports.len())
+            let copies = written.iter().map(|it| it.copies(&reports)).reduce(least);
+            (copies.unwrap_or_default(), count - reports.len())
         }))
     }
 }

@@ -4,6 +4,8 @@
 //!
 //! Invariant: a failed [`Check`] makes the store unready; a [`Note`] never does.
 
+mod placed;
+
 use super::{Api, ApiResult, Operation, RequestContext};
 use crate::cluster::{Cluster, Step};
 use crate::namespace::Namespaces;
@@ -13,9 +15,10 @@ use crate::store::local::LocalStore;
 use rdb_proto::convert;
 use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::disk_space::{Level, kept_bytes};
-use rdb_types::{Mode, NamespaceId};
+use rdb_types::{Mode, NamespaceId, RegionId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::time::Instant;
 
 impl Api {
     /// Runs the readiness checks. `verbose` adds the storage engine's status.
@@ -80,6 +83,9 @@ pub(crate) struct Health {
     store: LocalStore,
     namespaces: Namespaces,
     leaving: Arc<AtomicBool>,
+    /// Whether the replicas have caught up once since the store started.
+    has_caught_up: Arc<AtomicBool>,
+    started: Instant,
 }
 
 /// One condition for readiness.
@@ -138,6 +144,8 @@ impl Health {
             store: LocalStore::new(core),
             namespaces: core.namespaces().clone(),
             leaving: Arc::default(),
+            has_caught_up: Arc::default(),
+            started: Instant::now(),
         }
     }
 
@@ -149,10 +157,11 @@ impl Health {
     /// Whether this store can serve each namespace. `None` marks a deleted namespace whose name
     /// has not been reused.
     pub(crate) fn namespaces(&self) -> Vec<(String, Option<bool>)> {
-        let regions = self.regions.data();
-        let strong = self.ready() && regions.iter().all(|region| region.has_quorum());
-        let eventual = self.serves_eventual();
         let tables = self.namespaces.tables();
+        let is_placed = tables.placement().is_some();
+        let strong =
+            self.ready() && (is_placed || self.regions.data().iter().all(|it| it.has_quorum()));
+        let eventual = self.serves_eventual();
         let rows = tables.namespaces.values();
         rows.filter(|row| !row.deleted || tables.namespace(&row.name).is_none())
             .map(|row| {
@@ -160,6 +169,7 @@ impl Health {
                     Some(Mode::Eventual) => eventual,
                     _ => strong,
                 };
+                let serving = serving && (!is_placed || self.reaches_region(&tables, row));
                 (row.name.clone(), (!row.deleted).then_some(serving))
             })
             .collect()
@@ -174,19 +184,24 @@ impl Health {
         if let Err(error) = self.namespaces.check_serving() {
             checks.push(Check::new("member", Some(error.message)));
         }
-        let initialised = self.namespaces.tables().cluster.is_some();
+        let tables = self.namespaces.tables();
+        let initialised = tables.cluster.is_some();
         checks.push(Check::new(
             "tables",
             (!initialised).then(|| "the cluster metadata has not arrived yet".into()),
         ));
         // Regions open one at a time when the store joins. It is ready only when all are open.
-        let expected =
-            self.cluster.bootstrap_config().map_or(0, |bootstrap| bootstrap.regions.len());
-        let open = self.regions.all().len();
+        let first = self.cluster.bootstrap_config().map(|it| it.regions).unwrap_or_default();
+        let open = first.iter().filter(|it| self.regions.get(RegionId(it.id)).is_some()).count();
+        let expected = first.len();
         checks.push(Check::new(
             "regions",
             (open < expected).then(|| format!("{open} of {expected} regions are open")),
         ));
+        if tables.placement().is_some() {
+            checks.extend(self.replica_checks(&tables));
+            return checks;
+        }
         for region in self.regions.all() {
             let problem = region.problem();
             checks.push(Check {
@@ -194,6 +209,9 @@ impl Health {
                 eventual: problem.as_ref().is_some_and(|problem| problem.affects_eventual),
                 problem: problem.map(|problem| problem.text),
             });
+        }
+        if checks.iter().all(|check| check.problem.is_none()) {
+            self.has_caught_up.store(true, Ordering::Relaxed);
         }
         checks
     }
@@ -241,7 +259,9 @@ impl Health {
             None => Ok(String::new()),
             Some(warning) => Err(warning),
         };
-        vec![Note { name: "clock", text: clock }, Note { name: "modes", text: self.mismatches() }]
+        let notes =
+            [Note { name: "clock", text: clock }, Note { name: "modes", text: self.mismatches() }];
+        notes.into_iter().chain(self.replica_note()).collect()
     }
 
     /// Reports the stores that disagree with the cluster about modes, among those that this store monitors.

@@ -11,6 +11,7 @@ mod combining;
 mod folders;
 mod group;
 mod held;
+mod inspect;
 mod jobs;
 mod quota;
 mod retrying;
@@ -37,6 +38,7 @@ use crate::timeline::Timing;
 use crate::usage::Kind;
 use futures::stream::{self, StreamExt};
 use group::{Group, OpOutput, OpResult, call_of, usage_of};
+use quota::Rate;
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
 use rdb_proto::raft::write_op;
 use rdb_runtime::error::{Error, Outcome};
@@ -314,7 +316,8 @@ impl Api {
         let receipts = receipts_for(context);
         let mut results = match tables.namespace(name) {
             Some(row) if row.quota.is_some() => {
-                Box::pin(self.execute_within_quota(row, group, receipts, deadline)).await
+                let rate = if context.is_forwarded { Rate::Counted } else { Rate::Check };
+                Box::pin(self.execute_within_quota(row, group, rate, receipts, deadline)).await
             }
             None if matches!(group, Group::Writes { .. }) => {
                 Box::pin(self.execute_creating(context, caller, group, deadline)).await
@@ -348,7 +351,11 @@ impl Api {
             return results;
         }
         let error = match self.namespaces.find(&name, deadline).await {
-            Ok(row) => return self.execute_within_quota(&row, group, receipts, deadline).await,
+            Ok(row) => {
+                return self
+                    .execute_within_quota(&row, group, Rate::Check, receipts, deadline)
+                    .await;
+            }
             Err(error)
                 if error.reason == Reason::NamespaceNotFound
                     && self.config.load().consistency.auto_create =>

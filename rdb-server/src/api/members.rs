@@ -4,10 +4,12 @@
 //! changes each region's Raft group to match (`crate::store::membership`).
 
 mod join;
+mod placed;
 mod view;
 
 use super::operation::Operation;
 use super::{Api, ApiResult, Call, RequestContext};
+use crate::stores::Query;
 use rdb_proto::raft::change_member::{Change, SetRole};
 use rdb_proto::raft::{self, MemberState, command, command_outcome};
 use rdb_proto::{WIRE_MINOR_MEMBERSHIP, admin};
@@ -84,6 +86,7 @@ impl Api {
                 commit_deadline,
             );
             response.warnings = warnings(&after.await?);
+            response.warnings.extend(view.placement_warnings(store));
             Ok(response)
         };
         let call = Call::from(Operation::RemoveMember)
@@ -114,7 +117,8 @@ impl Api {
             }
             let change = Change::SetRole(SetRole { non_voting });
             let after = self.change_member(&view.tables, request.store_id, change, Some(deadline));
-            let warnings = warnings(&after.await?);
+            let mut warnings = warnings(&after.await?);
+            warnings.extend(view.placement_warnings(store).into_iter().filter(|_| non_voting));
             Ok(admin::SetMemberRoleResponse { warnings })
         };
         let call = Call::from(Operation::SetMemberRole)
@@ -141,7 +145,7 @@ impl Api {
     /// Polls the stores, and combines their statuses with the tables.
     async fn members(&self, tables: Arc<MetaState>) -> View {
         View {
-            statuses: self.stores.statuses(&tables).await,
+            statuses: self.stores.query(tables.stores.keys().copied(), &Query::brief()).await,
             now_ms: self.router.unix_ms(),
             tables,
         }

@@ -8,6 +8,7 @@ mod switching;
 
 use super::namespaces::find_row;
 use super::{Api, ApiResult, ApiStream, Operation, RequestContext};
+use crate::stores::Query;
 use futures::StreamExt;
 use rdb_proto::raft;
 use switching::Switching;
@@ -22,7 +23,8 @@ impl Api {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh_or_local(deadline).await?;
             let row = find_row(&tables, name)?;
-            let statuses = self.stores.statuses(&tables).await;
+            let query = Query::brief().of(tables.regions_of(row));
+            let statuses = self.stores.query(tables.stores.keys().copied(), &query).await;
             Ok(listing::mode_report(row, &tables, &statuses, self.router.unix_ms()))
         };
         self.run(context, Operation::GetMode.on(name), work).await
@@ -35,7 +37,7 @@ impl Api {
     ) -> ApiResult<Vec<raft::NamespaceMode>> {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh_or_local(deadline).await?;
-            let statuses = self.stores.statuses(&tables).await;
+            let statuses = self.stores.query(tables.stores.keys().copied(), &Query::brief()).await;
             let now_ms = self.router.unix_ms();
             let rows = tables.namespaces.values().filter(|row| !row.deleted);
             Ok(rows

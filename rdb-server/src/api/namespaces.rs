@@ -1,14 +1,17 @@
 //! Namespace operations: create, update, delete, describe, list and replication status.
 
-use super::{Api, ApiResult, Operation, RequestContext, replication};
+use super::{Api, ApiResult, Operation, RequestContext, placement, replication};
+use crate::stores::Query;
 use rdb_proto::convert;
 use rdb_proto::raft::{self, NamespaceRow};
 use rdb_region::meta::modes::is_switching;
 use rdb_region::meta::{self, MetaState};
 use rdb_region::modes;
+use rdb_region::placement::ALL;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Mode, NamespaceId, NamespaceName, RegionId};
-use std::collections::BTreeMap;
+use rdb_status::text;
+use rdb_types::{Mode, NamespaceId, NamespaceName, RegionId, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 impl Api {
@@ -31,17 +34,25 @@ impl Api {
                 mode: request.mode,
                 // Defaults are stored explicitly so that descriptions show them.
                 policies: Some(policies),
-                from_default: false,
+                replicas: request.replicas,
+                ..raft::CreateNamespaceCommand::default()
             };
+            // An older replica would ignore the number, and diverge.
+            if request.replicas.is_some_and(|count| count != ALL) {
+                let tables = self.namespaces.refresh(deadline).await.map_err(not_applied)?;
+                placement::settings(&tables)?;
+            }
             let row = self.namespaces.create(command, deadline).await?;
-            for region in self.regions.data() {
+            for region in self.regions.of_namespace(&row).unwrap_or_default() {
                 // Lets the response count the local regions. The namespace exists either way.
                 let _ = region.barrier(deadline).await;
             }
-            Ok(self.describe(&row))
+            Ok(self.describe_anywhere(&row).await)
         };
+        let replicas = request.replicas.map(|it| format!(" replicas={}", text::replicas(it)));
+        let replicas = replicas.unwrap_or_default();
         let call = Operation::CreateNamespace.on(&request.name).detail(format!(
-            "mode={} {}",
+            "mode={} {}{replicas}",
             convert::mode(request.mode).map_or("default", Mode::as_str),
             format_policies(request.policies.as_ref())
         ));
@@ -58,7 +69,7 @@ impl Api {
         let work = |deadline| async move {
             let policies = policies_of(policies.as_ref()).map_err(not_applied)?;
             let row = self.namespaces.update(name, policies, only, deadline).await?;
-            Ok(self.describe(&row))
+            Ok(self.describe_anywhere(&row).await)
         };
         let call = Operation::UpdateNamespace.on(name).detail(format!(
             "only={} {}",
@@ -88,7 +99,8 @@ impl Api {
             tables.require_wire_minor(rdb_proto::WIRE_MINOR_SECURITY, "set a quota")?;
             let command = raft::command::Kind::SetQuota(request.clone());
             self.regions.require(RegionId::META)?.propose(command, deadline).await?;
-            Ok(self.describe(find_row(&self.namespaces.tables(), name)?))
+            let tables = self.namespaces.tables();
+            Ok(self.describe_anywhere(find_row(&tables, name)?).await)
         };
         self.run(
             context,
@@ -120,7 +132,7 @@ impl Api {
     ) -> ApiResult<raft::Namespace> {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh(deadline).await?;
-            Ok(self.describe(find_row(&tables, name)?))
+            Ok(self.describe_anywhere(find_row(&tables, name)?).await)
         };
         self.run(context, Operation::DescribeNamespace.on(name), work).await
     }
@@ -133,7 +145,8 @@ impl Api {
         let work = |deadline| async move {
             let tables = self.namespaces.refresh(deadline).await?;
             let rows = tables.namespaces.values().filter(|row| !row.deleted);
-            Ok(rows.map(|row| self.describe(row)).collect::<Vec<_>>())
+            let rows = Vec::from_iter(rows);
+            Ok(self.describe_all(&rows).await)
         };
         let (caller, mut namespaces) =
             self.run_as(context, Operation::ListNamespaces, work).await?;
@@ -150,18 +163,19 @@ impl Api {
         let work = |deadline| async move {
             let row = self.find_namespace(name, deadline).await?;
             let tables = self.namespaces.tables();
-            let statuses = self.stores.statuses(&tables).await;
-            let cluster = tables.cluster.clone().unwrap_or_default();
+            let regions = tables.regions_of(&row);
+            let query = Query::default().of(regions.iter().copied());
+            let statuses = self.stores.query(holders(&tables, &row), &query).await;
             let age = |store| self.stores.contact_age(store);
-            Ok(replication::region_statuses(&row, &cluster.regions, &statuses, age))
+            Ok(replication::region_statuses(&row, &regions, &statuses, age))
         };
         self.run(context, Operation::ReplicationStatus.on(name), work).await
     }
 
-    /// The keys, bytes and regions of a namespace on this store.
+    /// The keys, bytes and regions of a namespace on this store. All are 0 if it has no replica.
     pub(super) fn count(&self, row: &NamespaceRow) -> (u64, u64, u32) {
         let (mut keys, mut bytes, mut regions) = (0, 0, 0);
-        for region in self.regions.data() {
+        for region in self.regions.of_namespace(row).unwrap_or_default() {
             let Some((region_keys, region_bytes)) = region.usage(NamespaceId(row.id)) else {
                 continue;
             };
@@ -172,44 +186,56 @@ impl Api {
         (keys, bytes, regions)
     }
 
-    /// A namespace as this store sees it.
+    /// A namespace as this store's replicas have it. Use [`Api::describe_anywhere`] if it may have none.
     pub(super) fn describe(&self, row: &NamespaceRow) -> raft::Namespace {
+        let regions = self.regions.of_namespace(row).unwrap_or_default();
+        let reports: Vec<_> = regions.iter().map(|region| region.report()).collect();
         let (keys, bytes, regions) = self.count(row);
-        raft::Namespace {
-            quota: row.quota,
-            id: row.id,
-            name: row.name.clone(),
-            mode: row.mode,
-            state: modes::state(is_switching(row), &self.region_views(row)) as i32,
-            // The round trip fills in defaults that an older row omits.
-            policies: Some(
-                convert::policies(row.policies.as_ref())
-                    .map(|policies| raft::Policies {
-                        atomics: convert::atomics_to_row(row.atomics()),
-                        ..convert::policies_to_wire(&policies)
-                    })
-                    .unwrap_or_else(|_| row.policies.clone().unwrap_or_default()),
-            ),
-            keys,
-            bytes,
-            regions,
-            restoring: self.is_restoring(row),
+        let restoring = self.is_restoring(row);
+        raft::Namespace { keys, bytes, regions, restoring, ..description(row, &reports) }
+    }
+
+    /// A namespace as this store's replicas have it, or else as those of other stores do.
+    pub(super) async fn describe_anywhere(&self, row: &NamespaceRow) -> raft::Namespace {
+        self.describe_all(&[row]).await.pop().unwrap_or_default()
+    }
+
+    async fn describe_all(&self, rows: &[&NamespaceRow]) -> Vec<raft::Namespace> {
+        let tables = self.namespaces.tables();
+        let (mut described, mut remote) = (Vec::new(), BTreeSet::new());
+        for row in rows {
+            let local = self.describe(row);
+            if local.regions == 0 && tables.placement().is_some() {
+                remote.extend(tables.regions_of(row));
+                // The map may not show a split yet.
+                let own = tables.plans.values().filter(|plan| plan.namespace_id == row.id);
+                remote.extend(own.map(|plan| RegionId(plan.id)));
+            }
+            described.push(local);
         }
+        let reports = self.stores.reports(&tables, remote).await;
+        let mut newest: BTreeMap<u32, &raft::RegionReport> = BTreeMap::new();
+        for report in &reports {
+            for namespace in &report.namespaces {
+                let known = newest.entry(namespace.namespace_id).or_insert(report);
+                if known.applied_index < report.applied_index {
+                    *known = report;
+                }
+            }
+        }
+        for (row, local) in rows.iter().zip(&mut described) {
+            if let Some(report) = newest.get(&row.id).filter(|_| local.regions == 0) {
+                *local = description(row, std::slice::from_ref(*report));
+            }
+        }
+        described
     }
 
     /// Whether any region of this store is in the middle of restoring the namespace.
     pub(super) fn is_restoring(&self, row: &NamespaceRow) -> bool {
-        self.regions.data().iter().any(|region| {
+        self.regions.of_namespace(row).unwrap_or_default().iter().any(|region| {
             region.namespace(NamespaceId(row.id)).is_some_and(|state| state.is_restoring())
         })
-    }
-
-    /// The regions of a namespace as this store has them.
-    fn region_views(&self, row: &NamespaceRow) -> BTreeMap<RegionId, modes::RegionView> {
-        let regions = self.regions.data();
-        let ids: Vec<_> = regions.iter().map(|region| region.id()).collect();
-        let reports: Vec<_> = regions.iter().map(|region| region.report()).collect();
-        modes::regions(NamespaceId(row.id), &ids, &reports)
     }
 
     /// Looks up a namespace, in the local metadata first.
@@ -220,6 +246,49 @@ impl Api {
     ) -> Result<NamespaceRow, Error> {
         self.namespaces.find(name, deadline).await.map_err(Error::without_outcome)
     }
+}
+
+/// Describes a namespace from its row, and from one report of each of its regions.
+fn description(row: &NamespaceRow, reports: &[raft::RegionReport]) -> raft::Namespace {
+    let ids: Vec<_> = reports.iter().map(|report| RegionId(report.region_id)).collect();
+    let views = modes::regions(NamespaceId(row.id), &ids, reports);
+    let parts = reports.iter().flat_map(|report| &report.namespaces);
+    let parts: Vec<_> = parts.filter(|part| part.namespace_id == row.id).collect();
+    raft::Namespace {
+        quota: row.quota,
+        id: row.id,
+        name: row.name.clone(),
+        mode: row.mode,
+        state: modes::state(is_switching(row), &views) as i32,
+        // The round trip fills in defaults that an older row omits.
+        policies: Some(
+            convert::policies(row.policies.as_ref())
+                .map(|policies| raft::Policies {
+                    atomics: convert::atomics_to_row(row.atomics()),
+                    ..convert::policies_to_wire(&policies)
+                })
+                .unwrap_or_else(|_| row.policies.clone().unwrap_or_default()),
+        ),
+        keys: parts.iter().map(|part| part.keys).sum(),
+        bytes: parts.iter().map(|part| part.bytes).sum(),
+        regions: parts.len() as u32,
+        restoring: parts.iter().any(|part| part.restoring),
+        replicas: row.replicas,
+    }
+}
+
+/// The members that may hold a namespace: all of them until placement is enabled.
+pub(super) fn holders(tables: &MetaState, row: &NamespaceRow) -> BTreeSet<StoreId> {
+    match tables.placement() {
+        None => tables.stores.keys().copied().collect(),
+        Some(_) => tables.regions_of(row).into_iter().flat_map(|it| tables.holders(it)).collect(),
+    }
+}
+
+/// The stores that shall vote in a namespace's regions.
+pub(super) fn voters(tables: &MetaState, row: &NamespaceRow) -> BTreeSet<StoreId> {
+    let plan = tables.regions_of(row).first().and_then(|region| tables.plans.get(region));
+    plan.map_or_else(|| tables.voters(), rdb_region::placement::voters)
 }
 
 /// Looks up a namespace in `tables`.

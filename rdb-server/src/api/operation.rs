@@ -92,6 +92,11 @@ operations! {
     ListMembers: Need::Monitor;
     RemoveMember: Need::Root, audited;
     SetMemberRole: Need::Root, audited;
+    EnablePlacement: Need::Root, audited;
+    SetPlacementPaused: Need::Root, audited;
+    SetReplicas: Need::Keys(Admin), audited;
+    ListRegions: Need::Monitor;
+    MoveReplica: Need::Root, audited;
     AuthStatus: Need::AnyToken;
     EnableAuth: Need::Root, audited;
     CreateToken: Need::Root, audited;

@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
 //! | [`local`] | the client's store | runs a job by itself: reads, plain eventual writes and older clusters |
+//! | [`remote`] | the client's store, and a replica | does the same for a store that has no replica |
 //! | [`load`] | the client's store | the job behind `flaredb import` |
 //! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
@@ -34,6 +35,7 @@ mod load;
 mod local;
 mod outbox;
 mod queues;
+mod remote;
 mod reservation;
 mod storage;
 mod turns;
@@ -45,21 +47,24 @@ pub(crate) use reservation::Reservation;
 pub(crate) use storage::from_abort;
 
 use super::{Api, ApiError, ApiResult, RequestContext};
-use crate::region::Region;
+use crate::region::{Region, is_moved};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use rdb_proto::raft::{peer_request, peer_response};
+use rdb_proto::raft::forward::Request;
+use rdb_proto::raft::{self, RunJobs, RunJobsReply, SyncWaiters, peer_request, peer_response};
 use rdb_redis::reply::Reply;
 use rdb_redis::script_cache::Scripts;
 use rdb_redis::storage::Server;
 use rdb_redis::table;
+use rdb_region::modes::data_regions;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{Mode, Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The most scripts and large transactions that run concurrently, outside batches.
@@ -186,58 +191,118 @@ impl Api {
         let shape = usage::Shape::of(&job);
         let done = match self.leader_form(client, &job) {
             Some(form) => Box::pin(self.forward(client, job, form)).await?,
-            None => self.run_locally(client, job, None).await?,
+            None => self.run_alone(client, job, None).await?,
         };
         self.count_usage_of(&client.context, &client.namespace, shape.kinds(&done));
         self.send_published(&client.namespace, &done.published).await;
         Ok(done)
     }
 
-    /// The region whose leader runs jobs and queues blocked clients.
-    fn job_region(&self) -> Result<Region, Error> {
-        let first = self.regions.data().into_iter().next();
+    /// This store's replica of the region whose leader runs a namespace's jobs and queues its blocked clients. For a
+    /// namespace that does not exist, that is the first data region.
+    fn job_region(&self, namespace: &str) -> Result<Region, Error> {
+        let tables = self.namespaces.tables();
+        if let Some(row) = tables.namespace(namespace) {
+            return self.regions.serving(row);
+        }
+        let first =
+            data_regions(tables.cluster.as_ref()).first().and_then(|id| self.regions.get(*id));
         first.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
     }
 
     /// Sends a request to the leader, which may be this store. An error says whether the request may have arrived.
     async fn ask_leader(
         self: &Arc<Self>,
+        namespace: &str,
         request: peer_request::Body,
         timeout: Duration,
     ) -> Result<peer_response::Body, Error> {
-        let region = self.job_region()?;
+        let region = match self.job_region(namespace) {
+            Err(error) if is_moved(&error) => {
+                return Box::pin(self.find_leader(namespace, request, timeout)).await;
+            }
+            region => region?,
+        };
         let in_flight = self.jobs.requests.clone();
         let interval = limits::recheck_interval(Arc::strong_count(&in_flight));
-        let here = |request| self.handle_peer(self.store_id, request);
+        let here = |request| self.handle_peer(self.store_id, request, timeout);
         region.ask_leader(&self.regions.context().transport, request, timeout, interval, here).await
     }
 
-    /// Handles a request of [`Api::ask_leader`].
+    /// Like [`Api::ask_leader`], on a store without a replica.
+    async fn find_leader(
+        &self,
+        namespace: &str,
+        request: peer_request::Body,
+        timeout: Duration,
+    ) -> Result<peer_response::Body, Error> {
+        let forward =
+            |request| self.router.forward_to(namespace, request, Instant::now() + timeout);
+        match request {
+            peer_request::Body::RunJobs(jobs) => forward(Request::StrongJobs(jobs))
+                .await?
+                .only()
+                .await
+                .map(peer_response::Body::RunJobs),
+            peer_request::Body::SyncWaiters(sync) => forward(Request::SyncWaiters(sync))
+                .await?
+                .only()
+                .await
+                .map(peer_response::Body::Turns),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Handles a request of [`Api::ask_leader`], or a forwarded one.
     pub(super) fn handle_peer(
         self: &Arc<Self>,
         from: StoreId,
         request: peer_request::Body,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
         let (api, tasks) = (self.clone(), self.regions.context().tasks.clone());
         let answer = async move {
-            if let Some(error) = api.job_region()?.not_leader_error() {
-                return Err(error);
-            }
             match request {
                 peer_request::Body::RunJobs(jobs) => {
-                    let reply = api.receive_jobs(from, Mode::Strong, jobs).await;
-                    reply.map(peer_response::Body::RunJobs)
+                    api.lead_jobs(from, jobs).await.map(peer_response::Body::RunJobs)
                 }
                 peer_request::Body::SyncWaiters(sync) => {
-                    let turns = api.sync_waiters(from, sync).await?;
-                    // A poll can outlast the leadership, and the next leader would run these turns in any order.
-                    let deposed = api.job_region()?.not_leader_error();
-                    deposed.map_or(Ok(peer_response::Body::Turns(turns)), Err)
+                    api.lead_waiters(from, sync).await.map(peer_response::Body::Turns)
                 }
-                _ => Err(unexpected()),
+                request => Box::pin(api.serve_forwarded(from, request, timeout)).await,
             }
         };
         async move { tasks.enter(answer).await }.boxed()
+    }
+
+    fn check_leader(&self, namespace: &str) -> Result<(), Error> {
+        self.job_region(namespace)?.not_leader_error().map_or(Ok(()), Err)
+    }
+
+    pub(super) async fn lead_jobs(
+        self: &Arc<Self>,
+        from: StoreId,
+        jobs: RunJobs,
+    ) -> Result<RunJobsReply, Error> {
+        // In an eventual namespace, the batch tells the sender of the switch.
+        if let Err(error) = self.check_leader(&jobs.namespace)
+            && (is_moved(&error) || !self.is_eventual(&jobs.namespace))
+        {
+            return Err(error);
+        }
+        self.receive_jobs(from, Mode::Strong, jobs).await
+    }
+
+    pub(super) async fn lead_waiters(
+        self: &Arc<Self>,
+        from: StoreId,
+        sync: SyncWaiters,
+    ) -> Result<raft::Turns, Error> {
+        let namespace = sync.namespace.clone();
+        self.check_leader(&namespace)?;
+        let turns = self.sync_waiters(from, sync).await?;
+        // A poll can outlast the leadership, and the next leader would run these turns in any order.
+        self.check_leader(&namespace).map(|()| turns)
     }
 }
 

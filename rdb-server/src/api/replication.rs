@@ -6,8 +6,7 @@
 
 use rdb_proto::convert::{self, known, vector};
 use rdb_proto::raft::{
-    NamespaceReport, NamespaceRow, RegionDescriptor, RegionReport, RegionStatus, ReplicaStatus,
-    StoreStatus,
+    NamespaceReport, NamespaceRow, RegionReport, RegionStatus, ReplicaStatus, StoreStatus,
 };
 use rdb_types::{Mode, RegionId, Skipped, StoreId, VersionVector};
 use std::collections::BTreeMap;
@@ -16,20 +15,17 @@ use std::time::Duration;
 /// Each store's status, or the error from requesting it.
 pub(super) type Statuses = BTreeMap<StoreId, Result<StoreStatus, String>>;
 
-/// Builds a namespace's replication status for each region. `contact_age` returns the time since the last contact with
-/// a store.
+/// Builds a namespace's replication status for each of its regions, from the statuses of the stores that hold it.
+/// `contact_age` returns the time since the last contact with a store.
 pub(super) fn region_statuses(
     row: &NamespaceRow,
-    regions: &[RegionDescriptor],
+    regions: &[RegionId],
     statuses: &Statuses,
     contact_age: impl Fn(StoreId) -> Option<Duration>,
 ) -> Vec<RegionStatus> {
     regions
         .iter()
-        .filter(|region| RegionId(region.id) != RegionId::META)
-        .map(|region| {
-            Region::from_statuses(row, region.id, statuses).status(statuses, &contact_age)
-        })
+        .map(|region| Region::from_statuses(row, region.0, statuses).status(statuses, &contact_age))
         .collect()
 }
 
@@ -168,9 +164,8 @@ mod tests {
         NamespaceRow { id: 7, mode: convert::mode_to_wire(Mode::Eventual), ..Default::default() }
     }
 
-    fn regions() -> Vec<RegionDescriptor> {
-        let region = |id| RegionDescriptor { id, ..Default::default() };
-        vec![region(RegionId::META.0), region(2)]
+    fn regions() -> Vec<RegionId> {
+        vec![RegionId(2)]
     }
 
     fn eventual(parts: &[(u32, u64)], lags: &[(u32, u64, u64, u64)]) -> NamespaceReport {
@@ -230,7 +225,6 @@ mod tests {
         let regions = region_statuses(&row(), &regions(), &statuses, |id| {
             (id == store(1)).then_some(Duration::ZERO)
         });
-        assert_eq!(regions.len(), 1, "the tables are no namespace's");
         let replicas: Vec<_> = regions[0]
             .replicas
             .iter()

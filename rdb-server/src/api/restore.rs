@@ -1,39 +1,29 @@
-//! Runs the steps of a restore in every region of a namespace.
+//! Runs the steps of a restore, on this store or on one that holds the namespace.
 //!
-//! The client drives the steps, and any store can run each one. [`rdb_region::apply::restore`] has
-//! the rules that make them safe to repeat.
+//! The client drives the steps, and any store accepts each one. [`rdb_region::apply::restore`] has
+//! the rules that make them safe to repeat, also in the region to which the namespace has moved.
+
+mod step;
 
 use super::backup::COLLECTIONS_FORMAT;
 use super::namespaces::{explicit_name, find_row};
 use super::{Api, ApiResult, Operation, RequestContext};
-use crate::events::kind;
-use crate::region::Region;
-use bytes::Bytes;
+use crate::region::Search;
+use futures::{StreamExt, TryStreamExt, stream};
 use rdb_proto::backup::{self, RestoreResponse, restore_request::Step};
-use rdb_proto::events::Event;
-use rdb_proto::raft::{self, NamespaceRow, WriteOp, command};
+use rdb_proto::raft::{NamespaceRow, RestoreReply, RestoreStep, peer_request, peer_response};
 use rdb_proto::{WIRE_MINOR_BACKUPS, WIRE_MINOR_COLLECTIONS};
-use rdb_region::apply::restore;
-use rdb_region::meta::MetaState;
-use rdb_region::state::NamespaceState;
+use rdb_raft::transport::Lane;
+use rdb_region::meta::{self, MetaState};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::collection::{Kind, row_key};
-use rdb_types::element::{Element, user_key};
-use rdb_types::{GlobalKey, NamespaceId, RegionId};
-use std::collections::BTreeMap;
+use rdb_types::element::Element;
+use rdb_types::{NamespaceId, RegionId};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A restored region's revision starts this far above the backup's. Revisions that the old cluster
-/// issued after the backup then count as compacted, instead of naming unrelated changes.
-const REVISION_GAP: u64 = 1_000_000_000;
-/// No cluster reaches this revision. A higher one could overflow.
-const MAX_REVISION: u64 = 1 << 62;
-/// How long the last step waits for the other stores to open the namespace.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The size limits are reported even without a quorum, so they wait only this long for one.
 const VERSIONS_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const CONCURRENT_INSPECTIONS: usize = 64;
 
 impl Api {
     /// Reports the state of each named namespace, and the size limits.
@@ -43,17 +33,17 @@ impl Api {
         names: &[String],
     ) -> ApiResult<backup::InspectResponse> {
         let work = |deadline| async move {
-            let mut targets = Vec::with_capacity(names.len());
+            let mut targets = Vec::new();
             if !names.is_empty() {
                 let tables = self.namespaces.refresh_versions(deadline).await?;
                 tables.require_wire_minor(WIRE_MINOR_BACKUPS, "restore a backup")?;
-                for region in self.regions.data() {
-                    region.barrier(deadline).await?;
-                }
+                let mut inspections = Vec::new();
                 for name in names {
                     let row = tables.namespace(explicit_name(name)?.as_str());
-                    targets.push(row.map(|row| self.target(row)).unwrap_or_default());
+                    inspections.push(self.target(row, deadline));
                 }
+                let inspections = stream::iter(inspections).buffered(CONCURRENT_INSPECTIONS);
+                targets = inspections.try_collect().await?;
             }
             // A store's upgrade may have been recorded a moment ago.
             let mut tables = self.namespaces.tables();
@@ -68,6 +58,7 @@ impl Api {
                 max_value_bytes: config.limits.max_value.as_bytes(),
                 max_request_bytes: config.limits.max_request.as_bytes(),
                 max_format: require_collections(&tables).map_or(1, |()| COLLECTIONS_FORMAT),
+                max_replicas: tables.placement().map_or(0, |_| tables.voters().len() as u32),
             })
         };
         let operation =
@@ -75,16 +66,13 @@ impl Api {
         self.run(context, operation, work).await
     }
 
-    fn target(&self, row: &NamespaceRow) -> backup::Target {
-        let namespace = self.describe(row);
-        let regions = self.regions.data();
-        let restore = regions.iter().find_map(|region| state_in(region, row)?.restore);
-        backup::Target {
-            mode: namespace.mode,
-            keys: namespace.keys,
-            restoring: namespace.restoring,
-            source: restore.map_or(0, |restore| restore.source),
-        }
+    async fn target(
+        &self,
+        row: Option<&NamespaceRow>,
+        deadline: Instant,
+    ) -> Result<backup::Target, Error> {
+        let Some(row) = row else { return Ok(backup::Target::default()) };
+        Ok(self.restore_anywhere(row, None, deadline).await?.target.unwrap_or_default())
     }
 
     /// Runs one step of a restore.
@@ -93,14 +81,14 @@ impl Api {
         context: &RequestContext,
         request: backup::RestoreRequest,
     ) -> ApiResult<RestoreResponse> {
-        let name = &request.namespace;
+        let name = &request.namespace.clone();
         let call = match request.step {
             Some(Step::Begin(_)) => Operation::Restore.on(name).detail("begin".to_owned()),
             Some(Step::Finish(_)) => Operation::Restore.on(name).detail("finish".to_owned()),
             _ => Operation::Restore.on(name).audited_if(false),
         };
         let work = |deadline| async move {
-            let Some(step) = request.step else {
+            let Some(step) = &request.step else {
                 return Err(invalid("step", "the request names no step"));
             };
             if request.restore_id == 0 {
@@ -108,198 +96,63 @@ impl Api {
             }
             let tables = self.namespaces.refresh_versions(deadline).await?;
             tables.require_wire_minor(WIRE_MINOR_BACKUPS, "restore a backup")?;
-            if has_collections(&step) {
+            if has_collections(step) {
                 require_collections(&tables)?;
             }
-            let run = RestoreStep {
-                api: self,
-                row: find_row(&tables, explicit_name(name)?.as_str())?,
-                id: request.restore_id,
-                deadline,
-            };
-            let mut response = RestoreResponse::default();
-            match step {
-                Step::Begin(begin) => response.leftover_keys = run.begin(begin).await?,
-                Step::Records(batch) => response.expired = run.load(batch.records).await?,
-                Step::Conflicts(batch) => run.load_conflicts(batch.conflicts).await?,
-                Step::Finish(_) => run.finish().await?,
-            }
-            Ok(response)
+            let row = find_row(&tables, explicit_name(name)?.as_str())?;
+            let reply = self.restore_anywhere(row, Some(request), deadline).await?;
+            Ok(reply.response.unwrap_or_default())
         };
         self.run(context, call, work).await
     }
-}
 
-struct RestoreStep<'a> {
-    api: &'a Api,
-    row: &'a NamespaceRow,
-    id: u64,
-    deadline: Instant,
-}
-
-impl RestoreStep<'_> {
-    /// Returns how many records of an unfinished restore remain to be cleared.
-    async fn begin(&self, begin: backup::Begin) -> Result<u64, Error> {
-        if begin.revision > MAX_REVISION {
-            return Err(invalid("revision", "the revision is too large"));
-        }
-        let mut leftover = 0;
-        for region in self.api.regions.data() {
-            if state_in(&region, self.row).is_none() {
-                region.install(self.row, self.deadline).await?;
-            }
-            let command = command::Kind::BeginRestore(raft::BeginRestore {
-                namespace_id: self.row.id,
-                restore_id: self.id,
-                source: begin.source,
-                min_revision: begin.revision + REVISION_GAP,
-            });
-            region.propose(command, self.deadline).await?;
-            let state = state_in(&region, self.row);
-            let clearing = state
-                .filter(|state| state.is_restoring() && restore::admit(state, self.id).is_err());
-            leftover += clearing.map_or(0, |state| state.keys.max(1));
-        }
-        if begin.source != 0 {
-            self.record(kind::RESTORE_STARTED, "has started: it is closed to clients");
-        }
-        Ok(leftover)
-    }
-
-    /// Records an event of this restore. Its id makes a repeated step count once, on whichever store.
-    fn record(&self, kind: kind::Kind, what: &str) {
-        let namespace = self.row.name.clone();
-        let event = kind.event(format!("the restore of namespace {namespace} {what}"));
-        let id = format!("{:016x}-{}-{}", self.id, self.row.id, kind.name);
-        self.api.store.context().events.record(Event { id, namespace, ..event });
-    }
-
-    /// Returns how many strings and collections have expired. Only the strings are skipped here: a collection spans
-    /// several steps, so the region decides about it by its own time.
-    async fn load(&self, mut records: Vec<backup::Record>) -> Result<u64, Error> {
-        let now_ms = self.api.router.unix_ms();
-        let is_expired = |record: &backup::Record| (1..=now_ms).contains(&record.expires_at_ms);
-        let is_row = |record: &backup::Record| record.kind == Kind::Row as u32;
-        let expired = records.iter().filter(|it| is_expired(it) && !is_row(it)).count() as u64;
-        records.retain(|record| record.kind != Kind::String as u32 || !is_expired(record));
-        let context = self.api.store.context();
-        let per_entry = context.max_batch.min(context.max_inflight).max(1);
-        // Only the size of the request limits a row, which can be a stream entry with many values.
-        let by_region = self.by_region(records, |record| {
-            (
-                record.key.clone(),
-                if record.kind == Kind::String as u32 { &record.value } else { &[] },
-            )
-        });
-        for (region, records) in by_region? {
-            let epoch = self.check_loading(&region).await?.epoch.0;
-            let ops = records.into_iter().map(|record| WriteOp {
-                namespace_id: self.row.id,
-                epoch,
-                key: if is_row(&record) {
-                    row_key(&record.key, &record.subkey)
-                } else {
-                    record.key
-                },
-                value: record.value,
-                restore_id: self.id,
-                restored_kind: record.kind,
-                expires_at_ms: record.expires_at_ms,
-                ..WriteOp::default()
-            });
-            let mut ops = ops.peekable();
-            while ops.peek().is_some() {
-                region
-                    .load(self.row, ops.by_ref().take(per_entry).collect(), self.deadline)
-                    .await?;
-            }
-        }
-        Ok(expired)
-    }
-
-    async fn load_conflicts(&self, conflicts: Vec<backup::Conflict>) -> Result<(), Error> {
-        for (region, conflicts) in
-            self.by_region(conflicts, |conflict| (user_key(&conflict.key), &conflict.value[..]))?
-        {
-            self.check_loading(&region).await?;
-            let rows = conflicts.into_iter().map(|conflict| raft::ConflictRow {
-                key: conflict.key,
-                value: conflict.value,
-                deletion: conflict.deletion,
-                timestamp: conflict.version,
-                winner_timestamp: conflict.winner_version,
-                expires_at_ms: conflict.expires_at_ms,
-                quarantined: conflict.quarantined,
-                reason: conflict.reason,
-                from_backup: true,
-                ..Default::default()
-            });
-            let command = command::Kind::QuarantineWrites(raft::QuarantineWrites {
-                namespace_id: self.row.id,
-                rows: rows.collect(),
-                bound_bytes: self.row.policies.as_ref().map_or(0, |it| it.conflict_log_bytes),
-            });
-            region.propose(command, self.deadline).await?;
-        }
-        Ok(())
-    }
-
-    async fn finish(&self) -> Result<(), Error> {
-        for region in self.api.regions.data() {
-            let command = command::Kind::FinishRestore(raft::FinishRestore {
-                namespace_id: self.row.id,
-                restore_id: self.id,
-            });
-            region.propose(command, self.deadline).await?;
-        }
-        // `backup restore --abort` supersedes a restore with one that has no source.
-        match self.api.target(self.row).source {
-            0 => self.record(kind::RESTORE_ABORTED, "was aborted: it is empty"),
-            _ => self.record(kind::RESTORE_FINISHED, "has finished"),
-        }
-        // The restore is complete. Waiting only spares the first readers a retry.
-        let opened = async {
-            while self.is_closed_somewhere().await {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        let _ =
-            tokio::time::timeout_at(self.deadline.min(Instant::now() + OPEN_TIMEOUT), opened).await;
-        Ok(())
-    }
-
-    async fn is_closed_somewhere(&self) -> bool {
-        let statuses = self.api.stores.statuses(&self.api.namespaces.tables()).await;
-        let regions = statuses.into_values().flatten().flat_map(|status| status.regions);
-        let mut reports = regions.flat_map(|region| region.namespaces);
-        reports.any(|report| report.namespace_id == self.row.id && report.restoring)
-    }
-
-    /// The namespace's current state, if this restore may load data into it.
-    async fn check_loading(&self, region: &Region) -> Result<NamespaceState, Error> {
-        region.barrier(self.deadline).await?;
-        let state = state_in(region, self.row);
-        let state = state.ok_or_else(|| invalid("step", "a restore starts with Begin"))?;
-        restore::admit(&state, self.id)?;
-        Ok(state)
-    }
-
-    /// Checks the size of each item's key and value, and groups the items by region.
-    fn by_region<T>(
+    async fn restore_anywhere(
         &self,
-        items: Vec<T>,
-        pair: impl Fn(&T) -> (Bytes, &[u8]),
-    ) -> Result<impl Iterator<Item = (Region, Vec<T>)>, Error> {
-        let mut regions = BTreeMap::<RegionId, _>::new();
-        for item in items {
-            let (key, value) = pair(&item);
-            self.api.check_new_record(&key, value)?;
-            let global = GlobalKey::new(NamespaceId(self.row.id), &key);
-            let region = self.api.regions.of_key(global.as_bytes());
-            let region = region.ok_or_else(Error::joining)?;
-            regions.entry(region.id()).or_insert((region, Vec::new())).1.push(item);
+        row: &NamespaceRow,
+        request: Option<backup::RestoreRequest>,
+        deadline: Instant,
+    ) -> Result<RestoreReply, Error> {
+        if self.namespaces.tables().placement().is_none() {
+            return self.restore_here(row, request, deadline).await;
         }
-        Ok(regions.into_values())
+        let step = peer_request::Body::Restore(RestoreStep { namespace_id: row.id, request });
+        let mut search = Search::new(&self.regions, true, deadline);
+        loop {
+            let tables = self.namespaces.tables();
+            let row = tables.namespaces.get(&NamespaceId(row.id)).unwrap_or(row);
+            let next = search.next(self.regions.region_of(row), None).await;
+            let Some(store) = next.map_err(|error| search.earlier.conclude(error))? else {
+                continue;
+            };
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            match self.regions.call(store, Lane::Forward, RegionId(0), step.clone(), timeout).await
+            {
+                Ok(peer_response::Body::Restore(reply)) => return Ok(reply),
+                Ok(_) => return Err(Error::joining()),
+                Err(failure) => search.failed(store, failure)?,
+            }
+        }
+    }
+
+    /// Runs a step that a store has authorized.
+    pub(super) async fn serve_restore(
+        &self,
+        step: RestoreStep,
+        deadline: Instant,
+    ) -> Result<RestoreReply, Error> {
+        let (id, mut tables) = (NamespaceId(step.namespace_id), self.namespaces.tables());
+        // A step that loads conflicts needs the policies that the client has just set.
+        let needs_policies = matches!(
+            step.request.as_ref().and_then(|it| it.step.as_ref()),
+            Some(Step::Conflicts(_))
+        );
+        if needs_policies || step.request.is_none() || !tables.namespaces.contains_key(&id) {
+            tables = self.namespaces.refresh(deadline).await?;
+        }
+        match tables.namespaces.get(&id).ok_or_else(Error::joining)? {
+            row if row.deleted => Err(meta::not_found(&row.name)),
+            row => self.restore_here(row, step.request, deadline).await,
+        }
     }
 }
 
@@ -315,10 +168,6 @@ fn has_collections(step: &Step) -> bool {
 
 fn require_collections(tables: &MetaState) -> Result<(), Error> {
     tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "restore collections")
-}
-
-fn state_in(region: &Region, row: &NamespaceRow) -> Option<NamespaceState> {
-    region.namespace(NamespaceId(row.id))
 }
 
 fn invalid(field: &str, text: &str) -> Error {

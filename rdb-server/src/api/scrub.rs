@@ -1,11 +1,12 @@
-//! Starts and polls a scrub of one namespace on all stores. [`crate::scrub`] runs it on each.
+//! Starts and polls a scrub of one namespace on the stores that hold it. [`crate::scrub`] runs it on each.
 
+use super::namespaces::holders;
 use super::{Api, ApiResult, Operation, RequestContext};
 use futures::future::join_all;
 use rdb_proto::raft::{PollScrub, peer_request, peer_response};
 use rdb_proto::scrub::{PollRequest, PollResponse, StoreScrub};
 use rdb_raft::transport::{Lane, TransportError};
-use rdb_types::{Reason, RegionId, StoreId};
+use rdb_types::{Reason, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -13,37 +14,27 @@ use tokio::time::Instant;
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Api {
-    /// Returns the progress of a scrub on every store, and starts it where it is unknown.
+    /// Returns the progress of a scrub on every store that holds the namespace, and starts it where it is unknown.
     pub(crate) async fn poll_scrub(
         &self,
         context: &RequestContext,
         request: &PollRequest,
     ) -> ApiResult<PollResponse> {
         let work = |deadline: Instant| async move {
-            let poll = PollScrub {
-                namespace_id: self.find_namespace(&request.namespace, deadline).await?.id,
-                scrub_id: request.scrub_id,
-            };
+            let row = self.find_namespace(&request.namespace, deadline).await?;
+            let poll = PollScrub { namespace_id: row.id, scrub_id: request.scrub_id };
             // Leaves time to report the stores that did answer.
             let timeout = POLL_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
-            let tables = self.namespaces.tables();
-            let stores = tables.stores.keys();
-            let polls = stores.map(|store| self.poll_store(*store, poll, timeout));
+            let stores = holders(&self.namespaces.tables(), &row).into_iter();
+            let polls = stores.map(|store| self.poll_store(store, poll, timeout));
             Ok(PollResponse { stores: join_all(polls).await })
         };
         self.run(context, Operation::Scrub.on(&request.namespace), work).await
     }
 
     async fn poll_store(&self, store: StoreId, poll: PollScrub, timeout: Duration) -> StoreScrub {
-        let (request, region) = (peer_request::Body::Scrub(poll), RegionId(0));
-        let response = if store == self.store_id {
-            let response = self.store.handler().handle(store, region, request, timeout);
-            response.await.map_err(TransportError::Refused)
-        } else {
-            let transport = &self.store.context().transport;
-            let response = transport.call(store, Lane::Control, region, request, timeout);
-            response.await
-        };
+        let request = peer_request::Body::Scrub(poll);
+        let response = self.stores.send(store, Lane::Control, request, timeout).await;
         let mut scrub = StoreScrub { store_id: u32::from(store.get()), ..StoreScrub::default() };
         match response {
             Ok(peer_response::Body::Scrub(progress)) => scrub.progress = Some(progress),

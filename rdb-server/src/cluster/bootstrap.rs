@@ -70,6 +70,7 @@ fn first_regions(config: &Config) -> Vec<RegionDescriptor> {
         start: GlobalKey::namespace_start(NamespaceId::META),
         end: data_start,
         generation: 1,
+        ..Default::default()
     };
     let ends = bounds.iter().skip(1).cloned().chain([Bytes::new()]);
     let data = bounds.iter().zip(ends).enumerate();
@@ -78,6 +79,7 @@ fn first_regions(config: &Config) -> Vec<RegionDescriptor> {
         start: start.clone(),
         end,
         generation: 1,
+        ..Default::default()
     });
     std::iter::once(meta).chain(data).collect()
 }

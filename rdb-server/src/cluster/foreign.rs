@@ -31,6 +31,14 @@ pub(super) fn superseded(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Err
         && them.has_removed(id)
         && roster::find(me.members(), them.member.store_id)
             .is_some_and(|known| known.store_uuid == them.member.store_uuid);
+    let is_expected = roster::find(them.members(), id)
+        .is_some_and(|known| known.store_uuid == me.member.store_uuid);
+    if is_recorded && is_expected && !them.has_removed(id) {
+        return Some(refused(format!(
+            "store {id} is a survivor of cluster {}, which --recover has replaced with cluster {}: run `rdb-server --recover --survivors FILE --yes` on its data directory, with the file of that recovery",
+            old.cluster_id, new.cluster_id
+        )));
+    }
     (is_recorded || is_survivor).then(|| {
         refused(format!(
             "store {id} was removed from the cluster by --recover and cannot rejoin: cluster {} has replaced cluster {}. Run `flaredb member unreplicated DATA_DIR` to export the eventual writes that only its data directory holds. To use this machine again, start it with an empty directory, a new --store-id and --join {}",

@@ -32,6 +32,13 @@ pub struct Cli {
     /// With --recover: do not ask for confirmation
     #[arg(long, requires = "recover")]
     pub yes: bool,
+    /// With --recover: recover several stores as one cluster. Run it on each to add the store to FILE,
+    /// and then on each with --yes
+    #[arg(long, requires = "recover", value_name = "FILE")]
+    pub survivors: Option<PathBuf>,
+    /// With --recover: empty the namespaces that have no surviving replica
+    #[arg(long, requires = "recover")]
+    pub accept_lost: bool,
 
     /// Id of this store, 1 to 1023, fixed for the life of its data directory. With `auto` and --join,
     /// the cluster assigns it [default: 1]
@@ -46,6 +53,9 @@ pub struct Cli {
     /// Address at which clients and other stores reach this store [default: --addr]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Store")]
     pub advertise_addr: Option<String>,
+    /// Rack or availability zone; replicas are spread over zones once placement is enabled
+    #[arg(long, value_name = "NAME", help_heading = "Store")]
+    pub zone: Option<String>,
     /// Data directory, created if missing [default: ./data]
     #[arg(long, value_name = "DIR", help_heading = "Store")]
     pub data_dir: Option<String>,
@@ -152,6 +162,16 @@ pub struct Cli {
     #[arg(long, value_name = "SIZE", help_heading = "Storage")]
     pub scrub_rate: Option<String>,
 
+    /// Replace the voters of a store that is silent for this long [default: 10m]
+    #[arg(long, value_name = "DURATION", help_heading = "Placement")]
+    pub dead_after: Option<String>,
+    /// Split the largest namespace off a shared region above this size [default: 1GiB]
+    #[arg(long, value_name = "SIZE", help_heading = "Placement")]
+    pub region_size: Option<String>,
+    /// Bytes per second at which this store fetches new replicas; 0 is unlimited [default: 64MiB]
+    #[arg(long, value_name = "SIZE", help_heading = "Placement")]
+    pub move_rate: Option<String>,
+
     /// Maximum key size of new writes [default: 4KiB]
     #[arg(long, value_name = "SIZE", help_heading = "Limits")]
     pub max_key: Option<String>,
@@ -228,7 +248,7 @@ pub struct Cli {
 
 const AFTER_HELP: &str = "\
 File:
-  Sections [store] [cluster] [consistency] [raft] [namespaces.NAME] [storage] [limits] [log] [slowlog];
+  Sections [store] [cluster] [consistency] [raft] [namespaces.NAME] [storage] [placement] [limits] [log] [slowlog];
   a key has the name of its flag with underscores: --quorum-timeout is quorum_timeout in [consistency].
   These differ: --store-id is store.id, --cluster-name is cluster.name, --log-level is log.level,
   --log-format is log.format, --slowlog-threshold is slowlog.threshold,

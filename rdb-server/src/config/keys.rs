@@ -57,13 +57,14 @@ pub(crate) const NAMESPACES: &str = "namespaces";
 /// The key of `[cluster]` that holds one entry per store.
 pub(crate) const PEERS: &str = "peers";
 /// All sections.
-pub(crate) const SECTIONS: [&str; 14] = [
+pub(crate) const SECTIONS: [&str; 15] = [
     "store",
     "cluster",
     "consistency",
     "raft",
     NAMESPACES,
     "storage",
+    "placement",
     "limits",
     "tls",
     "auth",
@@ -77,6 +78,7 @@ pub(crate) const SECTIONS: [&str; 14] = [
 pub(crate) const MODES: &str = "a mode (strong or eventual)";
 
 const MS: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -149,6 +151,7 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(store.addr, Restart, Value::socket_addr, text),
     key!(store.http_addr, Restart, Value::socket_addr, text),
     key!(store.advertise_addr, Restart, |v: &Value| v.host_port().map(Some), optional_text),
+    key!(store.zone, Restart, Value::zone, optional_text),
     key!(store.data_dir, Restart, Value::path, path),
     key!(
         store.engine,
@@ -195,6 +198,15 @@ pub(crate) static KEYS: &[Key<Config>] = &[
     key!(storage.reserve, Restart, |v: &Value| v.size(ZERO_BYTES..=TIB), text),
     key!(storage.scrub_interval, Live, |v: &Value| v.duration(Duration::ZERO..=CENTURY), duration),
     key!(storage.scrub_rate, Live, |v: &Value| v.size(ZERO_BYTES..=TIB), text),
+    key!(placement.dead_after, Live, |v: &Value| v.duration(SECOND..=CENTURY), duration),
+    key!(placement.region_size, Live, |v: &Value| v.size(KIB..=TIB), text),
+    key!(
+        placement.move_rate,
+        Live,
+        // A source drops a snapshot that is not read for a minute.
+        |v: &Value| v.size(ZERO_BYTES..=ZERO_BYTES).or_else(|_| v.size(MIB..=TIB)),
+        text
+    ),
     key!(limits.max_key, Live, |v: &Value| v.size(BYTE..=LARGEST_KEY), text),
     key!(limits.max_value, Live, |v: &Value| v.size(BYTE..=LARGEST_VALUE), text),
     key!(limits.max_request, Restart, |v: &Value| v.size(KIB..=GIB), text),

@@ -48,8 +48,8 @@ pub use print::Origins;
 pub use reload::KeyChange;
 pub use schema::{
     AUTO_STORE_ID, AuditConfig, AuthConfig, ClusterConfig, Config, ConsistencyConfig, EngineKind,
-    HttpConfig, LimitsConfig, LogConfig, LogFormat, MIN_MEMORY, NamespaceConfig, RaftConfig,
-    RespConfig, SlowlogConfig, SplitKey, StorageConfig, StoreConfig, TlsConfig,
+    HttpConfig, LimitsConfig, LogConfig, LogFormat, MIN_MEMORY, NamespaceConfig, PlacementConfig,
+    RaftConfig, RespConfig, SlowlogConfig, SplitKey, StorageConfig, StoreConfig, TlsConfig,
 };
 pub use units::{ByteSize, UnitError, parse_duration, show_duration, try_parse_duration};
 pub(crate) use value::parse_log_level;

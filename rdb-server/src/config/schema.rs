@@ -41,6 +41,8 @@ pub struct Config {
     pub resp: RespConfig,
     /// Log level and format.
     pub log: LogConfig,
+    /// Moves and splits of regions.
+    pub placement: PlacementConfig,
     /// The log of slow requests.
     pub slowlog: SlowlogConfig,
 }
@@ -59,6 +61,8 @@ pub struct StoreConfig {
     pub http_addr: SocketAddr,
     /// The `host:port` at which others reach this store, if it differs from `addr`.
     pub advertise_addr: Option<String>,
+    /// The failure domain, such as a rack or an availability zone, over which replicas are spread.
+    pub zone: Option<String>,
     /// The data directory, created if missing.
     pub data_dir: PathBuf,
     /// The storage engine.
@@ -270,6 +274,27 @@ pub struct LogConfig {
     pub format: LogFormat,
 }
 
+/// `[placement]`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PlacementConfig {
+    /// A store that is silent for this long has its voters replaced.
+    pub dead_after: Duration,
+    /// A shared region above this size gives its largest namespace a region of its own.
+    pub region_size: ByteSize,
+    /// The bytes per second at which this store fetches new replicas. Zero means no limit.
+    pub move_rate: ByteSize,
+}
+
+impl Default for PlacementConfig {
+    fn default() -> PlacementConfig {
+        PlacementConfig {
+            dead_after: Duration::from_secs(600),
+            region_size: ByteSize::from_mib(1024),
+            move_rate: ByteSize::from_mib(64),
+        }
+    }
+}
+
 /// `[slowlog]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlowlogConfig {
@@ -335,6 +360,7 @@ impl Default for StoreConfig {
             addr: SocketAddr::from((Ipv4Addr::LOCALHOST, 50051)),
             http_addr: SocketAddr::from((Ipv4Addr::LOCALHOST, 50061)),
             advertise_addr: None,
+            zone: None,
             data_dir: PathBuf::from("./data"),
             engine: EngineKind::Rocksdb,
             shutdown_delay: Duration::ZERO,

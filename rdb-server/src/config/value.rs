@@ -65,6 +65,16 @@ impl Value {
         Problem::WrongType { expected, found }
     }
 
+    /// A zone's name, with the syntax of a Kubernetes label's value. Empty text means none.
+    pub(crate) fn zone(&self) -> ParseResult<Option<String>> {
+        let text = self.as_text("a zone's name in quotes")?;
+        let is_allowed = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
+        if text.len() > 63 || !text.chars().all(is_allowed) {
+            return Err(bad(text, "a zone's name (up to 63 letters, digits, '-', '_' or '.')"));
+        }
+        Ok((!text.is_empty()).then(|| text.to_owned()))
+    }
+
     /// Text that is safe to show in a log line or on a status page.
     pub(crate) fn name(&self) -> ParseResult<String> {
         let text = self.as_text("a name in quotes")?;

@@ -43,6 +43,16 @@ kinds! {
     MEMBER_PROMOTED: "member.promoted", Info;
     MEMBER_DEMOTED: "member.demoted", Info;
     MEMBER_CHANGED: "member.changed", Info;
+    PLACEMENT_ENABLED: "placement.enabled", Info;
+    PLACEMENT_CHANGED: "placement.changed", Info;
+    PLACEMENT_PAUSED: "placement.paused", Warning;
+    PLACEMENT_RESUMED: "placement.resumed", Info;
+    REGION_CREATED: "region.created", Info;
+    REGION_MOVING: "region.moving", Info;
+    REGION_MOVED: "region.moved", Info;
+    REGION_SPLITTING: "region.splitting", Info;
+    REGION_SPLIT: "region.split", Info;
+    REGION_DELETED: "region.deleted", Info;
     NAMESPACE_CREATED: "namespace.created", Info;
     NAMESPACE_CHANGED: "namespace.changed", Info;
     NAMESPACE_DELETED: "namespace.deleted", Info;

@@ -10,7 +10,7 @@ use rdb_region::meta::auth::AuthState;
 use rdb_region::meta::members::is_abandoned;
 use rdb_region::meta::modes::{is_rolling_back, is_switching};
 use rdb_region::modes::mode_name;
-use rdb_status::text::utc;
+use rdb_status::text::{self, utc};
 use rdb_types::StoreId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +35,7 @@ pub(super) fn changes(before: &MetaState, after: &MetaState) -> Vec<Event> {
             events.extend(changes.map(|event| Event { namespace: row.name.clone(), ..event }));
         }
     }
+    events.extend(super::placement::changes(before, after));
     if !Arc::ptr_eq(&before.auth, &after.auth) {
         events.extend(auth_changes(&before.auth, &after.auth).into_iter().map(event));
     }
@@ -87,9 +88,12 @@ fn member_changes(id: StoreId, old: Option<&StoreRow>, row: &StoreRow) -> Change
         (false, true) => changes.push((kind::MEMBER_DEMOTED, format!("store {id} stops voting"))),
         _ => {}
     }
+    let has_zone = !old.zone.is_empty();
     let settings = |row: &StoreRow| {
+        // A store records its first zone some time after it has registered.
+        let zone = if has_zone { format!("{:?}", row.zone) } else { String::new() };
         let version = format!("{} (wire {WIRE_MAJOR}.{})", row.version, row.wire_minor);
-        vec![("address", address(row)), ("version", version)]
+        vec![("address", address(row)), ("version", version), ("zone", zone)]
     };
     if let Some(text) = differences(settings(old), settings(row)).filter(|_| old.registered) {
         changes.push((kind::MEMBER_CHANGED, format!("store {id} changed its {text}")));
@@ -138,6 +142,7 @@ fn policies(row: &NamespaceRow) -> Vec<(&'static str, String)> {
         ("ttl", time(policies.ttl_ms)),
         ("conflict_log_bytes", policies.conflict_log_bytes.to_string()),
         ("atomics", row.atomics().to_string()),
+        ("replicas", text::replicas(row.replicas)),
         ("max_keys", limit(quota.max_keys)),
         ("max_bytes", limit(quota.max_bytes)),
         ("max_rate", limit(quota.max_rate)),

@@ -52,6 +52,15 @@ impl Observer {
         })
     }
 
+    /// Forgets the regions that this store no longer holds.
+    pub(crate) fn retain(&mut self, holds: impl Fn(RegionId) -> bool) {
+        self.terms.retain(|region, _| holds(*region));
+        self.faults.retain(|fault| match fault {
+            Fault::NoQuorum(region) | Fault::Corrupt(region) => holds(*region),
+            Fault::Unreachable(_) | Fault::DiskFull | Fault::ClockSkewed => true,
+        });
+    }
+
     /// Takes a sample of a fault. `detail` is `None` while the fault is absent.
     pub(crate) fn fault(&mut self, fault: Fault, detail: Option<String>) -> Option<Event> {
         let has_changed =

@@ -1,4 +1,4 @@
-//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Events`, `Join`, `Scrub`, `SlowLog` and health services, and their middleware.
+//! The gRPC front end: the `Kv`, `Admin`, `Auth`, `Backup`, `Collections`, `Events`, `Join`, `Placement`, `Scrub`, `SlowLog` and health services, and their middleware.
 //!
 //! The namespace and mode endpoints are in [`crate::raft_service`].
 
@@ -14,6 +14,7 @@ mod join;
 mod kv;
 mod lists;
 mod middleware;
+mod placement;
 mod request_body;
 mod scrub;
 mod slow_log;
@@ -30,6 +31,7 @@ pub(crate) use join::JoinService;
 pub use join::join_client;
 pub(crate) use kv::KvService;
 pub(crate) use middleware::{ClientLayer, accept};
+pub(crate) use placement::PlacementService;
 pub(crate) use scrub::ScrubService;
 pub(crate) use slow_log::SlowLogService;
 

@@ -85,6 +85,7 @@ pub(crate) fn routes(api: Arc<Api>) -> Router {
         .route("/v1/namespaces/{ns}/quota", axum::routing::patch(namespaces::set_quota))
         .route("/v1/cluster", get(cluster::show))
         .route("/v1/status", get(cluster::diagnose))
+        .route("/v1/regions", get(cluster::regions))
         .route("/v1/events", get(event_log::list))
         .route("/v1/auth", get(tokens::caller))
         .route("/v1/tokens", get(tokens::list).post(tokens::create))

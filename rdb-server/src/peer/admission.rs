@@ -5,6 +5,8 @@
 //! - A request over the limit is rejected with `OVERLOADED`, except that one large request is admitted when nothing
 //!   else is waiting, and that a namespace with little in the queue may use a reserve.
 //! - The reserve is a quarter of the limit, on top of it. A namespace that fills the queue cannot use it.
+//! - A queue and its reserve may each hold [`FREE_BYTES`] whatever the store's other queues hold. More needs the store's
+//!   [`QueueBudget`].
 
 use parking_lot::Mutex;
 use rdb_runtime::error::{Error, Outcome};
@@ -18,6 +20,34 @@ const QUEUE_BYTES: usize = 64 << 20;
 /// The limit divided by this is the reserve for quiet namespaces.
 const RESERVE_DIVISOR: usize = 4;
 
+/// A queue below this size is not charged to the store's budget, so busy regions cannot starve a quiet one.
+const FREE_BYTES: usize = 1 << 20;
+
+/// The bytes that the queues of all of a store's regions may hold together. Clones share the count.
+#[derive(Clone, Debug)]
+pub struct QueueBudget {
+    max_bytes: usize,
+    bytes: Arc<AtomicUsize>,
+}
+
+/// A store's queue budgets. They are separate so that clients cannot stop replication.
+#[derive(Clone, Debug)]
+pub struct QueueBudgets {
+    /// For clients' writes in both modes, and those that a seal holds.
+    pub writes: QueueBudget,
+    /// For eventual writes from other stores.
+    pub pushes: QueueBudget,
+}
+
+impl QueueBudgets {
+    /// The budgets of a store that may use `memory_limit` bytes. All queues of one region fit into the smallest.
+    pub fn new(memory_limit: Option<u64>) -> QueueBudgets {
+        let max_bytes = (memory_limit.unwrap_or(0) / 8).clamp(256 << 20, 1 << 30) as usize;
+        let budget = |max_bytes| QueueBudget { max_bytes, bytes: Arc::default() };
+        QueueBudgets { writes: budget(max_bytes), pushes: budget(max_bytes / 2) }
+    }
+}
+
 /// Limits queued operations and bytes. Clones share the counts.
 #[derive(Clone)]
 pub struct AdmissionLimiter {
@@ -30,6 +60,7 @@ struct Count {
     ops: AtomicUsize,
     bytes: AtomicUsize,
     shares: Mutex<Shares>,
+    budget: Option<QueueBudget>,
 }
 
 /// The usage of each namespace, and of the reserve. `Count::ops` and `Count::bytes` leave out the reserve.
@@ -61,11 +92,35 @@ pub struct AdmissionPermit {
     usage: Usage,
     namespace: Option<NamespaceId>,
     is_from_reserve: bool,
+    is_charged: bool,
     count: Arc<Count>,
+}
+
+impl AdmissionPermit {
+    /// Charges the store's budget, unless the queue is small. `queued_bytes` leaves this permit out.
+    fn charge(&mut self, queued_bytes: usize) -> Result<(), Error> {
+        let is_free = queued_bytes == 0 || queued_bytes + self.usage.bytes <= FREE_BYTES;
+        let Some(budget) = self.count.budget.as_ref().filter(|_| !is_free) else {
+            return Ok(());
+        };
+        self.is_charged = true;
+        let bytes_before = budget.bytes.fetch_add(self.usage.bytes, Ordering::AcqRel);
+        if bytes_before + self.usage.bytes <= budget.max_bytes {
+            return Ok(());
+        }
+        let message = format!(
+            "{bytes_before} bytes of writes are already queued in the regions of this store; slow down"
+        );
+        let error = Error::new(Reason::Overloaded, message).with("limit", budget.max_bytes);
+        Err(error.outcome(Outcome::NotApplied))
+    }
 }
 
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
+        if let Some(budget) = self.count.budget.as_ref().filter(|_| self.is_charged) {
+            budget.bytes.fetch_sub(self.usage.bytes, Ordering::AcqRel);
+        }
         if !self.is_from_reserve {
             self.count.ops.fetch_sub(self.usage.ops, Ordering::AcqRel);
             self.count.bytes.fetch_sub(self.usage.bytes, Ordering::AcqRel);
@@ -92,6 +147,12 @@ impl AdmissionLimiter {
         AdmissionLimiter { max_ops, count: Arc::default() }
     }
 
+    /// Like [`AdmissionLimiter::new`], for one of the queues that share a store's budget.
+    pub fn within(max_ops: usize, budget: &QueueBudget) -> AdmissionLimiter {
+        let count = Count { budget: Some(budget.clone()), ..Count::default() };
+        AdmissionLimiter { max_ops, count: Arc::new(count) }
+    }
+
     /// Admits writes of one namespace. If the queue is full, a namespace may still hold as much as is free in the
     /// reserve. Its allowance shrinks as the reserve fills, so several busy namespaces leave space for a quiet one.
     ///
@@ -114,14 +175,21 @@ impl AdmissionLimiter {
                 if needed.ops > self.reserve_ops() || needed.bytes > QUEUE_BYTES / RESERVE_DIVISOR {
                     return Err(error);
                 }
+                // Without a namespace, a rejected permit is dropped without the lock.
+                let mut permit = self.permit(usage, true);
+                permit.charge(shares.reserve.bytes)?;
                 shares.reserve = shares.reserve.plus(usage);
-                let count = self.count.clone();
-                AdmissionPermit { usage, namespace: None, is_from_reserve: true, count }
+                permit
             }
         };
         permit.namespace = Some(namespace);
         shares.namespaces.insert(namespace, held);
         Ok(permit)
+    }
+
+    fn permit(&self, usage: Usage, is_from_reserve: bool) -> AdmissionPermit {
+        let count = self.count.clone();
+        AdmissionPermit { usage, namespace: None, is_from_reserve, is_charged: false, count }
     }
 
     /// The most permits that can be held at once, if each is for at least one operation.
@@ -138,13 +206,15 @@ impl AdmissionLimiter {
     /// # Errors
     /// The queue is full.
     pub fn take(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, Error> {
-        self.try_acquire(ops, bytes).map_err(|(ops_before, bytes_before)| {
+        let (mut permit, bytes_before) = self.try_acquire(ops, bytes).map_err(|(ops_before, bytes_before)| {
             let message = format!(
                 "{ops_before} writes of {bytes_before} bytes are already queued in this region; slow down, or raise limits.max_inflight ({})",
                 self.max_ops
             );
             self.overloaded_error(message).outcome(Outcome::NotApplied)
-        })
+        })?;
+        permit.charge(bytes_before)?;
+        Ok(permit)
     }
 
     /// Admits reads, counting only their keys. Response sizes are limited where the reads are answered.
@@ -156,7 +226,7 @@ impl AdmissionLimiter {
         reads: usize,
         key_bytes: usize,
     ) -> Result<AdmissionPermit, Error> {
-        self.try_acquire(reads, key_bytes).map_err(|(ops_before, _)| {
+        self.try_acquire(reads, key_bytes).map(|(permit, _)| permit).map_err(|(ops_before, _)| {
             self.overloaded_error(format!(
                 "{ops_before} reads are already in flight on this store; slow down, or raise limits.max_inflight ({})",
                 self.max_ops
@@ -169,16 +239,15 @@ impl AdmissionLimiter {
         Error::new(Reason::Overloaded, message).with("limit", self.max_ops)
     }
 
-    /// Acquires a permit. Over the limit, returns the operations and bytes already admitted.
-    fn try_acquire(&self, ops: usize, bytes: usize) -> Result<AdmissionPermit, (usize, usize)> {
+    /// Acquires a permit, and returns it with the bytes before it. Over the limit, returns the operations and bytes already admitted.
+    fn try_acquire(
+        &self,
+        ops: usize,
+        bytes: usize,
+    ) -> Result<(AdmissionPermit, usize), (usize, usize)> {
         let ops_before = self.count.ops.fetch_add(ops, Ordering::AcqRel);
         let bytes_before = self.count.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let permit = AdmissionPermit {
-            usage: Usage { ops, bytes },
-            namespace: None,
-            is_from_reserve: false,
-            count: self.count.clone(),
-        };
+        let permit = self.permit(Usage { ops, bytes }, false);
         // A request larger than the whole limit is admitted once the queue is half empty.
         let ops = match ops > self.max_ops {
             true => self.max_ops / 2,
@@ -188,7 +257,7 @@ impl AdmissionLimiter {
         {
             return Err((ops_before, bytes_before));
         }
-        Ok(permit)
+        Ok((permit, bytes_before))
     }
 
     /// The number of operations currently admitted.
@@ -239,6 +308,23 @@ mod tests {
         let _rest = floods(6..500);
         assert_eq!(limiter.waiting(), limiter.max_permits());
         assert!(limiter.take_for(QUIET, 1, 10).is_err());
+    }
+
+    #[test]
+    fn regions_share_the_stores_budget_and_a_quiet_one_is_admitted() {
+        let budget = QueueBudgets::new(None).writes;
+        let queues: Vec<_> = (0..10).map(|_| AdmissionLimiter::within(4096, &budget)).collect();
+        let floods: Vec<_> = queues.iter().map(|queue| flood(queue, FLOODED, 1 << 20)).collect();
+        let held: Vec<usize> = floods.iter().map(Vec::len).collect();
+        assert_eq!(held, [64, 64, 64, 64, 6, 2, 2, 2, 2, 2]);
+        assert!(queues[0].take_for(QUIET, 1, 1000).is_ok());
+        let quiet = AdmissionLimiter::within(4096, &budget);
+        assert!(flood(&quiet, QUIET, 1000).len() > 1000);
+        let error = queues[9].take_for(FLOODED, 1, 1000).err().unwrap();
+        assert_eq!((error.reason, error.outcome), (Reason::Overloaded, Some(Outcome::NotApplied)));
+        drop(floods);
+        assert_eq!(budget.bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(flood(&queues[9], FLOODED, 1 << 20).len(), 64);
     }
 
     #[test]

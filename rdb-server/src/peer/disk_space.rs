@@ -29,6 +29,7 @@ impl Peer {
         forwarded: bool,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
+        self.wake();
         self.pass_fences(&ops, deadline).await;
         let Some(no_space) = self.no_space_in_region() else {
             return self.write_deduplicated(ops, forwarded, deadline).await;
@@ -48,6 +49,7 @@ impl Peer {
         ops: Vec<WriteOp>,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
+        self.wake();
         self.pass_fences(&ops, deadline).await;
         let no_space = match self.disk_levels.local() {
             _ if self.disk_levels.stalled() => NoSpace::stalled(self.me, self.id()),

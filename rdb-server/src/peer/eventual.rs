@@ -25,7 +25,7 @@ mod past_responses;
 mod sealing;
 mod writer;
 
-use super::admission::AdmissionLimiter;
+use super::admission::{AdmissionLimiter, QueueBudgets};
 use super::corruption::Corruption;
 use super::quorum::QuorumWatch;
 use crate::config::LiveConfig;
@@ -35,6 +35,7 @@ use prost::Message;
 use rdb_proto::convert::{skipped, skipped_to_wire, vector, vector_to_wire};
 use rdb_proto::raft::{self, WriteOp, WriteResult};
 use rdb_proto::raft::{peer_request, peer_response};
+use rdb_raft::sleep::Sleep;
 use rdb_raft::transport::SharedTransport;
 use rdb_region::checkpoint::Checkpoint;
 use rdb_region::eventual::tail::{Tail, TailBudget};
@@ -61,6 +62,8 @@ use writer::Job;
 
 /// The capacity of the writer's queue. Client writes are also limited by operations and bytes, and pushes by bytes.
 const QUEUE_CAPACITY: usize = 4096;
+/// The interval between a sleeping replica's polls and maintenance passes. A replica that answers them counts as responsive.
+const ASLEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// The size limit of a conflict log page. A page may exceed it by one row.
 const CONFLICT_PAGE_BYTES: usize = 256 << 10;
 /// The maximum number of rows scanned for one page.
@@ -123,6 +126,8 @@ pub struct EventualCore {
     pub cell: Arc<SummaryCell>,
     /// The region's membership.
     pub quorum: Arc<QuorumWatch>,
+    /// The replica's sleep state.
+    pub sleep: Arc<Sleep>,
     /// The disk space level of each store.
     pub disk_levels: Arc<DiskLevels>,
     /// The transport to other stores.
@@ -143,6 +148,8 @@ pub struct EventualCore {
     pub request_id_retention: Duration,
     /// The memory for the tails of the store's origin logs.
     pub tail_budget: TailBudget,
+    /// The memory for the queues of all regions.
+    pub queue_budgets: QueueBudgets,
 }
 
 /// An origin's stream that is paused because its timestamps exceed the clock skew limit.
@@ -161,7 +168,9 @@ type States = RwLock<BTreeMap<NamespaceId, Arc<EventualState>>>;
 
 struct Shared {
     core: EventualCore,
+    /// The region's id, for messages, and its home, for rows.
     region: RegionId,
+    home: RegionId,
     /// The state that readers see.
     written: States,
     /// The state that is synced to disk.
@@ -219,7 +228,8 @@ impl Eventual {
     /// Reading failed, or the data is corrupt.
     pub fn start(core: EventualCore, stop: CancellationToken) -> Result<Eventual, Error> {
         let region = RegionId(core.cell.descriptor().id);
-        let mut on_disk = EventualState::load_all(region, core.engine.as_ref())?;
+        let home = rdb_region::placement::home(core.cell.descriptor());
+        let mut on_disk = EventualState::load_all(home, core.engine.as_ref())?;
         // The persisted clock bound covers only timestamps that this store issued, not those it merged or applied.
         let applied = core.cell.with(|summary| summary.last_timestamp);
         let merged = on_disk.values().map(|state| state.last_timestamp).max();
@@ -234,12 +244,14 @@ impl Eventual {
         });
         let on_disk: BTreeMap<NamespaceId, Arc<EventualState>> =
             on_disk.into_iter().map(|(namespace, state)| (namespace, Arc::new(state))).collect();
-        let write_limiter = AdmissionLimiter::new(core.max_inflight);
+        let write_limiter = AdmissionLimiter::within(core.max_inflight, &core.queue_budgets.writes);
+        let push_limiter = AdmissionLimiter::within(QUEUE_CAPACITY, &core.queue_budgets.pushes);
         let (sender, inbox) = mpsc::channel(QUEUE_CAPACITY + write_limiter.max_permits());
         let tail = Mutex::new(Tail::new(core.tail_budget.clone()));
         let shared = Arc::new(Shared {
             core,
             region,
+            home,
             written: RwLock::new(on_disk.clone()),
             durable: RwLock::new(on_disk),
             batches: watch::channel(0).0,
@@ -249,7 +261,7 @@ impl Eventual {
             held: Mutex::default(),
             sender,
             write_limiter,
-            push_limiter: AdmissionLimiter::new(QUEUE_CAPACITY),
+            push_limiter,
             pushes: Default::default(),
             compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
@@ -325,8 +337,10 @@ impl Eventual {
         self.0.batches.subscribe()
     }
 
-    /// An upper bound on the age of the local data. `None` if some replica has not reported.
+    /// An upper bound on the age of the local data. `None` if some replica has not reported. Wakes the replica, to improve
+    /// the next result.
     pub fn staleness(&self, namespace: NamespaceId) -> Option<Duration> {
+        self.0.core.sleep.wake();
         let others = self.0.other_replicas();
         let reports = self.0.reports.lock();
         reports.staleness(namespace, &others, Instant::now())
@@ -398,7 +412,7 @@ impl Eventual {
         let view = self.0.core.engine.snapshot();
         let mut page = raft::ReadConflictsReply::default();
         let mut bytes = 0;
-        let found = listed(view.as_ref(), self.0.region, namespace, after);
+        let found = listed(view.as_ref(), self.0.home, namespace, after);
         for (scanned, row) in found.enumerate() {
             let full = page.rows.len() >= read.limit as usize || bytes >= CONFLICT_PAGE_BYTES;
             if (full || scanned >= CONFLICT_PAGE_ROWS) && page.last.is_some() {
@@ -573,7 +587,7 @@ impl Shared {
         {
             return cached.clone();
         }
-        match EventualState::load(self.region, namespace, self.core.engine.as_ref()) {
+        match EventualState::load(self.home, namespace, self.core.engine.as_ref()) {
             Ok(state) => {
                 let state = Arc::new(state);
                 if last_seal == Some(state.last_seal) {
@@ -600,7 +614,8 @@ impl Shared {
         let mut dropped_ids: BTreeSet<NamespaceId> = self.written.read().keys().copied().collect();
         dropped_ids.extend(self.durable.read().keys());
         self.core.cell.with(|summary| {
-            dropped_ids.retain(|namespace| summary.dropped.contains_key(namespace));
+            dropped_ids
+                .retain(|it| summary.dropped.contains_key(it) || summary.splits.contains_key(it));
         });
         for namespace in dropped_ids {
             self.written.write().remove(&namespace);

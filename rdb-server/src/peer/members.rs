@@ -1,7 +1,7 @@
 //! A replica's part in membership changes. [`crate::store`] decides which change to make.
 
 use super::Peer;
-use rdb_raft::MemberChange;
+use rdb_raft::{LogId, MemberChange};
 use rdb_region::layout::eventual as layout;
 use rdb_runtime::error::Error;
 use rdb_storage::Family;
@@ -13,8 +13,40 @@ const CATCHING_UP_ENTRIES: u64 = 16;
 
 impl Peer {
     /// Commits a change of the Raft group. See [`rdb_raft::Replica::change_members`].
-    pub(crate) async fn change_members(&self, change: MemberChange) -> Result<(), Error> {
-        self.raft.change_members(change).await
+    pub(crate) async fn change_members(
+        &self,
+        change: MemberChange,
+        after: Option<LogId>,
+    ) -> Result<(), Error> {
+        self.raft.change_members(change, after).await
+    }
+
+    /// Starts the first election of a new region, unless it has had one.
+    pub(crate) async fn campaign(&self) {
+        if self.quorum.leader().is_none() {
+            self.raft.campaign().await;
+        }
+    }
+
+    /// Whether this replica is leaving its region, and so accepts no eventual writes.
+    pub(crate) fn is_retired(&self) -> bool {
+        self.cell.with(|summary| summary.retired.contains(&self.me))
+    }
+
+    /// Fails with [`Error::moved`] if this replica has handed the namespace to a child, or is being deleted. What was read
+    /// before a successful check was this replica's.
+    pub fn check_holds(&self, namespace: NamespaceId) -> Result<(), Error> {
+        match self.cell.with(|it| it.is_closed || it.splits.contains_key(&namespace)) {
+            true => Err(Error::moved(self.home())),
+            false => Ok(()),
+        }
+    }
+
+    /// Stops the replica for good, and waits until it writes nothing more.
+    pub(crate) async fn close(&self) {
+        self.cell.close().await;
+        self.shutdown().await;
+        self.cell.stopped().await;
     }
 
     /// Publishes what membership changes are waiting for, in this replica's report.
@@ -34,7 +66,7 @@ impl Peer {
             namespaces.filter(|_| summary.retired.contains(&self.me)).collect()
         });
         namespaces.into_iter().any(|namespace| {
-            let rows = layout::all_unreported(self.id(), namespace);
+            let rows = layout::all_unreported(self.home(), namespace);
             self.engine.scan(Family::Conflicts, &rows, false).next().is_some()
         })
     }

@@ -1,10 +1,11 @@
-//! A replica's background task: logs leader and quorum changes, transfers leadership when needed, and proposes the
-//! ticks that expire records.
+//! A replica's background task: logs leader and quorum changes, stops the Raft timers during sleep, transfers leadership
+//! when needed, and proposes the ticks that expire records.
 //!
 //! Quorum state comes from [`super::quorum`].
 
 use super::Peer;
 use super::corruption::ReadKind;
+use super::sleep::DORMANT_INTERVAL;
 use rdb_proto::raft;
 use rdb_raft::{LogRetention, RaftStatus};
 use rdb_region::expiring;
@@ -17,18 +18,21 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+/// The interval between the passes of a replica that is awake.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The interval of the slowest work, and between the passes of a sleeping replica.
+const SLOW_INTERVAL: Duration = Duration::from_secs(1);
+
 impl Peer {
-    fn expiry_due(&self, now_ms: u64) -> bool {
-        for first in expiring::earliest_per_namespace(self.engine.as_ref(), self.id()) {
-            match self.corruption.check(ReadKind::Expiry, first) {
-                Ok((namespace, at_ms)) if at_ms <= now_ms && self.is_strong(namespace) => {
-                    return true;
-                }
-                Ok(_) => {}
-                Err(_) => return false,
-            }
-        }
-        false
+    /// The earliest Unix expiry time in the strong namespaces.
+    fn next_expiry_ms(&self) -> Option<u64> {
+        let first_owned =
+            |from| self.cell.with(|it| it.namespaces.range(from..).next().map(|(id, _)| *id));
+        expiring::earliest_per_namespace(self.engine.as_ref(), self.home(), first_owned)
+            .map_while(|first| self.corruption.check(ReadKind::Expiry, first).ok())
+            .filter(|(namespace, _)| self.is_strong(*namespace))
+            .map(|(_, at_ms)| at_ms)
+            .min()
     }
 
     /// A replica that waits for a snapshot resync neither stands for election nor leads, because a leader serves the
@@ -115,24 +119,31 @@ pub(super) async fn monitor_replica(
     let (mut iteration, mut warned_of_space) = (0u32, false);
     let mut retention = LogRetention::default();
     let mut status = peer.upgrade().map(|peer| peer.raft.status().clone());
+    let Some(mut pacer) = peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else { return };
+    let mut is_ticking = true;
     loop {
+        let was_asleep = pacer.was_asleep();
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(Duration::from_millis(20)) => {}
+            () = pacer.wait(POLL_INTERVAL, SLOW_INTERVAL) => {}
         }
         let Some(peer) = peer.upgrade() else { return };
         let region = peer.id().0;
         peer.quorum.refresh_view();
+        if peer.raft.sleep().needs_ticks(peer.position().term) != is_ticking {
+            is_ticking = !is_ticking;
+            peer.raft.set_ticks(is_ticking).await;
+        }
         iteration = iteration.wrapping_add(1);
-        if iteration.is_multiple_of(5) {
+        if iteration.is_multiple_of(5) || was_asleep {
             peer.check_disk_space();
             peer.sample_commit_index();
             peer.abstain_while_resyncing(&mut is_abstaining).await;
             // A store that has just started is not ready before it has caught up.
             peer.reads.catch_up();
         }
-        if iteration.is_multiple_of(50) {
+        if iteration.is_multiple_of(50) || (was_asleep && pacer.was_asleep()) {
             // Confirms freshness once a second, so that a stale read during a partition can report its bound.
             peer.reads.staleness();
             if peer.snapshots_in_flight.take_deferred_compaction() {
@@ -215,6 +226,8 @@ fn with_remedy(failure: &str) -> String {
     )
 }
 
+/// The interval between checks for expired records.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for applying a tick.
 const TICK_TIMEOUT: Duration = Duration::from_secs(60);
 /// A record that is overdue by more than this after a tick was left over by that tick.
@@ -226,26 +239,30 @@ pub(super) async fn propose_ticks(
     clock: Arc<StoreClock>,
     stop: CancellationToken,
 ) {
-    let mut has_overdue = false;
+    let Some(mut pacer) = peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else { return };
+    let (mut has_overdue, mut asleep_delay) = (false, DORMANT_INTERVAL);
     loop {
-        let delay = match has_overdue {
-            true => Duration::ZERO,
-            false => Duration::from_millis(100),
-        };
+        let delay = if has_overdue { Duration::ZERO } else { EXPIRY_INTERVAL };
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(delay) => {}
+            () = pacer.wait(delay, asleep_delay) => {}
         }
         let Some(peer) = peer.upgrade() else { return };
-        has_overdue = false;
-        // Compares with the time that the tick would carry, because an older tick would remove nothing.
-        let due = || {
-            // Ticks also sweep the leftovers of an eventual period.
-            let unswept = peer.cell.with(|summary| summary.unswept);
-            unswept || peer.expiry_due(clock.next_timestamp_ms())
+        (has_overdue, asleep_delay) = (false, DORMANT_INTERVAL);
+        if !peer.quorum.is_leader() {
+            continue;
+        }
+        // Ticks also sweep the leftovers of an eventual period.
+        let is_unswept = peer.cell.with(|summary| summary.unswept);
+        let Some(due_ms) = is_unswept.then_some(0).or_else(|| peer.next_expiry_ms()) else {
+            continue;
         };
-        if peer.quorum.is_leader() && due() {
+        // Compares with the time that the tick would carry, because an older tick would remove nothing.
+        let left = Duration::from_millis(due_ms.saturating_sub(clock.next_timestamp_ms()));
+        // The clock may be stepped or advanced during a long wait.
+        asleep_delay = left.clamp(EXPIRY_INTERVAL, SLOW_INTERVAL);
+        if left.is_zero() {
             // A failure is retried on the next iteration.
             let Ok(timestamp) = clock.reserve(1).await else {
                 continue;
@@ -257,7 +274,8 @@ pub(super) async fn propose_ticks(
             // ones remain.
             let applied = peer.command(tick, Instant::now() + TICK_TIMEOUT).await.is_ok();
             let long_due_ms = clock.next_timestamp_ms().saturating_sub(LONG_DUE_MS);
-            has_overdue = applied && peer.expiry_due(long_due_ms);
+            has_overdue =
+                applied && peer.next_expiry_ms().is_some_and(|at_ms| at_ms <= long_due_ms);
         }
     }
 }

@@ -11,6 +11,7 @@
 
 use super::Peer;
 use super::eventual::PolicyTable;
+use super::sleep::DORMANT_INTERVAL;
 use prost::Message;
 use rdb_proto::raft::{self, command, command_outcome};
 use rdb_region::eventual::conflicts;
@@ -48,11 +49,14 @@ struct Page {
 impl QuarantineReporter {
     /// Runs the reporter until the region stops.
     pub(super) async fn run(self) {
+        let Some(mut pacer) = self.peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else {
+            return;
+        };
         loop {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = pacer.wait(POLL_INTERVAL, DORMANT_INTERVAL) => {}
             }
             let Some(peer) = self.peer.upgrade() else {
                 return;
@@ -134,7 +138,7 @@ impl QuarantineReporter {
         last_seal: Epoch,
     ) -> Result<Page, StorageError> {
         let (mut page, mut bytes) = (Page::default(), 0);
-        let (engine, region) = (self.engine.as_ref(), peer.id());
+        let (engine, region) = (self.engine.as_ref(), peer.home());
         let unreported = layout::all_unreported(region, namespace);
         for item in engine.scan(Family::Conflicts, &unreported, false) {
             if bytes >= ENTRY_BYTES {

@@ -99,6 +99,12 @@ impl QuorumWatch {
         self.age() < self.timeout()
     }
 
+    /// Whether `quorum_timeout` is long enough for the slower heartbeats of a sleeping region.
+    pub(super) fn allows_sleep(&self) -> bool {
+        let config = self.config.load();
+        config.consistency.quorum_timeout >= config.raft.election_max * 2
+    }
+
     /// How long the quorum still counts as available if nothing more is heard.
     pub(crate) fn time_left(&self) -> Duration {
         self.timeout().saturating_sub(self.age())

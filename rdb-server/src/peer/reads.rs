@@ -16,6 +16,7 @@
 use super::quorum::{QuorumWatch, Route};
 use parking_lot::Mutex;
 use rdb_proto::raft::{ReadIndexRequest, peer_request, peer_response};
+use rdb_raft::sleep::Sleep;
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
 use rdb_raft::{Followers, RegionNetwork, Replica};
 use rdb_region::RegionMachine;
@@ -58,6 +59,7 @@ pub struct Reads {
     sender: mpsc::Sender<Waiter>,
     round_state: Arc<Mutex<RoundState>>,
     cell: Arc<SummaryCell>,
+    sleep: Arc<Sleep>,
 }
 
 /// State learned from the rounds.
@@ -134,6 +136,7 @@ impl Reads {
             sender,
             round_state: round_state.clone(),
             cell: core.cell.clone(),
+            sleep: core.raft.sleep().clone(),
         };
         rdb_runtime::tasks::spawn(core.run(receiver, round_state));
         reads
@@ -196,6 +199,13 @@ impl Reads {
         .outcome(Outcome::NotApplied)
     }
 
+    /// Records that nothing after `index` was committed before `as_of`. This replica has applied that index.
+    pub(super) fn confirm(&self, index: u64, as_of: Instant) {
+        let mut round_state = self.round_state.lock();
+        round_state.fresh_as_of = round_state.fresh_as_of.max(Some(as_of));
+        round_state.record_read_index(index, index, as_of);
+    }
+
     /// Starts a round while none has succeeded since the start.
     pub(crate) fn catch_up(&self) {
         if self.round_state.lock().fresh_as_of.is_none() {
@@ -227,10 +237,11 @@ impl Reads {
     }
 
     /// An upper bound on the age of the local data: it includes everything committed that long ago. `None` if unknown
-    /// since the start. Starts a round to improve the next result.
+    /// since the start. Starts a round to improve the next result, unless store heartbeats do that.
     pub fn staleness(&self) -> Option<Duration> {
         let fresh = self.round_state.lock().fresh_as_of;
-        if fresh.is_none_or(|at| at.elapsed() > Duration::from_millis(100)) {
+        let is_old = fresh.is_none_or(|at| at.elapsed() > Duration::from_millis(100));
+        if is_old && !self.sleep.is_asleep() {
             let (reply, _) = oneshot::channel();
             // If the queue is full, more rounds will run anyway.
             let _ = self.sender.try_send(Waiter { forwarded: false, reply });

@@ -29,7 +29,7 @@ impl Peer {
     ) -> Result<Option<Record>, Error> {
         let before = self.begin_eventual_read(namespace)?;
         let stored = self.read(global)?;
-        self.end_read(before)?;
+        self.end_read_of(global, before)?;
         Ok(stored)
     }
 
@@ -90,7 +90,7 @@ impl Peer {
         &self,
         namespace: NamespaceId,
     ) -> Result<VersionVector, Error> {
-        Ok(EventualState::load(self.id(), namespace, self.engine.as_ref())?.gc_watermark)
+        Ok(EventualState::load(self.home(), namespace, self.engine.as_ref())?.gc_watermark)
     }
 
     /// Calls [`removals::removed_in`] for a key for which [`Peer::current_record`] finds nothing.
@@ -104,7 +104,7 @@ impl Peer {
             state.cloned()
         });
         let Some(state) = state else { return Ok(None) };
-        let removed = removals::removed_in(self.engine.as_ref(), self.id(), &state, global)?;
+        let removed = removals::removed_in(self.engine.as_ref(), self.home(), &state, global)?;
         self.end_read(installs)?;
         Ok(removed)
     }
@@ -119,12 +119,12 @@ impl Peer {
         namespace: NamespaceId,
         id: &[u8],
     ) -> Result<Option<Timestamp>, Error> {
-        let (view, region) = (self.engine.as_ref(), self.id());
+        let (view, region) = (self.engine.as_ref(), self.home());
         let log_ids = self.cell.with(|summary| summary.ids);
         if let Some(timestamp) = log_ids.applied_at(view, region, namespace, id)? {
             return Ok(Some(timestamp));
         }
-        let eventual_ids = load_ids(region, view)?;
+        let eventual_ids = load_ids(self.id(), view)?;
         Ok(eventual_ids.applied_at(view, eventual_layout::with_top_bit(region), namespace, id)?)
     }
 
@@ -134,7 +134,7 @@ impl Peer {
             return Ok(None);
         };
         let write = IdentifiedWrite {
-            region: self.id(),
+            region: self.home(),
             namespace: NamespaceId(op.namespace_id),
             fingerprint: fingerprint(op),
             id: &id,
@@ -166,7 +166,7 @@ impl Peer {
     pub fn strong_record(&self, global: &[u8]) -> Result<Option<Record>, Error> {
         let installs = self.begin_read()?;
         let stored = self.read(global)?;
-        self.end_read(installs)?;
+        self.end_read_of(global, installs)?;
         Ok(stored)
     }
 
@@ -189,6 +189,18 @@ impl Peer {
         } else {
             Err(self.being_replaced_error())
         }
+    }
+
+    /// [`Peer::check_holds`] and [`Peer::end_read`] under one lock.
+    fn end_read_of(&self, global: &[u8], installs: u64) -> Result<(), Error> {
+        let namespace = NamespaceId(global.first_chunk().copied().map_or(0, u32::from_be_bytes));
+        self.cell.with(|summary| match summary.installs == installs {
+            _ if summary.is_closed || summary.splits.contains_key(&namespace) => {
+                Err(Error::moved(self.home()))
+            }
+            true => Ok(()),
+            false => Err(self.being_replaced_error()),
+        })
     }
 
     fn being_replaced_error(&self) -> Error {

@@ -83,6 +83,8 @@ impl Peer {
             resyncing: self.is_resyncing(),
             unreported_writes: self.has_unreported_writes(),
             region_id: self.id().0,
+            home_id: self.descriptor().home_id,
+            is_asleep: self.is_asleep(),
             leader: position.leader.map_or(0, |leader| u32::from(leader.get())),
             term: position.term,
             applied_index: self.cell.applied_index(),

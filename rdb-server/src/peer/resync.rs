@@ -3,7 +3,7 @@
 //! Selects a source, downloads chunks into a spool slot, and retries on failure. The caller installs the snapshot.
 //! Any replica can be the source if it has applied the required entry and needs no resync itself.
 
-use crate::cluster::Cluster;
+use crate::peer_manager::PeerManager;
 use futures::future::BoxFuture;
 use rdb_proto::raft::{ReadRegion, SnapshotPiece, peer_request, peer_response};
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
@@ -14,8 +14,9 @@ use rdb_runtime::tasks;
 use rdb_types::{RegionId, StoreId};
 use std::io;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -30,10 +31,49 @@ const BACKOFF: Duration = Duration::from_millis(200);
 /// writers to this disk.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5 * 60);
 
+/// Chooses the sources of a store's snapshots, and paces its new replicas.
+pub(crate) struct Sources {
+    manager: Weak<PeerManager>,
+    /// Held while a new replica downloads its snapshot.
+    turn: Mutex<()>,
+}
+
+impl Sources {
+    pub(crate) fn new(manager: Weak<PeerManager>) -> Sources {
+        Sources { manager, turn: Mutex::new(()) }
+    }
+
+    /// The stores to ask, the likeliest first. The region's own membership will not do, since it stops at the entry that
+    /// cannot be applied.
+    fn of(&self, region: RegionId) -> Vec<StoreId> {
+        let Some(manager) = self.manager.upgrade() else {
+            return Vec::new();
+        };
+        let (tables, context) = (manager.tables(), manager.context());
+        let mut stores = Vec::from_iter(context.cluster.others());
+        if tables.plans.get(&region).is_some_and(|plan| !plan.is_splitting) {
+            let holders = tables.holders(region);
+            stores.retain(|store| holders.contains(store));
+            let is_far = |store| tables.zone(store) != tables.zone(context.me);
+            stores.sort_by_key(|store| (manager.is_silent(*store), is_far(*store)));
+        }
+        stores
+    }
+
+    /// The time that a new replica may take for this many bytes. Only placement limits the rate.
+    fn time_for(&self, bytes: usize) -> Duration {
+        let manager = self.manager.upgrade().filter(|it| it.tables().placement().is_some());
+        match manager.map(|it| it.context().config.load().placement.move_rate.as_bytes()) {
+            None | Some(0) => Duration::ZERO,
+            Some(rate) => Duration::from_secs_f64(bytes as f64 / rate as f64),
+        }
+    }
+}
+
 /// Fetches snapshots from other replicas.
 pub(super) struct Resync {
-    /// The possible sources. The region's own membership will not do, since it stops at the entry that cannot be applied.
-    pub cluster: Arc<Cluster>,
+    /// The store's sources.
+    pub sources: Arc<Sources>,
     /// The region's id.
     pub region: RegionId,
     /// The transport to other stores.
@@ -66,7 +106,7 @@ impl Resync {
         let mut was_logged = false;
         loop {
             let mut backoff = BACKOFF;
-            for source_store in self.cluster.others() {
+            for source_store in self.sources.of(self.region) {
                 if self.disk_levels.local() != Level::Normal {
                     if !std::mem::replace(&mut was_logged, true) {
                         tracing::warn!(
@@ -120,8 +160,9 @@ impl Resync {
     ) -> io::Result<Result<SnapshotMeta, String>> {
         let (index, first) = match wanted {
             Wanted::Through(index) => (index, false),
-            Wanted::First => (0, true),
+            Wanted::First(index) => (index, true),
         };
+        let _turn = if first { Some(self.sources.turn.lock().await) } else { None };
         let mut spooled = self.spool.create(slot)?;
         let (mut id, mut offset) = (String::new(), 0);
         let mut last_chunk_at = Instant::now();
@@ -138,6 +179,11 @@ impl Resync {
                 }
                 Err(error) => return Ok(Err(error.to_string())),
             };
+            let pause =
+                if first { self.sources.time_for(piece.data.len()) } else { Duration::ZERO };
+            if !pause.is_zero() {
+                tokio::time::sleep_until(last_chunk_at + pause).await;
+            }
             last_chunk_at = Instant::now();
             let Some(meta) = &piece.meta else {
                 return Ok(Err("it names no snapshot".to_owned()));

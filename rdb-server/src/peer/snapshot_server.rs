@@ -12,10 +12,11 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rdb_proto::raft;
 use rdb_raft::{Snapshot, SnapshotData, SnapshotReader, wire};
-use rdb_region::layout;
+use rdb_region::RegionState;
+use rdb_region::layout::owned;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
-use rdb_types::{Reason, RegionId, StoreId};
+use rdb_types::{Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -36,21 +37,26 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 const CHUNK_BYTES: usize = 1 << 20;
 
 impl ServedSnapshot {
-    /// Prepares a snapshot for serving. `new_replica_region` is the region, if this is a new replica's first snapshot.
-    fn of(snapshot: Snapshot, new_replica_region: Option<RegionId>) -> Option<ServedSnapshot> {
-        let SnapshotData::Frozen(mut frozen) = snapshot.snapshot else {
-            return None;
+    /// Prepares a snapshot for serving. `new_replica_of` is the region, if this is a new replica's first snapshot.
+    fn of(
+        snapshot: Option<Snapshot>,
+        new_replica_of: Option<&raft::RegionDescriptor>,
+    ) -> Result<Option<ServedSnapshot>, Error> {
+        let Some(Snapshot { snapshot: SnapshotData::Frozen(mut frozen), meta }) = snapshot else {
+            return Ok(None);
         };
-        if let Some(region) = new_replica_region {
-            frozen = frozen.with_ranges(layout::local_ranges(region), tasks::random().next_u64());
+        if let Some(descriptor) = new_replica_of {
+            let state = RegionState::load(descriptor.clone(), frozen.view())?;
+            let ranges = owned::local(&state, frozen.view())?;
+            frozen = frozen.with_ranges(ranges, tasks::random().next_u64());
         }
         let id = frozen.id().to_owned();
-        Some(ServedSnapshot {
-            meta: wire::snapshot_meta_to_wire(&snapshot.meta, &id),
+        Ok(Some(ServedSnapshot {
+            meta: wire::snapshot_meta_to_wire(&meta, &id),
             reader: Arc::new(Mutex::new(frozen.reader())),
             id,
             last_request_at: Instant::now(),
-        })
+        }))
     }
 
     async fn read(&self, offset: u64) -> Result<Option<raft::SnapshotPiece>, Error> {
@@ -99,13 +105,8 @@ impl Peer {
         if read.snapshot_id.is_empty() {
             let snapshot = self.raft.snapshot().await.map_err(|error| refuse(&error.message))?;
             served_snapshots.remove(&to);
-            served_snapshots.extend(
-                snapshot
-                    .and_then(|snapshot| {
-                        ServedSnapshot::of(snapshot, read.first.then(|| self.id()))
-                    })
-                    .map(|served| (to, served)),
-            );
+            let served = ServedSnapshot::of(snapshot, read.first.then(|| self.descriptor()))?;
+            served_snapshots.extend(served.map(|served| (to, served)));
         }
         let Some(served) = served_snapshots
             .get_mut(&to)

@@ -12,14 +12,16 @@
 //! - Queued operations and bytes are bounded. Excess is rejected with `OVERLOADED`.
 
 mod attempt;
+pub(crate) mod hold;
 mod scheduler;
 
 pub use attempt::result_of;
 
-use super::admission::{AdmissionLimiter, AdmissionPermit};
+use super::admission::{AdmissionLimiter, AdmissionPermit, QueueBudget};
 use super::quorum::{QuorumWatch, Route};
 use crate::timeline::{self, Phase, Progress, Responder, Response};
 use bytes::Bytes;
+use hold::Holds;
 use rdb_proto::raft::{WriteOp, WriteResult, command_outcome};
 use rdb_raft::Replica;
 use rdb_raft::transport::SharedTransport;
@@ -61,6 +63,8 @@ pub struct StrongSettings {
     pub max_batch: usize,
     /// The maximum number of queued operations.
     pub max_inflight: usize,
+    /// The memory for the write queues of all regions.
+    pub budget: QueueBudget,
     /// How long request ids are remembered.
     pub request_id_retention: Duration,
 }
@@ -199,16 +203,22 @@ fn ops_that_fit(ops: &[WriteOp]) -> usize {
 pub struct StrongQueue {
     sender: mpsc::Sender<QueuedWork>,
     limiter: AdmissionLimiter,
+    holds: Arc<Holds>,
 }
 
 impl StrongQueue {
     /// Starts the region's loop. It ends when the last handle is dropped.
     pub fn start(core: StrongCore) -> StrongQueue {
-        let limiter = AdmissionLimiter::new(core.settings.max_inflight);
+        let limiter = AdmissionLimiter::within(core.settings.max_inflight, &core.settings.budget);
         // Every item in the channel holds a permit, so the channel always has capacity for an admitted one.
         let (sender, receiver) = mpsc::channel(limiter.max_permits() + 1);
-        tasks::spawn(Arc::new(core).run(receiver));
-        StrongQueue { sender, limiter }
+        let holds = Arc::<Holds>::default();
+        tasks::spawn(Arc::new(core).run(receiver, holds.clone()));
+        StrongQueue { sender, limiter, holds }
+    }
+
+    pub(super) fn holds(&self) -> &Arc<Holds> {
+        &self.holds
     }
 
     /// The number of queued operations.
@@ -323,7 +333,7 @@ pub struct StrongCore {
 }
 
 impl StrongCore {
-    async fn run(self: Arc<Self>, mut receiver: mpsc::Receiver<QueuedWork>) {
+    async fn run(self: Arc<Self>, mut receiver: mpsc::Receiver<QueuedWork>, holds: Arc<Holds>) {
         let mut queue: Scheduler<QueuedWork> = Scheduler::new(self.settings.max_batch);
         let mut attempts: JoinSet<Attempt> = JoinSet::new();
         let mut pause_until: Option<Instant> = None;
@@ -379,7 +389,7 @@ impl StrongCore {
                         }
                         break;
                     }
-                    Route::Lead if may_begin => (None, Proposer::Elsewhere),
+                    Route::Lead if may_begin && !holds.is_held() => (None, Proposer::Elsewhere),
                     Route::Follow(leader) if may_begin => (Some(leader), Proposer::Here),
                     Route::Wait => {
                         leaderless_at = Instant::now();
@@ -401,8 +411,9 @@ impl StrongCore {
                     progress.enter(Phase::Replication, now);
                 }
                 let core = Arc::clone(&self);
+                let proposal = leader.is_none().then(|| holds.begin_proposal());
                 attempts.spawn(tasks::inherit(async move {
-                    let _flight = flight;
+                    let _flight = (flight, proposal);
                     match leader {
                         None => core.propose(batch).await,
                         Some(leader) => core.forward(leader, batch).await,

@@ -51,7 +51,7 @@ impl Region {
     pub(crate) async fn read(
         &self,
         row: &NamespaceRow,
-        read: Read,
+        read: &Read,
         waits: &mut Waits,
     ) -> Result<Found, Error> {
         let namespace = NamespaceId(row.id);
@@ -122,7 +122,7 @@ impl Region {
             "the namespace was switched repeatedly while this read waited; retry it",
         )
         .with("namespace", &row.name)
-        .with("region", route.peer.id())
+        .with("region", route.peer.home())
         .with("epoch", route.epoch)
         .with("state", route.state()))
     }
@@ -155,7 +155,7 @@ impl Region {
                 "read with the default consistency, or use a strong namespace",
             ));
         }
-        let token = session::decode_for(peer.cluster(), peer.id(), &options.session)?;
+        let token = session::decode_for(peer.cluster(), peer.home(), &options.session)?;
         if let Some(token) = &token {
             let until = waits.deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
             let until = *waits.catch_up.get_or_insert(until);
@@ -178,7 +178,7 @@ impl Region {
         deadline: Instant,
     ) -> Result<(), Error> {
         let route = resolve_route(self.peer.clone(), row, 0)?;
-        let token = session::decode_for(route.peer.cluster(), route.peer.id(), session)?;
+        let token = session::decode_for(route.peer.cluster(), route.peer.home(), session)?;
         let (Mode::Eventual, Some(token)) = (route.mode, token) else {
             return Ok(());
         };
@@ -216,14 +216,22 @@ impl Region {
                     session::not_seen(peer.store_id(), local, missing)
                 })
             };
+            peer.check_holds(namespace)?;
             let verdict = peer.cell().with(|summary| {
+                // After a split, the revisions of two namespaces with one home are unrelated.
+                let is_child = peer.id() != peer.home();
+                if token.namespace() != namespace
+                    && (is_child || summary.splits.contains_key(&token.namespace()))
+                {
+                    return Verdict::Ready;
+                }
                 session::evaluate(token, local_state(peer, summary, namespace, &vector))
             });
             let missing = match verdict {
                 Verdict::Ready => return Ok(()),
                 Verdict::Lost { fresh, writes } => {
                     let fresh = fresh.issued_by(peer.cluster());
-                    return Err(session::lost(peer.id(), &row.name, &fresh, writes));
+                    return Err(session::lost(peer.home(), &row.name, &fresh, writes));
                 }
                 Verdict::Wait(missing) => missing,
             };
@@ -285,7 +293,7 @@ fn local_state<'h>(
     vector: &'h VersionVector,
 ) -> LocalState<'h> {
     LocalState {
-        region: peer.id(),
+        region: peer.home(),
         namespace,
         state: summary.namespaces.get(&namespace),
         revision: summary.revision,

@@ -56,11 +56,16 @@ impl Route {
             mode: convert::mode_to_wire(self.mode),
             epoch: self.epoch,
             store_id: u32::from(self.peer.store_id().get()),
-            region_id: self.peer.id().0,
+            region_id: self.peer.home().0,
             revision,
             staleness_bound_ms,
             session: token.encode(),
             hidden_version: 0,
+            serving_region_id: if self.peer.id() == self.peer.home() {
+                0
+            } else {
+                self.peer.id().0
+            },
         }
     }
 }
@@ -74,6 +79,9 @@ pub(super) fn resolve_route(
 ) -> Result<Route, Error> {
     let namespace = NamespaceId(row.id);
     let region_state = peer.cell().with(|summary| match &summary.resync_reason {
+        _ if summary.is_closed || summary.splits.contains_key(&namespace) => {
+            Err(Error::moved(peer.home()))
+        }
         Some(why) => Err(resync_pending_error(&peer, why)),
         None if summary.dropped.contains_key(&namespace) => Err(deleted(&row.name)),
         None if summary.replacing.contains(&namespace) => {
@@ -98,7 +106,7 @@ pub(super) fn resolve_route(
             Reason::StaleReplica,
             format!("you have seen epoch {seen_epoch}, this store has {epoch}; ask another one"),
         )
-        .with("region", peer.id())
+        .with("region", peer.home())
         .with("epoch", epoch)
         .outcome(Outcome::NotApplied));
     }
@@ -131,10 +139,10 @@ fn resync_pending_error(peer: &Peer, why: &str) -> Error {
         Reason::StaleReplica,
         format!(
             "region {} is waiting for a snapshot resync here ({why}); ask another store",
-            peer.id()
+            peer.home()
         ),
     )
-    .with("region", peer.id())
+    .with("region", peer.home())
     .outcome(Outcome::NotApplied)
 }
 
@@ -153,11 +161,11 @@ pub(super) fn not_installed(peer: &Peer, row: &NamespaceRow) -> Error {
         Reason::NotReady,
         format!(
             "region {} has not installed namespace {:?} on this store yet; try again",
-            peer.id(),
+            peer.home(),
             row.name
         ),
     )
-    .with("region", peer.id())
+    .with("region", peer.home())
 }
 
 /// Checks that an operation is allowed in the namespace's mode, atomics policy and epoch.
@@ -175,7 +183,7 @@ pub(super) fn check_mode_and_epoch(
             ),
         )
         .with("namespace", &row.name)
-        .with("region", route.peer.id())
+        .with("region", route.peer.home())
         .with("epoch", route.epoch)
         .with("state", route.state())
         .outcome(Outcome::NotApplied));
@@ -199,7 +207,7 @@ pub(super) fn check_mode_and_epoch(
         );
         return Err(Error::new(Reason::ModeChanged, text)
             .with("namespace", &row.name)
-            .with("region", route.peer.id())
+            .with("region", route.peer.home())
             .with("epoch", route.epoch)
             .with("state", route.state())
             .with(SEEN_EPOCH, op.seen_epoch)
@@ -230,7 +238,7 @@ pub(crate) fn local_atomics_hint(verb: &str, name: &str) -> String {
 pub(super) fn not_strong(route: &Route, row: &NamespaceRow, what: &str, hint: &str) -> Error {
     let error = match route.sealing {
         true => Error::new(Reason::ModeSwitching, "")
-            .with("region", route.peer.id())
+            .with("region", route.peer.home())
             .with("epoch", route.epoch)
             .with("state", "sealing"),
         false => Error::new(Reason::WrongMode, "").with("mode", Mode::Eventual).with("hint", hint),
@@ -315,7 +323,7 @@ pub(super) fn capture_visibility(
     });
     let (mode, epoch) = region_state.unwrap_or((route.mode, Epoch::FIRST));
     let epoch = epoch.max(Epoch(route.epoch));
-    let token = |epoch| SessionToken::new(peer.id(), namespace, epoch).issued_by(peer.cluster());
+    let token = |epoch| SessionToken::new(peer.home(), namespace, epoch).issued_by(peer.cluster());
     if mode == Mode::Strong {
         return Visibility {
             token: token(epoch).at_revision(revision),
@@ -329,7 +337,7 @@ pub(super) fn capture_visibility(
     let seen = state.skipped.trimmed(&state.vector);
     let mut token = token(epoch.max(since)).with_writes(since, &seen);
     let session_token = session_token.filter(|session_token| {
-        (session_token.region(), session_token.namespace()) == (peer.id(), namespace)
+        (session_token.region(), session_token.namespace()) == (peer.home(), namespace)
     });
     if let Some(seen) = session_token.and_then(|session_token| session_token.writes(since)) {
         token = token.with_writes(since, seen);

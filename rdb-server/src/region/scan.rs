@@ -93,6 +93,7 @@ pub(super) fn take_view<'p>(
     let mut parts = parts.peekable();
     let view = parts.peek().ok_or_else(Error::joining)?.peer.snapshot();
     for part in parts {
+        part.peer.check_holds(part.namespace).map_err(Error::without_outcome)?;
         part.peer.end_read(part.installs)?;
         // Check expiry against the snapshot's own time.
         if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {

@@ -59,7 +59,8 @@ impl Snapshot {
     /// Whether the namespace may have a collection.
     pub(crate) fn has_collections(&self) -> Result<bool, Error> {
         self.parts.iter().try_fold(false, |found, part| {
-            let count = state::collections(part.peer.id(), self.namespace, self.view.as_ref());
+            let count =
+                state::collections(part.peer.descriptor(), self.namespace, self.view.as_ref());
             Ok(part.peer.corruption().check(ReadKind::Record, count)? > 0 || found)
         })
     }
@@ -118,7 +119,7 @@ impl Snapshot {
     /// The number of keys that have not expired, if the namespace is eventual.
     pub(crate) fn count_eventual(&self) -> Result<u64, Error> {
         let counts = self.parts.iter().map(|part| {
-            let count = live_keys(self.view.as_ref(), part.peer.id(), self.namespace, part.now);
+            let count = live_keys(self.view.as_ref(), part.peer.home(), self.namespace, part.now);
             part.peer.corruption().check(ReadKind::Scan, count)
         });
         counts.sum()

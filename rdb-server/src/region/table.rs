@@ -4,7 +4,7 @@ use super::Region;
 use crate::peer::PeerContext;
 use crate::peer_manager::PeerManager;
 use crate::peer_manager::watches::Watches;
-use rdb_proto::raft::RegionReport;
+use rdb_proto::raft::NamespaceRow;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, RegionId};
@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// The regions that are open on this store.
 #[derive(Clone)]
 pub(crate) struct Regions {
-    manager: Arc<PeerManager>,
+    pub(super) manager: Arc<PeerManager>,
 }
 
 impl Regions {
@@ -37,14 +37,9 @@ impl Regions {
         self.manager.peers().into_iter().map(|peer| Region { peer }).collect()
     }
 
-    /// The data regions, in key order.
+    /// The data regions of which this store has a replica.
     pub(crate) fn data(&self) -> Vec<Region> {
         self.manager.data_peers().into_iter().map(|peer| Region { peer }).collect()
-    }
-
-    /// The reports of the data regions, in key order.
-    pub(crate) fn data_reports(&self) -> Vec<RegionReport> {
-        self.manager.data_reports()
     }
 
     /// The region that holds a global key.
@@ -52,16 +47,32 @@ impl Regions {
         self.manager.peer_of_key(global).map(|peer| Region { peer })
     }
 
-    /// The regions that hold a range of global keys, in key order, each with its part of the range. Returns `None` if
-    /// some are not open yet.
+    /// The region of a namespace's first key, wherever its replicas are.
+    pub(crate) fn region_of(&self, row: &NamespaceRow) -> RegionId {
+        self.manager.region_of(row)
+    }
+
+    /// The regions of a namespace, in key order. Returns `None` unless this store serves them all.
+    pub(crate) fn of_namespace(&self, row: &NamespaceRow) -> Option<Vec<Region>> {
+        let range = rdb_region::layout::global_range(NamespaceId(row.id), &KeyRange::prefix(&[]));
+        Some(self.of_range(&range)?.into_iter().map(|(region, _)| region).collect())
+    }
+
+    /// The regions that hold a range of global keys, in key order, each with its part of the range. Returns `None`
+    /// unless this store serves them all.
     pub(crate) fn of_range(&self, range: &KeyRange) -> Option<Vec<(Region, KeyRange)>> {
         let parts = self.manager.peers_of_range(range)?;
         Some(parts.into_iter().map(|(peer, part)| (Region { peer }, part)).collect())
     }
 
-    /// Whether any region has dropped this deleted namespace.
-    pub(crate) fn has_dropped(&self, namespace: NamespaceId) -> bool {
-        self.manager.has_dropped(namespace)
+    /// Whether a local replica has dropped this deleted namespace.
+    pub(crate) fn has_dropped(&self, row: &NamespaceRow) -> bool {
+        self.manager.has_dropped(row)
+    }
+
+    /// See [`PeerManager::is_silent`].
+    pub(crate) fn is_silent(&self, store: rdb_types::StoreId) -> bool {
+        self.manager.is_silent(store)
     }
 
     /// The store-wide services: clock, configuration, engine and transport.

@@ -40,6 +40,8 @@ pub(crate) struct RegionWatch {
     peer: Arc<Peer>,
     namespace: NamespaceId,
     name: String,
+    /// See [`Region::check_serving`].
+    is_placed: bool,
     cursor: Cursor,
     history_changes: watch::Receiver<u64>,
 }
@@ -64,8 +66,10 @@ impl RegionWatch {
         self.history_changes.changed().await.map_err(|_| leaving())
     }
 
-    /// Fails if the watch is strong and the replica may be missing writes.
+    /// Fails if the replica no longer serves, or if the watch is strong and the replica may be missing writes.
     pub(crate) fn check_current(&self) -> Result<(), Error> {
+        let region = Region { peer: self.peer.clone() };
+        region.check_serving(self.is_placed).map_err(Error::without_outcome)?;
         match self.cursor.position.time.eventual {
             true => Ok(()),
             false => check_current(&self.peer),
@@ -98,23 +102,26 @@ impl RegionWatch {
                     ),
                 )
                 .with("namespace", &self.name)
-                .with("region", peer.id())
+                .with("region", peer.home())
                 .with("epoch", epoch)
                 .with("state", mode)
             }
             Ended::Replaced => {
                 compacted_error(peer, self.namespace, &self.name, peer.cell().history().oldest(self.namespace))
             }
-            Ended::Deleted => deleted(&self.name).without_outcome(),
+            Ended::Deleted => {
+                let moved = peer.check_holds(self.namespace).err();
+                moved.unwrap_or_else(|| deleted(&self.name)).without_outcome()
+            }
             Ended::Overrun => {
                 Error::new(
                     Reason::Overloaded,
                     format!(
                         "this watch was read too slowly: its next changes were evicted. Watch again from the session token of the last message; if that returns COMPACTED, scan region {} and watch from the scan's token",
-                        peer.id()
+                        peer.home()
                     ),
                 )
-                .with("region", peer.id())
+                .with("region", peer.home())
                 .with("limit", "limits.watch_history")
             }
         }
@@ -131,11 +138,12 @@ impl Region {
     ) -> Result<RegionWatch, Error> {
         let (peer, namespace) = (self.peer.clone(), NamespaceId(row.id));
         let token = session::decode_in(peer.cluster(), &spec.session)?;
-        let from = begin(&token, spec.from_revision, peer.id(), namespace)?;
+        let from = begin(&token, spec.from_revision, peer.home(), namespace)?;
         // Subscribe before reading the history, so that no change is missed.
         let history_changes = peer.cell().history().subscribe();
         let cursor = self.cursor(row, from, deadline).await?;
-        Ok(RegionWatch { peer, namespace, name: row.name.clone(), cursor, history_changes })
+        let (name, is_placed) = (row.name.clone(), row.region_id != 0);
+        Ok(RegionWatch { peer, namespace, name, is_placed, cursor, history_changes })
     }
 
     async fn cursor(
@@ -187,11 +195,16 @@ impl Region {
             return Err(compacted(peer, row, history.oldest(namespace)));
         };
         let begun = history.watch(namespace, served.mode, begin);
-        // The namespace was deleted during the wait. The history has already dropped it, so nothing would end this
-        // watch.
-        if peer.cell().with(|summary| summary.dropped.contains_key(&namespace)) {
-            history.drop_namespaces(std::iter::once(&namespace));
-            return Err(deleted(&row.name).without_outcome());
+        // The namespace was deleted or moved during the wait. The history has already dropped it, so nothing would end
+        // this watch.
+        let is_dropped = peer.cell().with(|summary| summary.dropped.contains_key(&namespace));
+        let moved = peer.check_holds(namespace).err();
+        if let Some(error) = moved.or_else(|| is_dropped.then(|| deleted(&row.name))) {
+            // A child has yet to inherit the history.
+            if is_dropped {
+                history.drop_namespaces(std::iter::once(&namespace));
+            }
+            return Err(error.without_outcome());
         }
         begun.map_err(|evicted| compacted(peer, row, Some(evicted.oldest)))
     }
@@ -210,7 +223,7 @@ fn check_current(peer: &Peer) -> Result<(), Error> {
             let text = format!(
                 "{why}; watch at another store, from the session token of the last message"
             );
-            Err(Error::new(Reason::StaleReplica, text).with("region", peer.id()))
+            Err(Error::new(Reason::StaleReplica, text).with("region", peer.home()))
         }
     }
 }
@@ -241,7 +254,7 @@ async fn check_revision_not_ahead(
         ),
     )
     .with("namespace", name)
-    .with("region", peer.id())
+    .with("region", peer.home())
     .with("revision", revision))
 }
 
@@ -306,7 +319,7 @@ fn begin(
 
 /// The part of a watch token that covers one region.
 fn token_at(peer: &Peer, namespace: NamespaceId, position: &Position) -> WatchCursor {
-    let cursor = position.token(peer.id(), namespace);
+    let cursor = position.token(peer.home(), namespace);
     WatchCursor { seen: cursor.seen.issued_by(peer.cluster()), ..cursor }
 }
 
@@ -343,7 +356,7 @@ fn no_revisions(served: &Served, row: &NamespaceRow) -> Error {
         ),
     )
     .with("namespace", &row.name)
-    .with("region", served.peer.id())
+    .with("region", served.peer.home())
     .with("mode", Mode::Eventual)
     .with("hint", hint)
 }
@@ -367,7 +380,7 @@ fn compacted_error(
         ),
     )
     .with("namespace", name)
-    .with("region", peer.id());
+    .with("region", peer.home());
     let Some(oldest) = oldest else { return error };
     let token = WatchToken(vec![token_at(peer, namespace, &oldest)]).encode();
     let error = error.with("oldest_session", BASE64_STANDARD.encode(token));

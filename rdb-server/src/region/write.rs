@@ -5,12 +5,12 @@
 //! Invariant: the operations of one call are applied in order. Each attempt submits them under one mode and epoch, so a
 //! switch that rejects one of them also rejects those after it.
 
-use super::Region;
 use super::pause::{Hold, hold, hold_limit, is_interrupted};
 use super::route::{
     Route, await_route, capture_visibility, check_mode_and_epoch, not_installed, resolve_route,
     wait_for_epoch,
 };
+use super::{Region, is_moved};
 use crate::peer::strong::result_of;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
@@ -31,6 +31,14 @@ pub struct Written {
     pub applied: Applied,
     /// The response metadata. It may be empty if the caller needs none.
     pub receipt: Receipt,
+}
+
+/// The results of a batch of writes.
+pub(crate) struct WriteResults {
+    /// One per operation, in order.
+    pub(crate) results: Vec<Result<Written, Error>>,
+    /// The operations whose result is `Kind::Moved`, in order.
+    pub(crate) moved: Pending,
 }
 
 /// Whether the results of writes need receipts, which take a session token to build.
@@ -57,16 +65,15 @@ pub(crate) fn mark_unrecorded(error: Error, skips_id_row: bool) -> Error {
 type Pending = Vec<(usize, WriteOp)>;
 
 impl Region {
-    /// Writes to the namespace in `row`. Each operation comes with the latest epoch that its client has seen. Returns one
-    /// result per operation, in order.
+    /// Writes to the namespace in `row`. Each operation comes with the latest epoch that its client has seen.
     pub(crate) async fn write(
         &self,
         row: &NamespaceRow,
         ops: Vec<(WriteOp, u64)>,
         receipts: Receipts,
         deadline: Instant,
-    ) -> Vec<Result<Written, Error>> {
-        let id = NamespaceId(row.id);
+    ) -> WriteResults {
+        let (id, mut moved) = (NamespaceId(row.id), Pending::new());
         let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
         let mut results_by_position: Vec<Option<Result<Written, Error>>> =
             ops.iter().map(|_| None).collect();
@@ -89,14 +96,19 @@ impl Region {
                 }
             };
             match rejection {
-                Some(error) => results_by_position[position] = Some(Err(error.clone())),
+                Some(error) => {
+                    moved.extend(is_moved(error).then_some((position, op)));
+                    results_by_position[position] = Some(Err(error.clone()));
+                }
                 None => pending.push((position, op)),
             }
         }
         while let Some(route) = next_route.take() {
             self.attempt(&route, row, &pending, &mut results_by_position, receipts, deadline).await;
             pending.retain(|(position, op)| {
-                matches!(&results_by_position[*position], Some(Err(error)) if is_interrupted(op, error))
+                let Some(Err(error)) = &results_by_position[*position] else { return false };
+                moved.extend(is_moved(error).then(|| (*position, op.clone())));
+                is_interrupted(op, error)
             });
             if pending.is_empty() {
                 break;
@@ -110,6 +122,7 @@ impl Region {
                     for (position, _) in &pending {
                         results_by_position[*position] = Some(Err(error.clone()));
                     }
+                    moved.extend(pending.drain(..).filter(|_| is_moved(&error)));
                 }
             }
         }
@@ -117,10 +130,10 @@ impl Region {
             Error::new(Reason::OutcomeUnknown, "the region did not answer this write")
                 .outcome(Outcome::Unknown)
         };
-        results_by_position
-            .into_iter()
-            .map(|answer| answer.unwrap_or_else(|| Err(no_result())))
-            .collect()
+        moved.sort_unstable_by_key(|(position, _)| *position);
+        let results = results_by_position.into_iter();
+        let results = results.map(|answer| answer.unwrap_or_else(|| Err(no_result())));
+        WriteResults { results: results.collect(), moved }
     }
 
     /// Submits the operations that `route` allows, and stores a result for every operation.
@@ -162,7 +175,7 @@ impl Region {
                 }
                 return;
             }
-            let written_in = SessionToken::new(route.peer.id(), id, Epoch(route.epoch));
+            let written_in = SessionToken::new(route.peer.home(), id, Epoch(route.epoch));
             let written_in = written_in.issued_by(route.peer.cluster());
             let seen =
                 (route.mode == Mode::Eventual).then(|| capture_visibility(route, id, None).token);
@@ -232,7 +245,11 @@ impl Region {
                 results
             }
             Err(error) => {
-                let error = mark_unrecorded(error.named(&row.name), skips_id_row);
+                let mut error = mark_unrecorded(error.named(&row.name), skips_id_row);
+                // The replica was closed under the write.
+                if error.is_transient() && peer.check_holds(NamespaceId(row.id)).is_err() {
+                    error = error.kind(rdb_runtime::error::Kind::Moved);
+                }
                 (0..count).map(|_| Err(error.clone())).collect()
             }
         }
@@ -250,8 +267,10 @@ impl Region {
             return Ok(());
         }
         let applied = async {
-            let is_dropped =
-                || peer.cell().with(|summary| summary.dropped.contains_key(&namespace));
+            let is_dropped = || {
+                peer.cell().with(|summary| summary.dropped.contains_key(&namespace))
+                    || peer.check_holds(namespace).is_err()
+            };
             while peer.namespace(namespace).is_none() && !is_dropped() {
                 let index = peer.cell().applied_index();
                 if peer.namespace(namespace).is_none() {
@@ -342,7 +361,7 @@ async fn replay(route: &Route, op: &WriteOp, error: Error) -> Result<Written, Er
     let applied = route.peer.logged_response(op)?.ok_or(error)?;
     let route = Route { mode: Mode::Strong, epoch: applied.epoch, ..route.clone() };
     let token =
-        SessionToken::new(route.peer.id(), NamespaceId(op.namespace_id), Epoch(applied.epoch));
+        SessionToken::new(route.peer.home(), NamespaceId(op.namespace_id), Epoch(applied.epoch));
     let token = token.issued_by(route.peer.cluster()).at_revision(applied.revision);
     Ok(Written { receipt: route.receipt(&token, 0), applied })
 }

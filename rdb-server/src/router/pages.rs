@@ -7,12 +7,17 @@
 //! - The stream ends normally only after all pages were sent. Any other end is an error, which needs no channel
 //!   capacity.
 
+use super::forward::Answer;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use prost::Message;
 use rdb_proto::kv::ScanResponse;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::Reason;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::time::Instant;
 
 /// Aborts a scan whose reader takes no page for this long, because the scan pins a snapshot. An in-process request can
 /// override it when another layer detects stalled readers.
@@ -39,6 +44,25 @@ enum Source<Page> {
         /// The scan's final result, or `None` once it has been returned.
         end: Option<oneshot::Receiver<Result<(), Error>>>,
     },
+    /// Another store holds the snapshot, and times the reader.
+    Remote(BoxStream<'static, Result<Page, Error>>),
+}
+
+impl<Page: Message + Default + 'static> Pages<Page> {
+    /// The pages of a scan that was forwarded.
+    pub(crate) fn remote(answer: Answer, reader_timeout: PageTimeout) -> Self {
+        let pages =
+            stream::try_unfold((answer, Instant::now()), move |(mut answer, since)| async move {
+                let is_late = since.elapsed() >= reader_timeout.0;
+                match answer.next().await {
+                    Ok(page) => Ok(page.map(|page| (page, (answer, Instant::now())))),
+                    Err(error) if error.reason != Reason::NotReady => Err(error),
+                    Err(_) if is_late => Err(too_slow(reader_timeout)),
+                    Err(error) => Err(interrupted_error(error.message)),
+                }
+            });
+        Pages(Source::Remote(pages.fuse().boxed()))
+    }
 }
 
 impl<Page: Send + 'static> Pages<Page> {
@@ -67,6 +91,7 @@ impl<Page: Send + 'static> Pages<Page> {
     pub async fn next(&mut self) -> Option<Result<Page, Error>> {
         let (pages, end) = match &mut self.0 {
             Source::Single(result) => return result.take(),
+            Source::Remote(pages) => return pages.next().await,
             Source::Task { pages, end } => (pages, end),
         };
         if let Some(page) = pages.recv().await {

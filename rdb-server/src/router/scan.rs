@@ -7,12 +7,14 @@
 
 use super::pages::{PageTimeout, Pages};
 use super::{Router, ScanSpec};
-use crate::region::{Part, ScanCursor, ScanShape, Waits, is_stale};
+use crate::region::{Part, ScanCursor, ScanShape, Waits, is_moved, is_stale};
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
+use rdb_proto::raft::forward::{self, Request};
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason};
+use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -28,9 +30,30 @@ impl Router {
         deadline: Instant,
     ) -> Result<Pages, Error> {
         let row = self.namespace_to_read(namespace, &spec.options, deadline).await?;
-        let parts = self.parts(&row, &spec, &mut Waits::until(deadline), deadline).await?;
+        if self.is_local(&row) {
+            match self.scan_here(&row, &spec, deadline).await {
+                Err(error) if is_moved(&error) => {}
+                pages => return pages,
+            }
+        }
+        let answer = self.forward_to(namespace, Request::Scan(spec.to_wire()), deadline).await?;
+        Ok(Pages::remote(answer, spec.reader_timeout))
+    }
+
+    /// Scans this store's replicas.
+    pub(crate) async fn scan_here(
+        &self,
+        row: &NamespaceRow,
+        spec: &ScanSpec,
+        deadline: Instant,
+    ) -> Result<Pages, Error> {
+        let parts = self.parts(row, spec, &mut Waits::until(deadline), deadline).await?;
         let permit = self.scan_permit()?;
-        let mut cursor = ScanCursor::open(parts, spec.shape())?;
+        let open = |parts| ScanCursor::open(parts, spec.shape());
+        let mut cursor = match parts.len() {
+            1 => open(parts)?,
+            _ => Box::pin(self.at_one_time((row, spec), parts, deadline, open)).await?,
+        };
         Ok(match cursor.read_inline().transpose() {
             Some(result) => Pages::single(result),
             None => Pages::send(move || cursor.next(), permit, spec.reader_timeout),
@@ -81,7 +104,10 @@ impl Router {
             false => self.regions.of_range(&range),
         };
         let mut parts = Vec::new();
-        for (region, range) in region_ranges.ok_or_else(Error::joining)? {
+        for (region, range) in
+            region_ranges.ok_or_else(|| self.regions.missing(row).without_outcome())?
+        {
+            region.check_serving(row.region_id != 0).map_err(Error::without_outcome)?;
             match region.scan(row, range, &spec.options, waits).await {
                 Ok(part) => parts.push(part),
                 Err(error) => return Err(self.map_recreated_error(row, error, deadline).await),
@@ -102,6 +128,36 @@ impl Router {
 }
 
 impl ScanSpec {
+    fn to_wire(&self) -> forward::Scan {
+        let request = kv::ScanRequest {
+            start: self.start.clone(),
+            end: self.end.clone().unwrap_or_default(),
+            limit: u32::try_from(self.limit).unwrap_or(0),
+            reverse: self.reverse,
+            keys_only: self.keys_only,
+            knows_types: self.knows_types,
+            read: Some(self.options.clone()),
+            ..kv::ScanRequest::default()
+        };
+        let reader_timeout_ms =
+            u64::try_from(self.reader_timeout.0.as_millis()).unwrap_or(u64::MAX);
+        forward::Scan { request: Some(request), reader_timeout_ms }
+    }
+
+    pub(crate) fn from_wire(scan: forward::Scan) -> ScanSpec {
+        let request = scan.request.unwrap_or_default();
+        ScanSpec {
+            start: request.start,
+            end: Some(request.end).filter(|end| !end.is_empty()),
+            limit: request.limit as usize,
+            reverse: request.reverse,
+            keys_only: request.keys_only,
+            knows_types: request.knows_types,
+            options: request.read.unwrap_or_default(),
+            reader_timeout: PageTimeout(Duration::from_millis(scan.reader_timeout_ms)),
+        }
+    }
+
     fn shape(&self) -> ScanShape {
         ScanShape {
             limit: self.limit,

@@ -1,11 +1,14 @@
 //! A namespace at one moment, for reading several keys without further waits.
 //!
+//! A snapshot is of this store's replica. Without one that serves, the error is `Kind::Moved`, and the caller forwards
+//! its whole request.
+//!
 //! Invariant: in a strong namespace, a snapshot that is not stale holds every write that was acknowledged before it was requested.
 
 use super::{Router, ScanSpec};
 use crate::region::{Snapshot, Waits, local_atomics_hint, needs_strong_text};
 use rdb_proto::kv;
-use rdb_proto::raft::NamespaceRow;
+use rdb_proto::raft::forward::Request;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::KeyRange;
 use rdb_types::{Atomics, NamespaceId, Reason};
@@ -51,25 +54,21 @@ impl Router {
         Snapshot::take(NamespaceId(row.id), parts)
     }
 
-    /// Takes one snapshot of whole namespaces.
-    pub(crate) async fn snapshot_all(
-        &self,
-        rows: &[NamespaceRow],
-        consistency: kv::Consistency,
-        deadline: Instant,
-    ) -> Result<Vec<Snapshot>, Error> {
-        let (mut spec, mut waits) = (ScanSpec::default(), Waits::until(deadline));
-        spec.options.set_consistency(consistency);
-        let mut all = Vec::with_capacity(rows.len());
-        for row in rows {
-            all.push((NamespaceId(row.id), self.parts(row, &spec, &mut waits, deadline).await?));
-        }
-        Snapshot::take_all(all)
-    }
-
     /// Evaluates a transaction that writes nothing. It does not enter the log. In an eventual namespace with local
     /// atomics, it reads a snapshot of this store.
     pub(crate) async fn read_txn(
+        &self,
+        request: &kv::TxnRequest,
+        deadline: Instant,
+    ) -> Result<kv::TxnResponse, Error> {
+        let here = self.read_txn_here(request, deadline);
+        let remote = || Request::ReadTxn(request.clone());
+        let response = self.read_anywhere(&request.namespace, here, remote, deadline).await;
+        response.map_err(|error| error.outcome(Outcome::NotApplied))
+    }
+
+    /// Like [`Router::read_txn`], on this store's replica.
+    pub(crate) async fn read_txn_here(
         &self,
         request: &kv::TxnRequest,
         deadline: Instant,

@@ -1,48 +1,43 @@
-//! Watches: streams a namespace's changes as they are applied on this store.
-//!
-//! Merges the changes of the regions and sends progress notifications.
-//!
-//! A watch has no task or buffer. It is a cursor into the history that advances when its reader polls. An unread
-//! watch therefore pins nothing and blocks nobody, but its position may be evicted.
+//! Watches: streams a namespace's changes, from this store's replica ([`local`]) or from another store's.
 //!
 //! # Invariants
 //!
 //! - Every message carries a position from which the watch can resume on any store.
-//! - Each region's changes arrive in order. Changes of different regions interleave arbitrarily.
-//! - The first message is sent immediately, and later ones at most [`PROGRESS`] apart.
-//! - A strong watch reports no progress from a replica that has lost its quorum or fallen behind. It ends instead.
+//! - When its replica moves, or is on another store and fails, a watch resumes from its last message on another.
 //! - The number of watches on a store is limited (`peer_manager::watches`).
 
+mod local;
+
 use super::Router;
-use crate::peer_manager::watches::Watches;
-use crate::region::{Region, RegionWatch, WatchSpec};
-use futures::future::select_all;
-use futures::{FutureExt, future};
-use rdb_proto::kv::{WatchResponse, watch_response};
+use super::forward::Answer;
+use crate::region::{WatchSpec, is_about_replica, is_moved};
+use futures::future;
+use local::LocalWatch;
+use rdb_proto::kv::{WatchRequest, WatchResponse};
+use rdb_proto::raft::NamespaceRow;
+use rdb_proto::raft::forward::Request;
 use rdb_region::history::ring::Keys;
 use rdb_runtime::error::Error;
-use rdb_storage::KeyRange;
-use rdb_types::{GlobalKey, NamespaceId, Reason, WatchToken};
-use std::time::Duration;
+use rdb_types::Reason;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-/// An idle watch sends a progress notification after this long.
-pub(crate) const PROGRESS: Duration = Duration::from_secs(2);
-
 /// An open watch.
 pub struct ActiveWatch {
-    watches: Watches,
-    keys: Keys,
-    regions: Vec<RegionWatch>,
-    /// The region to poll first. It rotates, so that a busy region does not starve the others.
-    first_region: usize,
-    /// The time at which the next message is due.
-    due: Instant,
+    router: Router,
+    row: NamespaceRow,
+    /// For a remote source, it starts after the last message.
+    spec: WatchSpec,
+    source: Source,
     /// The caller's deadline for the whole watch.
     until: Option<Instant>,
     ended: bool,
     _permit: OwnedSemaphorePermit,
+}
+
+enum Source {
+    Local(LocalWatch),
+    Remote(Box<Answer>),
 }
 
 impl Router {
@@ -59,57 +54,32 @@ impl Router {
     ) -> Result<ActiveWatch, Error> {
         let row = self.namespaces.find(namespace, deadline).await;
         let row = row.map_err(Error::without_outcome)?;
-        let namespace = NamespaceId(row.id);
-        let watches = self.regions.watches().clone();
-        let permit = watches.enter()?;
-        let covering = self.regions_of(namespace, &spec.keys).ok_or_else(Error::joining)?;
-        if spec.from_revision > 0 && covering.len() > 1 {
-            return Err(Error::invalid(
-                "from_revision",
-                format!(
-                    "these keys span {} regions with independent revisions: resume from the session token of a watch message",
-                    covering.len()
-                ),
-            ));
-        }
-        let mut regions = Vec::with_capacity(covering.len());
-        for region in covering {
-            match region.watch(&row, &spec, deadline).await {
-                Ok(watch) => regions.push(watch),
-                Err(error) => return Err(self.map_recreated_error(&row, error, deadline).await),
-            }
-        }
-        Ok(ActiveWatch {
-            watches,
-            keys: spec.keys,
-            regions,
-            first_region: 0,
-            due: Instant::now(),
-            until,
-            ended: false,
-            _permit: permit,
-        })
-    }
-
-    /// The regions that hold the watched keys, or `None` if some are not open here yet.
-    fn regions_of(&self, namespace: NamespaceId, keys: &Keys) -> Option<Vec<Region>> {
-        let global = |key: &[u8]| GlobalKey::new(namespace, key).as_bytes().clone();
-        let range = match keys {
-            Keys::One(key) => {
-                let key = global(key);
-                return self.regions.of_key(&key).map(|region| vec![region]);
-            }
-            Keys::Prefix(prefix) => KeyRange {
-                start: global(prefix),
-                end: match rdb_types::key::prefix_end(prefix).filter(|_| !prefix.is_empty()) {
-                    Some(end) => Some(global(&end)),
-                    None => GlobalKey::namespace_end(namespace),
-                },
-            },
+        let _permit = self.regions.watches().enter()?;
+        let local = match self.is_local(&row) {
+            true => Some(self.watch_here(&row, &spec, deadline).await),
+            false => None,
         };
-        let covering = self.regions.of_range(&range)?;
-        Some(covering.into_iter().map(|(region, _)| region).collect())
+        // A replica that has just arrived has less history than the others.
+        let is_elsewhere = |error: &Error| {
+            is_moved(error) || (error.reason == Reason::Compacted && row.region_id != 0)
+        };
+        let source = match local.filter(|local| !local.as_ref().is_err_and(is_elsewhere)) {
+            Some(local) => Source::Local(local?),
+            None => Source::Remote(
+                self.forward_to(namespace, request_of(&spec), deadline).await?.into(),
+            ),
+        };
+        Ok(ActiveWatch { router: self.clone(), row, spec, source, until, ended: false, _permit })
     }
+}
+
+fn request_of(spec: &WatchSpec) -> Request {
+    let (session, from_revision) = (spec.session.clone(), spec.from_revision);
+    let request = WatchRequest { session, from_revision, ..WatchRequest::default() };
+    Request::Watch(match spec.keys.clone() {
+        Keys::One(key) => WatchRequest { key, ..request },
+        Keys::Prefix(prefix) => WatchRequest { prefix, ..request },
+    })
 }
 
 impl ActiveWatch {
@@ -118,80 +88,51 @@ impl ActiveWatch {
         if self.ended {
             return None;
         }
-        let next = self.wait().await;
-        self.due = Instant::now() + PROGRESS;
+        let (watches, until) = (self.router.regions.watches().clone(), self.until);
+        let deadline_passed = async move {
+            match until {
+                Some(until) => tokio::time::sleep_until(until).await,
+                None => future::pending().await,
+            }
+        };
+        let next = tokio::select! {
+            biased;
+            next = self.read() => next,
+            error = watches.closed() => Err(error),
+            () = deadline_passed => Err(Error::new(Reason::DeadlineExceeded, "the watch's deadline passed")),
+        };
         self.ended = next.is_err();
-        if let Ok(message) = &next {
-            let count = message.events.len() as u64;
-            self.watches.count_events(count);
+        match &next {
+            Ok(message) => watches.count_events(message.events.len() as u64),
+            Err(error) if error.reason == Reason::Overloaded => watches.count_overrun(),
+            Err(_) => {}
         }
         Some(next)
     }
 
-    async fn wait(&mut self) -> Result<WatchResponse, Error> {
+    async fn read(&mut self) -> Result<WatchResponse, Error> {
         loop {
-            let (events, any_has_more) = self.poll_regions()?;
-            if !events.is_empty() {
-                return Ok(self.message(events));
+            match &mut self.source {
+                Source::Local(local) => match local.next().await {
+                    Err(error) if is_moved(&error) => {
+                        (self.spec.session, self.spec.from_revision) =
+                            (local.message(Vec::new()).session, 0);
+                    }
+                    next => return next,
+                },
+                Source::Remote(answer) => match answer.next::<WatchResponse>().await {
+                    Ok(Some(message)) => {
+                        (self.spec.session, self.spec.from_revision) = (message.session.clone(), 0);
+                        return Ok(message);
+                    }
+                    Err(error) if !is_about_replica(&error) => return Err(error),
+                    _ => {}
+                },
             }
-            if Instant::now() >= self.due {
-                self.regions.iter().try_for_each(RegionWatch::check_current)?;
-                return Ok(self.message(events));
-            }
-            if any_has_more {
-                // No change in this batch matched. Let other tasks run.
-                tokio::task::yield_now().await;
-                continue;
-            }
-            let until = self.until;
-            let deadline_passed = async move {
-                match until {
-                    Some(until) => tokio::time::sleep_until(until).await,
-                    None => future::pending().await,
-                }
-            };
-            let history_changes = self.regions.iter_mut();
-            let history_changes =
-                select_all(history_changes.map(|region| region.changed().boxed()));
-            tokio::select! {
-                biased;
-                error = self.watches.closed() => return Err(error),
-                () = deadline_passed => return Err(deadline_error()),
-                (changed, _, _) = history_changes => changed?,
-                () = tokio::time::sleep_until(self.due) => {}
-            }
+            let timeout = self.router.regions.context().config.load().consistency.request_timeout;
+            let deadline = Instant::now() + timeout.min(crate::api::MAX_TIMEOUT);
+            let answer = self.router.forward(&self.row, request_of(&self.spec), deadline).await?;
+            self.source = Source::Remote(answer.into());
         }
     }
-
-    fn poll_regions(&mut self) -> Result<(Vec<watch_response::Event>, bool), Error> {
-        let count = self.regions.len();
-        self.first_region = (self.first_region + 1) % count;
-        let mut any_has_more = false;
-        for at in 0..count {
-            let at = (self.first_region + at) % count;
-            let (events, has_more) = self.regions[at].poll(&self.keys).inspect_err(|error| {
-                if error.reason == Reason::Overloaded {
-                    self.watches.count_overrun();
-                }
-            })?;
-            if !events.is_empty() {
-                return Ok((events, true));
-            }
-            any_has_more |= has_more;
-        }
-        Ok((Vec::new(), any_has_more))
-    }
-
-    fn message(&self, events: Vec<watch_response::Event>) -> WatchResponse {
-        let cursors = self.regions.iter().map(RegionWatch::token);
-        let revision = match &self.regions[..] {
-            [one] => one.revision(),
-            _ => 0,
-        };
-        WatchResponse { events, revision, session: WatchToken(cursors.collect()).encode() }
-    }
-}
-
-fn deadline_error() -> Error {
-    Error::new(Reason::DeadlineExceeded, "the watch's deadline passed")
 }

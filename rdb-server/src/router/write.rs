@@ -1,15 +1,21 @@
-//! Routes writes to their regions.
+//! Routes writes to their regions, on this store or on another.
 //!
 //! Invariant: the writes of one request to one region are applied in order.
 
 use super::{Router, absent};
 use crate::namespace::Lookup;
-use crate::region::{Receipts, Region, Written};
+use crate::region::{Earlier, Receipts, Region, WriteResults, Written, is_moved, is_unrecorded};
+use crate::timeline::{Phase, Timing};
+use prost::Message;
+use rdb_proto::raft::forward::{self, Request};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{GlobalKey, NamespaceId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
+
+/// A forwarded message holds this many bytes of writes, or a single write.
+const MESSAGE_BYTES: usize = 4 << 20;
 
 impl Router {
     /// Writes to one namespace, in one batch per region. Results are in request order.
@@ -46,11 +52,82 @@ impl Router {
             // The namespace lookup failed, so nothing was written.
             Err(error) => return fail_all(error.outcome(Outcome::NotApplied)),
         };
-        let answers = match self.sole_region(&row, &ops) {
+        let is_local = self.is_local(&row);
+        let WriteResults { mut results, moved } = match self.sole_region(&row, &ops) {
+            _ if !is_local || self.has_doubts(&row, &ops) => self.all_moved(&row, ops),
             Some(region) => region.write(&row, ops, receipts, deadline).await,
             None => self.write_split(&row, ops, receipts, deadline).await,
         };
-        self.map_recreated_errors(&row, answers, |error| error, deadline).await
+        if !moved.is_empty() {
+            let omits_receipts = receipts == Receipts::Omit;
+            let form =
+                forward::Writes { ops: Vec::new(), omits_receipts, is_within_quota: is_local };
+            Box::pin(self.forward_writes(&row, form, moved, &mut results, deadline)).await;
+        }
+        self.map_recreated_errors(&row, results, |error| error, deadline).await
+    }
+
+    /// The results of writes for which this store has no replica.
+    fn all_moved(&self, row: &NamespaceRow, ops: Vec<(WriteOp, u64)>) -> WriteResults {
+        let results = vec![Err(self.regions.missing(row)); ops.len()];
+        let ops = ops.into_iter().map(|(op, seen_epoch)| WriteOp { seen_epoch, ..op });
+        WriteResults { results, moved: ops.enumerate().collect() }
+    }
+
+    /// Sends the writes that got `Kind::Moved` to a replica that serves them, and replaces their results.
+    async fn forward_writes(
+        &self,
+        row: &NamespaceRow,
+        form: forward::Writes,
+        moved: Vec<(usize, WriteOp)>,
+        results: &mut [Result<Written, Error>],
+        deadline: Instant,
+    ) {
+        // Otherwise this store is leaving, and its clients must use another.
+        let is_placed = self.namespaces.tables().placement().is_some();
+        let mut earlier = vec![Earlier::NotApplied; results.len()];
+        let (mut pending, mut returned) = (VecDeque::new(), moved);
+        loop {
+            for (at, op) in returned.drain(..).rev() {
+                let Err(error) = &mut results[at] else { continue };
+                earlier[at] = earlier[at].max(Earlier::of(error));
+                let is_unsafe =
+                    error.is_unknown() && (op.request_id.is_empty() || is_unrecorded(error));
+                match is_placed && is_moved(error) && !is_unsafe {
+                    // With a row for its id, the write can be sent again if its answer is lost.
+                    true => pending.push_front((at, WriteOp { skips_id_row: false, ..op })),
+                    false => *error = earlier[at].conclude(error.clone()),
+                }
+            }
+            if pending.is_empty() {
+                return;
+            }
+            returned.extend(pending.drain(..message_len(&pending)));
+            let ops = returned.iter().map(|(_, op)| op.clone()).collect();
+            let request = Request::Writes(forward::Writes { ops, ..form.clone() });
+            let mut replied = match self.forward(row, request, deadline).await {
+                Ok(answer) => {
+                    returned
+                        .iter()
+                        .for_each(|(at, _)| earlier[*at] = earlier[*at].max(answer.earlier));
+                    let replied = answer.only::<forward::Results>().during(Phase::Forward).await;
+                    replied.map(|replied| replied.results.into_iter())
+                }
+                Err(error) => Err(error),
+            };
+            for (at, _) in &returned {
+                results[*at] = match replied.as_mut().map(Iterator::next) {
+                    Ok(Some(forward::Result { error: Some(error), .. })) => {
+                        Err(Error::from_wire(error))
+                    }
+                    Ok(Some(forward::Result { applied: Some(applied), receipt, .. })) => {
+                        Ok(Written { applied, receipt: receipt.unwrap_or_default() })
+                    }
+                    Ok(_) => Err(crate::region::no_answer()),
+                    Err(error) => Err(error.clone()),
+                };
+            }
+        }
     }
 
     /// The region that holds all of the keys, if one does.
@@ -70,8 +147,8 @@ impl Router {
         ops: Vec<(WriteOp, u64)>,
         receipts: Receipts,
         deadline: Instant,
-    ) -> Vec<Result<Written, Error>> {
-        let mut answers = Vec::with_capacity(ops.len());
+    ) -> WriteResults {
+        let (mut answers, mut moved) = (Vec::with_capacity(ops.len()), Vec::new());
         let mut groups = BTreeMap::new();
         for (position, op) in ops.into_iter().enumerate() {
             match self.region_of(row, &op.0.key) {
@@ -81,16 +158,31 @@ impl Router {
                     positions.push(position);
                     ops.push(op);
                 }
-                Err(error) => answers.push((position, Err(error))),
+                Err(error) => {
+                    answers.push((position, Err(error)));
+                    moved.push((position, WriteOp { seen_epoch: op.1, ..op.0 }));
+                }
             }
         }
         let writes = groups.into_values().map(|(region, positions, ops)| async move {
             (positions, region.write(row, ops, receipts, deadline).await)
         });
-        for (positions, results) in futures::future::join_all(writes).await {
-            answers.extend(positions.into_iter().zip(results));
+        for (positions, written) in futures::future::join_all(writes).await {
+            moved.extend(written.moved.into_iter().map(|(at, op)| (positions[at], op)));
+            answers.extend(positions.into_iter().zip(written.results));
         }
         answers.sort_unstable_by_key(|(position, _)| *position);
-        answers.into_iter().map(|(_, answer)| answer).collect()
+        moved.sort_unstable_by_key(|(position, _)| *position);
+        WriteResults { results: answers.into_iter().map(|(_, answer)| answer).collect(), moved }
     }
+}
+
+/// The number of leading writes that share a message. They all have request ids, or none has.
+fn message_len(pending: &VecDeque<(usize, WriteOp)>) -> usize {
+    let mut bytes = 0;
+    let fits = |(_, op): &&(usize, WriteOp)| {
+        bytes += op.encoded_len();
+        bytes <= MESSAGE_BYTES && op.request_id.is_empty() == pending[0].1.request_id.is_empty()
+    };
+    pending.iter().take_while(fits).count().max(1)
 }

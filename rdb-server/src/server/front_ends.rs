@@ -10,8 +10,8 @@ use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{
     AdminService, AdmissionLayer, AuthService, BackupService, ClientLayer, ClusterIdLayer,
-    CollectionsService, EventsService, JoinService, KvService, ScrubService, SlowLogService,
-    health_service, join_client, report_health,
+    CollectionsService, EventsService, JoinService, KvService, PlacementService, ScrubService,
+    SlowLogService, health_service, join_client, report_health,
 };
 use crate::frontend::{http, resp};
 use crate::raft_service::{self, ModeService};
@@ -23,6 +23,7 @@ use rdb_proto::backup::backup_server::BackupServer;
 use rdb_proto::collections::collections_server::CollectionsServer;
 use rdb_proto::events::events_server::EventsServer;
 use rdb_proto::kv::kv_server::KvServer;
+use rdb_proto::placement::placement_server::PlacementServer;
 use rdb_proto::raft::join_server::JoinServer;
 use rdb_proto::raft::raft_service_server::RaftServiceServer;
 use rdb_proto::scrub::scrub_server::ScrubServer;
@@ -187,6 +188,10 @@ impl FrontEnds {
             .add_service(collections)
             .add_service(scrub)
             .add_service(slow_log)
+            .add_service(
+                PlacementServer::new(PlacementService { api: api() })
+                    .max_decoding_message_size(max_request),
+            )
             .add_service(
                 EventsServer::new(EventsService { api: api() })
                     .max_decoding_message_size(max_request),

@@ -2,8 +2,9 @@
 
 use super::StartError;
 use super::disk::open_disk;
+use super::recover::lost_names;
 use crate::config::{Config, StorageConfig};
-use crate::store::recovery::{Holdings, Survivor};
+use crate::store::recovery::{Holdings, Recovery, Survivor};
 use crate::store::store_id;
 use rdb_storage::DataDir;
 use rdb_types::{Mode, Timestamp};
@@ -59,7 +60,9 @@ impl StoppedStore {
         for (name, (mode, keys)) in &namespaces {
             let _ = writeln!(text, "  {name}: {keys} keys ({mode})");
         }
-        for (term, index) in log_ends {
+        let alone = self.disk.plan(vec![self.disk.describe().await?])?;
+        // With placement, each region has its own log.
+        for (term, index) in log_ends.into_iter().filter(|_| alone.tables.placement().is_none()) {
             let _ = writeln!(text, "  log of strong writes: term {term}, index {index}");
         }
         let newest = match last_write {
@@ -83,23 +86,30 @@ impl StoppedStore {
         if namespaces.values().any(|(mode, _)| *mode == Mode::Eventual) {
             text.push_str("  Eventual writes that other stores accepted and had not replicated to this one.\n");
         }
+        if !alone.plan.lost.is_empty() {
+            let names = lost_names(&alone);
+            let _ =
+                writeln!(text, "  All of these namespaces, which have no replica here: {names}");
+        }
         let others: Vec<String> = others.iter().map(u32::to_string).collect();
         if !others.is_empty() {
             let _ = writeln!(
                 text,
-                "The other members ({}) can never rejoin. If several stores survive, recover only the one whose log has the highest term, then the highest index. The rest exit once they reach this store, and accept writes until then, so keep them stopped; `flaredb member unreplicated` lists their eventual writes.",
+                "The other members ({}) can never rejoin. If several stores survive, recover them together with --survivors. The others exit once they reach this store, and accept writes until then, so keep them stopped; `flaredb member unreplicated` lists their eventual writes.",
                 others.join(", ")
             );
         }
         Ok(text)
     }
 
-    /// Makes the store the only member of a new cluster, and returns that cluster's id.
-    pub async fn recover(&self) -> Result<String, StartError> {
-        let id = uuid::Uuid::new_v4();
+    pub(super) async fn carry_out(
+        &self,
+        recovery: &Recovery,
+        id: uuid::Uuid,
+        interrupted: &str,
+    ) -> Result<(), StartError> {
         let record = || Ok(self.data_dir.replace_cluster_id(id)?);
-        self.disk.recover(id.to_string(), record).await?;
-        Ok(id.to_string())
+        self.disk.recover(recovery, id.to_string(), interrupted, record).await
     }
 }
 

@@ -182,6 +182,7 @@ impl Discovery<'_> {
                 wire_minor: WIRE_MINOR,
                 version: crate::version::VERSION.to_owned(),
                 http_address: self.http_address.clone(),
+                zone: self.config.store.zone.clone().unwrap_or_default(),
             }),
             non_voting: self.config.cluster.non_voting,
             replace: self.config.cluster.replace.map_or(0, u32::from),

@@ -6,12 +6,15 @@ use super::StoreCore;
 use super::neighbours::OUTAGE_THRESHOLD;
 use crate::events::observer::{Fault, Observer};
 use rdb_proto::raft::MemberState;
+use rdb_region::placement::Role;
 use rdb_runtime::disk_space::Level;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+/// A store waits one more interval for each this many replicas, so that the cost of sampling stays constant.
+const REPLICAS_PER_INTERVAL: u32 = 20;
 const PULL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl StoreCore {
@@ -46,8 +49,8 @@ impl StoreCore {
         let sampling = async {
             let (mut observer, since) = (Observer::new(self.me), Instant::now());
             loop {
-                self.sample_events(&mut observer, &cluster_id, since.elapsed());
-                sleep(SAMPLE_INTERVAL).await;
+                let replicas = self.sample_events(&mut observer, &cluster_id, since.elapsed());
+                sleep(SAMPLE_INTERVAL * (1 + replicas as u32 / REPLICAS_PER_INTERVAL)).await;
             }
         };
         let pulling = async {
@@ -61,7 +64,13 @@ impl StoreCore {
         futures::future::join(sampling, pulling).await;
     }
 
-    fn sample_events(&self, observer: &mut Observer, cluster_id: &str, observed_for: Duration) {
+    /// Returns the number of replicas.
+    fn sample_events(
+        &self,
+        observer: &mut Observer,
+        cluster_id: &str,
+        observed_for: Duration,
+    ) -> usize {
         let (context, tables) = (self.manager.context(), self.namespaces.tables());
         let is_full = context.disk_levels.local() != Level::Normal;
         let mut faults = vec![
@@ -76,7 +85,9 @@ impl StoreCore {
             let detail = is_silent.then(|| format!("{}s", silence.as_secs()));
             faults.push((Fault::Unreachable(*store), detail));
         }
-        for peer in self.manager.peers() {
+        let peers = self.manager.peers();
+        observer.retain(|region| peers.binary_search_by_key(&region, |peer| peer.id()).is_ok());
+        for peer in &peers {
             let (region, position, quorum) = (peer.id(), peer.position(), peer.quorum());
             // A leader that is only remembered from before the start has no quorum yet.
             if let Some(leader) = position.leader.filter(|_| quorum.confirmed())
@@ -84,7 +95,9 @@ impl StoreCore {
             {
                 context.events.record(event);
             }
-            if is_up {
+            // A replica that is being removed loses contact with its leader.
+            let stays = || tables.role(region, self.me).is_some_and(|role| role < Role::Leaving);
+            if is_up && (tables.placement().is_none() || stays()) {
                 faults.push((Fault::NoQuorum(region), (!quorum.available()).then(String::new)));
             }
             faults.push((Fault::Corrupt(region), peer.corruption().first().map(str::to_owned)));
@@ -93,5 +106,6 @@ impl StoreCore {
         {
             context.events.record(event);
         }
+        peers.len()
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | Format | Once |
 //! |---|---|
-//! | 3 | a replica holds a collection, which an older release would report as corruption |
+//! | 3 | a replica holds a collection, which an older release would report as corruption, or placement is enabled |
 //! | 4 | every member has run a version with the journal, and the disk has space |
 //!
 //! Invariant: `STORE` has format 4 before the journal starts. Both steps are idempotent, and every start repeats them.
@@ -28,7 +28,7 @@ impl StoreCore {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let starts_journal = core.may_start_journal();
-                if !starts_journal && !core.holds_collections() {
+                if !starts_journal && !core.needs_format_3() {
                     continue;
                 }
                 let core = core.clone();
@@ -48,8 +48,9 @@ impl StoreCore {
         });
     }
 
-    fn holds_collections(&self) -> bool {
-        self.manager.data_peers().iter().any(|peer| peer.has_any_rows())
+    fn needs_format_3(&self) -> bool {
+        self.namespaces.tables().placement().is_some()
+            || self.manager.data_peers().iter().any(|peer| peer.has_any_rows())
     }
 
     fn may_start_journal(&self) -> bool {

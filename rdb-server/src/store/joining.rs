@@ -340,10 +340,14 @@ impl StoreCore {
                 }
             }
         }
-        self.namespaces.reconcile(Instant::now() + Duration::from_secs(5)).await.or_else(|error| {
-            tracing::debug!(%error, "regions do not know all namespaces yet");
-            Ok(())
-        })
+        let deadline = Instant::now() + Duration::from_secs(5);
+        let first = bootstrap.regions.iter().filter_map(|it| self.regions().get(RegionId(it.id)));
+        for region in first.filter(|region| region.id() != RegionId::META) {
+            if let Err(error) = self.namespaces.reconcile_in(region, deadline).await {
+                tracing::debug!(%error, "regions do not know all namespaces yet");
+            }
+        }
+        Ok(())
     }
 
     /// Updates this store's entry and declared namespaces in the cluster metadata.
@@ -359,6 +363,7 @@ impl StoreCore {
             wire_minor: WIRE_MINOR,
             version: crate::version::VERSION.to_owned(),
             http_address: facts.http_address,
+            zone: self.manager.declared_zone(),
         }
     }
 

@@ -9,7 +9,6 @@ use crate::security::Security;
 use crate::slow_log::SlowLog;
 use crate::usage::Usage;
 use rdb_proto::raft;
-use rdb_raft::transport::PeerHandler;
 use rdb_runtime::error::Error;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -54,11 +53,6 @@ impl LocalStore {
     /// The mode mismatches that the store tracks.
     pub(crate) fn mismatches(&self) -> Vec<raft::ModeMismatch> {
         self.manager.mismatches().to_wire()
-    }
-
-    /// The handler of requests between stores, for those that this store addresses to itself.
-    pub(crate) fn handler(&self) -> &dyn PeerHandler {
-        self.manager.as_ref()
     }
 
     /// See [`clocks::advance`].

@@ -1,30 +1,45 @@
 //! A store's reconciliation loops for membership changes.
 //!
-//! The meta region's store table says what the members shall be. Each region's leader takes the steps that [`steps`]
-//! chooses, the meta region's leader records completed removals, and a joining store records its own completion. The
+//! The meta region's store table and plans say what the members shall be. Each region's leader takes the steps that
+//! [`steps`] chooses, and a joining store records its own completion. The
 //! loops keep no state that matters, so any leader can continue after a crash at any step.
 
 use super::StoreCore;
 use crate::peer::Peer;
-use rdb_proto::raft::change_member::{Activate, Change, Remove};
-use rdb_proto::raft::{self, MemberState, StoreStatus, command, command_outcome, kept_writes};
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use rdb_proto::raft::change_member::{Activate, Change};
+use rdb_proto::raft::change_placement::{Change as PlacementChange, Removal};
+use rdb_proto::raft::{self, MemberState, StoreStatus, command, command_outcome};
 use rdb_raft::{MemberChange, StoreNode};
 use rdb_region::Summary;
-use rdb_region::member_steps::{self as steps, Health, Region, Step};
+use rdb_region::member_steps::{self as steps, Health, Next, Region, Step, planned};
+use rdb_region::members::stores_to_wire;
 use rdb_region::meta::MetaState;
-use rdb_region::meta::members::is_abandoned;
+use rdb_region::placement::{self, Role};
 use rdb_runtime::error::Error;
-use rdb_types::{Reason, RegionId, StoreId};
-use std::collections::BTreeMap;
+use rdb_types::{RegionId, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The pause between rounds while a change is in progress.
-const BUSY_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause otherwise. A change of the tables ends it.
-const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long one step may take.
-const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a region's leader has to do.
+enum Work {
+    /// Nothing, until the tables change or a store returns.
+    None,
+    /// Wait for a seal, which takes milliseconds.
+    Fence,
+    Step,
+}
 
 impl StoreCore {
     /// Updates the roster from the local store table, and ends the watches of a store that is leaving.
@@ -65,12 +80,16 @@ impl StoreCore {
             let Some(row) = row.filter(|row| row.state() == MemberState::Joining) else {
                 return;
             };
-            let is_done = self.manager.peers().iter().all(|peer| {
-                let votes = peer.cell().with(Summary::members).voters.contains(&self.me);
-                votes != row.non_voting
-                    && peer.behind().is_none()
-                    && peer.eventual().has_caught_up()
-            });
+            let peers = self.manager.peers();
+            let is_open = |id: &RegionId| peers.iter().any(|peer| peer.id() == *id);
+            let is_done =
+                tables.plans.keys().all(|id| is_open(id) || tables.role(*id, self.me).is_none())
+                    && peers.iter().all(|peer| {
+                        let votes = peer.cell().with(Summary::members).voters.contains(&self.me);
+                        votes == (tables.role(peer.id(), self.me) == Some(Role::Voter))
+                            && peer.behind().is_none()
+                            && peer.eventual().has_caught_up()
+                    });
             if is_done && self.change_member(self.me, Change::Activate(Activate {})).await.is_ok() {
                 return tracing::info!(non_voting = row.non_voting, "joined the cluster");
             }
@@ -78,64 +97,81 @@ impl StoreCore {
         }
     }
 
-    /// Moves the regions that this store leads toward the store table.
+    /// Moves the regions that this store leads toward the tables. Each takes one step at a time, and waits for no other.
     pub(super) async fn change_members(&self) {
+        let (mut stepping, mut steps) = (BTreeSet::new(), FuturesUnordered::new());
         loop {
-            let index = self.namespaces.applied_index();
-            let peers = self.manager.peers();
-            let rounds = peers.iter().map(|peer| self.reconcile(peer));
-            let is_busy = futures::future::join_all(rounds).await.contains(&true);
-            if let Err(error) = self.finish_removals().await {
-                tracing::debug!(%error, "could not record a removal yet");
+            let (index, mut is_busy) = (self.namespaces.applied_index(), false);
+            for peer in self.manager.peers() {
+                if stepping.contains(&peer.id()) {
+                    continue;
+                }
+                match self.work_in(&peer) {
+                    Work::Step => {
+                        stepping.insert(peer.id());
+                        steps.push(self.try_step(peer));
+                    }
+                    Work::Fence => is_busy = true,
+                    Work::None => {}
+                }
             }
-            match is_busy {
-                true => sleep(BUSY_INTERVAL).await,
-                false => self.namespaces.changed(index, IDLE_INTERVAL).await,
+            let interval = if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL };
+            tokio::select! {
+                biased;
+                Some(region) = steps.next() => drop(stepping.remove(&region)),
+                () = self.namespaces.changed(index, interval) => {}
             }
         }
     }
 
-    /// Takes one step in a region. Returns whether there is more to do.
-    async fn reconcile(&self, peer: &Peer) -> bool {
-        let is_due = peer.quorum().is_leader()
-            && !steps::next(&self.namespaces.tables(), &self.region(peer)).is_idle();
-        if !is_due {
+    /// Decides from local knowledge whether a region needs a step, so that one which waits for a dead store can sleep.
+    fn work_in(&self, peer: &Peer) -> Work {
+        if !peer.quorum().is_leader() {
             peer.set_member_waits(BTreeMap::new());
-            return false;
+            return Work::None;
         }
+        let (mut region, tables) = (self.region(peer), self.namespaces.tables());
+        let responding = tables.stores.keys().filter(|store| !self.manager.is_silent(**store));
+        region.health = responding.map(|store| (*store, Health::CaughtUp)).collect();
+        let next = next_step(&tables, peer.id(), &region);
+        let is_due =
+            if tables.placement().is_some() { next.step.is_some() } else { !next.is_idle() };
+        if is_due || self.due_split(peer).is_some() {
+            return Work::Step;
+        }
+        let is_fencing = !next.is_idle() && region.is_fencing();
+        peer.set_member_waits(next.waits);
+        if is_fencing { Work::Fence } else { Work::None }
+    }
+
+    async fn try_step(&self, peer: Arc<Peer>) -> RegionId {
         let deadline = Instant::now() + STEP_TIMEOUT;
-        if let Ok(Err(error)) = timeout_at(deadline, self.step(peer, deadline)).await {
+        if let Ok(Err(error)) = timeout_at(deadline, self.step(&peer, deadline)).await {
             tracing::debug!(region = peer.id().0, %error, "could not change the members yet");
         }
-        true
+        sleep(BUSY_INTERVAL).await;
+        peer.id()
     }
 
     async fn step(&self, peer: &Peer, deadline: Instant) -> Result<(), Error> {
         // A replica has caught up if it is as far as this one was a moment before it responded. The region is read
         // first: a leaving store must have applied every seal that counts as done, or it might not quarantine its writes.
         peer.barrier(deadline).await?;
-        let mut region = self.region(peer);
-        let index = peer.cell().with(|summary| summary.applied_index);
+        let (id, mut region) = (peer.id(), self.region(peer));
+        let index = peer.cell().applied_index();
+        if let Some(child) = self.due_split(peer).filter(|_| !region.is_joint) {
+            return self.split(peer, child, deadline).await;
+        }
         sleep(self.config.load().raft.heartbeat * 2).await;
-        let statuses = self.stores().statuses(&self.namespaces.tables()).await;
+        region.health = self.health_in(peer, index).await;
         let tables = self.namespaces.refresh(deadline).await?;
         region.is_sealing = self.region(peer).is_sealing;
-        let regions = self.manager.peers().len();
-        for (store, status) in statuses {
-            let health = match status {
-                Err(_) => Health::Unreachable,
-                // A store runs this loop only once all its regions are open, so it must not be able to lead before.
-                Ok(status) if status.regions.len() < regions => Health::Resyncing,
-                Ok(status) => health(&status, peer.id(), index),
-            };
-            region.health.insert(store, health);
-        }
-        let next = steps::next(&tables, &region);
+        let next = next_step(&tables, id, &region);
         peer.set_member_waits(next.waits);
         let Some(step) = next.step else {
             return Ok(());
         };
-        tracing::info!(region = peer.id().0, ?step, "changing the members");
+        tracing::info!(region = id.0, ?step, "changing the members");
         let change = match step {
             Step::AddLearner(store) => {
                 let member = tables.member(store)?.member.clone().unwrap_or_default();
@@ -144,72 +180,69 @@ impl StoreCore {
             }
             Step::Promote(store) => MemberChange::Promote(store),
             Step::Demote(store) => MemberChange::Demote(store),
+            Step::Exchange { from, to } => MemberChange::Exchange { from, to },
             Step::RemoveLearner(store) => MemberChange::RemoveLearner(store),
             Step::LeaveJoint => MemberChange::LeaveJoint,
             Step::TransferLeader(store) => {
                 return peer.transfer_leader(Some(store)).await.map(drop);
             }
-            Step::Retire(store) => return retire(peer, &tables, store, deadline).await,
+            Step::Retire(store) => return retire(peer, &tables, &region, store, deadline).await,
+            Step::RecordRemoval(store) => {
+                return self.record_removal(peer, &tables, store, deadline).await;
+            }
         };
-        peer.change_members(change).await
+        peer.change_members(change, region.last_change).await
+    }
+
+    /// The health of a region's replicas, relative to a log index.
+    async fn health_in(&self, peer: &Peer, index: u64) -> BTreeMap<StoreId, Health> {
+        let first = self.cluster.bootstrap_config().unwrap_or_default().regions;
+        let regions = BTreeSet::from_iter(first.iter().map(|it| it.id).chain([peer.id().0]));
+        let (stores, regions) = (&self.stores(), &regions);
+        let ask = |store: StoreId| async move {
+            let health = match stores.status_of(store, regions.iter().copied().collect()).await {
+                Err(_) => Health::Unreachable,
+                // A store runs this loop only once its first regions are open, so it must not be able to lead before.
+                Ok(status) if status.regions.len() < regions.len() => Health::Resyncing,
+                Ok(status) => health(&status, peer.id(), index),
+            };
+            (store, health)
+        };
+        let replicas = peer.cell().with(Summary::members).all.into_iter();
+        let asked = replicas.filter(|store| !self.manager.is_silent(*store)).map(ask);
+        join_all(asked).await.into_iter().collect()
+    }
+
+    /// Records in the map that a store is not in the Raft group, so that it deletes its replica.
+    async fn record_removal(
+        &self,
+        peer: &Peer,
+        tables: &MetaState,
+        store: StoreId,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        // An entry that adds the store may have been proposed before the tables showed it as leaving.
+        let index = peer.barrier(deadline).await?;
+        let is_absent = peer.quorum().is_leader() && !peer.quorum().replicas().contains(&store);
+        let entry = tables.plans.get(&peer.id()).and_then(|plan| placement::member(plan, store));
+        let Some(entry) = entry.filter(|_| is_absent) else {
+            return Ok(());
+        };
+        let (region_id, store_id, replica_id) = (peer.id().0, entry.store_id, entry.id);
+        let removal = Removal { region_id, store_id, replica_id, index };
+        self.namespaces.change_placement(PlacementChange::RecordRemoval(removal), deadline).await
     }
 
     /// A region as this replica has applied it, with the health of its replicas unknown.
     fn region(&self, peer: &Peer) -> Region {
         let mut region = peer.cell().with(|summary| Region::of(self.me, summary));
         if peer.id() == RegionId::META {
-            let peers = self.manager.data_peers();
-            let replicas = peers.iter().flat_map(|peer| peer.cell().with(Summary::members).all);
-            region.data_replicas = Some(replicas.collect());
+            region.data_replicas = Some(self.needed_by_data_regions());
         }
         region
     }
 
-    /// On the meta region's leader, records the removal of stores that no region lists.
-    async fn finish_removals(&self) -> Result<(), Error> {
-        let (tables, peers) = (self.namespaces.tables(), self.manager.peers());
-        let is_listed = |store: &StoreId| {
-            let lists = |peer: &std::sync::Arc<Peer>| {
-                peer.cell().with(Summary::members).all.contains(store)
-            };
-            peers.iter().any(lists)
-        };
-        for (store, row) in &tables.stores {
-            if row.state() != MemberState::Leaving || !self.leads_meta() || is_listed(store) {
-                continue;
-            }
-            for peer in &peers {
-                peer.barrier(Instant::now() + STEP_TIMEOUT).await?;
-            }
-            if is_listed(store) {
-                return Err(Error::new(Reason::NotReady, "a region still lists the store"));
-            }
-            let kept = is_abandoned(*store, row).then(|| self.kept_writes(*store));
-            self.change_member(*store, Change::Remove(Remove { kept })).await?;
-            tracing::info!(store = store.get(), "removed a store from the cluster");
-        }
-        Ok(())
-    }
-
-    /// Which writes of a retired store the last fences include.
-    fn kept_writes(&self, store: StoreId) -> raft::KeptWrites {
-        let mut logs = Vec::new();
-        for peer in self.manager.data_peers() {
-            peer.cell().with(|summary| {
-                for (namespace, state) in &summary.namespaces {
-                    let sequence = state.fences.last().map_or(0, |fence| fence.vector.get(store));
-                    logs.extend((sequence > 0).then_some(kept_writes::Log {
-                        region_id: peer.id().0,
-                        namespace_id: namespace.0,
-                        sequence,
-                    }));
-                }
-            });
-        }
-        raft::KeptWrites { logs }
-    }
-
-    async fn change_member(&self, store: StoreId, change: Change) -> Result<(), Error> {
+    pub(super) async fn change_member(&self, store: StoreId, change: Change) -> Result<(), Error> {
         self.meta_command(command::Kind::ChangeMember(raft::ChangeMember {
             store_id: u32::from(store.get()),
             change: Some(change),
@@ -218,16 +251,33 @@ impl StoreCore {
     }
 }
 
+fn next_step(tables: &MetaState, id: RegionId, region: &Region) -> Next {
+    match tables.placement() {
+        Some(_) => planned::next(tables, id, region),
+        // The first regions are the only ones, unless these tables are older than a split.
+        None if tables.is_first_region(id) => steps::next(tables, region),
+        None => Next::default(),
+    }
+}
+
 async fn retire(
     peer: &Peer,
     tables: &MetaState,
+    region: &Region,
     store: StoreId,
     deadline: Instant,
 ) -> Result<(), Error> {
-    let kind = Some(command::Kind::RetireStore(raft::RetireStore {
+    let mut retire = raft::RetireStore {
         store_id: u32::from(store.get()),
         accept_missing: tables.member(store)?.accept_missing.clone(),
-    }));
+        members_index: None,
+    };
+    if tables.placement().is_some() {
+        retire.accept_missing =
+            stores_to_wire(&planned::may_miss(tables, peer.id(), region, store));
+        retire.members_index = Some(region.last_change.map_or(0, |id| id.index));
+    }
+    let kind = Some(command::Kind::RetireStore(retire));
     match peer.command(raft::Command { kind }, deadline).await? {
         command_outcome::Outcome::Error(error) => Err(Error::from_wire(error)),
         _ => Ok(()),

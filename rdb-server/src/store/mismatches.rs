@@ -4,22 +4,40 @@
 //! region's leader checks all stores. [`rdb_region::modes::mismatch`] defines a mismatch.
 
 use super::StoreCore;
-use rdb_proto::raft::{DeclaredNamespace, StoreStatus};
+use crate::stores::{Query, reports_of};
+use rdb_proto::raft::{DeclaredNamespace, RegionReport, StoreStatus};
 use rdb_region::meta::MetaState;
 use rdb_region::modes::mismatch::{Change, ObservedMode};
-use rdb_region::modes::{data_regions, mode_name, regions};
-use rdb_types::{NamespaceId, StoreId};
+use rdb_region::modes::{mode_name, regions};
+use rdb_region::placement::Role;
+use rdb_types::{NamespaceId, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(1);
+/// The meta region's leader waits one more period for each this many stores that it polls.
+const STORES_PER_PERIOD: u32 = 10;
 
 /// The mode that a configuration declares for a namespace, or 0 for none.
 pub(crate) fn declared_mode(declared: &[DeclaredNamespace], name: &str) -> i32 {
     let mut declared = declared.iter();
     declared.find(|declared| declared.name == name).map_or(0, |declared| declared.mode)
+}
+
+/// A store's reports of these regions. There are none if a move is taking its replica away, because that may lag for good.
+pub(crate) fn staying_reports<'s>(
+    tables: &MetaState,
+    regions: &[RegionId],
+    (store, status): (StoreId, &'s StoreStatus),
+) -> &'s [RegionReport] {
+    let stays =
+        |region: &RegionId| tables.role(*region, store).is_some_and(|it| it < Role::Leaving);
+    match tables.placement().is_none() || regions.iter().all(stays) {
+        true => reports_of(status, regions),
+        false => &[],
+    }
 }
 
 impl StoreCore {
@@ -28,13 +46,15 @@ impl StoreCore {
         let mut warned = false;
         loop {
             let tables = self.namespaces.tables();
-            let known = tables.stores.get(&self.me).map(|row| &row.declared);
-            if known.is_some_and(|known| *known != self.manager.declared()) {
+            let known = tables.stores.get(&self.me).map(|row| (&row.declared, &row.zone));
+            if known
+                .is_some_and(|it| it != (&self.manager.declared(), &self.manager.declared_zone()))
+            {
                 // A failure is retried in a second.
                 match self.register_store().await {
                     Ok(()) => {
                         warned = false;
-                        tracing::info!("published this store's declared modes");
+                        tracing::info!("published this store's declared modes and zone");
                     }
                     Err(error) if !warned => {
                         warned = true;
@@ -62,7 +82,7 @@ impl StoreCore {
             let tables = self.namespaces.tables();
             let leads = self.leads_meta();
             if leads {
-                let fetched = stores.statuses(&tables).await;
+                let fetched = stores.query(tables.stores.keys().copied(), &Query::brief()).await;
                 statuses.retain(|store, _| fetched.contains_key(store));
                 let answered = fetched.into_iter();
                 statuses.extend(answered.filter_map(|(store, status)| Some((store, status.ok()?))));
@@ -72,7 +92,7 @@ impl StoreCore {
             for (row_name, change) in self.observe(&tables, &statuses, leads) {
                 log_change(&row_name, &change);
             }
-            tokio::time::sleep(PERIOD).await;
+            tokio::time::sleep(PERIOD * (1 + statuses.len() as u32 / STORES_PER_PERIOD)).await;
         }
     }
 
@@ -84,7 +104,6 @@ impl StoreCore {
     ) -> Vec<(String, Change)> {
         let now = (Instant::now(), self.manager.context().clock.unix_ms());
         let after = self.config.load().consistency.mismatch_after;
-        let expected = data_regions(tables.cluster.as_ref());
         let mut tracker = self.manager.mismatches();
         let mut changes = Vec::new();
         let exists = |id| {
@@ -93,11 +112,13 @@ impl StoreCore {
         };
         tracker.retain(|namespace, store| exists(namespace) && (leads || store == self.me));
         for row in tables.namespaces.values().filter(|row| !row.deleted) {
-            let reports = statuses.values().flat_map(|status| &status.regions);
+            let expected = tables.regions_of(row);
+            let reports = statuses.values().flat_map(|status| reports_of(status, &expected));
             let newest = regions(NamespaceId(row.id), &expected, reports);
             for (store, status) in statuses {
                 let declared = declared_mode(&status.declared, &row.name);
-                let observed = ObservedMode::of(row, declared, &status.regions, &newest);
+                let reports = staying_reports(tables, &expected, (*store, status));
+                let observed = ObservedMode::of(row, declared, reports, &newest);
                 let change = tracker.observe(row, *store, observed, now, after);
                 changes.extend(change.map(|change| (row.name.clone(), change)));
             }

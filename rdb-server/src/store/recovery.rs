@@ -1,27 +1,28 @@
-//! Turns a stopped store into a cluster of one, after its cluster has lost its quorum for good.
+//! Reads a stopped store's disk, and carries out its part of a recovery ([`rdb_region::recovery`]).
 //!
-//! The survivor cannot tell which of its unapplied log entries were acknowledged, so it applies them all. Each region then
-//! gets a membership of the survivor alone and an empty log. The cluster gets a new id, and records the old one,
-//! so that the old members stop when they meet it.
+//! A source cannot tell which of its unapplied log entries were acknowledged, so it applies them all. The cluster gets a new
+//! id, and records the old one, so that the old members stop when they meet it.
 //!
 //! Invariant: from the first change until the last, the directory is marked so that it cannot start. An interrupted
 //! recovery can be repeated.
+
+mod meta;
 
 use super::StartError;
 use super::incarnations;
 use super::joining::{stored_bootstrap_config, stored_roster};
 use crate::cluster::{Cluster, roster};
+use meta::Scratch;
 use prost::Message;
-use rdb_proto::convert;
-use rdb_proto::raft::{self, BootstrapConfig, RegionDescriptor, command, recover_cluster};
-use rdb_raft::{
-    Command, Entry, EntryPayload, Membership, SnapshotSpool, StateMachine, log_id, recovery, wire,
-};
+use rdb_proto::raft::{self, BootstrapConfig, RegionDescriptor, SurvivorReport};
+use rdb_raft::{Entry, EntryPayload, Membership, SnapshotSpool, StateMachine, recovery, wire};
 use rdb_region::eventual::EventualState;
-use rdb_region::{RegionMachine, RegionState, Summary};
+use rdb_region::meta::MetaState;
+use rdb_region::recovery::{Plan, Surviving, complete_splits, describe, take_over};
+use rdb_region::{RegionMachine, RegionState, Summary, placement, replicas};
 use rdb_runtime::store_keys;
-use rdb_storage::{Committer, Durability, Engine, Family, WriteBatch};
-use rdb_types::{Mode, NamespaceId, RegionId, StoreId, Timestamp};
+use rdb_storage::{Committer, Durability, Engine, Family, View, WriteBatch};
+use rdb_types::{Mode, RegionId, StoreId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -56,6 +57,14 @@ pub struct Holdings {
     pub namespaces: BTreeMap<String, (Mode, u64)>,
 }
 
+/// A recovery from a set of survivors.
+pub(crate) struct Recovery {
+    pub(crate) reports: Vec<SurvivorReport>,
+    /// The newest among the survivors.
+    pub(crate) tables: Arc<MetaState>,
+    pub(crate) plan: Plan,
+}
+
 fn failed(error: impl std::fmt::Display) -> StartError {
     StartError::Disk(format!("cannot recover from this data directory: {error}"))
 }
@@ -72,6 +81,22 @@ impl Survivor {
         Ok((bootstrap, roster))
     }
 
+    /// The regions of which the store has data, in the order of their ids. A parent therefore comes before its children.
+    pub(super) fn regions(&self) -> Result<Vec<RegionDescriptor>, StartError> {
+        let (mut regions, engine) = (self.cluster()?.0.regions, self.engine.as_ref());
+        for (id, row) in replicas::load_all(engine)? {
+            if replicas::has_data(engine, id)? {
+                regions.extend(row.descriptor);
+            }
+        }
+        Ok(regions)
+    }
+
+    /// Why this directory may not start. Empty if it may.
+    pub(crate) fn rejection(&self) -> Result<String, StartError> {
+        Ok(incarnations::stored(self.engine.as_ref())?.refused)
+    }
+
     /// Opens a region, which completes an interrupted snapshot install.
     async fn open(&self, descriptor: &RegionDescriptor) -> Result<RegionMachine, StartError> {
         let (engine, committer, spool) =
@@ -79,23 +104,35 @@ impl Survivor {
         let machine =
             RegionMachine::open(self.me, descriptor.clone(), engine, committer, spool, None);
         let machine = machine.await.map_err(failed)?;
-        match machine.applied() {
-            Some(_) => Ok(machine),
-            None => {
-                Err(failed("the store had not finished joining; use another store or a backup"))
-            }
+        // A child that missed its split has data, but no log position.
+        if machine.applied().is_none() && descriptor.home_id == 0 {
+            return Err(failed(
+                "the store had not finished joining; use another store or a backup",
+            ));
         }
+        Ok(machine)
+    }
+
+    /// Like [`Survivor::regions`], once all installs are complete. An install can create a child.
+    async fn settled_regions(&self) -> Result<Vec<RegionDescriptor>, StartError> {
+        for descriptor in self.regions()? {
+            self.open(&descriptor).await?;
+        }
+        self.regions()
+    }
+
+    fn state(&self, descriptor: &RegionDescriptor) -> Result<RegionState, StartError> {
+        Ok(RegionState::load(descriptor.clone(), self.engine.as_ref())?)
     }
 
     /// Describes the data without changing it.
     pub async fn holdings(&self) -> Result<Holdings, StartError> {
         let (bootstrap, roster) = self.cluster()?;
         let others = roster.members.iter().map(|member| member.store_id);
-        let refused = incarnations::stored(self.engine.as_ref())?.refused;
         let mut holdings = Holdings {
             cluster_id: bootstrap.cluster_id,
             others: others.filter(|id| *id != u32::from(self.me.get())).collect(),
-            rejected: Some(refused).filter(|why| !why.is_empty()),
+            rejected: Some(self.rejection()?).filter(|why| !why.is_empty()),
             unapplied_entries: 0,
             log_ends: Vec::new(),
             last_write: Timestamp::ZERO,
@@ -103,8 +140,8 @@ impl Survivor {
         };
         let mut tables = Arc::default();
         // The meta region comes first.
-        for descriptor in &bootstrap.regions {
-            let region = RegionId(descriptor.id);
+        for descriptor in &self.settled_regions().await? {
+            let (region, home) = (RegionId(descriptor.id), placement::home(descriptor));
             let machine = self.open(descriptor).await?;
             let summary = machine.cell().with(Summary::clone);
             let end = recovery::log_end(self.engine.as_ref(), region)?;
@@ -118,7 +155,7 @@ impl Survivor {
                 .log_ends
                 .extend(applied.max(Some((end.last_term, end.next_index.saturating_sub(1)))));
             for (id, state) in &summary.namespaces {
-                let eventual_state = EventualState::load(region, *id, self.engine.as_ref())?;
+                let eventual_state = EventualState::load(home, *id, self.engine.as_ref())?;
                 holdings.last_write = holdings.last_write.max(eventual_state.last_timestamp);
                 let name = tables.namespaces.get(id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| format!("recovered-{id}"));
@@ -129,77 +166,119 @@ impl Survivor {
         Ok(holdings)
     }
 
-    /// Makes the survivor the only member of cluster `cluster_id`. `record_id` records the id outside the database.
-    pub async fn recover(
+    /// Reports the store's replicas to the other survivors, without changing them.
+    pub(crate) async fn describe(&self) -> Result<SurvivorReport, StartError> {
+        let ((bootstrap, roster), engine) = (self.cluster()?, self.engine.as_ref());
+        let mut replicas = Vec::new();
+        for descriptor in &self.settled_regions().await? {
+            replicas.push(describe(engine, self.me, self.state(descriptor)?)?);
+        }
+        let descriptor = bootstrap.regions.first().cloned().unwrap_or_default();
+        let scratch = Scratch::new(self.me, &descriptor, &meta::rows_of(engine, &descriptor)?)?;
+        scratch.replay(engine).await?;
+        Ok(SurvivorReport {
+            cluster_id: bootstrap.cluster_id,
+            store_id: self.me.get().into(),
+            roster: Some(roster),
+            replicas,
+            meta_rows: scratch.rows()?,
+        })
+    }
+
+    /// Plans a recovery from the stores that made these reports.
+    pub(crate) fn plan(&self, reports: Vec<SurvivorReport>) -> Result<Recovery, StartError> {
+        let tables = self.newest_meta(&reports)?.state()?.meta.unwrap_or_default();
+        Ok(Recovery { plan: Plan::new(&reports, &tables), reports, tables })
+    }
+
+    fn newest_meta(&self, reports: &[SurvivorReport]) -> Result<Scratch, StartError> {
+        let newest = Plan::newest(reports).ok_or_else(|| failed("there is no survivor"))?;
+        let descriptor = self.cluster()?.0.regions.first().cloned().unwrap_or_default();
+        Scratch::new(self.me, &descriptor, &newest.meta_rows)
+    }
+
+    /// Makes the survivor a member of cluster `cluster_id`. `record_id` records the id outside the database. Until the end,
+    /// the directory is marked with the text `interrupted`.
+    pub(crate) async fn recover(
         &self,
+        Recovery { reports, tables, plan }: &Recovery,
         cluster_id: String,
+        interrupted: &str,
         record_id: impl FnOnce() -> Result<(), StartError>,
     ) -> Result<(), StartError> {
-        let (mut bootstrap, roster) = self.cluster()?;
-        let (engine, survivor) = (self.engine.as_ref(), u32::from(self.me.get()));
-        let interrupted =
-            "a recovery of this data directory was interrupted: run `rdb-server --recover` again";
-        incarnations::mark_unusable(engine, &self.committer, interrupted, None).await?;
-
-        let mut namespaces: BTreeMap<NamespaceId, recover_cluster::Held> = BTreeMap::new();
-        for descriptor in &bootstrap.regions {
-            let summary = self.replay(descriptor).await?;
-            let states = summary.namespaces.iter().filter(|(id, _)| **id != NamespaceId::META);
-            for (id, state) in states {
-                let held = namespaces.entry(*id).or_default();
-                if state.attempt >= held.attempt {
-                    (held.mode, held.attempt) = (convert::mode_to_wire(state.mode), state.attempt);
-                }
-            }
-            for id in summary.dropped.keys() {
-                namespaces.entry(*id).or_default().dropped = true;
-            }
-        }
-        let namespaces = namespaces.into_iter();
-        let kind = Some(command::Kind::RecoverCluster(raft::RecoverCluster {
-            cluster_id: cluster_id.clone(),
-            survivor,
-            known: roster.members,
-            namespaces: namespaces
-                .map(|(id, held)| recover_cluster::Held { id: id.0, ..held })
-                .collect(),
-        }));
-        let command = Command::encode(&raft::Command { kind });
-
-        let meta = bootstrap.regions.first().cloned().unwrap_or_default();
-        let tables = || RegionState::load(meta.clone(), engine);
-        let row = tables()?.meta.unwrap_or_default().member(self.me).map_err(failed)?.clone();
-        bootstrap.members = row.member.into_iter().collect();
+        let (mut bootstrap, engine) = (self.cluster()?.0, self.engine.as_ref());
+        let command = plan.command(reports, tables, cluster_id.clone());
+        let known = |store: &StoreId| {
+            let mut known = command.known.iter().filter(|it| it.store_id == u32::from(store.get()));
+            let row = tables.member(*store).ok().and_then(|row| row.member.as_ref());
+            row.or_else(|| known.next()).cloned()
+        };
+        bootstrap.members = plan.stores_of(RegionId::META).iter().filter_map(known).collect();
         bootstrap.recoveries.push(raft::Recovery {
-            from_cluster_id: std::mem::replace(&mut bootstrap.cluster_id, cluster_id),
-            survivor,
+            from_cluster_id: std::mem::replace(&mut bootstrap.cluster_id, cluster_id.clone()),
+            survivor: command.survivor,
         });
-        for descriptor in &bootstrap.regions {
-            self.take_over(descriptor, &bootstrap, &command).await?;
-        }
+        let region =
+            plan.regions.get(&RegionId::META).ok_or_else(|| failed("it has no metadata"))?;
+        let scratch = self.newest_meta(reports)?;
+        scratch.take_over(region, members(region, &bootstrap)?, command).await?;
+        let state = scratch.state()?;
+        let tables = state.meta.clone().unwrap_or_default();
+        let is_rewritten = tables.cluster.as_ref().is_some_and(|it| it.cluster_id == cluster_id);
+        let last = state.applied.filter(|_| is_rewritten && tables.stores.contains_key(&self.me));
+        let last = last.ok_or_else(|| failed("the store is not in its cluster's metadata"))?;
+
+        incarnations::mark_unusable(engine, &self.committer, interrupted, None).await?;
+        self.recover_data_regions(plan, &bootstrap).await?;
         record_id()?;
 
-        let state = tables()?;
-        let roster = state.meta.unwrap_or_default().roster(state.revision);
         let incarnations =
             raft::IncarnationHistory { refused: String::new(), ..incarnations::stored(engine)? };
-        let mut batch = WriteBatch::new();
+        let mut batch = recovery::reset(RegionId::META, self.me, last);
+        meta::put_rows(&mut batch, &state.descriptor, &scratch.rows()?);
+        let roster = tables.roster(state.revision);
         batch.put(Family::Region, store_keys::row("plan"), bootstrap.encode_to_vec());
         batch.put(Family::Region, store_keys::row("roster"), roster.encode_to_vec());
         batch.put(Family::Region, store_keys::row("starts"), incarnations.encode_to_vec());
+        self.commit(batch).await
+    }
+
+    /// A store deletes its replicas of deleted regions when it starts.
+    async fn recover_data_regions(
+        &self,
+        plan: &Plan,
+        bootstrap: &BootstrapConfig,
+    ) -> Result<(), StartError> {
+        let engine = self.engine.as_ref();
+        for (id, region) in plan.regions.iter().filter(|(id, _)| **id != RegionId::META) {
+            if !region.stores.contains(&self.me) {
+                continue;
+            }
+            let descriptor = &region.descriptor;
+            if plan.replays(self.me, *id) {
+                self.replay(descriptor, engine).await?;
+            }
+            self.commit(complete_splits(engine, self.me, plan, self.state(descriptor)?)?).await?;
+            let members = members(region, bootstrap)?;
+            self.commit(take_over(self.me, region, members, self.state(descriptor)?)).await?;
+        }
+        Ok(())
+    }
+
+    async fn commit(&self, batch: WriteBatch) -> Result<(), StartError> {
         Ok(self.committer.commit(batch, Durability::Synced).await?)
     }
 
-    /// Applies the rest of a region's log. A seal that would need another replica's data is skipped.
-    async fn replay(&self, descriptor: &RegionDescriptor) -> Result<Summary, StartError> {
+    /// Applies the rest of a region's log in `log`. A seal that would need another replica's data is skipped.
+    async fn replay(
+        &self,
+        descriptor: &RegionDescriptor,
+        log: &dyn View,
+    ) -> Result<(), StartError> {
         let (region, mut machine) = (RegionId(descriptor.id), self.open(descriptor).await?);
-        let end = recovery::log_end(self.engine.as_ref(), region)?.next_index;
-        loop {
-            let next = machine.cell().applied_index() + 1;
-            if next >= end {
-                return Ok(machine.cell().with(Summary::clone));
-            }
-            for entry in recovery::read(self.engine.as_ref(), region, next..end)? {
+        let end = recovery::log_end(log, region)?.next_index;
+        while let Some(next) = machine.applied().map(|id| id.index + 1).filter(|next| *next < end) {
+            for entry in recovery::read(log, region, next..end)? {
                 let log_id = entry.log_id;
                 let Err(error) = apply(&mut machine, entry).await else {
                     continue;
@@ -212,28 +291,15 @@ impl Survivor {
                 apply(&mut machine, Entry { log_id, payload }).await?;
             }
         }
+        Ok(())
     }
+}
 
-    /// Applies the new membership and `command` in a new term, and empties the log.
-    async fn take_over(
-        &self,
-        descriptor: &RegionDescriptor,
-        bootstrap: &BootstrapConfig,
-        command: &Command,
-    ) -> Result<(), StartError> {
-        let (region, mut machine) = (RegionId(descriptor.id), self.open(descriptor).await?);
-        let applied = machine.applied().as_ref().map(wire::log_id_to_wire).unwrap_or_default();
-        let term = recovery::log_end(self.engine.as_ref(), region)?.term.max(applied.term) + 1;
-        let voters = vec![[u64::from(self.me.get())].into()];
-        let members = Membership::new(voters, Cluster::nodes(bootstrap)).map_err(failed)?;
-        let mut last = log_id(term, applied.index);
-        for payload in [EntryPayload::Membership(members), EntryPayload::Normal(command.clone())] {
-            last = log_id(term, last.index + 1);
-            apply(&mut machine, Entry { log_id: last, payload }).await?;
-        }
-        let reset = recovery::reset(region, self.me, last);
-        Ok(self.committer.commit(reset, Durability::Synced).await?)
-    }
+/// The source votes, and the other surviving replicas are learners.
+fn members(region: &Surviving, bootstrap: &BootstrapConfig) -> Result<Membership, StartError> {
+    let mut nodes = Cluster::nodes(bootstrap);
+    nodes.retain(|id, _| region.stores.iter().any(|store| u64::from(store.get()) == *id));
+    Membership::new(vec![[u64::from(region.source().get())].into()], nodes).map_err(failed)
 }
 
 async fn apply(machine: &mut RegionMachine, entry: Entry) -> Result<(), StartError> {

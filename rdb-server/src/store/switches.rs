@@ -7,16 +7,16 @@
 
 use super::StoreCore;
 use super::neighbours::{self, Neighbours};
-use crate::stores::Stores;
+use crate::stores::{Stores, poll_interval};
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use rdb_proto::raft::{NamespaceRow, RegionReport, SettleTarget};
 use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::{is_rolling_back, is_switching};
 use rdb_region::modes::reconciler::{Next, next};
-use rdb_region::modes::{RegionView, data_regions, mode_name, regions, write_pause_us};
+use rdb_region::modes::{RegionView, mode_name, regions, write_pause_us};
 use rdb_types::{NamespaceId, RegionId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The polling interval for the regions during a switch.
 const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(30);
-/// The interval between status queries to other stores during a switch. The local replicas' state is usually
+/// The interval between queries of the other replicas during a switch, if this store has one. Its state is usually
 /// sufficient.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a meta region command.
@@ -85,7 +85,11 @@ impl StoreCore {
                 remote.reset();
                 self.namespaces.changed(index, IDLE_POLL_INTERVAL).await;
             } else {
-                remote.query_if_due(&tables);
+                let regions =
+                    BTreeSet::from_iter(switching.iter().flat_map(|it| tables.regions_of(it)));
+                let is_local = regions.iter().all(|region| self.manager.peer(*region).is_some());
+                let interval = if is_local { STATUS_POLL_INTERVAL } else { SWITCH_POLL_INTERVAL };
+                remote.query_if_due(&tables, regions, interval);
                 tokio::select! {
                     biased;
                     () = remote.wait_for_reports() => {}
@@ -125,8 +129,9 @@ impl StoreCore {
             observed.insert(id, ObservedAttempt { attempt, since });
             log_start(row);
         }
-        let local_reports = self.manager.data_reports();
-        let expected = data_regions(tables.cluster.as_ref());
+        let expected = tables.regions_of(row);
+        let local_reports =
+            Vec::from_iter(expected.iter().filter_map(|id| Some(self.manager.peer(*id)?.report())));
         let views = regions(id, &expected, local_reports.iter().chain(remote));
         let limit = self.config.load().consistency.switch_timeout;
         let (why, waiting_for) = match next(row, &views, now - since, limit) {
@@ -176,17 +181,19 @@ impl StoreCore {
 }
 
 impl RemoteReports<'_> {
-    fn query_if_due(&mut self, tables: &Arc<MetaState>) {
-        let fresh = self.answered_at.is_some_and(|at| at.elapsed() < STATUS_POLL_INTERVAL);
+    fn query_if_due(
+        &mut self,
+        tables: &Arc<MetaState>,
+        regions: BTreeSet<RegionId>,
+        interval: Duration,
+    ) {
+        let interval = poll_interval(interval, self.reports.len());
+        let fresh = self.answered_at.is_some_and(|at| at.elapsed() < interval);
         if self.query.is_some() || fresh {
             return;
         }
         let (stores, tables) = (self.stores.clone(), tables.clone());
-        let fetch_reports = async move {
-            let statuses = stores.statuses(&tables).await.into_values();
-            statuses.flatten().flat_map(|status| status.regions).collect()
-        };
-        self.query = Some(fetch_reports.boxed());
+        self.query = Some(async move { stores.reports(&tables, regions).await }.boxed());
     }
 
     /// Waits for the pending query and stores its reports.

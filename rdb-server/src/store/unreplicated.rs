@@ -9,9 +9,10 @@ use rdb_proto::raft::{ConflictRow, KeptWrites, RegionDescriptor};
 use rdb_region::RegionState;
 use rdb_region::eventual::{EventualState, conflicts};
 use rdb_region::layout::{self, eventual};
+use rdb_region::placement::home;
 use rdb_region::quarantine::writes::Writes;
 use rdb_storage::{Family, KeyRange, StorageError};
-use rdb_types::{Dot, GlobalKey, Mode, NamespaceId, RegionId};
+use rdb_types::{Dot, GlobalKey, Mode, NamespaceId};
 
 /// Whether the list of unreplicated writes is exact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +30,7 @@ impl Survivor {
         &self,
         mut visit: impl FnMut(&str, ConflictRow),
     ) -> Result<Precision, StartError> {
-        let (bootstrap, roster) = self.cluster()?;
+        let (_, roster) = self.cluster()?;
         let removed = roster.removed.iter().find(|it| it.store_id == u32::from(self.me.get()));
         if removed.is_some_and(|removed| removed.drained) {
             return Ok(Precision::Exact);
@@ -37,7 +38,7 @@ impl Survivor {
         let kept = removed.and_then(|removed| removed.kept.as_ref());
         let mut tables = Default::default();
         // The meta region comes first.
-        for descriptor in &bootstrap.regions {
+        for descriptor in &self.regions()? {
             let state = RegionState::load(descriptor.clone(), self.engine.as_ref())?;
             if let Some(meta) = state.meta {
                 tables = meta;
@@ -46,9 +47,9 @@ impl Survivor {
             for (id, namespace_state) in &state.namespaces {
                 let name = tables.namespaces.get(id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| id.to_string());
-                let quarantined = eventual::all_unreported(RegionId(descriptor.id), *id);
+                let quarantined = eventual::all_unreported(home(descriptor), *id);
                 for row in self.engine.scan(Family::Conflicts, &quarantined, false) {
-                    let row = conflicts::decode(RegionId(descriptor.id), row?.1)?;
+                    let row = conflicts::decode(home(descriptor), row?.1)?;
                     if !row.key.is_empty() {
                         visit(&name, row);
                     }
@@ -70,16 +71,16 @@ impl Survivor {
         mut visit: impl FnMut(ConflictRow),
     ) -> Result<(), StorageError> {
         let eventual_state =
-            EventualState::load(RegionId(descriptor.id), namespace, self.engine.as_ref())?;
+            EventualState::load(home(descriptor), namespace, self.engine.as_ref())?;
         let mut logs = kept.iter().flat_map(|kept| &kept.logs);
         let log =
-            logs.find(|log| (log.region_id, log.namespace_id) == (descriptor.id, namespace.0));
+            logs.find(|log| (log.region_id, log.namespace_id) == (home(descriptor).0, namespace.0));
         let replicated =
             eventual_state.causally_stable.get(self.me).max(log.map_or(0, |log| log.sequence));
         if eventual_state.vector.get(self.me) <= replicated {
             return Ok(());
         }
-        let writes = Writes::new(RegionId(descriptor.id), namespace, &eventual_state);
+        let writes = Writes::new(home(descriptor), namespace, &eventual_state);
         let all = KeyRange {
             start: GlobalKey::namespace_start(namespace),
             end: GlobalKey::namespace_end(namespace),

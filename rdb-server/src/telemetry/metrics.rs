@@ -6,6 +6,7 @@
 pub mod catalog;
 mod limits;
 mod machine;
+mod placement;
 mod regions;
 mod series;
 mod served;

@@ -3,9 +3,13 @@
 use super::process::server;
 use super::wait::eventually;
 use rdb_client::{Client, ClientOptions};
+use rdb_proto::admin::SetMemberRoleRequest;
+use rdb_proto::placement::EnablePlacementRequest;
 use rdb_testkit::cluster;
 use rdb_testkit::mesh::Mesh;
+use rdb_testkit::node::Node;
 use rdb_testkit::process::faketime_env;
+use rdb_testkit::wait::ensure;
 use std::ops::{Deref, DerefMut};
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -18,6 +22,8 @@ pub(crate) const SLOW_ELECTIONS: [&str; 4] =
     ["--election-min", "800ms", "--election-max", "1600ms"];
 
 pub(crate) struct Cluster {
+    /// The store that has the replicas; see [`Cluster::start_all`]. It stops before its directory is removed.
+    hidden: Option<Node>,
     inner: cluster::Cluster,
     mesh: Option<Mesh>,
 }
@@ -64,7 +70,42 @@ impl Cluster {
 
     pub(crate) fn prepare(count: usize, args: &[&str]) -> Cluster {
         let inner = cluster::Cluster::prepare(server(), count, args).unwrap();
-        Cluster { inner, mesh: None }
+        Cluster { inner, mesh: None, hidden: None }
+    }
+
+    /// Launches all stores and waits until they are ready. With `FLAREDB_TEST_FORWARDING` set, a single store then gives
+    /// its namespaces to a hidden second one, so that it forwards the test's requests.
+    pub(crate) async fn start_all(&mut self) -> Result<(), rdb_testkit::Error> {
+        self.inner.start_all().await?;
+        if self.len() > 1 || std::env::var_os("FLAREDB_TEST_FORWARDING").is_none() {
+            return Ok(());
+        }
+        let client = self.client();
+        let args = self.nodes[0].args().to_vec();
+        let shared =
+            ["--max-", "--request-", "--namespace-mode", "--default-mode", "--resp-script"];
+        let shared = args.windows(2).filter(|it| shared.iter().any(|flag| it[0].starts_with(flag)));
+        self.inner.join(0, &Vec::from_iter(shared.flatten().map(String::as_str)))?;
+        self.wait_ready(1).await;
+        eventually(START, "only the hidden store votes", async || {
+            let demote = SetMemberRoleRequest { store_id: 1, non_voting: true };
+            client.set_member_role(demote).await.map_err(|error| error.to_string())?;
+            let enable = EnablePlacementRequest { default_replicas: Some(1), dry_run: false };
+            client.enable_placement(enable).await.map_err(|error| error.to_string())
+        })
+        .await;
+        for namespace in client.list_namespaces().await.unwrap() {
+            client.set_replicas(&namespace.name, 1, false).await.unwrap();
+        }
+        eventually(START, "the first store holds no namespace", async || {
+            let listed = client.list_regions(Default::default()).await;
+            let regions = listed.map_err(|error| error.to_string())?.regions;
+            let mut used = regions.iter().filter(|it| !it.namespaces.is_empty());
+            ensure(used.all(|it| it.stores == [2] && it.pending.is_empty()), format!("{regions:?}"))
+        })
+        .await;
+        self.hidden = self.nodes.pop();
+        Ok(())
     }
 
     pub(crate) fn launch(&mut self, store: usize) {

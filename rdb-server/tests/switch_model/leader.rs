@@ -24,7 +24,8 @@ impl World {
         model: &SwitchModel,
         what: impl FnOnce(&mut SwitchMachine, Facts<'_>) -> Vec<Effect>,
     ) {
-        let is_idle = self.ordered.is_none() && self.log.last().retired.is_empty();
+        let is_idle =
+            self.ordered.is_none() && self.log.last().retired.is_empty() && self.map.is_none();
         let Some(leader) = self.leader.filter(|_| !is_idle) else {
             return;
         };
@@ -110,7 +111,23 @@ impl World {
 
     /// Commits a proposal. The leader applies it at once, and the others later.
     pub fn append(&mut self, model: &SwitchModel, proposal: Proposal) {
-        let overtaken = self.log.append(proposal.entry, model.rules);
+        let entry = match proposal.entry {
+            Entry::If { after, .. }
+                if after != self.log.last().last_change
+                    && model.rules.keep(Rule::StepsNameMembers) =>
+            {
+                return;
+            }
+            Entry::If { entry, .. } => Entry::clone(&entry),
+            entry => entry,
+        };
+        let overtaken = self.log.append(entry, model.rules);
+        if self.log.last().split == Some(self.log.end()) {
+            // The child has its own driver, and the parent's proposals no longer concern the namespace.
+            self.driving = SwitchDriving::default();
+            self.proposals.clear();
+            self.calls.clear();
+        }
         if overtaken {
             self.broken = self.broken.with(Set::one(CANCELLED_CAME_BACK));
         }

@@ -25,6 +25,13 @@ pub enum Entry {
     Member { replica: u8, role: Role },
     /// Stops a store's eventual writes. The fence may leave out the stores in `missing`.
     Retire { replica: u8, missing: Set },
+    /// Begins a joint change, in which both vote. The entry that makes `from` a learner ends it.
+    Joint { from: u8, to: u8 },
+    /// Hands the namespace to a child.
+    Split,
+    /// A proposal that takes effect only if the members last changed at index `after`. The leader no longer waits for one
+    /// that is late.
+    If { after: u8, entry: Arc<Entry>, is_late: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -73,6 +80,12 @@ pub struct LogPosition {
     pub members: Arc<Members>,
     /// The stores that are leaving or have left.
     pub retired: Set,
+    /// The index of the last entry that changed the members.
+    pub last_change: u8,
+    /// The voter that loses its vote when the joint change ends.
+    pub outgoing: Option<u8>,
+    /// The index of the split.
+    pub split: Option<u8>,
     /// The namespace's state after this entry.
     pub state: NamespaceState,
     pub seen: Seen,
@@ -113,6 +126,9 @@ impl Log {
             put: false,
             members: Arc::new(members),
             retired: Set::default(),
+            last_change: 0,
+            outgoing: None,
+            split: None,
             seen: see(&state, 0),
             state,
         };
@@ -142,6 +158,7 @@ impl Log {
         let (mut members, mut retired) = (before.members.clone(), before.retired);
         let (mut state, mut last_timestamp) = (before.state.clone(), before.seen.last_timestamp);
         let (mut change, mut put, mut overtaken) = (None, false, false);
+        let LogPosition { mut last_change, mut outgoing, mut split, .. } = *before;
         match &entry {
             Entry::Put { epoch } => {
                 put = before.seen.strong && before.seen.epoch == *epoch
@@ -150,11 +167,23 @@ impl Log {
             }
             Entry::Member { replica, role } => {
                 let (members, store) = (Arc::make_mut(&mut members), store(*replica));
-                members.all.remove(&store);
+                let is_new = !members.all.remove(&store);
+                if is_new || *role == Role::Removed && !rules.keep(Rule::RetiredUntilReturn) {
+                    retired = retired.without(Set::one(*replica));
+                }
+                (last_change, outgoing) = (self.end() + 1, None);
                 members.voters.remove(&store);
                 members.all.extend((*role != Role::Removed).then_some(store));
                 members.voters.extend((*role == Role::Voter).then_some(store));
             }
+            Entry::Joint { from, to } => {
+                Arc::make_mut(&mut members).voters.insert(store(*to));
+                (last_change, outgoing) = (self.end() + 1, Some(*from));
+            }
+            // As `Applier::split_off`.
+            Entry::Split if state.sealing.is_some() || outgoing.is_some() => {}
+            Entry::Split => split = split.or(Some(self.end() + 1)),
+            Entry::If { .. } => unreachable!("the leader checks the condition"),
             // As `Applier::retire`, which needs a storage engine.
             Entry::Retire { replica, missing } => {
                 let is_due = (!retired.has(*replica) || state.fence_due.is_some())
@@ -206,6 +235,9 @@ impl Log {
             put,
             members,
             retired,
+            last_change,
+            outgoing,
+            split,
             seen: see(&state, last_timestamp),
             state,
         });
@@ -221,6 +253,10 @@ impl std::fmt::Display for LogPosition {
                 write!(f, "store {}: {role:?}", store(*replica))
             }
             (Entry::Retire { replica, .. }, _) => write!(f, "store {} retires", store(*replica)),
+            (Entry::Joint { from, to }, _) => {
+                write!(f, "store {} takes the vote of {}", store(*to), store(*from))
+            }
+            (Entry::Split, _) => write!(f, "split at {:?}", self.split),
             (_, None) => write!(f, "a step that does not count"),
             (_, Some((change, step))) => {
                 write!(f, "{change:?} by attempt {}", step.attempt)

@@ -1,22 +1,24 @@
-//! Membership transitions in the switch model, which runs [`member_steps::next`] in place of the reconciliation loop.
+//! Membership transitions in the switch model, which runs [`member_steps::next`] or [`planned::next`] in place of the
+//! reconciliation loop.
 //!
 //! The leader chooses a step from its applied state. The proposal enters the log at any later time, so it races with
 //! the steps of a seal.
 
 use super::log::{Entry, Role};
 use super::model::SwitchModel;
+use super::placement::plan;
 use super::rules::Rule;
 use super::world::{NAMESPACE, Proposal, STORES, Set, World, replica, store};
 use rdb_proto::raft::{MemberState, RegionDescriptor, StoreRow};
 use rdb_raft::{Membership, StoredMembership};
 use rdb_region::Summary;
-use rdb_region::member_steps::{self, Health, Region, Step};
+use rdb_region::member_steps::{self, Health, Region, Step, planned};
 use rdb_region::meta::MetaState;
 use rdb_region::state::RegionState;
-use rdb_types::StoreId;
+use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeSet;
 
-/// An operator's change of the store table.
+/// An operator's change of the store table or of the map.
 #[derive(Clone, Copy, Debug)]
 pub enum Request {
     Join {
@@ -29,6 +31,10 @@ pub enum Request {
         replica: u8,
         missing: Set,
     },
+    /// These stores shall vote, and the other replicas shall leave.
+    Voters(Set),
+    /// The namespace shall have a region of its own.
+    Dedicate,
 }
 
 impl World {
@@ -37,7 +43,7 @@ impl World {
         let requests = model.requests.iter().take(usize::from(self.requested));
         requests.fold(Set::default(), |all, request| match request {
             Request::Remove { missing, .. } => all.with(*missing),
-            Request::Join { .. } => all,
+            _ => all,
         })
     }
 
@@ -46,7 +52,9 @@ impl World {
     /// The leader reads its own state first and measures the replicas against it. In the opposite order, a seal may
     /// progress in between, and a poll is only known to be later than the previous membership step.
     pub fn caught_up(&self, model: &SwitchModel) -> Option<Set> {
-        let is_step = |entry: &Entry| matches!(entry, Entry::Member { .. } | Entry::Retire { .. });
+        let is_step = |entry: &Entry| {
+            !matches!(entry, Entry::Step(_) | Entry::Put { .. } | Entry::If { is_late: true, .. })
+        };
         let is_busy = self.proposals.iter().any(|it| is_step(&it.entry));
         if self.leader.is_none() || self.requested == 0 || is_busy {
             return None;
@@ -58,25 +66,63 @@ impl World {
         };
         let caught_up = (0..STORES).filter(|me| {
             let mine = self.written(*me);
-            !mine.blank && mine.applied >= polled || !model.rules.keep(Rule::RemoveAfterCatchUp)
+            let has_applied = !mine.blank && !mine.is_heir && mine.applied >= polled;
+            has_applied || !model.rules.keep(Rule::RemoveAfterCatchUp)
         });
         Some(caught_up.map(Set::one).fold(Set::default(), Set::with))
     }
 
     pub fn change_members(&mut self, model: &SwitchModel, caught_up: Set) {
+        let last = self.log.last();
+        let (after, outgoing) = (last.last_change, last.outgoing);
+        if self.is_split_due() && outgoing.is_none() {
+            if last.split.is_some() || last.seen.sealing.is_none() {
+                self.split();
+            }
+            return;
+        }
         let mut region = Region::of(store(self.leader.unwrap()), &self.summary(model));
-        region.health = caught_up.items().map(|me| (store(me), Health::CaughtUp)).collect();
+        region.is_joint = outgoing.is_some();
+        // A replica that lags holds up fewer steps than one that does not respond.
+        let health = |me| if caught_up.has(me) { Health::CaughtUp } else { Health::Behind(1) };
+        region.health = (0..STORES).map(|me| (store(me), health(me))).collect();
+        let planned = self.map.as_ref().map(|map| (map.latest(), RegionId(plan(map.latest()).id)));
+        let next = match planned {
+            Some((tables, id)) => planned::next(tables, id, &region),
+            None => member_steps::next(&self.tables(model), &region),
+        };
         let member = |store, role| Entry::Member { replica: replica(store), role };
-        let entry = match member_steps::next(&self.tables(model), &region).step {
+        let mut entry = match next.step {
             Some(Step::AddLearner(store) | Step::Demote(store)) => member(store, Role::Learner),
             Some(Step::Promote(store)) => member(store, Role::Voter),
+            Some(Step::Exchange { from, to }) => {
+                Entry::Joint { from: replica(from), to: replica(to) }
+            }
+            Some(Step::LeaveJoint) => member(store(outgoing.unwrap()), Role::Learner),
             Some(Step::RemoveLearner(store)) => member(store, Role::Removed),
             Some(Step::Retire(store)) => {
-                Entry::Retire { replica: replica(store), missing: self.may_miss(model) }
+                let missing =
+                    planned.map(|(tables, id)| planned::may_miss(tables, id, &region, store));
+                let missing = missing.map_or(self.may_miss(model), |it| Set::of_stores(&it));
+                Entry::Retire { replica: replica(store), missing }
             }
             Some(Step::TransferLeader(store)) => return self.elect(model, replica(store)),
-            Some(Step::LeaveJoint) | None => return,
+            Some(Step::RecordRemoval(store)) => {
+                if model.rules.keep(Rule::RemovalAfterBarrier) {
+                    // A command, unlike a change of members, may be on its way from an earlier leader.
+                    self.proposals.retain(|it| match &it.entry {
+                        Entry::If { entry, .. } => matches!(**entry, Entry::Retire { .. }),
+                        _ => true,
+                    });
+                }
+                let index = self.log.end();
+                return self.map_mut().record_removal(replica(store), index);
+            }
+            None => return,
         };
+        if planned.is_some() {
+            entry = Entry::If { after, entry: entry.into(), is_late: false };
+        }
         self.proposals.push(Proposal { entry, awaited: false });
     }
 
@@ -105,6 +151,7 @@ impl World {
                     row.accept_missing.extend(missing.items().map(id));
                 }
                 Request::Remove { replica, .. } => drop(tables.stores.remove(&store(replica))),
+                Request::Voters(_) | Request::Dedicate => unreachable!("it needs placement"),
             }
         }
         tables

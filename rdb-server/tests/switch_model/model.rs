@@ -2,6 +2,7 @@
 
 use super::log::{Entry, Log, voters};
 use super::membership::Request;
+use super::placement::{Map, Record};
 use super::properties::{self, Reach};
 use super::rules::{Rule, Rules};
 use super::world::{
@@ -64,6 +65,16 @@ pub enum Action {
     Crash(u8),
     /// A replica silently loses a record.
     Corrupt(u8),
+    /// A store applies the next version of the map.
+    LearnMap(u8),
+    /// A store starts to fetch its replica, deletes it, or records that it has none.
+    StoreStep(u8),
+    /// A store learns of the split from a snapshot of the parent.
+    MissSplit(u8),
+    /// A delayed copy of a command reaches the map.
+    Repeat(usize),
+    /// The leader stops waiting for a membership step, which may still commit.
+    Delay(usize),
 }
 
 /// The switch model, with its bounds and enabled rules.
@@ -72,8 +83,10 @@ pub struct SwitchModel {
     pub rules: Rules,
     /// The initial members.
     pub founders: Members,
-    /// Membership requests, in order. The store table holds the first from the start.
+    /// Membership requests, in order. Without placement, the store table holds the first from the start.
     pub requests: Vec<Request>,
+    /// Whether a map of regions decides the members. The founders must be the first stores.
+    pub has_placement: bool,
     pub mode: Mode,
     /// The successive desired modes.
     pub desired_modes: Vec<DesiredMode>,
@@ -82,7 +95,8 @@ pub struct SwitchModel {
     pub entries: u8,
     /// Clients write at these replicas.
     pub writers: Vec<u8>,
-    /// These followers apply entries and reply before any other event, which removes most orderings.
+    /// These followers apply entries and reply before any other event, which removes most orderings. With
+    /// placement they also follow the map and replicate among themselves at once, and never crash.
     pub prompt: Set,
     /// The conditions that must be reachable.
     pub reach: Vec<Reach>,
@@ -102,6 +116,7 @@ impl SwitchModel {
             rules: Rules::default(),
             founders: voters(0..REPLICAS),
             requests: Vec::new(),
+            has_placement: false,
             mode,
             desired_modes,
             left,
@@ -115,7 +130,10 @@ impl SwitchModel {
     /// Whether this action of a prompt follower must come next. One without an effect would end the search early.
     fn is_urgent(&self, world: &World, action: Action) -> bool {
         let follower = match action {
-            Action::Apply(me) => me,
+            Action::LearnMap(me) if !world.is_news(me) => return true,
+            Action::Apply(me) | Action::LearnMap(me) | Action::StoreStep(me) => me,
+            Action::Pass { from, to } if self.has_placement && self.prompt.has(from) => to,
+            Action::SnapshotResync { to, .. } if self.has_placement => to,
             Action::Answer(at) | Action::Hear(at) => world.calls[at].to,
             _ => return false,
         };
@@ -150,7 +168,9 @@ impl SwitchModel {
                             && !world.written(to).vector.covers(vector)
                     }
                     Late::Snapshot { applied, .. } => {
-                        applied > world.written(to).applied && world.named(to, applied)
+                        applied > world.written(to).applied
+                            && world.named(to, applied)
+                            && world.accepts_snapshot(self, to, applied)
                     }
                 };
                 arrives.then_some(Action::Arrive { late: at, at: to })
@@ -167,7 +187,8 @@ impl SwitchModel {
         if left.writes > 0 && self.writers.contains(&me) && world.takes_writes(self.rules, me) {
             actions.push(Action::Write(me));
         }
-        if left.crashes > 0 && (world.node(me).durable != *mine || world.leader == Some(me)) {
+        let may_crash = left.crashes > 0 && !(self.has_placement && self.prompt.has(me));
+        if may_crash && (world.node(me).durable != *mine || world.leader == Some(me)) {
             actions.push(Action::Crash(me));
         }
         // A record lost after a promise is disk corruption, which is detected separately.
@@ -193,7 +214,7 @@ impl SwitchModel {
             let anybody = !self.rules.keep(Rule::SnapshotAfterSeal);
             let gives = world.named(to, mine.applied)
                 && (anybody || !mine.waits() && mine.applied > theirs.applied);
-            if theirs.waits() && gives {
+            if theirs.waits() && gives && world.accepts_snapshot(self, to, mine.applied) {
                 actions.push(Action::SnapshotResync { from: me, to });
             }
         }
@@ -239,7 +260,7 @@ impl SwitchModel {
 
 /// Drops messages that can have no further effect, so that equivalent states compare equal.
 fn normalize(world: &mut World) {
-    let World { calls, nodes, log, leader, left, late, .. } = world;
+    let World { calls, nodes, log, leader, left, late, map, .. } = world;
     calls.retain(|call| {
         let epoch = log.at(nodes[usize::from(call.to)].durable.applied).seen.epoch;
         let may_lead = *leader == Some(call.leader) || left.elections > 0 || left.crashes > 0;
@@ -247,6 +268,8 @@ fn normalize(world: &mut World) {
     });
     late.retain(|late| match late {
         Late::Writes { .. } => true,
+        // A store may delete its replica, and then need a snapshot again.
+        Late::Snapshot { .. } if map.is_some() => true,
         Late::Snapshot { applied, .. } => (0..STORES).zip(&*nodes).any(|(me, node)| {
             node.durable.applied < *applied && log.at(*applied).members.all.contains(&store(me))
         }),
@@ -261,12 +284,14 @@ impl Model for SwitchModel {
         let mut nodes = [Node::default(); STORES as usize];
         for (me, node) in (0..STORES).zip(&mut nodes) {
             node.written.blank = !self.founders.all.contains(&store(me));
+            node.written.record = if node.written.blank { Record::None } else { Record::Live(0) };
             node.durable = node.written;
         }
         vec![World {
             log: Log::new(self.mode, self.founders.clone()),
             ordered: None,
-            requested: u8::from(!self.requests.is_empty()),
+            requested: u8::from(!self.requests.is_empty() && !self.has_placement),
+            map: self.has_placement.then(|| Map::new(self.founders.all.len())),
             leader: Some(0),
             driving: Default::default(),
             round: 0,
@@ -285,6 +310,15 @@ impl Model for SwitchModel {
         self.messages(world, actions);
         for me in 0..STORES {
             self.at_replica(world, me, actions);
+        }
+        world.placement_actions(self, actions);
+        if self.has_placement {
+            // It makes no difference which prompt replica passes on what they all hold.
+            let is_spare = |from: u8| self.prompt.has(from) && world.leader != Some(from);
+            actions.retain(|action| match *action {
+                Action::KeepWrites(from) | Action::KeepSnapshot(from) => !is_spare(from),
+                _ => true,
+            });
         }
         if let Some(&urgent) = actions.iter().find(|it| self.is_urgent(world, **it)) {
             *actions = vec![urgent];
@@ -333,7 +367,26 @@ impl SwitchModel {
                     .proposals
                     .push(super::world::Proposal { entry: Entry::Put { epoch }, awaited: false });
             }
-            Action::Request => world.requested += 1,
+            Action::Request => {
+                let request = self.requests[usize::from(world.requested)];
+                world.requested +=
+                    u8::from(world.map.as_mut().is_none_or(|it| it.request(request)));
+            }
+            Action::LearnMap(me) => {
+                world.node_mut(me).written.map += 1;
+                if self.prompt.has(me) || world.left.crashes == 0 {
+                    world.node_mut(me).durable.map += 1;
+                }
+            }
+            Action::StoreStep(me) => world.take_store_step(self, me),
+            Action::MissSplit(me) => world.miss_split(self, me),
+            Action::Repeat(at) => world.left.late -= u8::from(world.map_mut().repeat(self, at)),
+            Action::Delay(at) => {
+                world.left.late -= 1;
+                if let Entry::If { is_late, .. } = &mut world.proposals[at].entry {
+                    *is_late = true;
+                }
+            }
             Action::ChangeMembers(caught_up) => world.change_members(self, caught_up),
             Action::Append(at) => {
                 let proposal = world.proposals.remove(at);
@@ -349,6 +402,10 @@ impl SwitchModel {
             }
             Action::Apply(me) => {
                 world.apply(rules, me);
+                // Without a crash, it does not matter what is synced.
+                if self.has_placement && (self.prompt.has(me) || world.left.crashes == 0) {
+                    world.node_mut(me).sync();
+                }
             }
             Action::Answer(at) => {
                 let Call { to, question, .. } = world.calls[at];

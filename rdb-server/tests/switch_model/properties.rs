@@ -31,6 +31,10 @@ pub fn all() -> Vec<Property<SwitchModel>> {
             let mut drained = removals(world).filter(|(_, gone)| !world.may_miss(model).has(*gone));
             drained.all(|(index, gone)| is_drained(world, index, gone))
         }),
+        always("a replica that shall stay is not retired", |_, world| {
+            let mut voters = world.planned_voters().items();
+            voters.all(|me| !world.named(me, world.log.end()) || !world.log.last().retired.has(me))
+        }),
         always("nothing old sneaks in", |_, world| {
             clean(world).all(|mine| nothing_old(world, mine))
         }),
@@ -89,6 +93,14 @@ pub enum Reach {
     RemovedWithoutItsWrite,
     /// The replacement has accepted a write.
     ReplacementWrites,
+    /// All requests are done: exactly the planned voters hold the region.
+    Placed,
+    /// Store 3 has the vote of store 2, which has applied nothing.
+    Repaired,
+    /// A store has accepted a write after its return.
+    ReturnedWrites,
+    /// A replica has missed the split, and holds a write that the leader lacks.
+    HeirHasOnlyCopy,
 }
 
 impl Reach {
@@ -106,6 +118,10 @@ impl Reach {
             Reach::RemovedWithItsWrite => "a store is removed and its write is kept",
             Reach::RemovedWithoutItsWrite => "a store is removed and its write is left out",
             Reach::ReplacementWrites => "the replacement accepts a write",
+            Reach::Placed => "the region matches its plan",
+            Reach::Repaired => "a silent voter is replaced",
+            Reach::ReturnedWrites => "a store that returned accepts a write",
+            Reach::HeirHasOnlyCopy => "a replica with an unreplicated write misses the split",
             Reach::StrongWrite => "a strong write is acknowledged",
         }
     }
@@ -135,6 +151,21 @@ impl Reach {
             Reach::RemovedWithItsWrite => |_, world| has_removed_write(world, true),
             Reach::RemovedWithoutItsWrite => |_, world| has_removed_write(world, false),
             Reach::ReplacementWrites => |_, world| world.written(STORES - 1).given > 0,
+            Reach::Placed => |model, world| world.is_placed(model),
+            Reach::Repaired => |_, world| {
+                Set::of_stores(&world.log.last().members.voters) == Set(0b1011)
+                    && world.written(2).applied == 0
+                    && !world.written(2).blank
+            },
+            Reach::ReturnedWrites => |_, world| {
+                let last = world.log.last();
+                last.seen.last_seal > 0
+                    && world.writes.iter().any(|it| it.origin == 2 && it.epoch == last.seen.epoch)
+            },
+            Reach::HeirHasOnlyCopy => |_, world| {
+                let mut heirs = world.nodes.iter().filter(|node| node.durable.is_heir);
+                heirs.any(|node| !node.durable.data.without(world.written(0).data).is_empty())
+            },
             Reach::StrongWrite => |_, world| world.writes.iter().any(|write| write.is_strong()),
         };
         Property::<SwitchModel>::sometimes(self.name(), is_there)
@@ -146,10 +177,13 @@ fn changes(world: &World, change: Change) -> usize {
     made.filter(|(_, position)| matches!(&position.change, Some((c, _)) if *c == change)).count()
 }
 
-/// The index of each removal, and the removed replica.
+/// The index of each removal, and the removed replica, unless it has returned.
 fn removals(world: &World) -> impl Iterator<Item = (u8, u8)> {
-    world.log.positions().filter_map(|(index, position)| match position.entry {
-        Entry::Member { replica, role: Role::Removed } => Some((index, replica)),
+    let stays_away = |replica, index| (index..=world.log.end()).all(|at| !world.named(replica, at));
+    world.log.positions().filter_map(move |(index, position)| match position.entry {
+        Entry::Member { replica, role: Role::Removed } if stays_away(replica, index) => {
+            Some((index, replica))
+        }
         _ => None,
     })
 }
@@ -314,6 +348,7 @@ impl ModelState for World {
             let stuck = match (mine.stuck, mine.blank) {
                 (true, _) => ", stuck",
                 (_, true) => ", new",
+                _ if mine.is_heir => ", heir",
                 _ => "",
             };
             format!("@{} {{{}}}{quarantined}{stuck}", mine.applied, name(mine.data))

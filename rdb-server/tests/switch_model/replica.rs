@@ -67,7 +67,8 @@ impl World {
         let mine = self.written(me);
         let retired =
             self.log.at(mine.applied).retired.has(me) && rules.keep(Rule::RetiredRejectsWrites);
-        open && !retired && !mine.stuck && (!mine.blank || !rules.keep(Rule::WritesAfterJoin))
+        let waits = mine.stuck || mine.is_heir;
+        open && !retired && !waits && (!mine.blank || !rules.keep(Rule::WritesAfterJoin))
     }
 
     /// Accepts a client write, and syncs it before acknowledging.
@@ -233,7 +234,7 @@ impl World {
         let known = &self.log.at(mine.applied).state;
         let comes = &self.log.at(applied).state;
         let was_strong = self.seen(me).strong;
-        let mut next = Replica { applied, stuck: false, blank: false, ..mine };
+        let mut next = Replica { applied, stuck: false, blank: false, is_heir: false, ..mine };
         let both = !was_strong && !self.log.at(applied).seen.strong;
         if mine.blank {
             // The replica had no state for the namespace.

@@ -57,6 +57,24 @@ pub enum Rule {
     FenceDueWhileSealing,
     /// A fence leaves out a leaving store only if the operator accepted that.
     LeaverTakesPart,
+    /// A store deletes a replica only once the map records its removal.
+    DeleteAfterRemoval,
+    /// A store stays retired until it is added again, because its old replica may apply the entry that removes it.
+    RetiredUntilReturn,
+    /// A store that returns starts from a snapshot that includes its removal.
+    SnapshotAfterRemoval,
+    /// A membership step takes effect only if the members have not changed since it was chosen.
+    StepsNameMembers,
+    /// The leader records a removal only after a barrier, behind which no earlier change of members can commit.
+    RemovalAfterBarrier,
+    /// A command to the map names the replica, and not just its store.
+    CommandsNameReplica,
+    /// A store syncs its map before it reports a replica as deleted, so that it opens none after a crash.
+    SyncBeforeDeletion,
+    /// A store neither fetches a child nor reports it as deleted while its replica of the parent may yet create it.
+    ChildAwaitsParent,
+    /// A replica that misses a split keeps the namespace's rows for the child.
+    HeirKeepsRows,
     /// A write is causally stable only once this replica has the writes that the others reported. That all have seen it
     /// is not enough.
     OwnCoversReports,

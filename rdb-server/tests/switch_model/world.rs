@@ -3,6 +3,7 @@
 //! The state is compact because the checker creates and compares millions of them.
 
 use super::log::{Log, Seen};
+use super::placement::{Map, Record};
 use rdb_server::peer::switch::SwitchMachine;
 use rdb_types::{NamespaceId, StoreId, VersionVector};
 use std::collections::BTreeSet;
@@ -153,12 +154,23 @@ pub struct Replica {
     pub blank: bool,
     /// Writes whose records were silently lost. The origin log still has them.
     pub lost: Set,
+    /// The version of the map that the store has applied.
+    pub map: u8,
+    pub record: Record,
+    /// The replica has missed a split, and waits for a snapshot of the child.
+    pub is_heir: bool,
 }
 
 impl Replica {
     /// Whether the replica needs a snapshot before it can do anything.
     pub fn waits(&self) -> bool {
-        self.stuck || self.blank
+        self.stuck || self.blank || self.is_heir
+    }
+
+    /// The store after it has deleted the replica. The quarantined writes are in the log by then.
+    pub fn erased(self, record: Record) -> Replica {
+        let Replica { given, quarantined, map, .. } = self;
+        Replica { given, quarantined, map, record, blank: true, ..Replica::default() }
     }
 }
 
@@ -286,6 +298,8 @@ pub struct World {
     pub ordered: Option<u8>,
     /// The number of membership requests that the store table holds.
     pub requested: u8,
+    /// The map of regions, if placement is enabled.
+    pub map: Option<Map>,
     pub leader: Option<u8>,
     pub driving: SwitchDriving,
     /// The current leader's latest request round.

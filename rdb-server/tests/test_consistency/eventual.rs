@@ -27,6 +27,7 @@ pub(super) async fn create(cluster: &Cluster, policies: Policies) -> u32 {
         name: NAME.to_owned(),
         mode: kv::Mode::Eventual as i32,
         policies: Some(policies),
+        ..Default::default()
     };
     let made = RaftServiceClient::new(channel).create_namespace(request).await.unwrap();
     let id = made.into_inner().id;

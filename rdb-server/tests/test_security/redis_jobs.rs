@@ -51,3 +51,41 @@ async fn forwarded_jobs_are_denied_and_audited_where_they_arrived() {
         assert!(waiter.reply().await.starts_with("-NOAUTH"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_without_a_replica_checks_grants_and_audits_denials() {
+    let mut secure = Secure::prepare(2, &["--resp-db", "0=solo"]);
+    for node in &mut secure.cluster.nodes {
+        secure.ca.require_token(node);
+    }
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..2).await;
+    let root = secure.root();
+    eventually(START, "placement is enabled", async || {
+        root.enable_placement(Default::default()).await.map_err(|error| error.to_string())
+    })
+    .await;
+    root.set_placement_paused(true).await.unwrap();
+    root.create_namespace_with_replicas("solo", None, 1).await.unwrap();
+    let written = root.put("solo", "secret", "v", Default::default()).await.unwrap();
+    let store = 2 - written.receipt.unwrap().store_id as usize;
+    let secret = secure.token("app", "write:solo/app:").await;
+    let mut app = connect_with(&secure.ca.files(), ports[store].addr());
+    eventually(START, "the store knows the token", async || {
+        let reply = app.run(&format!("AUTH {secret}")).await;
+        ensure(reply == "+OK", reply)
+    })
+    .await;
+    app.expect(&[("RPUSH app:q 1", ":1"), ("LLEN app:q", ":1"), ("WATCH app:q", "+OK")]).await;
+    let denied = [
+        "GET secret",
+        "STRLEN secret",
+        "RENAME app:q other",
+        "EVAL_RO return(redis.pcall('get','secret')) 0",
+        "WATCH secret",
+        "DBSIZE",
+    ];
+    app.expect(&denied.map(|command| (command, "-NOPERM"))).await;
+    let denials = |store| secure.audit(store).iter().filter(|it| it["token"] == "app").count();
+    assert_eq!((denials(store), denials(1 - store)), (denied.len(), 0));
+}

@@ -1,9 +1,11 @@
 //! Describes the machine, finds programs, and reads what processes consume from Linux's `/proc`.
 
 use rdb_testkit::process::find_on_path;
+use std::collections::BTreeMap;
 use std::fs::read_to_string;
 use std::io::Write;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// The unit of CPU time in `/proc`.
@@ -70,6 +72,27 @@ pub(crate) fn disk_bytes(pids: &[u32]) -> Option<u64> {
     pids.iter().map(written).sum()
 }
 
+/// The bytes that each process has sent on its open TCP connections. `None` without `ss`.
+pub(crate) fn sent_bytes() -> Option<BTreeMap<u32, u64>> {
+    let output = Command::new("ss")
+        .args(["--tcp", "--info", "--numeric", "--processes", "--oneline"])
+        .output()
+        .ok()?;
+    Some(sent_by_pid(&String::from_utf8_lossy(&output.stdout)))
+}
+
+fn sent_by_pid(sockets: &str) -> BTreeMap<u32, u64> {
+    let mut sent = BTreeMap::new();
+    for socket in sockets.lines() {
+        let number =
+            |name| socket.split_once(name)?.1.split([',', ' ']).next()?.parse::<u64>().ok();
+        if let (Some(pid), Some(bytes)) = (number(",pid="), number(" bytes_sent:")) {
+            *sent.entry(pid as u32).or_default() += bytes;
+        }
+    }
+    sent
+}
+
 /// The highest resident memory of a process so far (VmHWM).
 pub(crate) fn peak_resident_bytes(pid: u32) -> Option<u64> {
     kibibytes(&format!("/proc/{pid}/status"), "VmHWM")
@@ -101,6 +124,17 @@ fn field(path: &str, name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sent_bytes_are_summed_over_the_sockets_of_a_process() {
+        let socket = |pid, info| format!("ESTAB 0 0 a b users:((\"x\",pid={pid},fd=9)) {info}\n");
+        let sockets = [
+            socket(7, "cubic bytes_sent:100 bytes_acked:101"),
+            socket(7, "cubic bytes_sent:20 bytes_received:5"),
+            socket(8, "cubic bytes_received:5"),
+        ];
+        assert_eq!(sent_by_pid(&sockets.concat()), BTreeMap::from([(7, 120)]));
+    }
 
     #[test]
     fn cpu_time_is_user_and_system_time_with_that_of_children() {

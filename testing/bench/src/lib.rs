@@ -8,6 +8,7 @@
 //! | [`backup`] | the cost of a backup and a restore |
 //! | [`import`] | the rate of an import from Valkey |
 //! | [`memory`] | peak memory under a budget, and the time to restart |
+//! | [`scale`] | each store's work as a cluster grows, idle replicas, splits and moves |
 //! | [`console`] | load times of the web console |
 //! | `flaredb`, [`etcd`], `valkey` | the servers and their clients |
 //! | `target`, `resp` | load from `rdb-load`, and from `valkey-benchmark` |
@@ -35,6 +36,7 @@ mod plot;
 mod record;
 mod report;
 mod resp;
+pub mod scale;
 pub mod suite;
 mod summary;
 pub mod switching;

@@ -6,7 +6,9 @@
 )]
 
 use clap::Parser;
-use rdb_bench::{backup, churn, console, eventual, failover, import, memory, suite, switching};
+use rdb_bench::{
+    backup, churn, console, eventual, failover, import, memory, scale, suite, switching,
+};
 use rdb_testkit::Error;
 use rdb_testkit::process::run_until_signal;
 use std::process::ExitCode;
@@ -51,6 +53,10 @@ enum Command {
     Import(import::Args),
     /// Measure the peak memory of one store under a budget, and its restart after kill -9
     Memory(memory::Args),
+    /// Measure each store's work in clusters of 3, 6 and 9 stores, idle replicas, splits and moves
+    ///
+    /// FlareDB only, with placement enabled. Network bytes need ss, from iproute2.
+    Scale(scale::Args),
     /// Measure write pauses while a namespace switches to strong and back under load
     ///
     /// FlareDB only. Exits with 1 if a write fails or an acknowledged write is lost.
@@ -82,6 +88,7 @@ async fn bench(args: &Args) -> Result<(), Error> {
         Some(Command::Failover(args)) => failover::measure(args).await,
         Some(Command::Import(args)) => import::measure(args, print).await,
         Some(Command::Memory(args)) => memory::measure(args, print).await,
+        Some(Command::Scale(args)) => scale::measure(args).await,
         Some(Command::Switch(args)) => switching::measure(args, print).await,
         Some(Command::Eventual(args)) => eventual::measure(args).await,
     }

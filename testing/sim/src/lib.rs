@@ -9,6 +9,7 @@
 //! | [`client`], [`workload`] | the client loop, and the workloads that it runs |
 //! | [`observer`], [`eventual_observer`], [`switch_observer`], [`invariants`] | correctness checks |
 //! | [`bugs`] | planted bugs that test the checks |
+//! | [`placement`] | runs in which regions move and split |
 //! | [`tcp`] | runs with real gRPC and the real client over simulated TCP |
 //! | [`search`] | seed search and failure minimization |
 //!
@@ -26,6 +27,7 @@ pub mod invariants;
 pub mod journal;
 pub mod network;
 pub mod observer;
+pub mod placement;
 pub mod plan;
 pub mod process;
 pub mod search;

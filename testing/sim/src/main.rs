@@ -2,6 +2,8 @@
 #![allow(clippy::print_stdout, reason = "a command prints its results")]
 #![allow(clippy::print_stderr, reason = "a command prints its errors")]
 
+mod placement_command;
+
 use clap::{Args, Parser, Subcommand};
 use rdb_sim::bugs::Bug;
 use rdb_sim::search::{self, Limits, record_next, resume_from, search, shrink};
@@ -128,6 +130,8 @@ enum Command {
         #[arg(long)]
         logs: bool,
     },
+    /// Run stores in three zones whose regions move and split. Exits with 1 if a seed fails.
+    Placement(placement_command::Arguments),
     /// For each planted bug, find the first seed that fails with it and passes without it. Exits with 1 if any bug
     /// is missed.
     Bugs {
@@ -288,6 +292,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             }
             Ok(code(found.failed.is_empty() && covered_enough))
         }
+        Command::Placement(arguments) => arguments.run().map(code),
         Command::Speed => {
             let began = Instant::now();
             let report = run(&RunOptions::steady())?;

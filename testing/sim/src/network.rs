@@ -196,6 +196,13 @@ impl Network {
         self.0.state.lock().weather = weather;
     }
 
+    /// Delivers a copy of an earlier request, whose sender no longer waits for the response.
+    pub(crate) fn replay(&self, envelope: Envelope) {
+        let (from, to, lane) = (envelope.from, envelope.to, envelope.lane);
+        let deadline = Instant::now() + Duration::from_secs(1);
+        self.post(Event::Request { envelope, deadline, reply: None }, from, to, lane, false);
+    }
+
     /// Returns the peer transport for store `me`.
     pub fn transport(&self, me: StoreId) -> Arc<SimTransport> {
         Arc::new(SimTransport { me, network: self.clone() })
@@ -464,6 +471,13 @@ pub fn kind(body: &peer_request::Body) -> &'static str {
         Body::FetchOrigins(_) => "fetch-origins",
         Body::ReadRegion(_) => "read-region",
         Body::ReadRequestIds(_) => "read-request-ids",
+        Body::HoldWrites(_) => "hold-writes",
+        Body::Backup(_) => "backup",
+        Body::Restore(_) => "restore",
+        Body::Forward(_) => "forward",
+        Body::NextPiece(_) => "next-piece",
+        Body::MoveLeader(_) => "move-leader",
+        Body::StoreHeartbeat(_) => "store-heartbeat",
     }
 }
 

@@ -39,6 +39,6 @@ pub enum Ended {
     Failed,
     /// An injected crash right after it sent a vote.
     AfterVote,
-    /// An injected crash when a step of a mode switch took effect.
+    /// An injected crash when a step of a mode switch took effect, or any in a run with placement.
     AtStep,
 }

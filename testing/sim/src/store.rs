@@ -7,7 +7,6 @@ use crate::clock::MachineClock;
 use crate::disk::{Disk, SimDiskSpace};
 use crate::network::{Endpoint, Network};
 use crate::process::{Ended, Process};
-use crate::switch_observer::SwitchObserver;
 use crate::trace::Trace;
 use parking_lot::Mutex;
 use rdb_proto::raft::ConflictRow;
@@ -20,11 +19,17 @@ use rdb_server::store::recovery::Survivor;
 use rdb_server::store::reload::NewConfig;
 use rdb_server::store::{self, StoreCore, StoreSetup};
 use rdb_storage::Committer;
-use rdb_storage::{Family, View};
+use rdb_storage::{Engine, Family, View};
 use rdb_types::{Mode, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
+
+/// Sees the batches that stores write.
+pub trait EngineObserver {
+    /// Wraps the engine of a process of `store`.
+    fn engine(&self, store: StoreId, inner: Arc<dyn Engine>) -> Arc<dyn Engine>;
+}
 
 /// A store of the simulated cluster.
 pub struct SimStore {
@@ -126,7 +131,7 @@ impl SimStore {
         &mut self,
         network: &Network,
         bugs: &Bugs,
-        switches: &SwitchObserver,
+        observer: &dyn EngineObserver,
         trace: &Trace,
         ended: &mpsc::Sender<(StoreId, Ended)>,
     ) -> Result<(), store::StartError> {
@@ -141,7 +146,7 @@ impl SimStore {
             true => self.disk.journal.open(bugs)?,
             false => bugs.engine(id, self.disk.engine.clone()),
         };
-        let engine = switches.engine(id, engine);
+        let engine = observer.engine(id, engine);
         let stop = {
             let (network, tasks, ended) = (network.clone(), tasks.clone(), ended.clone());
             let is_stopped = is_stopped.clone();

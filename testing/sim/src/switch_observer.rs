@@ -14,6 +14,7 @@ use crate::invariants::{
 use crate::invariants::{old_times, promises_bind, sealed_linearizable, survives_seals};
 use crate::plan::Step;
 use crate::process::Process;
+use crate::store::EngineObserver;
 use crate::trace::Trace;
 use crate::workload::merging::KEY_PREFIX;
 use crate::workload::requests::number_of;
@@ -77,15 +78,16 @@ pub struct SwitchObserver {
     observations: Arc<Mutex<Observations>>,
 }
 
+impl EngineObserver for SwitchObserver {
+    fn engine(&self, store: StoreId, inner: Arc<dyn Engine>) -> Arc<dyn Engine> {
+        Arc::new(ObservedEngine { store, inner, observer: self.clone() })
+    }
+}
+
 impl SwitchObserver {
     /// Creates an observer that reports violations to `findings` and switch steps to `trigger`.
     pub fn new(findings: Findings, trace: Trace, trigger: Arc<CrashTrigger>) -> SwitchObserver {
         SwitchObserver { findings, trace, trigger, observations: Arc::default() }
-    }
-
-    /// Wraps the engine of `store`, so that its writes are observed.
-    pub fn engine(&self, store: StoreId, inner: Arc<dyn Engine>) -> Arc<dyn Engine> {
-        Arc::new(ObservedEngine { store, inner, observer: self.clone() })
     }
 
     /// Records the descriptors of a store's regions.

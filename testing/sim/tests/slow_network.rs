@@ -1,6 +1,9 @@
 //! Tests clusters with default timers on slow and pausing networks, on simulated time.
 #![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
+#[path = "slow_network/sleeping.rs"]
+mod sleeping;
+
 use bytes::Bytes;
 use futures::future::join_all;
 use rdb_proto::convert::mode_to_wire;

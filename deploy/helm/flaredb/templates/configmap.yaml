@@ -7,5 +7,6 @@ metadata:
 data:
   replicas: {{ int .Values.replicas | quote }}
   addresses: {{ include "flaredb.addresses" . | quote }}
+  zones: {{ join " " .Values.zone.byOrdinal | quote }}
   tls: {{ ne (include "flaredb.tlsSecret" .) "" | quote }}
   flaredb.toml: {{ toJson .Values.config }}

@@ -78,6 +78,12 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            - name: POD_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['{{ .Values.zone.podLabel }}']"}
+            - name: ZONES
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}, key: zones}
             - name: DATA_DIR
               value: /var/lib/flaredb/store
             - name: REPLICAS

@@ -30,6 +30,7 @@ type Response = Result<StreamAppendResult<TypeConfig>, RpcError>;
 /// The heartbeats in flight to one follower. openraft creates one for each term of leadership.
 pub(super) struct Heartbeats {
     elected_at: Instant,
+    sent_at: Option<Instant>,
     /// The number of the latest heartbeat.
     latest: u64,
     /// Each yields its number, when it was sent and its response.
@@ -38,7 +39,12 @@ pub(super) struct Heartbeats {
 
 impl Heartbeats {
     pub(super) fn new() -> Heartbeats {
-        Heartbeats { elected_at: Instant::now(), latest: 0, in_flight: FuturesUnordered::new() }
+        Heartbeats {
+            elected_at: Instant::now(),
+            sent_at: None,
+            latest: 0,
+            in_flight: FuturesUnordered::new(),
+        }
     }
 
     /// Sends a heartbeat and returns its response. After `prefer_own`, the response to an earlier
@@ -51,6 +57,10 @@ impl Heartbeats {
         prefer_own: Duration,
     ) -> Response {
         let (timers, now) = (outbound.settings.election, Instant::now());
+        if self.sent_at.is_some_and(|at| now - at < outbound.quorum.min_heartbeat_interval(to)) {
+            return Err(unreachable_error("this learner needs no heartbeat yet"));
+        }
+        self.sent_at = Some(now);
         let timeout = timers.response_timeout();
         self.latest += 1;
         let own_number = self.latest;

@@ -338,7 +338,12 @@ impl Cluster {
         let config = raft_config("test", &self.settings).unwrap();
         let raft = RaftOf::new(id, config, network.clone(), log, Adapter(machine)).await.unwrap();
         tokio::spawn(monitor_quorum(raft.metrics(), view, dead.clone()));
-        let handler = Handler(Inbound::new(raft.clone(), REGION, self.spool.clone()));
+        let handler = Handler(Inbound::new(
+            raft.clone(),
+            REGION,
+            self.spool.clone(),
+            network.sleep().clone(),
+        ));
         self.net.state.lock().handlers.insert(store_id(id), Arc::new(handler));
         self.stores.insert(id, Store { raft, network, disk: writer, dead });
     }

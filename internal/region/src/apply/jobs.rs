@@ -18,7 +18,7 @@ impl Applier<'_> {
         op: &WriteOp,
         (timestamp, time): (Timestamp, Timestamp),
     ) -> Result<Result<Applied, Error>, StorageError> {
-        let (region, namespace) = (self.state.id(), NamespaceId(op.namespace_id));
+        let (region, namespace) = (self.state.home(), NamespaceId(op.namespace_id));
         for job in &op.jobs {
             if self.state.ids.contains(self.view, &self.fresh_ids, (region, namespace), &job.id)? {
                 let revision = self.state.revision;

@@ -22,7 +22,7 @@ impl Applier<'_> {
         &mut self,
         report: &raft::QuarantineWrites,
     ) -> Result<Answer, StorageError> {
-        let (region, namespace) = (self.state.id(), NamespaceId(report.namespace_id));
+        let (region, namespace) = (self.state.home(), NamespaceId(report.namespace_id));
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(refuse(self.missing_namespace_error(namespace)));
         };
@@ -77,7 +77,7 @@ impl Applier<'_> {
         &mut self,
         remove: &raft::RemoveQuarantined,
     ) -> Result<Answer, StorageError> {
-        let (region, namespace) = (self.state.id(), NamespaceId(remove.namespace_id));
+        let (region, namespace) = (self.state.home(), NamespaceId(remove.namespace_id));
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(refuse(self.missing_namespace_error(namespace)));
         };
@@ -112,7 +112,7 @@ impl Applier<'_> {
         key: &Bytes,
         timestamp: u64,
     ) -> Result<(), StorageError> {
-        let region = self.state.id();
+        let region = self.state.home();
         self.local_state_of(namespace)?;
         let rows = self.conflicts.of_key(self.view, region, namespace, key)?;
         for row in rows.iter().filter(|row| row.timestamp == timestamp) {

@@ -36,7 +36,7 @@ const MAX_REMOVAL_NOTES: u64 = 1 << 18;
 impl Applier<'_> {
     pub(super) fn switch(&mut self, step: &SwitchStep) -> Result<Answer, StorageError> {
         let namespace = NamespaceId(step.namespace_id);
-        let (region, members) = (self.state.id(), self.state.members());
+        let (region, members) = (self.state.home(), self.state.members());
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(refuse(not_installed(region, namespace)));
         };
@@ -68,6 +68,10 @@ impl Applier<'_> {
         let (Some(store), Some(missing)) = (store, stores_from_wire(&retire.accept_missing)) else {
             return refuse(Error::invalid("store_id", "invalid store id"));
         };
+        let members_index = self.state.membership.log_id().map_or(0, |id| id.index);
+        if retire.members_index.is_some_and(|index| index != members_index) {
+            return refuse(Error::invalid("members_index", "the members have changed since"));
+        }
         let is_new = self.state.retired.insert(store);
         for (namespace, state) in &mut self.state.namespaces {
             if state.mode == Mode::Eventual && (is_new || state.fence_due.is_some()) {
@@ -115,7 +119,7 @@ impl Applier<'_> {
 
     /// Takes a namespace's records over from the local eventual writer, which holds exactly the sealed writes.
     fn seal(&mut self, namespace: NamespaceId, seal: &raft::Seal) -> Result<(), StorageError> {
-        let (region, me, members) = (self.state.id(), self.me, self.state.members());
+        let (region, me, members) = (self.state.home(), self.me, self.state.members());
         let local_state = self.local_state_of(namespace)?.clone();
         let Some(state) = self.state.namespaces.get_mut(&namespace) else {
             return Ok(());
@@ -179,7 +183,7 @@ impl Applier<'_> {
         match self.local_states.entry(namespace) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
-                let local_state = EventualState::load(self.state.id(), namespace, self.view)?;
+                let local_state = EventualState::load(self.state.home(), namespace, self.view)?;
                 Ok(entry.insert(local_state))
             }
         }
@@ -187,7 +191,7 @@ impl Applier<'_> {
 
     /// Records when a key was removed, so that restoring an older quarantined write does not silently resurrect it.
     pub(super) fn note_removal(&mut self, global: &GlobalKey, at: (Epoch, Timestamp)) {
-        let region = self.state.id();
+        let region = self.state.home();
         let Some(state) = self.state.namespaces.get_mut(&global.namespace()) else {
             return;
         };
@@ -204,7 +208,7 @@ impl Applier<'_> {
     /// Removes a bounded number of dead records from the last eventual period. A strong namespace already treats them
     /// as absent.
     pub(super) fn sweep(&mut self) -> Result<(), StorageError> {
-        let (region, mut budget) = (self.state.id(), SWEPT_PER_BATCH);
+        let (region, mut budget) = (self.state.home(), SWEPT_PER_BATCH);
         let unswept: Vec<NamespaceId> = self.state.unswept.iter().copied().collect();
         for namespace in unswept {
             if !self.state.is_strong(namespace) {
@@ -235,7 +239,7 @@ impl Applier<'_> {
 
     /// Sweeps one dead record, and returns the number of bytes read.
     fn sweep_one(&mut self, row: Bytes, global: Bytes) -> Result<usize, StorageError> {
-        let region = self.state.id();
+        let region = self.state.home();
         let global = GlobalKey::from_bytes(global).ok_or_else(|| {
             StorageError::corruption(format!("a dead record of region {region}"), "no key")
         })?;

@@ -27,6 +27,7 @@ impl Region {
             start: GlobalKey::namespace_start(NamespaceId::DEFAULT),
             end: Bytes::new(),
             generation: 1,
+            ..Default::default()
         };
         let mut region =
             Region { engine: MemoryEngine::new(), state: RegionState::empty(descriptor) };
@@ -374,5 +375,6 @@ proptest! {
 
 mod collections;
 mod restore;
+mod split;
 mod switch;
 mod txn;

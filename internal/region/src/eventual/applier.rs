@@ -39,6 +39,8 @@ use super::tail::OwnEntry;
 use crate::change::{At, Change, Kind as ChangeKind};
 use crate::layout as rows;
 use crate::layout::eventual as layout;
+use crate::layout::owned::Runs;
+use crate::machine::SummaryCell;
 use crate::request_ids::{FreshIds, IdTable, IdentifiedWrite};
 use crate::sweep;
 use crate::txn::{self, Entries};
@@ -115,6 +117,7 @@ pub struct EventualApplier<'a> {
     ids: IdTable,
     /// The request id table of the region's Raft log.
     log_ids: Option<IdTable>,
+    cell: Option<&'a SummaryCell>,
     batch: WriteBatch,
     /// Records that the batch changes.
     fresh: HashMap<GlobalKey, Option<Record>>,
@@ -162,7 +165,7 @@ fn corrupt(region: RegionId, what: &str, why: impl std::fmt::Display) -> Storage
 }
 
 impl<'a> EventualApplier<'a> {
-    /// A batch over the rows of `view`.
+    /// A batch over the rows of `view`. `region` is the home id.
     pub fn new(
         me: StoreId,
         region: RegionId,
@@ -176,6 +179,7 @@ impl<'a> EventualApplier<'a> {
             states: BTreeMap::new(),
             ids,
             log_ids: None,
+            cell: None,
             batch: WriteBatch::new(),
             fresh: HashMap::default(),
             fresh_rows: BTreeMap::new(),
@@ -192,6 +196,11 @@ impl<'a> EventualApplier<'a> {
             conflicts_found: 0,
             changes: Vec::new(),
         }
+    }
+
+    /// Names the replica, which may share its home with others.
+    pub fn within(&mut self, cell: &'a SummaryCell) {
+        self.cell = Some(cell);
     }
 
     /// Also looks up request ids in the Raft log's table, for namespaces that have switched modes.
@@ -435,7 +444,8 @@ impl<'a> EventualApplier<'a> {
         // the original's.
         self.ids_changed = true;
         let region = layout::with_top_bit(self.region);
-        self.ids.rotate_generation(&mut self.batch, region, now, retention_ms);
+        let owned = || self.cell.map_or_else(|| Runs::except([]), SummaryCell::id_runs);
+        self.ids.rotate_generation(&mut self.batch, (region, owned), now, retention_ms);
     }
 
     /// Merges two plain records of a key.
@@ -537,7 +547,8 @@ impl<'a> EventualApplier<'a> {
             state.write_row(self.region, *namespace, &mut self.batch);
         }
         if self.ids_changed {
-            write_ids(&self.ids, self.region, &mut self.batch);
+            let region = self.cell.map_or(self.region, |cell| RegionId(cell.descriptor().id));
+            write_ids(&self.ids, region, &mut self.batch);
         }
         AppliedBatch {
             batch: self.batch,

@@ -184,7 +184,12 @@ fn late_writes_do_not_expire_recent_request_ids() {
         IdTable { started_ms: NOW_MS, count: MAX_IDS_PER_GENERATION, ..IdTable::default() };
     let mut rotate = |ms_ago| {
         let now = Timestamp::pack(NOW_MS - ms_ago, 0, store(1));
-        ids.rotate_generation(&mut WriteBatch::new(), REGION, now, RETENTION_MS);
+        ids.rotate_generation(
+            &mut WriteBatch::new(),
+            (REGION, || crate::layout::owned::Runs::except([])),
+            now,
+            RETENTION_MS,
+        );
         ids.generation
     };
     assert_eq!(rotate(10 * RETENTION_MS), 1);

@@ -216,6 +216,10 @@ impl Ring {
         self.held.retain(|(held, _)| *held != batch);
     }
 
+    pub(crate) fn release_all(&mut self) {
+        self.held.clear();
+    }
+
     /// Appends a change.
     pub fn push(&mut self, change: Change) {
         self.bytes += change.bytes();

@@ -321,6 +321,15 @@ fn memory_is_bounded_whatever_is_written() {
         history.applied(head(index + 1, index), states(9).into_iter(), vec![small]);
     }
     assert_eq!(history.oldest(NamespaceId(9)).unwrap().revision, 89);
+
+    history.limit_bytes(1 << 20, 10 << 20);
+    assert!(history.bytes() <= 1 << 20);
+    assert_eq!(history.oldest(NamespaceId(9)).unwrap().revision, 89, "the largest give way");
+    for index in 100..110 {
+        let changes = vec![(NamespaceId(7), big(index))];
+        history.applied(head(index + 1, index), states(7).into_iter(), changes);
+    }
+    assert!((8 << 20..=10 << 20).contains(&history.bytes()));
 }
 
 /// A replica whose history starts at entry `began` and retains `max_changes` changes.

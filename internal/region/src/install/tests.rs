@@ -15,6 +15,7 @@ fn descriptor() -> RegionDescriptor {
         start: GlobalKey::namespace_start(NamespaceId::DEFAULT),
         end: Bytes::new(),
         generation: 1,
+        ..Default::default()
     }
 }
 
@@ -50,6 +51,8 @@ fn region(records: u8, filled_with: u8, last: LogId) -> Arc<MemoryEngine> {
         ..Default::default()
     };
     batch.put(Family::Region, layout::region(RegionId(2)), row.encode_to_vec());
+    let key = layout::region_namespace(RegionId(2), NamespaceId::DEFAULT);
+    batch.put(Family::Region, key, NamespaceState::new(Mode::Strong).to_row().encode_to_vec());
     engine.write(&batch).unwrap();
     engine.sync().unwrap();
     engine
@@ -274,4 +277,29 @@ async fn an_interrupted_install_without_its_snapshot_fails_to_open() {
     engine.write(&batch).unwrap();
     let Err(error) = open(&engine, &MemorySpool::default()).await else { panic!("it opened") };
     assert!(error.to_string().contains("Never use an older copy"), "{error}");
+}
+
+#[tokio::test]
+async fn a_snapshot_that_shows_a_split_leaves_the_namespace_to_the_child() {
+    let is_record = |row: &&(Family, Bytes, Bytes)| row.0 == Family::Data;
+    for (voters, is_member) in [(vec![1, 2], true), (vec![2, 3], false)] {
+        let (engine, source) = (region(2, b'o', log_id(1, 7)), region(0, b'n', log_id(2, 90)));
+        let split =
+            raft::Split { namespace_id: 1, child_id: 5, index: 50, voters, ..Default::default() };
+        let row = raft::RegionNamespaceRow { split: Some(split), ..Default::default() };
+        let mut batch = WriteBatch::new();
+        let key = layout::region_namespace(RegionId(2), NamespaceId::DEFAULT);
+        batch.put(Family::Region, key, row.encode_to_vec());
+        source.write(&batch).unwrap();
+
+        let mut machine = open(&engine, &MemorySpool::default()).await.unwrap();
+        install(&mut machine, &meta(log_id(2, 90)), frozen(&source)).await.unwrap();
+        assert!(machine.cell().with(|it| it.namespaces.is_empty() && it.splits.len() == 1));
+        let records = rows(engine.as_ref()).iter().filter(is_record).count();
+        let stored = replicas::load(engine.as_ref(), RegionId(5)).unwrap();
+        let child = RegionState::load(crate::placement::descriptor(5, 2), engine.as_ref()).unwrap();
+        let found =
+            (records, stored.map(|row| row.min_index), child.namespaces.len(), child.applied);
+        assert_eq!(found, if is_member { (2, Some(50), 1, None) } else { (0, None, 0, None) });
+    }
 }

@@ -2,13 +2,14 @@
 
 use crate::change::Change;
 use crate::history::History;
-use crate::history::ring::Head;
+use crate::history::ring::{Head, Ring};
+use crate::layout::owned::Runs;
 use crate::state::{NamespaceState, Pause, RegionState, Summary};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rdb_proto::raft::RegionDescriptor;
 use rdb_runtime::watch;
 use rdb_types::NamespaceId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -19,6 +20,10 @@ pub struct SummaryCell {
     applied: watch::Sender<u64>,
     owner: tokio::sync::Mutex<()>,
     history: History,
+    /// The changes of namespaces that were split off, until their children open.
+    bequests: Mutex<BTreeMap<NamespaceId, Ring>>,
+    /// Whether the state machine has been dropped.
+    has_stopped: watch::Sender<bool>,
 }
 
 impl SummaryCell {
@@ -38,6 +43,8 @@ impl SummaryCell {
             applied,
             owner: tokio::sync::Mutex::new(()),
             history,
+            bequests: Mutex::default(),
+            has_stopped: watch::channel(false).0,
         }
     }
 
@@ -55,6 +62,46 @@ impl SummaryCell {
     /// The region's recent changes.
     pub fn history(&self) -> &History {
         &self.history
+    }
+
+    /// Takes over the watch history that the parent on this store kept until the split. Call it before applying entries.
+    pub fn inherit(&self, parent: &SummaryCell) {
+        for namespace in self.with(|summary| Vec::from_iter(summary.namespaces.keys().copied())) {
+            let split_index = parent.with(|it| it.splits.get(&namespace).map(|split| split.index));
+            let ring = parent.bequests.lock().remove(&namespace);
+            // A replica that begins later lacks the changes in between.
+            if let Some(ring) = ring.filter(|_| split_index == Some(self.applied_index())) {
+                self.history.adopt(namespace, ring);
+            }
+        }
+    }
+
+    /// Ends all reads, eventual writes and watches, before the replica is deleted.
+    pub async fn close(&self) {
+        let _owner = self.lock_owner().await;
+        let namespaces = {
+            let mut summary = self.summary.write();
+            (summary.is_closed, summary.installs) = (true, summary.installs + 2);
+            summary.resync_reason = Some("the replica is being deleted".to_owned());
+            Vec::from_iter(summary.namespaces.keys().copied())
+        };
+        self.history.drop_namespaces(namespaces.iter());
+        // Wakes the requests that wait for a seal or a session.
+        self.applied.send_if_modified(|_| true);
+    }
+
+    /// Resolves once the state machine has been dropped, and so writes nothing more.
+    pub async fn stopped(&self) {
+        let mut has_stopped = self.has_stopped.subscribe();
+        while !*has_stopped.borrow() && has_stopped.changed().await.is_ok() {}
+    }
+
+    pub(super) fn record_stop(&self) {
+        self.has_stopped.send_if_modified(|it| !std::mem::replace(it, true));
+    }
+
+    pub(crate) fn id_runs(&self) -> Runs {
+        self.with(|it| crate::apply::split::id_runs(&self.descriptor, &it.namespaces, &it.splits))
     }
 
     /// Returns a receiver of the applied index.
@@ -119,6 +166,10 @@ impl SummaryCell {
                     summary.namespaces.remove(namespace);
                     summary.pauses.remove(namespace);
                     summary.dropped.insert(*namespace, *dropped);
+                } else if let Some(split) = state.splits.get(namespace) {
+                    summary.namespaces.remove(namespace);
+                    summary.pauses.remove(namespace);
+                    summary.splits.insert(*namespace, split.clone());
                 } else if let Some(namespace_state) = state.namespaces.get(namespace) {
                     let is_paused = namespace_state.sealing.is_some();
                     track_pause(&mut summary, *namespace, is_paused);
@@ -132,6 +183,9 @@ impl SummaryCell {
         let touched_ids = touched.iter();
         self.history
             .drop_namespaces(touched_ids.filter(|namespace| state.dropped.contains_key(namespace)));
+        for namespace in touched.iter().filter(|namespace| state.splits.contains_key(namespace)) {
+            self.bequests.lock().extend(self.history.take(*namespace).map(|it| (*namespace, it)));
+        }
         self.announce(state);
     }
 
@@ -152,7 +206,9 @@ impl SummaryCell {
         let mut summary = self.summary.write();
         let installs = summary.installs + 1;
         let pauses = std::mem::take(&mut summary.pauses);
-        *summary = Summary { installs, pauses, ..state.summary() };
+        let is_closed = summary.is_closed;
+        let resync_reason = summary.resync_reason.take().filter(|_| is_closed);
+        *summary = Summary { installs, pauses, is_closed, resync_reason, ..state.summary() };
         for (namespace, namespace_state) in &state.namespaces {
             track_pause(&mut summary, *namespace, namespace_state.sealing.is_some());
         }

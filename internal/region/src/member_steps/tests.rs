@@ -17,8 +17,10 @@ fn three_voters() -> (MetaState, Region) {
         me: id(1),
         health: ids.iter().map(|id| (*id, Health::CaughtUp)).collect(),
         members: Members { voters: ids.clone(), all: ids },
+        last_change: None,
         is_joint: false,
         is_sealing: false,
+        has_eventual: false,
         retired: BTreeSet::new(),
         fences_due: Vec::new(),
         data_replicas: None,
@@ -103,4 +105,60 @@ fn a_leaving_store_hands_over_the_meta_region_without_waiting_for_the_data_regio
     assert!(wait_reason(&tables, &region, 3).contains("data regions"));
     set(&mut tables, 1, MemberState::Leaving);
     assert_eq!(next(&tables, &region).step, Some(Step::TransferLeader(id(2))));
+}
+
+/// The plan of region 3 moves the replica of store `from` to store 4.
+fn planned_move(from: u32) -> (MetaState, Region) {
+    use crate::placement::Role;
+    let (mut tables, mut region) = three_voters();
+    set(&mut tables, 4, MemberState::Up);
+    let members = (1..=4).map(|store_id| {
+        let role = if store_id == from { Role::Leaving } else { Role::Voter };
+        rdb_proto::raft::PlannedReplica { store_id, role: role.into(), ..Default::default() }
+    });
+    let plan = rdb_proto::raft::RegionPlan {
+        replicas: 3,
+        members: members.collect(),
+        ..Default::default()
+    };
+    tables.plans.insert(rdb_types::RegionId(3), plan);
+    region.has_eventual = true;
+    (tables, region)
+}
+
+fn planned_step(tables: &MetaState, region: &Region) -> Option<Step> {
+    planned::next(tables, rdb_types::RegionId(3), region).step
+}
+
+#[test]
+fn a_move_exchanges_the_voters_and_removes_the_old_one_only_with_its_help() {
+    let (tables, mut region) = planned_move(3);
+    assert_eq!(planned_step(&tables, &region), Some(Step::AddLearner(id(4))));
+    region.members.all.insert(id(4));
+    assert_eq!(planned_step(&tables, &region), None);
+    region.health.insert(id(4), Health::CaughtUp);
+    region.health.remove(&id(3));
+    assert_eq!(planned_step(&tables, &region), Some(Step::Exchange { from: id(3), to: id(4) }));
+    region.members.voters = [1, 2, 4].map(id).into();
+    assert_eq!(planned_step(&tables, &region), None, "a dead store stays a learner");
+    region.health.insert(id(3), Health::CaughtUp);
+    assert_eq!(planned_step(&tables, &region), Some(Step::Retire(id(3))));
+    region.retired.insert(id(3));
+    region.fences_due.push(BTreeSet::new());
+    assert_eq!(planned_step(&tables, &region), None);
+    region.fences_due.clear();
+    region.health.insert(id(3), Health::Unreported);
+    assert_eq!(planned_step(&tables, &region), None);
+    region.health.insert(id(3), Health::CaughtUp);
+    assert_eq!(planned_step(&tables, &region), Some(Step::RemoveLearner(id(3))));
+    region.members.all.remove(&id(3));
+    assert_eq!(planned_step(&tables, &region), Some(Step::RecordRemoval(id(3))));
+}
+
+#[test]
+fn a_leader_that_moves_hands_over_first() {
+    let (tables, mut region) = planned_move(1);
+    region.members.all.insert(id(4));
+    region.health.insert(id(4), Health::CaughtUp);
+    assert_eq!(planned_step(&tables, &region), Some(Step::TransferLeader(id(2))));
 }

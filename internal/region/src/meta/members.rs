@@ -17,7 +17,7 @@ use crate::members::stores_from_wire;
 use rdb_proto::raft::change_member::{Add, Change, Leave};
 use rdb_proto::raft::{self, MemberState, StoreRow};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{NamespaceId, Reason, StoreId};
+use rdb_types::{Reason, StoreId};
 use std::collections::BTreeSet;
 
 const ALL_IDS_USED: &str = "all ids are used, so restore a backup into a new cluster";
@@ -80,8 +80,19 @@ impl MetaState {
         let (id, mut rows) = (store_id(command.store_id)?, Rows::new());
         let row = match &command.change {
             Some(Change::Add(add)) => self.added(id, add, &mut rows)?,
-            Some(Change::Leave(leave)) => self.leaving(id, leave)?,
-            Some(Change::SetRole(role)) => self.with_role(id, role.non_voting)?,
+            Some(Change::Leave(leave)) => {
+                let row = self.leaving(id, leave)?;
+                // A dead store is no replica already.
+                if !is_abandoned(id, &row) {
+                    self.check_replicas_without(id)?;
+                }
+                row
+            }
+            Some(Change::SetRole(role)) if role.non_voting => {
+                self.check_replicas_without(id)?;
+                self.with_role(id, true)?
+            }
+            Some(Change::SetRole(_)) => self.with_role(id, false)?,
             Some(Change::Activate(_)) => {
                 let mut row = self.member(id)?.clone();
                 if row.state() == MemberState::Joining {
@@ -101,6 +112,9 @@ impl MetaState {
         };
         if self.member(id).ok() != Some(&row) {
             self.put_store(&mut rows, id, row);
+        }
+        if self.removed.contains_key(&id) {
+            self.forget_store(&mut rows, id);
         }
         Ok(rows)
     }
@@ -135,6 +149,11 @@ impl MetaState {
         let member = joining_member(add);
         if self.has_joined(&member)? {
             return self.member(id).cloned();
+        }
+        let store = add.request.as_ref().and_then(|request| request.store.as_ref());
+        let wire_minor = store.map_or(0, |store| store.wire_minor);
+        if self.placement().is_some() && wire_minor < rdb_proto::WIRE_MINOR_PLACEMENT {
+            return Err(refused("this cluster uses placement: upgrade the new store first".into()));
         }
         self.remove_replaced(add, rows)?;
         if let Some((owner, _)) = self.stores_at(&member.address).next() {
@@ -239,52 +258,6 @@ impl MetaState {
             "store {without} is the last voter: add or promote another store first"
         )))
     }
-
-    /// Makes the survivor the only member of a new cluster, and adds what its data regions know and these tables lack.
-    pub(crate) fn recover(&mut self, command: &raft::RecoverCluster) -> Result<Rows, Error> {
-        let mut cluster = self.cluster.clone().ok_or_else(not_initialised)?;
-        let mut rows = Rows::new();
-        for member in &command.known {
-            let id = store_id(member.store_id)?;
-            if self.member(id).is_err() {
-                let member = Some(member.clone());
-                let row = StoreRow { member, ..StoreRow::default() };
-                self.stores.insert(id, row);
-            }
-        }
-        for (id, mut row) in self.stores.clone() {
-            row.accept_missing.clear();
-            if u32::from(id.get()) == command.survivor {
-                row.set_state(MemberState::Up);
-                (row.non_voting, row.never_served, row.silent_since_ms) = (false, false, 0);
-            } else {
-                row.set_state(MemberState::Removed);
-                row.accept_missing.push(u32::from(id.get()));
-            }
-            self.put_store(&mut rows, id, row);
-        }
-        for in_data_regions in &command.namespaces {
-            let known = self.namespaces.get(&NamespaceId(in_data_regions.id));
-            if known.is_some_and(|row| {
-                row.deleted || (row.attempt >= in_data_regions.attempt && !in_data_regions.dropped)
-            }) {
-                continue;
-            }
-            let mut row = known.cloned().unwrap_or_else(|| raft::NamespaceRow {
-                id: in_data_regions.id,
-                name: format!("recovered-{}", in_data_regions.id),
-                ..raft::NamespaceRow::default()
-            });
-            (row.mode, row.target, row.deleted) =
-                (in_data_regions.mode, in_data_regions.mode, in_data_regions.dropped);
-            (row.attempt, row.settled_attempt) = (in_data_regions.attempt, in_data_regions.attempt);
-            self.put_namespace(&mut rows, row);
-            cluster.next_namespace_id = cluster.next_namespace_id.max(in_data_regions.id + 1);
-        }
-        cluster.cluster_id.clone_from(&command.cluster_id);
-        self.put_cluster(&mut rows, cluster);
-        Ok(rows)
-    }
 }
 
 fn joining_member(add: &Add) -> raft::Member {
@@ -301,6 +274,7 @@ fn joining_row(id: StoreId, add: &Add) -> StoreRow {
         wire_minor: store.wire_minor,
         version: store.version,
         http_address: store.http_address,
+        zone: store.zone,
         registered: true,
         state: MemberState::Joining.into(),
         non_voting: request.non_voting,

@@ -27,6 +27,7 @@ fn descriptor() -> RegionDescriptor {
         start: GlobalKey::namespace_start(NAMESPACE),
         end: Bytes::new(),
         generation: 1,
+        ..Default::default()
     }
 }
 

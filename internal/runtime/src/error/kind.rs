@@ -20,6 +20,8 @@ pub enum Kind {
     NeedsStrong,
     /// The operation needs a string, and the key holds a collection.
     WrongType,
+    /// This store's replica does not serve the namespace, or no longer does. Another store or region may.
+    Moved,
 }
 
 /// How a kind appears to clients and to other stores.
@@ -36,6 +38,7 @@ pub(super) struct Form {
 /// A kind without a row leaves this store as its plain reason. If rows share a marker, it decodes as the first.
 static FORMS: &[Form] = &[
     Form { kind: Kind::NotFound, marker: ("not_found", "true"), code: Code::NotFound, name: None },
+    Form { kind: Kind::Moved, marker: ("moved", "true"), code: Code::Unavailable, name: None },
     denial(Kind::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),
     denial(Kind::NoCredentials, Code::Unauthenticated, "UNAUTHENTICATED"),
     denial(Kind::PermissionDenied, Code::PermissionDenied, "PERMISSION_DENIED"),

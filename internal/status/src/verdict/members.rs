@@ -9,7 +9,15 @@ use rdb_types::RegionId;
 
 /// The stores that vote in the meta region.
 pub(super) fn voting(answer: &ClusterStatusResponse) -> impl Iterator<Item = &StoreSummary> {
-    let voters = voters(answer, RegionId::META.0);
+    voting_in(answer, RegionId::META.0)
+}
+
+/// The stores that vote in a region.
+pub(super) fn voting_in(
+    answer: &ClusterStatusResponse,
+    region: u64,
+) -> impl Iterator<Item = &StoreSummary> {
+    let voters = voters(answer, region);
     answer.stores.iter().filter(move |store| voters.contains(&name(store).0))
 }
 
@@ -22,7 +30,18 @@ fn join_flags(answer: &ClusterStatusResponse, id: u32) -> String {
     let seed = serving.map(name).min_by_key(|(other, _)| *other == id);
     let is_non_voting = answer.stores.iter().any(|store| name(store).0 == id && store.non_voting);
     let role = if is_non_voting { " --non-voting" } else { "" };
-    format!("--store-id {unused} --join {}{role}", seed.map_or("HOST:PORT", |(_, address)| address))
+    let zone = answer.stores.iter().find(|store| name(store).0 == id).map_or("", |it| &it.zone);
+    let zone = match zone {
+        "" => String::new(),
+        _ if zone.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) => {
+            format!(" --zone={zone}")
+        }
+        _ => " --zone ZONE".to_owned(),
+    };
+    format!(
+        "--store-id {unused} --join {}{role}{zone}",
+        seed.map_or("HOST:PORT", |(_, address)| address)
+    )
 }
 
 /// Advice for replacing dead store `id`.

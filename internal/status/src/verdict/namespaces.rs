@@ -4,8 +4,7 @@
 
 use super::STUCK_MS;
 use crate::lag;
-use crate::text::age;
-use crate::text::mode;
+use crate::text::{age, mode, stores as named};
 use crate::view::{Switch, name, total};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::raft::NamespaceRow;
@@ -62,13 +61,6 @@ impl Kind {
             Kind::Conflicts => "namespaces with conflicts: `flaredb conflicts NAME`",
         }
     }
-}
-
-/// Formats ids as `store 3` or `stores 1, 2`.
-fn named(stores: &[u32]) -> String {
-    let ids: Vec<String> = stores.iter().map(u32::to_string).collect();
-    let noun = if stores.len() == 1 { "store" } else { "stores" };
-    format!("{noun} {}", ids.join(", "))
 }
 
 /// Picks the singular or plural form.

@@ -170,7 +170,13 @@ impl Contents {
         let skipped = self.header.skipped_namespaces.iter();
         let skipped = skipped
             .map(|name| format!("namespace {name:?} was being restored, and is not in the backup"));
-        missed.into_iter().chain(skipped).collect()
+        let absent = self.header.absent_namespaces.iter().map(|name| {
+            format!("namespace {name:?} had no replica on that store, and is not in the backup")
+        });
+        let times =
+            "the strong namespaces are in several regions, and are not from one point in time";
+        let times = self.header.spans_times.then(|| times.to_owned());
+        missed.into_iter().chain(times).chain(skipped).chain(absent).collect()
     }
 
     pub(super) fn text(&self) -> String {
@@ -203,6 +209,7 @@ impl Contents {
                 "collections": summary.collections.to_string(),
                 "bytes": summary.bytes.to_string(),
                 "conflicts": summary.conflicts.to_string(),
+                "replicas": summary.namespace.replicas,
             })
         });
         json!({
@@ -214,6 +221,7 @@ impl Contents {
             "stale": self.header.stale_store != 0,
             "missed_stores": self.header.missed_stores,
             "skipped_namespaces": self.header.skipped_namespaces,
+            "absent_namespaces": self.header.absent_namespaces,
             "namespaces": namespaces.collect::<Vec<_>>(),
         })
     }

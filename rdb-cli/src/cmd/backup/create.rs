@@ -82,8 +82,12 @@ impl Create {
     async fn start(&self, shared: &Shared) -> Result<(Client, BackupBlocks), Error> {
         let client = client_of_one_cluster(shared).await?;
         let only = Vec::from_iter(shared.given_namespace().map(str::to_owned));
-        let request =
-            CreateRequest { namespaces: only, stale: self.stale, max_format: format::VERSION };
+        let request = CreateRequest {
+            namespaces: only,
+            stale: self.stale,
+            max_format: format::VERSION,
+            accepts_absent: true,
+        };
         let blocks = client.start_backup(request).await?;
         Ok((client, blocks))
     }

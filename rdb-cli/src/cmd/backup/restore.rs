@@ -16,7 +16,7 @@ use clap::Args;
 use prost::Message;
 use rdb_client::Client;
 use rdb_proto::backup::{self, InspectResponse, Target, block::Kind, restore_request::Step};
-use rdb_proto::convert;
+use rdb_proto::{convert, kv, raft};
 use rdb_status::text::mode;
 use rdb_types::{Mode, Reason};
 use run::Run;
@@ -126,7 +126,7 @@ impl Restore {
                     Ok(block) => steps_of(block, batch_bytes).into_iter().map(Ok).collect(),
                     Err(error) => vec![Err(error)],
                 });
-            let restored = job.load(&client, steps).await;
+            let restored = job.load(&client, cluster.max_replicas, steps).await;
             let expired = restored.inspect_err(|_| {
                 exit::note(&format!("flaredb: the restore of {} did not finish; run the command again, or `flaredb backup restore --abort`", job.run.name));
             })?;
@@ -283,6 +283,13 @@ fn steps_of(block: Kind, max_bytes: usize) -> Vec<Step> {
     }
 }
 
+/// The number of replicas to ask for, or `None` for the cluster's default. `max_replicas` is 0 without placement.
+fn replicas_for(namespace: &backup::Namespace, max_replicas: u32) -> Option<u32> {
+    // It is created strong, but must get the default of an eventual namespace: all stores.
+    let default = (namespace.mode() == kv::Mode::Eventual).then_some(0);
+    namespace.replicas.or(default).filter(|_| max_replicas > 0).map(|it| it.min(max_replicas))
+}
+
 /// The restore of one namespace.
 struct Job<'c> {
     summary: &'c Summary,
@@ -307,16 +314,36 @@ impl Job<'_> {
     async fn load(
         &self,
         client: &Client,
+        max_replicas: u32,
         steps: impl Iterator<Item = Result<Step, Error>>,
     ) -> Result<u64, Error> {
         let (namespace, run) = (&self.summary.namespace, &self.run);
         let policies = convert::policies(namespace.policies.as_ref()).unwrap_or_default();
         let atomics = convert::atomics(namespace.policies.as_ref());
-        if convert::mode(run.target.mode).is_none() {
-            let mode = Some(Mode::Strong);
-            client
-                .create_namespace_with_atomics(&run.name, mode, policies.clone(), atomics)
-                .await?;
+        let replicas = replicas_for(namespace, max_replicas);
+        if let Some(wanted) = namespace.replicas.filter(|it| *it > max_replicas) {
+            let (name, why) = (
+                &run.name,
+                match max_replicas {
+                    0 => "gets one on every store, because this cluster has not enabled placement"
+                        .to_owned(),
+                    _ => format!("gets {max_replicas}, the number of voting stores"),
+                },
+            );
+            exit::note(&format!(
+                "flaredb: {name} had {wanted} replicas, and {why}; `flaredb ns update {name} --replicas {wanted}` changes that later"
+            ));
+        }
+        let exists = convert::mode(run.target.mode).is_some();
+        if !exists {
+            let policies = convert::policies_to_wire(&policies);
+            let request = raft::CreateNamespaceRequest {
+                name: run.name.clone(),
+                mode: convert::mode_to_wire(Mode::Strong),
+                policies: Some(raft::Policies { atomics: atomics.to_string(), ..policies }),
+                replicas,
+            };
+            client.create_namespace_from(request).await?;
         } else if !run.target.restoring {
             let existing = client.describe_namespace(&run.name).await?;
             if (existing.mode, &existing.policies) != (namespace.mode, &namespace.policies) {
@@ -328,7 +355,12 @@ impl Job<'_> {
         }
         let begin = backup::Begin { source: self.source, revision: namespace.revision };
         run.begin(client, begin).await?;
-        // The settings change after the records, so that an abort until then leaves them alone. They
+        // Before the records, so that few of them have to move.
+        let replicas = replicas.filter(|_| exists && namespace.replicas.is_some());
+        if let Some(replicas) = replicas.filter(|it| *it != run.target.replicas) {
+            client.set_replicas(&run.name, replicas, false).await?;
+        }
+        // The other settings change after the records, so that an abort until then leaves them alone. They
         // change before the conflicts, whose log they bound.
         let mut steps = steps.peekable();
         let is_records = |step: &Result<Step, Error>| !matches!(step, Ok(Step::Conflicts(_)));
@@ -337,7 +369,7 @@ impl Job<'_> {
         client.update_namespace(&run.name, policies).await?;
         client.set_atomics(&run.name, atomics).await?;
         if let Some(quota) = namespace.quota {
-            let request = rdb_proto::raft::SetQuota {
+            let request = raft::SetQuota {
                 namespace: run.name.clone(),
                 max_bytes: Some(quota.max_bytes),
                 max_keys: Some(quota.max_keys),

@@ -104,6 +104,9 @@ impl SetMode {
             cancel: self.cancel,
         };
         let mut changes = request_switch(client, &request).await.map_err(note_may_have_started)?;
+        if self.mode == Some(Mode::Eventual) && !self.cancel {
+            super::replicas::warn_of_switch(client, &self.name).await;
+        }
         if self.dry_run {
             return show_plan(shared, &mut changes).await;
         }

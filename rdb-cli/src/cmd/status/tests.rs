@@ -1,5 +1,7 @@
 //! Status output for healthy and unhealthy clusters.
 
+mod placement;
+
 use super::{document, exit_code, screen};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::raft::{

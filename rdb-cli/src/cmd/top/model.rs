@@ -6,13 +6,19 @@
 use crate::cmd::status::{clock, disk, memory};
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::convert;
+use rdb_proto::placement::{RegionInfo, RegionState};
 use rdb_proto::raft::{ServedRequests, StoreStatus};
-use rdb_status::lag;
 use rdb_status::text::{age, uptime};
 use rdb_status::verdict::Verdict;
 use rdb_status::view::{Region, keys, name, switches};
+use rdb_status::{lag, regions};
 use rdb_types::Mode;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+
+/// The numbers of stores and of regions on the screen.
+pub(super) const MAX_STORES: usize = 9;
+pub(super) const MAX_REGIONS: usize = 6;
 
 /// Operations per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -54,6 +60,7 @@ pub(crate) struct RegionRow {
     pub(crate) leader: u32,
     pub(crate) term: u64,
     pub(crate) quorum: bool,
+    pub(crate) state: RegionState,
     /// The number of entries that the slowest replica has yet to apply.
     pub(crate) lag: u64,
     pub(crate) waiting: u64,
@@ -81,8 +88,12 @@ pub(crate) struct Model {
     pub(crate) answered_by: u32,
     pub(crate) verdict: &'static str,
     pub(crate) findings: Vec<String>,
+    /// If there are more than [`MAX_STORES`], the unreachable ones first, then the busiest.
     pub(crate) stores: Vec<StoreRow>,
+    /// If there are more than [`MAX_REGIONS`], the worst first, then the busiest.
     pub(crate) regions: Vec<RegionRow>,
+    /// The number of regions in each state. Empty without placement.
+    pub(crate) region_summary: String,
     /// Switching namespaces first, then the busiest.
     pub(crate) namespaces: Vec<NamespaceRow>,
 }
@@ -103,14 +114,25 @@ impl Model {
                 Some((id, between(status(earlier)?, status(store)?)?))
             })
             .collect();
-        let regions: Vec<RegionRow> =
-            now.regions.iter().map(|region| region_row(now, region.id)).collect();
+        let mut all = regions::list(now);
+        let region_summary = now.placement.map(|_| regions::summary(&all)).unwrap_or_default();
+        all.retain(|region| region.state() != RegionState::Splitting);
+        let mut regions = Vec::from_iter(all.iter().map(|region| region_row(now, region)));
+        let mut stores =
+            Vec::from_iter(now.stores.iter().map(|it| store_row(it, &regions, &rates)));
+        if regions.len() > MAX_REGIONS {
+            regions.sort_by_key(|region| Reverse((region.state, region.waiting)));
+        }
+        if stores.len() > MAX_STORES {
+            stores.sort_by_key(|store| (store.up, Reverse(store.rates.map(|it| it.all() as u64))));
+        }
         Model {
             cluster: now.cluster_id.clone(),
             answered_by: now.answered_by,
             verdict: verdict.word(),
             findings: verdict.findings().cloned().collect(),
-            stores: now.stores.iter().map(|store| store_row(store, &regions, &rates)).collect(),
+            stores,
+            region_summary,
             namespaces: namespace_rows(now, &rates),
             regions,
         }
@@ -171,8 +193,8 @@ fn store_row(
     }
 }
 
-fn region_row(now: &ClusterStatusResponse, id: u64) -> RegionRow {
-    let view = Region::of(now, id);
+fn region_row(now: &ClusterStatusResponse, region: &RegionInfo) -> RegionRow {
+    let (id, view) = (region.id, Region::of(now, region.id));
     let reports = || rdb_status::view::reports(now, id).map(|(_, report)| report);
     let behind = reports().map(|report| view.applied.saturating_sub(report.applied_index));
     RegionRow {
@@ -180,6 +202,7 @@ fn region_row(now: &ClusterStatusResponse, id: u64) -> RegionRow {
         leader: view.leader,
         term: view.term,
         quorum: view.quorum,
+        state: region.state(),
         lag: behind.max().unwrap_or(0),
         waiting: reports().map(|report| report.waiting_writes).sum(),
     }

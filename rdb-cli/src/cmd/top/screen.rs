@@ -3,12 +3,13 @@
 //! Each section is truncated at its own bottom edge, and the verdict is always visible. A narrow
 //! terminal drops whole columns before it truncates any.
 
-use super::model::{Model, NamespaceRow, Rates, RegionRow, StoreRow};
+use super::model::{MAX_REGIONS, MAX_STORES, Model, NamespaceRow, Rates, StoreRow};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Paragraph, Row, Table};
+use rdb_status::regions::state_name;
 use std::ops::Range;
 
 /// Display state that is not part of the model.
@@ -33,15 +34,15 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, view: &ViewState) {
     let height = |rows: usize| u16::try_from(rows + 2).unwrap_or(u16::MAX);
     let [top, stores, regions, namespaces, keys] = Layout::vertical([
         Constraint::Length(u16::try_from(opening.len()).unwrap_or(u16::MAX)),
-        Constraint::Length(height(model.stores.len())),
-        Constraint::Length(height(model.regions.len().min(6))),
+        Constraint::Length(height(model.stores.len().min(MAX_STORES))),
+        Constraint::Length(height(model.regions.len().min(MAX_REGIONS))),
         Constraint::Min(3),
         Constraint::Length(1),
     ])
     .areas(frame.area());
     frame.render_widget(Paragraph::new(opening), top);
     frame.render_widget(store_table(&model.stores, width, paint), stores);
-    frame.render_widget(region_table(&model.regions, paint), regions);
+    frame.render_widget(region_table(model, paint), regions);
     // The title and the header take one line each.
     let visible_rows = usize::from(namespaces.height.saturating_sub(2));
     let all = model.namespaces.len();
@@ -248,12 +249,16 @@ fn store_table(stores: &[StoreRow], width: usize, paint: Paint) -> Table<'static
         ("CLOCK", 1),
     ];
     let styles = stores.iter().map(|store| paint.bad(!store.up || store.clock == "OFF"));
-    table(heads, 1, &rows.collect::<Vec<_>>(), styles.enumerate(), width)
-        .block(part(" stores ".to_owned(), paint))
+    let title = match stores.len() {
+        all if all > MAX_STORES => format!(" stores: {MAX_STORES} of {all}, down or busiest "),
+        _ => " stores ".to_owned(),
+    };
+    table(heads, 1, &rows.collect::<Vec<_>>(), styles.enumerate(), width).block(part(title, paint))
 }
 
-fn region_table(regions: &[RegionRow], paint: Paint) -> Table<'static> {
-    let rows = regions.iter().map(|region| {
+fn region_table(model: &Model, paint: Paint) -> Table<'static> {
+    let is_placed = !model.region_summary.is_empty();
+    let rows = model.regions.iter().take(MAX_REGIONS).map(|region| {
         let leader = match region.leader {
             0 => "none".to_owned(),
             leader => format!("store {leader}"),
@@ -265,13 +270,17 @@ fn region_table(regions: &[RegionRow], paint: Paint) -> Table<'static> {
             if region.quorum { "yes" } else { "NO" }.to_owned(),
             region.lag.to_string(),
             region.waiting.to_string(),
+            if is_placed { state_name(region.state) } else { "" }.to_owned(),
         ];
         Row::new(cells).style(paint.bad(!region.quorum))
     });
-    let widths = [8, 10, 8, 7, 9, 15].map(Constraint::Length);
+    let columns = if is_placed { 7 } else { 6 };
+    let widths = [8, 10, 8, 7, 9, 15, 16].map(Constraint::Length).into_iter().take(columns);
+    let heads = ["REGION", "LEADER", "TERM", "QUORUM", "MAX LAG", "WAITING WRITES", "STATE"];
+    let title = if is_placed { &model.region_summary } else { "regions" };
     Table::new(rows, widths)
-        .header(head(&["REGION", "LEADER", "TERM", "QUORUM", "MAX LAG", "WAITING WRITES"]))
-        .block(part(" regions ".to_owned(), paint))
+        .header(head(&heads[..columns]))
+        .block(part(format!(" {title} "), paint))
 }
 
 fn namespace_table(
@@ -329,6 +338,7 @@ fn namespace_table(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cmd::top::model::RegionRow;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
@@ -371,7 +381,9 @@ mod tests {
                 quorum: true,
                 lag: 3,
                 waiting: 5,
+                ..RegionRow::default()
             }],
+            region_summary: String::new(),
             namespaces: (0..namespaces)
                 .map(|number| NamespaceRow {
                     name: format!("n{number}"),

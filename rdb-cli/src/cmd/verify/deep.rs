@@ -1,4 +1,4 @@
-//! `flaredb verify --deep`: has every store scrub the namespace, and waits for the results.
+//! `flaredb verify --deep`: has every store that holds the namespace scrub it, and waits for the results.
 //!
 //! `--timeout` limits how long a store may be unreachable, not how long its scrub may take.
 
@@ -28,7 +28,10 @@ impl Scrubs {
         let bar = ProgressBar::new_spinner();
         loop {
             let mut running = 0;
-            for store in client.poll_scrub(namespace, scrub_id).await? {
+            let stores = client.poll_scrub(namespace, scrub_id).await?;
+            // A replica that has moved away needs no scrub.
+            scrubs.0.retain(|id, it| is_final(it) || stores.iter().any(|now| now.store_id == *id));
+            for store in stores {
                 if scrubs.0.get(&store.store_id).is_some_and(is_final) {
                     continue;
                 }

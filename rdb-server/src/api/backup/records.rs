@@ -8,15 +8,16 @@ use crate::region::Snapshot;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::backup;
+use rdb_proto::raft::BackupReply;
 use rdb_region::sweep::PendingSweeps;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::Record;
 use std::collections::VecDeque;
 
-/// Yields pages of records, each with the position of its namespace. Every namespace has at least one.
+/// Yields pages of records. Every namespace has at least one.
 pub(super) struct Reader {
-    walks: VecDeque<(usize, Walk)>,
+    walks: VecDeque<Walk>,
     /// Those of the first walk, once it has begun.
     sweeps: Option<PendingSweeps>,
 }
@@ -24,21 +25,22 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn new(snapshots: Vec<Snapshot>) -> Reader {
         let walks = snapshots.into_iter().map(|snapshot| Walk::new(snapshot, KeyRange::all()));
-        Reader { walks: walks.enumerate().collect(), sweeps: None }
+        Reader { walks: walks.collect(), sweeps: None }
     }
 
     /// Blocks on disk I/O.
-    pub(super) fn next(&mut self) -> Result<Option<(usize, Vec<backup::Record>)>, Error> {
-        let Some((position, mut walk)) = self.walks.pop_front() else {
+    pub(super) fn next(&mut self) -> Result<Option<BackupReply>, Error> {
+        let Some(mut walk) = self.walks.pop_front() else {
             return Ok(None);
         };
         let sweeps = self.sweeps.take().map_or_else(|| walk.snapshot.pending_sweeps(), Ok)?;
         let mut block = Block { sweeps, records: Vec::new(), bytes: 0 };
-        if walk.fill(&mut block)? {
-            self.walks.push_front((position, walk));
+        let is_last = !walk.fill(&mut block)?;
+        if !is_last {
+            self.walks.push_front(walk);
             self.sweeps = Some(block.sweeps);
         }
-        Ok(Some((position, block.records)))
+        Ok(Some(BackupReply { records: block.records, is_last, ..BackupReply::default() }))
     }
 }
 

@@ -7,20 +7,19 @@
 //! replicas that hold it.
 
 use super::id::ConflictId;
-use super::{PAGE_ROWS, PEER_TIMEOUT};
-use crate::stores::Stores;
+use super::{ConflictLogs, PAGE_ROWS};
 use bytes::Bytes;
 use rdb_proto::raft::{
     ConflictPosition, ConflictRow, ReadConflicts, ReadConflictsReply, peer_request, peer_response,
 };
-use rdb_raft::transport::Lane;
 use rdb_runtime::error::Error;
-use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
+use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::{BTreeSet, VecDeque};
 
 /// A conflict, and the replicas that list it.
 #[derive(Clone, Debug)]
 pub(super) struct MergedRow {
+    /// The home region, which conflict ids name.
     pub(super) region: RegionId,
     /// The row from the replica that knows the newest winner.
     pub(super) row: ConflictRow,
@@ -29,8 +28,7 @@ pub(super) struct MergedRow {
 
 /// All conflicts of a namespace, in order.
 pub(super) struct Listing {
-    stores: Stores,
-    namespace: NamespaceId,
+    source: ConflictLogs,
     prefix: Bytes,
     logs: Vec<Log>,
 }
@@ -54,13 +52,12 @@ impl Log {
 impl Listing {
     /// Fetches the first page of every log, or the first after a cursor. Also returns the stores that did not respond.
     pub(super) async fn open(
-        stores: Stores,
-        namespace: NamespaceId,
+        source: ConflictLogs,
         prefix: Bytes,
         replicas: Vec<(RegionId, StoreId)>,
         after: Option<&ConflictId>,
     ) -> Result<(Listing, BTreeSet<StoreId>), Error> {
-        let mut listing = Listing { stores, namespace, prefix, logs: Vec::new() };
+        let mut listing = Listing { source, prefix, logs: Vec::new() };
         let requests = replicas.iter().map(|(region, store)| {
             let after =
                 after.filter(|it| it.region >= *region).map(|it| match it.region == *region {
@@ -73,7 +70,8 @@ impl Listing {
         let (mut missing, mut last_error) = (BTreeSet::new(), String::new());
         for (region, store, page) in futures::future::join_all(requests).await {
             match page {
-                Ok(page) => {
+                Ok(None) => last_error = "its replicas are moving".to_owned(),
+                Ok(Some(page)) => {
                     let mut log = Log { region, store, rows: VecDeque::new(), after: None };
                     log.add_page(page);
                     listing.logs.push(log);
@@ -98,18 +96,19 @@ impl Listing {
         region: RegionId,
         store: StoreId,
         after: Option<ConflictPosition>,
-    ) -> impl Future<Output = Result<ReadConflictsReply, String>> + use<> {
+    ) -> impl Future<Output = Result<Option<ReadConflictsReply>, String>> + use<> {
         let read = peer_request::Body::ReadConflicts(ReadConflicts {
             already_checked: Vec::new(),
-            namespace_id: self.namespace.0,
+            namespace_id: self.source.namespace.id,
             prefix: self.prefix.clone(),
             limit: PAGE_ROWS,
             after,
         });
-        let stores = self.stores.clone();
+        let source = self.source.clone();
         async move {
-            match stores.ask(store, Lane::Bulk, region, read, PEER_TIMEOUT).await? {
-                peer_response::Body::ReadConflicts(page) => Ok(page),
+            match source.ask(store, region, read).await? {
+                Some(peer_response::Body::ReadConflicts(page)) => Ok(Some(page)),
+                None => Ok(None),
                 _ => Err("unexpected response".to_owned()),
             }
         }
@@ -126,6 +125,8 @@ impl Listing {
             {
                 let Log { region, store, .. } = self.logs[at];
                 let page = self.page(region, store, Some(after)).await;
+                let page =
+                    page.and_then(|page| page.ok_or_else(|| "its replica has moved".to_owned()));
                 let page = page.map_err(|why| {
                     Error::new(
                         Reason::NotReady,

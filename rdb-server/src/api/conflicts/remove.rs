@@ -4,11 +4,10 @@
 
 use super::selection::Selection;
 use super::step::Step;
-use super::{ConflictLogs, PAGE_ROWS, PEER_TIMEOUT};
+use super::{ConflictLogs, PAGE_ROWS};
 use rdb_proto::raft::{
     self, ConflictPosition, DismissConflictsResponse, peer_request, peer_response,
 };
-use rdb_raft::transport::Lane;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,14 +79,11 @@ impl ConflictLogs {
                 namespace_id: self.namespace.id,
                 rows: rows.clone(),
             });
-            async move {
-                let answer = self.stores.ask(*store, Lane::Bulk, region, remove, PEER_TIMEOUT);
-                (*store, answer.await)
-            }
+            async move { (*store, self.ask(*store, region, remove).await) }
         });
         for (store, answer) in futures::future::join_all(requests).await {
             let why = match answer {
-                Ok(peer_response::Body::RemoveConflicts(_)) => continue,
+                Ok(Some(peer_response::Body::RemoveConflicts(_)) | None) => continue,
                 Ok(_) => "unexpected response".to_owned(),
                 Err(why) => why,
             };

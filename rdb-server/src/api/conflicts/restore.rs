@@ -283,12 +283,12 @@ impl Restore<'_> {
         if id.is_empty() {
             return Ok(None);
         }
-        let applied = self.router.regions().require(row.region)?.applied_at(self.logs.id(), id)?;
+        let applied = self.logs.replica(row.region)?.applied_at(self.logs.id(), id)?;
         Ok(applied.filter(|timestamp| timestamp.0 != row.row.timestamp))
     }
 
     fn is_strong(&self, region: RegionId) -> Result<bool, Error> {
-        Ok(self.router.regions().require(region)?.mode(self.logs.id()) == Some(Mode::Strong))
+        Ok(self.logs.replica(region)?.mode(self.logs.id()) == Some(Mode::Strong))
     }
 
     /// Reads the current state of a row's key, if `if_untouched` needs it. With `uses_cas`, any other write to the key
@@ -298,7 +298,7 @@ impl Restore<'_> {
             return Ok(KeyState::default());
         }
         let (key, namespace) = (&row.row.key, self.logs.id());
-        let existing = self.router.regions().require(row.region)?.current_record(namespace, key)?;
+        let existing = self.logs.replica(row.region)?.current_record(namespace, key)?;
         let local = self.own_writes.get(&(row.region, key.clone()));
         // This replica may not have applied the restore's writes yet. A record that is no newer than them is not a
         // foreign write.
@@ -387,7 +387,7 @@ impl Restore<'_> {
                 "it comes from a backup, so later writes to the key are unknown: to restore it anyway, select it by id without if_untouched",
             ));
         }
-        let region = self.router.regions().require(region)?;
+        let region = self.logs.replica(region)?;
         let is_written = existing.is_some_and(|record| !record.tombstone);
         let why = match (Element::of_key(&row.key).is_some(), is_written) {
             (true, true) => "the element was written since",

@@ -11,7 +11,7 @@ use crate::api::walk::{PAGE_BYTES, Page, Walk};
 use crate::api::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext, usage};
 use crate::config::LARGEST_KEY;
 use crate::region::Snapshot;
-use crate::router::ScanSpec;
+use crate::router::{Pages, ScanSpec};
 use crate::telemetry::metrics::Timed;
 use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
@@ -19,11 +19,13 @@ use futures::stream::{self, StreamExt};
 use prost::Message;
 use rdb_proto::collections::{ExportRequest, ExportResponse, Part, ReadRequest, ReadResponse};
 use rdb_proto::kv;
+use rdb_proto::raft::forward::Request;
 use rdb_region::txn::Records;
 use rdb_runtime::error::{Error, Kind};
 use rdb_runtime::tasks;
 use rdb_storage::KeyRange;
 use rdb_types::{Reason, Record};
+use tokio::time::Instant;
 
 const DEFAULT_ELEMENTS: usize = 100;
 const MAX_ELEMENTS: u32 = 10_000;
@@ -45,15 +47,11 @@ impl Api {
             if request.limit > MAX_ELEMENTS {
                 return Err(Error::over_limit("limit", MAX_ELEMENTS.into(), request.limit.into()));
             }
-            // A collection's rows are in the region of its key.
-            let spec = self.spec_of(key, request.read.clone())?;
+            self.spec_of(key, request.read.clone())?;
             self.check_rate(name)?;
-            let snapshot = self.router.snapshot_of(name, &spec, deadline).await?;
-            let request = request.clone();
-            let page = tasks::blocking(move || read_page(&snapshot, &request))
-                .during(Phase::Execution)
-                .await;
-            let page = page.map_err(|error| Error::new(Reason::NotReady, error.to_string()))??;
+            let here = self.read_collection_here(&request, deadline);
+            let remote = || Request::ReadCollection(request.clone());
+            let page = self.router.read_anywhere(name, here, remote, deadline).await?;
             context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
             Ok(page)
         };
@@ -67,6 +65,20 @@ impl Api {
         page
     }
 
+    pub(in crate::api) async fn read_collection_here(
+        &self,
+        request: &ReadRequest,
+        deadline: Instant,
+    ) -> Result<ReadResponse, Error> {
+        // A collection's rows are in the region of its key.
+        let spec = self.spec_of(&request.key, request.read.clone())?;
+        let snapshot = self.router.snapshot_of(&request.namespace, &spec, deadline).await?;
+        let request = request.clone();
+        let page = tasks::blocking(move || read_page(&snapshot, &request));
+        let page = page.during(Phase::Execution).await;
+        page.map_err(|error| Error::new(Reason::NotReady, error.to_string()))?
+    }
+
     /// Streams the strings and collections under a prefix from one snapshot.
     pub(crate) async fn export(
         &self,
@@ -74,21 +86,18 @@ impl Api {
         mut request: ExportRequest,
     ) -> ApiResult<ApiStream<ExportResponse>> {
         inherit_session(context, &mut request.read);
-        let (name, prefix, read) = (&request.namespace, &request.prefix, request.read.clone());
+        let (name, prefix) = (&request.namespace, &request.prefix);
         let timed = Timed::start(&self.metrics, Operation::Scan.name(), name);
-        let open = |deadline| async move {
-            let spec = self.spec_of(prefix, read)?;
+        let open = async |deadline| {
+            self.spec_of(prefix, request.read.clone())?;
             self.check_rate(name)?;
-            let snapshot = self.router.snapshot_of(name, &spec, deadline).await?;
-            let receipt = snapshot.receipt(prefix);
-            let mut walk = Some(Walk::new(snapshot, KeyRange { start: spec.start, end: spec.end }));
-            let next = move || {
-                let Some(mut current) = walk.take() else { return Ok(None) };
-                let mut page = ExportPage::default();
-                walk = current.fill(&mut page)?.then_some(current);
-                Ok(Some(ExportResponse { parts: page.parts, receipt: Some(receipt.clone()) }))
-            };
-            self.router.stream(next, READER_TIMEOUT)
+            if let Some(pages) =
+                self.router.try_here(name, self.export_here(&request, deadline)).await
+            {
+                return pages;
+            }
+            let answer = self.router.forward_to(name, Request::Export(request.clone()), deadline);
+            Ok(Pages::remote(answer.await?, READER_TIMEOUT))
         };
         let opened = self.run_timed(context, Operation::Scan.on(name).prefix(prefix), open).await;
         timed.done(opened.as_ref().err().map(|failed| &failed.error));
@@ -103,6 +112,25 @@ impl Api {
             Some((page.map_err(ApiError::idempotent), (pages, charge)))
         });
         Ok(self.access.guard(context, (Operation::Scan, caller), pages.boxed()).boxed())
+    }
+
+    pub(in crate::api) async fn export_here(
+        &self,
+        request: &ExportRequest,
+        deadline: Instant,
+    ) -> Result<Pages<ExportResponse>, Error> {
+        let (name, prefix) = (&request.namespace, &request.prefix);
+        let spec = self.spec_of(prefix, request.read.clone())?;
+        let snapshot = self.router.snapshot_at_one_time(name, &spec, deadline).await?;
+        let receipt = snapshot.receipt(prefix);
+        let mut walk = Some(Walk::new(snapshot, KeyRange { start: spec.start, end: spec.end }));
+        let next = move || {
+            let Some(mut current) = walk.take() else { return Ok(None) };
+            let mut page = ExportPage::default();
+            walk = current.fill(&mut page)?.then_some(current);
+            Ok(Some(ExportResponse { parts: page.parts, receipt: Some(receipt.clone()) }))
+        };
+        self.router.stream(next, READER_TIMEOUT)
     }
 
     /// Validates a read of the keys with a prefix.

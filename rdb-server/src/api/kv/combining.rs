@@ -14,6 +14,7 @@
 //! - A request is metered once: by its batch if all its writes succeeded there, and otherwise by its connection.
 
 use super::group::{Group, OpOutput, OpResult, Validated};
+use super::quota::Rate;
 use super::retrying::{Slot, Write};
 use super::txn::response_of;
 use crate::api::operation::name_of;
@@ -252,7 +253,7 @@ impl Api {
         let group = Group::Writes { namespace: namespace.clone(), ids: vec![0; count], ops };
         let mut timeline = Timeline::start(Instant::now());
         let results = self
-            .execute_within_quota(row, group, Receipts::Omit, deadline)
+            .execute_within_quota(row, group, Rate::Check, Receipts::Omit, deadline)
             .recorded(&mut timeline)
             .await;
         let (_, phases) = timeline.finish();

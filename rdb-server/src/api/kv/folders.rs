@@ -10,12 +10,15 @@ use crate::config::LARGEST_KEY;
 use crate::telemetry::metrics::Timed;
 use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::forward::{Folder, FolderPage, Request};
 use rdb_proto::{convert, kv};
 use rdb_region::txn::Records;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::Reason;
 use rdb_types::key::prefix_end;
+use tokio::time::Instant;
 
 /// A request for one page of a folder.
 #[derive(Clone, Debug, Default)]
@@ -31,22 +34,9 @@ pub(crate) struct FolderRequest {
     pub(crate) read: Option<kv::ReadOptions>,
 }
 
-/// The keys and folders directly under a prefix, each in byte order.
-#[derive(Debug, Default)]
-pub(crate) struct FolderPage {
-    /// Whole prefixes, with their separator.
-    pub(crate) folders: Vec<Bytes>,
-    /// Without values.
-    pub(crate) entries: Vec<kv::KeyValue>,
-    /// The [`FolderRequest::after`] of the next page, if there is one.
-    pub(crate) resume_after: Option<Bytes>,
-    pub(crate) receipt: Option<kv::Receipt>,
-    /// The size of the names.
-    bytes: usize,
-}
-
 impl Api {
-    /// Reads a page of a folder from one snapshot. It counts as a scan of the prefix.
+    /// Reads a page of a folder from one snapshot. It counts as a scan of the prefix. The page has the folders with
+    /// their separator and the keys without values, each in byte order, and the [`FolderRequest::after`] of the next.
     pub(crate) async fn list_folder(
         &self,
         context: &RequestContext,
@@ -58,21 +48,16 @@ impl Api {
         let read = async |deadline| {
             let after = request.after.as_deref().unwrap_or_default();
             check_len("after", after, LARGEST_KEY.as_bytes())?;
-            let spec = self.spec_of(prefix, request.read.clone())?;
+            self.spec_of(prefix, request.read.clone())?;
             self.check_rate(name)?;
-            let snapshot = self.router.snapshot_of(name, &spec, deadline).await?;
-            let receipt = Some(snapshot.receipt(prefix));
-            let mut unread = Some(request.clone());
-            let read = move || unread.take().map(|it| it.read_page(&snapshot)).transpose();
-            let page = self
-                .router
-                .stream(read, spec.reader_timeout)?
-                .next()
-                .during(Phase::Execution)
-                .await;
-            let page = page.ok_or_else(|| Error::new(Reason::NotReady, "no response"))??;
-            context.account.as_ref().map_or(Ok(()), |it| it.admit(page.bytes))?;
-            Ok(FolderPage { receipt, ..page })
+            let here = self.read_folder(request.clone(), deadline);
+            let remote = || {
+                let FolderRequest { prefix, separators, after, limit, read, .. } = request.clone();
+                Request::Folder(Folder { prefix, separators, after, limit: limit as u64, read })
+            };
+            let page = self.router.read_anywhere(name, here, remote, deadline).await?;
+            context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
+            Ok(page)
         };
         let page = self.run_timed(context, Operation::Scan.on(name).prefix(prefix), read).await;
         let page = page.and_then(|(caller, page)| {
@@ -82,6 +67,37 @@ impl Api {
         });
         timed.done(page.as_ref().err().map(|failed| &failed.error));
         page
+    }
+
+    pub(in crate::api) async fn serve_folder(
+        &self,
+        namespace: &str,
+        folder: Folder,
+        deadline: Instant,
+    ) -> Result<FolderPage, Error> {
+        let Folder { prefix, separators, after, limit, read } = folder;
+        let (namespace, limit) = (namespace.to_owned(), limit as usize);
+        self.read_folder(
+            FolderRequest { namespace, prefix, separators, after, limit, read },
+            deadline,
+        )
+        .await
+    }
+
+    /// Reads a page from this store's replica.
+    async fn read_folder(
+        &self,
+        request: FolderRequest,
+        deadline: Instant,
+    ) -> Result<FolderPage, Error> {
+        let spec = self.spec_of(&request.prefix, request.read.clone())?;
+        let snapshot = self.router.snapshot_of(&request.namespace, &spec, deadline).await?;
+        let (receipt, mut unread) = (Some(snapshot.receipt(&request.prefix)), Some(request));
+        let read = move || unread.take().map(|it| it.read_page(&snapshot)).transpose();
+        let mut pages = self.router.stream(read, spec.reader_timeout)?;
+        let page = pages.next().during(Phase::Execution).await;
+        let page = page.ok_or_else(|| Error::new(Reason::NotReady, "no response"))??;
+        Ok(FolderPage { receipt, ..page })
     }
 }
 
@@ -107,18 +123,17 @@ impl FolderRequest {
 
     /// Blocks on disk I/O.
     fn read_page<R: Records>(&self, records: &R) -> Result<FolderPage, R::Error> {
-        let (mut page, mut last) = (FolderPage::default(), self.after.clone());
+        let (mut page, mut bytes, mut last) = (FolderPage::default(), 0, self.after.clone());
         'seek: while let Some(range) = self.range_after(last.as_ref()) {
             for found in records.scan(&range) {
                 let (key, record) = found?;
-                if page.folders.len() + page.entries.len() >= self.limit || page.bytes >= PAGE_BYTES
-                {
+                if page.folders.len() + page.entries.len() >= self.limit || bytes >= PAGE_BYTES {
                     return Ok(FolderPage { resume_after: last, ..page });
                 }
                 let folder = self.folder_of(&key);
                 // A slice could keep the buffer of the value in memory.
                 let name = Bytes::copy_from_slice(folder.as_ref().unwrap_or(&key));
-                page.bytes += name.len();
+                bytes += name.len();
                 last = Some(name.clone());
                 if folder.is_some() {
                     page.folders.push(name);

@@ -20,7 +20,7 @@ pub(in crate::api) fn no_op(key: &Bytes) -> TxnRequest {
 
 impl Api {
     /// Commits a transaction in one epoch, together with the records of its jobs. An eventual namespace does not store
-    /// them, but one must be given, because that exempts the commit from fences and from the rate quota.
+    /// them, but one must be given, because that exempts the commit from fences.
     pub(in crate::api) async fn commit_jobs(
         &self,
         namespace: &str,

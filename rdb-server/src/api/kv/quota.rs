@@ -1,4 +1,4 @@
-//! Enforces namespace quotas on the store that receives a request.
+//! Enforces namespace quotas: the rate on the store that receives a request, and the size on the replica that serves it.
 //!
 //! A put is checked against this replica's counts plus the puts that this store has pending. The counts may or may not
 //! include those yet, so a put whose result depends on them waits for them. Replication never checks a quota, so puts
@@ -21,8 +21,8 @@ use rdb_region::txn::{Entries, Records};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_storage::KeyRange;
-use rdb_types::Reason;
 use rdb_types::collection::{SORTED_MEMBER, row_key};
+use rdb_types::{NamespaceId, Reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -35,6 +35,14 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A number of keys, and of bytes.
 type Size = [u64; 2];
+
+/// Whether operations have yet to be counted against the rate quota.
+#[derive(Clone, Copy)]
+pub(super) enum Rate {
+    Check,
+    /// The stores that received them have done so.
+    Counted,
+}
 
 /// Quota usage by namespace id.
 #[derive(Default)]
@@ -57,7 +65,7 @@ fn minus(one: Size, other: Size) -> Size {
 }
 
 /// Counts admitted puts as in flight until it is dropped.
-struct Reservation<'a> {
+pub(in crate::api) struct Reservation<'a> {
     quotas: &'a Quotas,
     namespace: u32,
     size: Size,
@@ -96,22 +104,22 @@ impl Api {
         &self,
         row: &NamespaceRow,
         mut group: Group,
+        rate: Rate,
         receipts: Receipts,
         deadline: Instant,
     ) -> Vec<OpResult> {
         let ids = group.ids().to_vec();
-        let admitted = match &group {
-            // The stores that received the jobs have counted them.
-            Group::Writes { ops, .. } if ops.iter().all(|(op, _)| !op.jobs.is_empty()) => ids.len(),
-            _ => self.take_rate(row, ids.len()),
+        let admitted = match rate {
+            Rate::Counted => ids.len(),
+            Rate::Check => self.take_rate(row, ids.len()),
         };
         let mut errors: Vec<_> =
             (0..ids.len()).map(|at| (at >= admitted).then(|| rate_exceeded(row))).collect();
         let _reservation = match &group {
-            Group::Writes { ops, .. } => {
+            Group::Writes { ops, .. } if self.router.is_local(row) => {
                 self.reserve(row, &ops[..admitted], &mut errors, deadline).await
             }
-            Group::Reads { .. } => None,
+            _ => None,
         };
         group.retain(|at| errors[at].is_none());
         let mut results = match group.ids() {
@@ -123,6 +131,13 @@ impl Api {
             None => results.next(),
         });
         merged.collect()
+    }
+
+    /// The size of a namespace in this store's replicas.
+    pub(super) fn stored_size(&self, row: &NamespaceRow) -> Size {
+        let regions = self.regions.of_namespace(row).into_iter().flatten();
+        let sizes = regions.filter_map(|region| region.usage(NamespaceId(row.id)));
+        sizes.map(Size::from).fold([0; 2], plus)
     }
 
     /// Reduces the growth of a write of collections by what it removes.
@@ -151,7 +166,7 @@ impl Api {
     }
 
     /// Sets an error for each put that does not fit.
-    async fn reserve(
+    pub(in crate::api) async fn reserve(
         &self,
         row: &NamespaceRow,
         ops: &[(WriteOp, u64)],
@@ -173,10 +188,7 @@ impl Api {
         }
         let collections = ops.iter().enumerate().filter(|(_, it)| it.0.kind() == Kind::Collections);
         let rows: Vec<_> = collections.map(|(at, (op, _))| (at, [0, row_bytes(op)])).collect();
-        let stored = || {
-            let (keys, bytes, _) = self.count(row);
-            [keys, bytes]
-        };
+        let stored = || self.stored_size(row);
         loop {
             let as_new = |(at, put): &(usize, PlannedPut)| {
                 (*at, [1, (put.key.len() + put.value_bytes) as u64])

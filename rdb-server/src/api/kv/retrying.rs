@@ -282,7 +282,9 @@ impl Api {
             }
             Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
         };
-        self.record_results(namespace, operations.iter().copied(), &results, started);
+        if !context.is_forwarded {
+            self.record_results(namespace, operations.iter().copied(), &results, started);
+        }
         results
     }
 

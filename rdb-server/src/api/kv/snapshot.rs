@@ -4,7 +4,7 @@ use super::retrying::{Backoff, Write};
 use super::validate::check_key;
 use crate::api::{Api, Channels, Operation, Principal, RequestContext};
 use crate::config::LARGEST_KEY;
-use crate::region::{self, KeyMark};
+use crate::region::{self, KeyMark, is_moved};
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
 use rdb_proto::kv::{Consistency, TxnResponse};
@@ -29,6 +29,7 @@ pub(crate) struct Snapshot {
 
 impl Api {
     /// Takes a snapshot, waiting out transient errors. With `needs_strong`, an eventual namespace is `WRONG_MODE`.
+    /// Without a replica on this store, the error is `Kind::Moved`.
     pub(crate) async fn snapshot(
         self: &Arc<Self>,
         context: &RequestContext,
@@ -38,14 +39,18 @@ impl Api {
         let timed = Timed::start(&self.metrics, Operation::Get.name(), namespace);
         let taken = async {
             let (caller, deadline) = self.admit_retrying(context, namespace).await?;
-            self.check_rate(namespace)?;
+            if !context.is_forwarded {
+                self.check_rate(namespace)?;
+            }
             let mut backoff = Backoff::until(deadline);
             let records = loop {
                 match self.router.snapshot(namespace, KeyRange::all(), needs_strong, deadline).await
                 {
                     Ok(records) => break Some(records),
                     Err(error) if error.reason == Reason::NamespaceNotFound => break None,
-                    Err(error) if backoff.may_retry(&error) => backoff.wait().await,
+                    Err(error) if backoff.may_retry(&error) && !is_moved(&error) => {
+                        backoff.wait().await
+                    }
                     Err(error) => return Err(error),
                 }
             };
@@ -59,7 +64,9 @@ impl Api {
             })
         };
         let taken = taken.await;
-        timed.done(taken.as_ref().err());
+        if !context.is_forwarded && !taken.as_ref().is_err_and(is_moved) {
+            timed.done(taken.as_ref().err());
+        }
         taken
     }
 
@@ -208,7 +215,7 @@ impl Snapshot {
             return records.count_eventual();
         }
         let tables = self.api.namespaces.tables();
-        Ok(tables.namespace(&self.namespace).map_or(0, |row| self.api.count(row).0))
+        Ok(tables.namespace(&self.namespace).map_or(0, |row| self.api.stored_size(row)[0]))
     }
 
     /// Records the state of a key for [`Snapshot::has_changed`]. `None` if the namespace does not exist.

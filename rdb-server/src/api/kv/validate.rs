@@ -190,7 +190,10 @@ impl Api {
         })
     }
 
-    pub(super) fn validate_watch(&self, watch: kv::WatchRequest) -> Result<WatchSpec, Error> {
+    pub(in crate::api) fn validate_watch(
+        &self,
+        watch: kv::WatchRequest,
+    ) -> Result<WatchSpec, Error> {
         check_len("key", &watch.key, LARGEST_KEY.as_bytes())?;
         check_len("prefix", &watch.prefix, LARGEST_KEY.as_bytes())?;
         if !watch.key.is_empty() && !watch.prefix.is_empty() {

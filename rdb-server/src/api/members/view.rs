@@ -1,7 +1,9 @@
 //! Checks membership changes against the stores that respond, and describes their progress. No I/O.
 
+use crate::api::namespaces::holders;
 use crate::api::replication::Statuses;
 use crate::cluster::roster::is_wildcard;
+use crate::stores::reports_of;
 use rdb_proto::raft::change_member::Leave;
 use rdb_proto::raft::{MemberState, RegionReport, StoreRow};
 use rdb_proto::{admin, convert};
@@ -9,7 +11,7 @@ use rdb_region::members::stores_to_wire;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::members::{is_abandoned, refused};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Mode, Reason, StoreId};
+use rdb_types::{Mode, Reason, RegionId, StoreId};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,16 +28,31 @@ pub(super) fn recorded_info(store: StoreId, row: &StoreRow) -> admin::MemberInfo
         version: row.version.clone(),
         state: row.state,
         non_voting: row.non_voting,
+        zone: row.zone.clone(),
         ..admin::MemberInfo::default()
     }
 }
 
 /// The subject and verb of "store 3 does not respond" or "stores 2, 3 do not respond".
-fn stores_with_verb(stores: &BTreeSet<StoreId>) -> String {
+pub(super) fn stores_with_verb(stores: &BTreeSet<StoreId>) -> String {
     let ids: Vec<String> = stores.iter().map(StoreId::to_string).collect();
     match &ids[..] {
         [one] => format!("store {one} does"),
         ids => format!("stores {} do", ids.join(", ")),
+    }
+}
+
+/// What a region's leader waits for before it completes the change of store `id`.
+pub(super) fn why_waiting(report: &RegionReport, id: u32, is_leaving: bool) -> String {
+    let why = match report.member_waits.get(&id) {
+        Some(why) => why.as_str(),
+        None if report.quorum => "the change is in progress",
+        None => "the region has no quorum",
+    };
+    let drains = report.namespaces.iter().filter_map(|it| it.progress.as_ref());
+    match drains.filter(|_| is_leaving).find(|it| !it.why.is_empty()) {
+        Some(drain) => format!("{why} ({})", drain.why),
+        None => why.to_owned(),
     }
 }
 
@@ -106,6 +123,9 @@ impl View {
     }
 
     pub(super) fn check_quorum_without(&self, store: StoreId) -> Result<(), Error> {
+        if self.tables.placement().is_some() {
+            return self.check_regions_without(store, !self.responds(store));
+        }
         let mut voters = self.tables.voters();
         voters.remove(&store);
         let down: BTreeSet<StoreId> =
@@ -119,11 +139,18 @@ impl View {
         )))
     }
 
+    /// The stores that share an eventual namespace with `store`, and so take part in the fences for its removal.
+    fn fenced_with(&self, store: StoreId) -> BTreeSet<StoreId> {
+        let eventual = convert::mode_to_wire(Mode::Eventual);
+        let rows = self.tables.namespaces.values().filter(|row| !row.deleted);
+        let rows = rows.filter(|row| row.mode == eventual || row.target == eventual);
+        let holders = rows.map(|row| holders(&self.tables, row));
+        holders.filter(|holders| holders.contains(&store)).flatten().collect()
+    }
+
     /// The unresponsive stores that a removal would wait for without `accept_missing`.
     fn blockers(&self, store: StoreId) -> BTreeSet<StoreId> {
-        let mut rows = self.tables.namespaces.values().filter(|row| !row.deleted);
-        let eventual = convert::mode_to_wire(Mode::Eventual);
-        let needs_fence = rows.any(|row| row.mode == eventual || row.target == eventual);
+        let fenced = self.fenced_with(store);
         let never_served = |row: &StoreRow| row.never_served || row.state() == MemberState::Joining;
         let Some(target) = self.tables.stores.get(&store).filter(|row| !never_served(row)) else {
             return BTreeSet::new();
@@ -131,7 +158,9 @@ impl View {
         let is_accepted = |id: StoreId, row| is_abandoned(id, row) || is_abandoned(id, target);
         let rows = self.tables.stores.iter();
         rows.filter(|(id, row)| {
-            (needs_fence || **id == store) && !self.responds(**id) && !is_accepted(**id, row)
+            (fenced.contains(*id) || **id == store)
+                && !self.responds(**id)
+                && !is_accepted(**id, row)
         })
         .map(|(id, _)| *id)
         .collect()
@@ -158,6 +187,9 @@ impl View {
         // The store responds, so the flag can only mean that draining it fails.
         if accept_missing && missing.is_empty() {
             missing.insert(store);
+        }
+        if missing.contains(&store) && self.tables.placement().is_some() {
+            self.check_regions_without(store, true)?;
         }
         let abandoned = self.tables.stores.iter().filter(|(id, row)| is_abandoned(**id, row));
         missing.extend(abandoned.map(|(id, _)| *id));
@@ -202,7 +234,12 @@ impl View {
 
     pub(super) fn info(&self, store: StoreId, row: &StoreRow) -> admin::MemberInfo {
         let is_removed = row.state() == MemberState::Removed;
+        let status = self.statuses.get(&store).and_then(|status| status.as_ref().ok());
+        let reports = status.map_or(&[][..], |status| &status.regions);
+        let leads = |it: &&RegionReport| it.quorum && it.leader == u32::from(store.get());
         admin::MemberInfo {
+            regions: reports.len() as u32,
+            leaders: reports.iter().filter(leads).count() as u32,
             reachable: self.responds(store),
             silent_since_ms: if is_removed {
                 row.silent_since_ms
@@ -216,29 +253,10 @@ impl View {
 
     /// The reasons why a store does not yet have the state and role that the table gives it.
     fn pending(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
-        let (id, mut pending) = (u32::from(store.get()), Vec::new());
-        let is_leaving = row.state() == MemberState::Leaving;
-        for region in self.tables.cluster.iter().flat_map(|cluster| &cluster.regions) {
-            // A store of release 0.1.0 reports no members, and then none can be changing.
-            let Some(report) = self.newest_report(region.id).filter(|it| !it.replicas.is_empty())
-            else {
-                continue;
-            };
-            let (is_replica, votes) = (report.replicas.contains(&id), report.voters.contains(&id));
-            if is_replica != is_leaving && (is_leaving || votes != row.non_voting) {
-                continue;
-            }
-            let mut why = match report.member_waits.get(&id) {
-                Some(why) => why.clone(),
-                None if report.quorum => "the change is in progress".to_owned(),
-                None => "the region has no quorum".to_owned(),
-            };
-            let drains = report.namespaces.iter().filter_map(|it| it.progress.as_ref());
-            if let Some(drain) = drains.filter(|_| is_leaving).find(|it| !it.why.is_empty()) {
-                why = format!("{why} ({})", drain.why);
-            }
-            pending.push(format!("region {}: {why}", region.id));
-        }
+        let mut pending = match self.tables.placement() {
+            Some(_) => self.pending_moves(store, row),
+            None => self.pending_in_first_regions(store, row),
+        };
         match row.state() {
             MemberState::Joining if pending.is_empty() => {
                 pending.push("it is catching up".to_owned())
@@ -251,13 +269,31 @@ impl View {
         pending
     }
 
+    fn pending_in_first_regions(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
+        let (id, mut pending) = (u32::from(store.get()), Vec::new());
+        let is_leaving = row.state() == MemberState::Leaving;
+        for region in self.tables.cluster.iter().flat_map(|cluster| &cluster.regions) {
+            // A store of release 0.1.0 reports no members, and then none can be changing.
+            let Some(report) = self.newest_report(region.id).filter(|it| !it.replicas.is_empty())
+            else {
+                continue;
+            };
+            let (is_replica, votes) = (report.replicas.contains(&id), report.voters.contains(&id));
+            if is_replica != is_leaving && (is_leaving || votes != row.non_voting) {
+                continue;
+            }
+            pending.push(format!("region {}: {}", region.id, why_waiting(report, id, is_leaving)));
+        }
+        pending
+    }
+
     /// The report of a region's leader, or else of the replica that has applied most.
-    fn newest_report(&self, region: u64) -> Option<&RegionReport> {
+    pub(super) fn newest_report(&self, region: u64) -> Option<&RegionReport> {
         let statuses =
             self.statuses.iter().filter_map(|(id, status)| Some((id, status.as_ref().ok()?)));
-        let reports =
-            statuses.flat_map(|(id, status)| status.regions.iter().map(move |report| (id, report)));
-        let reports = reports.filter(|(_, report)| report.region_id == region);
+        let reports = statuses.filter_map(|(id, status)| {
+            Some((id, reports_of(status, &[RegionId(region)]).first()?))
+        });
         let newest = reports
             .max_by_key(|(id, it)| (it.term, it.leader == u32::from(id.get()), it.applied_index));
         newest.map(|(_, report)| report)

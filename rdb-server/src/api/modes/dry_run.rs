@@ -6,13 +6,15 @@
 
 use super::impact;
 use crate::api::Principal;
+use crate::api::namespaces::{holders, voters};
 use crate::config::ByteSize;
 use rdb_proto::convert::{self, known, vector};
 use rdb_proto::raft::{NamespaceReport, NamespaceRow, Plan, RegionReport, SetTarget, StoreStatus};
 use rdb_region::eventual::conflicts;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::is_switching;
-use rdb_region::modes::{data_regions, mode_name};
+use rdb_region::modes::mode_name;
+use rdb_region::placement::ALL;
 use rdb_types::{Atomics, Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,11 +50,14 @@ pub(super) struct DryRun<'a> {
 impl DryRun<'_> {
     /// Predicts the effect of the switch.
     pub(super) fn plan(&self, statuses: &TimedStatuses) -> Plan {
-        let regions: Vec<_> = data_regions(self.tables.cluster.as_ref())
+        let regions: Vec<_> = self
+            .tables
+            .regions_of(self.row)
             .into_iter()
             .map(|id| Region::from_statuses(self.row, id, statuses))
             .collect();
-        let unreachable: BTreeMap<u32, &str> = statuses
+        let holders = holders(self.tables, self.row);
+        let mut unreachable: BTreeMap<u32, &str> = statuses
             .iter()
             .filter_map(|(store, (status, _))| {
                 Some((u32::from(store.get()), status.as_ref().err()?.as_str()))
@@ -76,14 +81,21 @@ impl DryRun<'_> {
         if !self.changes_nothing() {
             (plan.stops_working, plan.starts_working) =
                 differences(self.target, self.row.atomics());
+            if self.target == Mode::Eventual && self.row.replicas != ALL {
+                let count = self.row.replicas;
+                plan.starts_working = vec![format!(
+                    "reads and writes without a quorum, but only at a store that reaches a replica (--replicas {count})"
+                )];
+            }
             if self.target == Mode::Strong {
                 let exchanged = |region: &Region<'_>| region.to_exchange(self.accept_missing);
                 plan.writes_to_exchange = regions.iter().map(exchanged).sum();
-                plan.estimated_write_pause_us = self.pause(statuses).as_micros() as u64;
+                plan.estimated_write_pause_us = self.pause(statuses, &holders).as_micros() as u64;
                 plan.stops_working.extend(self.quarantine_warning());
             } else {
                 plan.stops_working.extend(collections_warning(&regions));
             }
+            unreachable.retain(|store, _| holders.iter().any(|it| u32::from(it.get()) == *store));
             plan.obstacles = self.obstacles(&regions, &unreachable);
         }
         plan.would_succeed = plan.obstacles.is_empty();
@@ -94,9 +106,11 @@ impl DryRun<'_> {
         !is_switching(self.row) && self.row.mode == convert::mode_to_wire(self.target)
     }
 
-    fn pause(&self, statuses: &TimedStatuses) -> Duration {
+    fn pause(&self, statuses: &TimedStatuses, holders: &BTreeSet<StoreId>) -> Duration {
         let taking_part = statuses.iter().filter(|(store, (status, _))| {
-            status.is_ok() && !self.accept_missing.contains(&u32::from(store.get()))
+            status.is_ok()
+                && holders.contains(*store)
+                && !self.accept_missing.contains(&u32::from(store.get()))
         });
         let slowest = taking_part.map(|(_, (_, took))| *took).max();
         (slowest.unwrap_or_default() + SYNC_TIME) * ROUNDS
@@ -145,7 +159,7 @@ impl DryRun<'_> {
         // Suggest all unreachable stores at once, or the switch would wait for the next one.
         let missing_stores = self.accept_missing.iter().chain(unreachable.keys());
         let missing_stores: BTreeSet<u32> = missing_stores.copied().collect();
-        let voters = self.tables.voters();
+        let voters = voters(self.tables, self.row);
         let is_missing = |id: &&StoreId| missing_stores.contains(&u32::from(id.get()));
         let majority = voters.iter().filter(is_missing).count() * 2 < voters.len();
         let missing_stores: Vec<String> = missing_stores.iter().map(u32::to_string).collect();

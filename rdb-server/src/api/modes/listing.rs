@@ -4,25 +4,28 @@
 //! Invariant: an unreachable store is still reported. Its declared mode comes from the cluster
 //! metadata, and its applied mode from the last report that a monitoring store received.
 
+use crate::api::namespaces::holders;
 use crate::api::replication::Statuses;
-use crate::store::declared_mode;
+use crate::store::{declared_mode, staying_reports};
+use crate::stores::reports_of;
 use rdb_proto::raft::{NamespaceMode, NamespaceRow, StoreMode};
+use rdb_region::members::stores_to_wire;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::is_switching;
 use rdb_region::modes::mismatch::ObservedMode;
-use rdb_region::modes::{data_regions, mode_name, regions, state};
+use rdb_region::modes::{mode_name, regions, state};
 use rdb_types::NamespaceId;
 
-/// Builds the mode report of a namespace.
+/// Builds the mode report of a namespace. It lists the stores that hold the namespace or declare its mode.
 pub(super) fn mode_report(
     row: &NamespaceRow,
     tables: &MetaState,
     statuses: &Statuses,
     now_unix_ms: u64,
 ) -> NamespaceMode {
-    let expected = data_regions(tables.cluster.as_ref());
+    let expected = tables.regions_of(row);
     let answered = || statuses.values().flatten();
-    let reports = answered().flat_map(|status| &status.regions);
+    let reports = answered().flat_map(|status| reports_of(status, &expected));
     let views = regions(NamespaceId(row.id), &expected, reports);
     // Each store tracks its own mismatches, and the meta region's leader tracks those of all stores.
     let mismatch = |store: u32| {
@@ -41,7 +44,8 @@ pub(super) fn mode_report(
         let (observed, applies) = match status {
             Ok(status) => {
                 let declared = declared_mode(&status.declared, &row.name);
-                let observed = ObservedMode::of(row, declared, &status.regions, &views);
+                let reports = staying_reports(tables, &expected, (*store, status));
+                let observed = ObservedMode::of(row, declared, reports, &views);
                 let applies = observed.applies_another(row).then(|| observed.applies());
                 (observed, applies)
             }
@@ -81,6 +85,9 @@ pub(super) fn mode_report(
             mismatched_since_ms,
         });
     }
+    let description = describe_mismatch(row, &stores, &disagree, declared_otherwise);
+    let holders = stores_to_wire(&holders(tables, row));
+    stores.retain(|store| store.declared != 0 || holders.contains(&store.store_id));
     NamespaceMode {
         namespace: row.name.clone(),
         mode: row.mode,
@@ -89,7 +96,7 @@ pub(super) fn mode_report(
         state: state(is_switching(row), &views) as i32,
         from_default: row.from_default,
         mismatched: !disagree.is_empty(),
-        mismatch: describe_mismatch(row, &stores, &disagree, declared_otherwise),
+        mismatch: description,
         stores,
         given_up: describe_abort(row),
     }

@@ -8,11 +8,11 @@
 //! switched.
 
 use super::dry_run::{self, DryRun};
-use crate::api::namespaces::find_row;
+use crate::api::namespaces::{find_row, voters};
 use crate::api::{Api, ApiError, ApiResult, ApiStream, Principal};
 use crate::namespace::Namespaces;
 use crate::region::Regions;
-use crate::stores::Stores;
+use crate::stores::{Stores, poll_interval};
 use futures::FutureExt;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -20,10 +20,11 @@ use rdb_proto::convert;
 use rdb_proto::raft::{
     ModeChange, NamespaceRow, RegionReport, SetTarget, SwitchEnd, UpdateNamespaceModeRequest,
 };
+use rdb_region::members::stores_to_wire;
 use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::{is_rolling_back, is_switching};
 use rdb_region::modes::reconciler::{progress_of, why_of};
-use rdb_region::modes::{RegionView, data_regions, mode_name, regions, state, write_pause_us};
+use rdb_region::modes::{RegionView, mode_name, regions, state, write_pause_us};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{NamespaceId, NamespaceName, Reason, RegionId};
@@ -76,7 +77,11 @@ impl Switching {
         }
         let row = self.namespaces.set_target(set, deadline).await?;
         if !request.wait || !is_switching(&row) {
-            let views = self.views(&row, &self.namespaces.tables(), &[]);
+            let others = match self.regions.of_namespace(&row) {
+                Some(_) => Vec::new(),
+                None => self.fetch_reports(&row).await,
+            };
+            let views = self.views(&row, &self.namespaces.tables(), &others);
             let mut change = progress(&row, &views);
             // The step stays "done", because 0.1.0 clients retry until they see that.
             if request.cancel && !is_switching(&row) {
@@ -145,18 +150,17 @@ impl Switching {
         tables: &MetaState,
         others: &[RegionReport],
     ) -> BTreeMap<RegionId, RegionView> {
-        let local_reports = self.regions.data_reports();
-        let expected = data_regions(tables.cluster.as_ref());
+        let expected = tables.regions_of(row);
+        let local_reports =
+            Vec::from_iter(expected.iter().filter_map(|id| Some(self.regions.get(*id)?.report())));
         regions(NamespaceId(row.id), &expected, local_reports.iter().chain(others))
     }
 
-    fn fetch_reports(&self) -> BoxFuture<'static, Vec<RegionReport>> {
+    /// Asks the namespace's replicas for their reports.
+    fn fetch_reports(&self, row: &NamespaceRow) -> BoxFuture<'static, Vec<RegionReport>> {
         let (stores, tables) = (self.stores.clone(), self.namespaces.tables());
-        async move {
-            let statuses = stores.statuses(&tables).await.into_values();
-            statuses.flatten().flat_map(|status| status.regions).collect()
-        }
-        .boxed()
+        let regions = BTreeSet::from_iter(tables.regions_of(row));
+        async move { stores.reports(&tables, regions).await }.boxed()
     }
 }
 
@@ -249,18 +253,14 @@ fn attempt_state(row: &NamespaceRow, attempt: u64) -> AttemptState {
     }
 }
 
-/// The error for the caller of an aborted switch. `accept_missing` lists the stores already accepted as missing, and `voter_count`
-/// is the number of voters.
-fn aborted(
-    row: &NamespaceRow,
-    end: &SwitchEnd,
-    accept_missing: &[u32],
-    voter_count: usize,
-) -> Error {
+/// The error for the caller of an aborted switch. `accept_missing` lists the stores already accepted as missing, and `voters`
+/// those that vote in the namespace's regions.
+fn aborted(row: &NamespaceRow, end: &SwitchEnd, accept_missing: &[u32], voters: &[u32]) -> Error {
     let (name, from, to) = (&row.name, mode_name(end.from), mode_name(end.to));
     let stores: Vec<String> = end.waiting_for.iter().map(u32::to_string).collect();
     let suggested_missing: BTreeSet<u32> =
         end.waiting_for.iter().chain(accept_missing).copied().collect();
+    let missing_voters = voters.iter().filter(|voter| suggested_missing.contains(voter)).count();
     let suggested_missing: Vec<String> = suggested_missing.iter().map(u32::to_string).collect();
     let undone = if is_rolling_back(row) {
         format!("it is being undone, after which the namespace is {from}")
@@ -278,7 +278,7 @@ fn aborted(
             "; retry once {noun} {stores} {are} reachable and {have} caught up (`flaredb status`)"
         );
         // Suggest this only if a majority remains, or the switch would be rejected.
-        if suggested_missing.len() * 2 < voter_count {
+        if missing_voters * 2 < voters.len() {
             hint.push_str(&format!(
                 ", or proceed now and quarantine the writes that only {noun} {stores} {have}: `flaredb ns \
                  set-mode {name} {to} --accept-missing {}`",
@@ -338,7 +338,7 @@ impl Watcher {
 
     async fn watch(&mut self, requested_row: NamespaceRow) {
         let mut row = requested_row;
-        let mut fetch_reports = self.switching.fetch_reports();
+        let mut fetch_reports = self.switching.fetch_reports(&row);
         let mut next_fetch_at = Instant::now();
         let mut aborted_at = None;
         loop {
@@ -370,8 +370,8 @@ impl Watcher {
                 biased;
                 others = &mut fetch_reports, if next_fetch_at <= Instant::now() => {
                     self.others = others;
-                    fetch_reports = self.switching.fetch_reports();
-                    next_fetch_at = Instant::now() + POLL_INTERVAL;
+                    fetch_reports = self.switching.fetch_reports(&row);
+                    next_fetch_at = Instant::now() + poll_interval(POLL_INTERVAL, self.others.len());
                 }
                 () = self.switching.namespaces.changed(index, POLL_INTERVAL) => {}
             }
@@ -392,8 +392,8 @@ impl Watcher {
         let began = Instant::now();
         let tables = self.switching.namespaces.tables();
         let views = loop {
-            let others = self.switching.fetch_reports().await;
-            let views = regions(self.id, &data_regions(tables.cluster.as_ref()), others.iter());
+            let others = self.switching.fetch_reports(row).await;
+            let views = regions(self.id, &tables.regions_of(row), others.iter());
             let all_caught_up = views.values().all(|view| view.replicas_at_epoch == view.replicas);
             if all_caught_up || began.elapsed() >= CATCH_UP_TIMEOUT {
                 break views;
@@ -421,8 +421,8 @@ impl Watcher {
             ..progress(row, views)
         };
         self.report(change).await;
-        let voter_count = self.switching.namespaces.tables().voters().len();
-        let error = ApiError::idempotent(aborted(row, end, &self.accept_missing, voter_count));
+        let voters = stores_to_wire(&voters(&self.switching.namespaces.tables(), row));
+        let error = ApiError::idempotent(aborted(row, end, &self.accept_missing, &voters));
         let _ = self.changes.send(Err(error)).await;
     }
 }
@@ -495,7 +495,7 @@ mod tests {
     #[test]
     fn abort_error_gives_reason_stores_and_remedy() {
         let row = with(row(EVENTUAL, EVENTUAL, 5, 5), end(4, false));
-        let error = aborted(&row, &end(4, false), &[], 3);
+        let error = aborted(&row, &end(4, false), &[], &[1, 2, 3]);
         assert_eq!(error.reason, Reason::SwitchAborted);
         let meta = |key: &str| error.metadata[key].as_str();
         assert_eq!((meta("from"), meta("to")), ("eventual", "strong"));
@@ -504,12 +504,12 @@ mod tests {
         assert!(error.message.contains("--accept-missing 3"), "{error}");
         assert!(error.message.contains("eventual as before"), "{error}");
         // Stores already accepted as missing are named again, or the next attempt would wait for them.
-        let error = aborted(&row, &end(4, false), &[2], 5);
+        let error = aborted(&row, &end(4, false), &[2], &[1, 2, 3, 4, 5]);
         let again = "--accept-missing 2 --accept-missing 3`";
         assert!(error.message.contains(again), "{error}");
         assert_eq!(error.metadata["stores"], "3");
         // Without both there would be no majority.
-        let error = aborted(&row, &end(4, false), &[2], 3);
+        let error = aborted(&row, &end(4, false), &[2], &[1, 2, 3]);
         assert!(!error.message.contains("--accept-missing"), "{error}");
         assert!(error.message.contains("once store 3 is reachable"), "{error}");
     }

@@ -276,7 +276,7 @@ impl Batch {
         let Some(first) = keys.first().cloned() else {
             return Ok(());
         };
-        self.fence = Some(api.job_region()?.fence(id, keys));
+        self.fence = Some(api.job_region(namespace)?.fence(id, keys));
         api.flush_writes(namespace, &first, self.mode == Mode::Strong, deadline).await;
         Ok(())
     }

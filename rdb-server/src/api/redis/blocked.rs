@@ -1,4 +1,5 @@
-//! The blocked clients of this store. One task keeps them registered with the leader, and hands out its turns.
+//! The blocked clients of this store. For each namespace, one task keeps them registered with its leader, and hands out
+//! that leader's turns.
 //!
 //! # Invariants
 //!
@@ -39,17 +40,30 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct BlockedClients {
     state: Mutex<State>,
-    changed: Notify,
 }
 
 #[derive(Default)]
 struct State {
     waiters: BTreeMap<u64, Entry>,
-    /// The waiters to add to the leader's queues, or to remove if they are gone.
-    unsent: BTreeSet<u64>,
+    /// By namespace. A task serves each.
+    sessions: BTreeMap<String, Session>,
     bytes: usize,
     last_id: u64,
-    has_task: bool,
+}
+
+#[derive(Default)]
+struct Session {
+    waiters: BTreeSet<u64>,
+    /// The waiters to add to the leader's queues, or to remove if they are gone.
+    unsent: BTreeSet<u64>,
+    changed: Arc<Notify>,
+}
+
+impl Session {
+    fn send(&mut self, waiter: u64) {
+        self.unsent.insert(waiter);
+        self.changed.notify_one();
+    }
 }
 
 struct Entry {
@@ -82,44 +96,50 @@ impl<'a> Registration<'a> {
         }
         (state.last_id, state.bytes) = (state.last_id + 1, state.bytes + bytes);
         waiter.id = state.last_id;
+        let session =
+            state.sessions.entry(waiter.namespace.clone()).or_insert_with_key(|namespace| {
+                api.regions.context().tasks.spawn(api.clone().keep_registered(namespace.clone()));
+                Session::default()
+            });
+        session.waiters.insert(waiter.id);
         state.waiters.insert(waiter.id, Entry { client, waiter, wake: None });
-        if !std::mem::replace(&mut state.has_task, true) {
-            api.regions.context().tasks.spawn(api.clone().keep_registered());
-        }
         Ok(Registration { api, id: state.last_id, bytes })
     }
 
     /// Asks for a turn, having seen these versions of the keys.
     fn wait(&self, keys: Vec<raft::blocked::Key>) -> oneshot::Receiver<Wake> {
         let (wake, woken) = oneshot::channel();
-        let clients = &self.api.jobs.blocked;
-        let state = &mut *clients.state.lock();
-        if let Some(entry) = state.waiters.get_mut(&self.id) {
+        let state = &mut *self.api.jobs.blocked.state.lock();
+        if let Some(entry) = state.waiters.get_mut(&self.id)
+            && let Some(session) = state.sessions.get_mut(&entry.waiter.namespace)
+        {
             entry.wake = Some(wake);
             entry.waiter.blocked.get_or_insert_default().keys = keys;
+            session.send(self.id);
         }
-        state.unsent.insert(self.id);
-        clients.changed.notify_one();
         woken
     }
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let clients = &self.api.jobs.blocked;
-        let state = &mut *clients.state.lock();
-        state.waiters.remove(&self.id);
+        let state = &mut *self.api.jobs.blocked.state.lock();
         state.bytes -= self.bytes;
-        state.unsent.insert(self.id);
-        clients.changed.notify_one();
+        if let Some(entry) = state.waiters.remove(&self.id)
+            && let Some(session) = state.sessions.get_mut(&entry.waiter.namespace)
+        {
+            session.waiters.remove(&self.id);
+            session.send(self.id);
+        }
     }
 }
 
 impl State {
     fn take_unsent(&mut self, sync: &mut SyncWaiters) {
+        let Some(session) = self.sessions.get_mut(&sync.namespace) else { return };
         let mut bytes = 0;
         while bytes < SYNC_BYTES
-            && let Some(id) = self.unsent.pop_first()
+            && let Some(id) = session.unsent.pop_first()
         {
             match self.waiters.get(&id) {
                 Some(Entry { waiter, wake: Some(_), .. }) => {
@@ -263,19 +283,24 @@ impl Api {
         Ok(wake.is_some_and(|wake| wake.send(Wake::Unblocked { is_error }).is_ok()))
     }
 
-    /// Runs while this store has waiters.
-    async fn keep_registered(self: Arc<Self>) {
+    /// Runs while this store has waiters in the namespace.
+    async fn keep_registered(self: Arc<Self>, namespace: String) {
         let mut is_resumed = false;
         loop {
-            {
-                let state = &mut *self.jobs.blocked.state.lock();
-                state.unsent = state.waiters.keys().copied().collect();
-                if state.waiters.is_empty() {
-                    return state.has_task = false;
-                }
-            }
+            let changed = {
+                let sessions = &mut self.jobs.blocked.state.lock().sessions;
+                let Some(session) =
+                    sessions.get_mut(&namespace).filter(|it| !it.waiters.is_empty())
+                else {
+                    sessions.remove(&namespace);
+                    return;
+                };
+                session.unsent = session.waiters.clone();
+                session.changed.clone()
+            };
             // Until the cluster is upgraded, no key can be a collection.
-            is_resumed = !self.leader_runs_jobs() || self.run_session(is_resumed).await.is_err();
+            is_resumed = !self.leader_runs_jobs()
+                || self.run_session(&namespace, &changed, is_resumed).await.is_err();
             if is_resumed {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -283,20 +308,26 @@ impl Api {
     }
 
     /// Returns once there have been no waiters for a while, or fails when the leader may have lost them.
-    async fn run_session(self: &Arc<Self>, is_resumed: bool) -> Result<(), Error> {
+    async fn run_session(
+        self: &Arc<Self>,
+        namespace: &str,
+        changed: &Notify,
+        is_resumed: bool,
+    ) -> Result<(), Error> {
         let clients = &self.jobs.blocked;
         let session = tasks::random().random();
-        let mut sync = SyncWaiters { session, is_first: true, is_resumed, ..Default::default() };
+        let poll = SyncWaiters { session, namespace: namespace.to_owned(), ..Default::default() };
+        let mut sync = SyncWaiters { is_first: true, is_resumed, ..poll.clone() };
         loop {
             clients.state.lock().take_unsent(&mut sync);
             let is_poll = !sync.is_first && sync.added.is_empty() && sync.removed.is_empty();
-            let next = SyncWaiters { session, received: sync.received, ..Default::default() };
+            let next = SyncWaiters { received: sync.received, ..poll.clone() };
             let request = peer_request::Body::SyncWaiters(std::mem::replace(&mut sync, next));
             // A poll changes nothing, and the leader repeats a turn until it is confirmed.
             let answer = tokio::select! {
                 biased;
-                answer = self.ask_leader(request, 3 * POLL_TIME) => answer?,
-                () = clients.changed.notified(), if is_poll => continue,
+                answer = self.ask_leader(namespace, request, 3 * POLL_TIME) => answer?,
+                () = changed.notified(), if is_poll => continue,
             };
             let peer_response::Body::Turns(turns) = answer else {
                 return Err(super::unexpected());
@@ -308,7 +339,9 @@ impl Api {
                     let _ = wake.send(Wake::Turn); // it may just have timed out
                 }
             }
-            if is_poll && state.waiters.is_empty() && state.unsent.is_empty() {
+            let is_idle =
+                |session: &Session| session.waiters.is_empty() && session.unsent.is_empty();
+            if is_poll && state.sessions.get(namespace).is_none_or(is_idle) {
                 return Ok(());
             }
         }

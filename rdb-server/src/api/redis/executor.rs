@@ -111,7 +111,7 @@ impl Work {
 }
 
 impl Api {
-    pub(super) async fn receive_jobs(
+    pub(in crate::api) async fn receive_jobs(
         self: &Arc<Self>,
         from: StoreId,
         mode: Mode,
@@ -158,7 +158,8 @@ impl Api {
                 return (failed(&too_contended()), Phases::default().with(Phase::Queue, u32::MAX));
             }
         }
-        let queued = Queued { work: Arc::new(work), answer };
+        let work = Arc::new(work);
+        let queued = Queued { work: work.clone(), answer };
         if is_alone {
             Batch::new(self, vec![queued], Some(claim)).run().await;
         } else if waiter == 0 {
@@ -169,7 +170,7 @@ impl Api {
         let unanswered = || (failed(&crate::region::no_answer()), Phases::default());
         let (answer, phases) = answered.receive_with_phases().await.unwrap_or_else(unanswered);
         if waiter != 0 && matches!(&answer, Answer::Result(result) if result.blocked.is_none()) {
-            self.end_turn((from, waiter));
+            self.end_turn(&work.namespace, (from, waiter));
         }
         (answer, phases)
     }

@@ -1,5 +1,5 @@
-//! Sends a job to the leader, and again until its outcome is known. In an eventual namespace, this store stands in for
-//! the leader.
+//! Sends a job to the leader, and again until its outcome is known. In an eventual namespace, the replica that serves
+//! this store's clients stands in for the leader.
 //!
 //! Admission, the rate quota, metrics and the audit log stay on this store. The leader sends back a job that it would
 //! deny, so that the denial happens here.
@@ -17,7 +17,7 @@ use prost::Message;
 use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::job::{Placement, Watched};
 use rdb_proto::raft::job_outcome::Outcome as Answer;
-use rdb_proto::raft::{self, Arguments, TokenRow};
+use rdb_proto::raft::{self, Arguments};
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::script;
 use rdb_runtime::error::{Error, Outcome};
@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long after a job's deadline the leader's own answer is still awaited.
-const ANSWER_GRACE: Duration = Duration::from_millis(500);
+pub(super) const ANSWER_GRACE: Duration = Duration::from_millis(500);
 
 /// A job as the leader gets it.
 pub(super) struct LeaderForm {
@@ -117,15 +117,16 @@ impl Api {
         (is_batched && self.has_batches()).then(|| LeaderForm::of(client, job))?
     }
 
-    /// Whether the cluster has one data region, and all of its stores support jobs and merging.
+    /// Whether each namespace is in one region, and all stores support jobs and merging.
     pub(super) fn has_batches(&self) -> bool {
-        self.regions.data().len() == 1 && self.leader_runs_jobs()
+        let is_split = |cluster: &raft::ClusterRow| cluster.regions.len() > 2;
+        !self.namespaces.tables().cluster.as_ref().is_some_and(is_split) && self.leader_runs_jobs()
     }
 
-    fn is_eventual(&self, namespace: &str) -> bool {
+    pub(super) fn is_eventual(&self, namespace: &str) -> bool {
         let tables = self.namespaces.tables();
         let row = tables.namespace(namespace);
-        row.is_some_and(|row| self.job_region().is_ok_and(|region| !region.is_strong(row)))
+        row.is_some_and(|row| !self.router.is_strong(row))
     }
 
     pub(super) fn leader_runs_jobs(&self) -> bool {
@@ -153,7 +154,7 @@ impl Api {
                     client.context.deadline = None;
                 }
                 let sent_as = form.job.is_resent.then_some(form.job.id);
-                self.run_locally(&client, job, sent_as).await
+                self.run_alone(&client, job, sent_as).await
             }
         };
         result.map_err(|error| match form.job.is_resent {
@@ -172,11 +173,7 @@ impl Api {
         let Client { context, namespace, reservation, .. } = client;
         let (caller, mut deadline) = self.admit_retrying(context, namespace).await?;
         self.check_rate(namespace)?;
-        form.job.caller = caller.token().map(|token| TokenRow {
-            name: token.row.name.clone(),
-            grants: token.row.grants.clone(),
-            ..TokenRow::default()
-        });
+        form.job.caller = caller.to_wire();
         let mut backoff = Backoff::until(deadline);
         loop {
             form.place();
@@ -193,7 +190,7 @@ impl Api {
             let answer = match is_eventual {
                 // A batch here would neither find an earlier attempt nor take a turn.
                 true if form.job.is_resent || form.job.waiter != 0 => return Ok(None),
-                true => self.run_job_here(namespace, form.job.clone(), timeout).await,
+                true => self.run_eventual_job(namespace, form.job.clone(), timeout).await,
                 false => self.send_job(namespace, form.job.clone(), timeout).await,
             };
             let error = match answer {
@@ -213,6 +210,10 @@ impl Api {
                 Ok(Answer::Error(error)) => Error::from_wire(error),
                 Err(error) => error,
             };
+            // The namespace was deleted, so it reads as empty.
+            if error.reason == Reason::NamespaceNotFound && !error.is_unknown() {
+                return Ok(None);
+            }
             if is_eventual && error.is_unknown() {
                 return Err(error);
             }
@@ -252,7 +253,12 @@ impl Api {
     }
 
     /// Counts a job as a local one is counted: a `Get`, and a `Txn` if it writes.
-    fn count_job(&self, namespace: &str, started: Instant, result: &Result<Done, Error>) {
+    pub(super) fn count_job(
+        &self,
+        namespace: &str,
+        started: Instant,
+        result: &Result<Done, Error>,
+    ) {
         let timed = |kind: Operation| Timed::since(&self.metrics, kind.name(), namespace, started);
         match result {
             Ok(done) => {

@@ -1,7 +1,8 @@
 //! A job, its evaluation on a snapshot, and its result.
 
 use super::storage::from_abort;
-use crate::api::{KeyMark, Snapshot, Write};
+use crate::api::{Snapshot, Write};
+use crate::region::KeyMark;
 use bytes::Bytes;
 use prost::Message as _;
 use rdb_proto::raft::{self, JobResult, job_result::Published};

@@ -3,7 +3,7 @@
 //! Invariant: the job's id is a digest of the whole request, so a retry is applied at most once. In an eventual
 //! namespace, that holds on the stores that have received the first attempt.
 
-use super::Job;
+use super::{Client, Done, Job};
 use crate::api::{Api, ApiError, ApiResult, Operation, Principal, RequestContext};
 use crate::timeline::Timing;
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Its arguments are the key and an encoded request. Without fixed keys, it runs on a blocking thread.
-static LOAD: Command = Command {
+pub(super) static LOAD: Command = Command {
     name: "load",
     arity: 3,
     keys: [0; 3],
@@ -72,32 +72,40 @@ impl Api {
         });
         let job = Job::of(vec![(&LOAD, vec![LOAD.name.into(), request.key, encoded])]);
         let job = Job { request_id: id.clone(), ..job };
-        let loaded = match (self.run_locally(&client, job, id.clone()).await, &id) {
-            (Ok(done), _) => match done.into_reply() {
-                Reply::Error(_) => {
-                    let text = format!("the key holds another type than {}", request.r#type);
-                    Err(Error::invalid("key", text).kind(ErrorKind::WrongType))
-                }
-                _ => Ok(()),
-            },
-            // A local job records no reply, so this is how an earlier attempt shows.
-            (Err(error), Some(id)) if error.reason == Reason::RequestIdExpired => {
-                let snapshot = self.snapshot(context, &client.namespace, false).await;
-                snapshot.and_then(|it| it.job_result(id)).ok().flatten().map(drop).ok_or(error)
+        let loaded = self.run_alone(&client, job, id.clone()).await;
+        let loaded = loaded.and_then(|done| match done.into_reply() {
+            Reply::Error(_) => {
+                let text = format!("the key holds another type than {}", request.r#type);
+                Err(Error::invalid("key", text).kind(ErrorKind::WrongType))
             }
-            // In an eventual namespace, an earlier attempt has used the id for a commit with another header.
-            (Err(error), Some(_))
-                if error.reason == Reason::InvalidArgument
-                    && error.metadata.get("field").is_some_and(|field| field == "request_id") =>
-            {
-                Ok(())
-            }
-            (Err(error), _) => Err(error),
-        };
+            _ => Ok(()),
+        });
         loaded.map_err(|error| match error.is_unknown() {
             true => ApiError::new(error, id.is_some()),
             false => ApiError::new(error.outcome(Outcome::NotApplied), id.is_some()),
         })
+    }
+
+    /// Succeeds if `error` only shows that an earlier attempt of the load with this id was applied.
+    pub(super) async fn find_earlier_load(
+        self: &Arc<Self>,
+        client: &Client,
+        id: &Bytes,
+        error: Error,
+    ) -> Result<Done, Error> {
+        let is_applied = match error.reason {
+            // A local job records no reply, so this is how an earlier attempt shows.
+            Reason::RequestIdExpired => {
+                let snapshot = self.snapshot(&client.context, &client.namespace, false).await;
+                snapshot.and_then(|it| it.job_result(id)).is_ok_and(|result| result.is_some())
+            }
+            // In an eventual namespace, an earlier attempt has used the id for a commit with another header.
+            Reason::InvalidArgument => {
+                error.metadata.get("field").is_some_and(|it| it == "request_id")
+            }
+            _ => false,
+        };
+        if is_applied { Ok(Done::default()) } else { Err(error) }
     }
 
     /// Creates the namespace as a first write does. The commit of a job with an id never does.

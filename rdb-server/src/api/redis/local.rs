@@ -1,4 +1,4 @@
-//! Runs a job on the store that received it: on a snapshot, then as a commit that fails if anything it read has changed.
+//! Runs a job on this store's replica: on a snapshot, then as a commit that fails if anything it read has changed.
 //!
 //! Jobs that write the same keys queue on this store, so they conflict only with other stores and with direct writes.
 //!
@@ -96,12 +96,12 @@ impl Api {
     pub(super) async fn run_locally(
         self: &Arc<Self>,
         client: &Client,
-        job: Job,
+        job: &Arc<Job>,
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
         let Client { context, namespace, reservation, .. } = client;
-        let (deadline, job) = (self.deadline_of(client), Arc::new(job));
-        let _guards = timeout_at(deadline, self.jobs.locks.lock(namespace, &job))
+        let deadline = self.deadline_of(client);
+        let _guards = timeout_at(deadline, self.jobs.locks.lock(namespace, job))
             .during(Phase::Queue)
             .await
             .map_err(|_| too_contended())?;
@@ -125,7 +125,7 @@ impl Api {
             {
                 return Ok(Done::default());
             }
-            let (snapshot, evaluated) = self.evaluate(client, &job, snapshot, deadline).await?;
+            let (snapshot, evaluated) = self.evaluate(client, job, snapshot, deadline).await?;
             let (mut done, mut changes) = match evaluated {
                 // The router can tell an eventual namespace from one that is about to be strong.
                 Err(error) if error.reason == Reason::WrongMode && rejection.is_none() => {

@@ -7,9 +7,10 @@ use crate::api::Api;
 use crate::timeline::{self, Phase, Phases, Timing};
 use parking_lot::Mutex;
 use prost::Message;
+use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
-use rdb_proto::raft::{self, JobOutcome, RunJobs, peer_request, peer_response};
+use rdb_proto::raft::{self, JobOutcome, RunJobs, RunJobsReply, peer_request, peer_response};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, Reason};
 use std::collections::{BTreeMap, VecDeque};
@@ -66,7 +67,9 @@ impl Api {
         job: raft::Job,
         timeout: Duration,
     ) -> Result<Answer, Error> {
-        if job.placement() != Placement::Shared || self.job_region()?.is_leader() {
+        if job.placement() != Placement::Shared
+            || self.job_region(namespace).is_ok_and(|it| it.is_leader())
+        {
             let mut outcomes =
                 self.send_jobs(namespace, vec![job], timeout).during(Phase::Unanswered).await?;
             return answer_of(outcomes.pop(), Phase::Replication);
@@ -86,14 +89,20 @@ impl Api {
         answer_of(Some(outcome), Phase::Replication)
     }
 
-    /// Makes one attempt in this store's own batches, for an eventual namespace.
-    pub(super) async fn run_job_here(
+    /// Makes one attempt in the batches of the replica that serves an eventual namespace.
+    pub(super) async fn run_eventual_job(
         self: &Arc<Self>,
         namespace: &str,
         job: raft::Job,
         timeout: Duration,
     ) -> Result<Answer, Error> {
         let request = RunJobs { namespace: namespace.to_owned(), jobs: vec![job] };
+        let tables = self.namespaces.tables();
+        if let Some(row) = tables.namespace(namespace).filter(|row| !self.router.is_local(row)) {
+            let (request, deadline) = (Request::EventualJobs(request), Instant::now() + timeout);
+            let answer = Box::pin(self.router.forward(row, request, deadline)).await?;
+            return answer_of(answer.only::<RunJobsReply>().await?.outcomes.pop(), Phase::Disk);
+        }
         // A batch runs until the latest deadline of its jobs.
         let running =
             self.receive_jobs(self.store_id, Mode::Eventual, request).during(Phase::Unanswered);
@@ -135,7 +144,9 @@ impl Api {
     ) -> Result<Vec<JobOutcome>, Error> {
         let request =
             peer_request::Body::RunJobs(RunJobs { namespace: namespace.to_owned(), jobs });
-        let peer_response::Body::RunJobs(reply) = self.ask_leader(request, timeout).await? else {
+        let peer_response::Body::RunJobs(reply) =
+            self.ask_leader(namespace, request, timeout).await?
+        else {
             return Err(super::unexpected());
         };
         Ok(reply.outcomes)

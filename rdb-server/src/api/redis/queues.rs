@@ -293,11 +293,6 @@ impl<J> Queues<J> {
         waiters.filter(|(kind, _)| **kind != ValueType::Stream).map(|(_, it)| it.len()).sum()
     }
 
-    /// The namespaces that have waiters.
-    pub(super) fn namespaces(&self) -> Vec<String> {
-        self.lines.keys().cloned().collect()
-    }
-
     pub(super) fn is_idle(&self) -> bool {
         self.sessions.is_empty()
     }

@@ -1,20 +1,22 @@
-//! Drives the leader's [`Queues`]: serves the stores' sessions, and reads the keys that applied writes have changed.
+//! Drives the [`Queues`] of the namespaces that this store leads: serves the stores' sessions, and reads the keys
+//! that applied writes have changed.
 //!
 //! Invariant: a namespace's changes are followed from before its keys are read, so no write falls between the two.
 
 use super::Done;
 use super::executor::Queued;
 use super::queues::{Found, Queues, WaiterId};
-use crate::api::Api;
+use crate::api::{Api, MAX_TIMEOUT};
 use crate::region::{ChangedKeys, Region};
 use bytes::Bytes;
-use futures::future::select_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rdb_proto::kv::ValueType;
 use rdb_proto::raft::{self, SyncWaiters};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::{tasks, watch};
-use rdb_types::{NamespaceId, Reason, StoreId};
+use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,44 +29,49 @@ pub(super) const POLL_TIME: Duration = Duration::from_secs(1);
 /// How often timeouts are checked.
 const TICK: Duration = Duration::from_millis(100);
 
+#[derive(Default)]
 pub(super) struct Turns {
-    state: Mutex<State>,
-    /// Tells the driver that there may be keys to read.
-    changed: Notify,
-    /// Tells the waiting requests that there are new turns.
-    offered: watch::Sender<()>,
+    /// The namespaces in which a store has a session. A task drives each.
+    namespaces: Mutex<BTreeMap<String, Driven>>,
     last_arrival: AtomicU64,
 }
 
-#[derive(Default)]
-struct State {
+struct Driven {
     queues: Queues<Queued>,
-    has_driver: bool,
+    /// Tells the driver that there may be keys to read.
+    changed: Arc<Notify>,
+    /// Tells the waiting requests that there are new turns.
+    offered: watch::Sender<()>,
 }
 
-impl Default for Turns {
-    fn default() -> Turns {
-        Turns {
-            state: Mutex::default(),
-            changed: Notify::new(),
-            offered: watch::channel(()).0,
-            last_arrival: AtomicU64::new(0),
-        }
-    }
+/// The changes of a namespace.
+#[derive(Default)]
+struct Followed {
+    /// Its id, or 0 if it does not exist, and its first region.
+    source: (u32, Option<RegionId>),
+    applied: Vec<watch::Receiver<u64>>,
+    feeds: Vec<ChangedKeys>,
 }
-
-/// The id of a namespace if it exists, and its changes in each region.
-type Followed = (u32, Vec<ChangedKeys>);
 
 impl Api {
-    /// Changes the queues, and starts the jobs that this releases.
-    fn with_queues<T>(self: &Arc<Self>, change: impl FnOnce(&mut Queues<Queued>) -> T) -> T {
-        let state = &mut *self.jobs.turns.state.lock();
-        let result = change(&mut state.queues);
-        state.queues.released.drain(..).for_each(|queued| self.enqueue(queued));
-        if !state.has_driver && !state.queues.is_idle() {
-            state.has_driver = true;
-            self.regions.context().tasks.spawn(self.clone().drive_turns());
+    /// Changes a namespace's queues, and starts the jobs that this releases.
+    fn with_queues<T>(
+        self: &Arc<Self>,
+        namespace: &str,
+        change: impl FnOnce(&mut Driven) -> T,
+    ) -> T {
+        let namespaces = &mut *self.jobs.turns.namespaces.lock();
+        let mut new = None;
+        let driven = namespaces.get_mut(namespace).unwrap_or_else(|| {
+            let (changed, offered) = (Arc::default(), watch::channel(()).0);
+            new.insert(Driven { queues: Queues::default(), changed, offered })
+        });
+        let result = change(driven);
+        driven.queues.released.drain(..).for_each(|queued| self.enqueue(queued));
+        if let Some(driven) = new.filter(|it| !it.queues.is_idle()) {
+            let driver = self.clone().drive_turns(namespace.to_owned(), driven.changed.clone());
+            self.regions.context().tasks.spawn(driver);
+            namespaces.insert(namespace.to_owned(), driven);
         }
         result
     }
@@ -79,17 +86,21 @@ impl Api {
     }
 
     pub(super) fn waiting_pops(&self, namespace: &str, key: &[u8]) -> u64 {
-        self.jobs.turns.state.lock().queues.pops(namespace, key) as u64
+        let namespaces = self.jobs.turns.namespaces.lock();
+        namespaces.get(namespace).map_or(0, |it| it.queues.pops(namespace, key) as u64)
     }
 
     pub(super) fn take_turn(self: &Arc<Self>, waiter: WaiterId, queued: Queued) {
-        self.with_queues(|queues| queues.arrive(waiter, queued));
+        let work = queued.work.clone();
+        self.with_queues(&work.namespace, |it| it.queues.arrive(waiter, queued));
     }
 
     /// Removes a waiter that has been served, without waiting for its store to do so.
-    pub(super) fn end_turn(self: &Arc<Self>, waiter: WaiterId) {
-        self.with_queues(|queues| queues.remove(waiter));
-        self.jobs.turns.changed.notify_one();
+    pub(super) fn end_turn(self: &Arc<Self>, namespace: &str, waiter: WaiterId) {
+        self.with_queues(namespace, |it| {
+            it.queues.remove(waiter);
+            it.changed.notify_one();
+        });
     }
 
     pub(super) async fn sync_waiters(
@@ -97,19 +108,19 @@ impl Api {
         from: StoreId,
         sync: SyncWaiters,
     ) -> Result<raft::Turns, Error> {
-        let (session, now) = (sync.session, Instant::now());
+        let (namespace, session, now) = (sync.namespace.clone(), sync.session, Instant::now());
         let is_poll = !sync.is_first && sync.added.is_empty() && sync.removed.is_empty();
-        let mut offered = self.jobs.turns.offered.subscribe();
-        self.with_queues(|queues| queues.sync(from, sync, now));
-        if !is_poll {
-            self.jobs.turns.changed.notify_one();
-        }
+        let mut offered = self.with_queues(&namespace, |it| {
+            it.queues.sync(from, sync, now);
+            if !is_poll {
+                it.changed.notify_one();
+            }
+            it.offered.subscribe()
+        });
         loop {
-            let turns =
-                self.with_queues(|queues| queues.turns(from, session)).ok_or_else(|| {
-                    Error::new(Reason::NotReady, "the session has ended")
-                        .outcome(Outcome::NotApplied)
-                })?;
+            let turns = self.with_queues(&namespace, |it| it.queues.turns(from, session));
+            let ended = || Error::new(Reason::Refused, "the session has ended");
+            let turns = turns.ok_or_else(|| ended().outcome(Outcome::NotApplied))?;
             if !is_poll
                 || !turns.waiters.is_empty()
                 || timeout_at(now + POLL_TIME, offered.changed()).await.is_err()
@@ -119,41 +130,36 @@ impl Api {
         }
     }
 
-    /// Runs while any store has a session.
-    async fn drive_turns(self: Arc<Self>) {
-        let regions = self.regions.data();
-        let mut applied: Vec<_> = regions.iter().map(Region::subscribe).collect();
-        let (mut followed, mut next_tick) = (BTreeMap::new(), Instant::now());
+    /// Runs while any store has a session in the namespace. It ends them all if this store no longer leads its region.
+    async fn drive_turns(self: Arc<Self>, namespace: String, changed: Arc<Notify>) {
+        let (mut followed, mut next_tick) = (Followed::default(), Instant::now());
         loop {
-            let catalog = self.namespaces.applied_index();
-            if Instant::now() >= next_tick {
-                next_tick = Instant::now() + TICK;
-                self.with_queues(|queues| queues.expire(Instant::now()));
-                let state = &mut *self.jobs.turns.state.lock();
-                if state.queues.is_idle() {
-                    return *state = State::default();
+            let (catalog, now) = (self.namespaces.applied_index(), Instant::now());
+            let leads = self.check_leader(&namespace).is_ok();
+            if now >= next_tick || !leads {
+                next_tick = now + TICK;
+                self.with_queues(&namespace, |it| {
+                    it.queues.expire(if leads { now } else { now + MAX_TIMEOUT })
+                });
+                let namespaces = &mut *self.jobs.turns.namespaces.lock();
+                if namespaces.get(&namespace).is_none_or(|it| it.queues.is_idle()) {
+                    namespaces.remove(&namespace);
+                    return;
                 }
             }
-            self.follow(&regions, &mut followed);
-            let mut stale: BTreeMap<String, Vec<Bytes>> = BTreeMap::new();
-            for (namespace, key) in self.with_queues(|queues| queues.take_stale(Instant::now())) {
-                stale.entry(namespace).or_default().push(key);
-            }
-            let mut has_failed = false;
-            for (namespace, keys) in stale {
-                if self.offer_turns(&namespace, keys).await.is_err() {
-                    self.with_queues(|queues| queues.touch_all(&namespace));
-                    has_failed = true;
-                }
-            }
-            if has_failed {
+            self.follow(&namespace, &mut followed);
+            let stale = self.with_queues(&namespace, |it| it.queues.take_stale(Instant::now()));
+            let keys = Vec::from_iter(stale.into_iter().map(|(_, key)| key));
+            if !keys.is_empty() && self.offer_turns(&namespace, keys).await.is_err() {
+                self.with_queues(&namespace, |it| it.queues.touch_all(&namespace));
                 tokio::time::sleep(TICK).await;
             }
-            let writes = applied.iter_mut().map(|applied| Box::pin(applied.changed()));
+            let mut writes =
+                FuturesUnordered::from_iter(followed.applied.iter_mut().map(|it| it.changed()));
             tokio::select! {
                 biased;
-                _ = select_all(writes) => {}
-                () = self.jobs.turns.changed.notified() => {}
+                Some(_) = writes.next() => {}
+                () = changed.notified() => {}
                 () = self.namespaces.changed(catalog, TICK) => {}
             }
             tokio::task::coop::consume_budget().await;
@@ -161,21 +167,21 @@ impl Api {
     }
 
     /// Marks the keys that have changed since the last call.
-    fn follow(self: &Arc<Self>, regions: &[Region], followed: &mut BTreeMap<String, Followed>) {
-        let mut before = std::mem::take(followed);
-        for name in self.with_queues(|queues| queues.namespaces()) {
-            let id = self.namespace_id(&name);
-            let mut known = before.remove(&name).filter(|(known_id, _)| *known_id == id);
-            let touch = |key: &[u8]| self.jobs.turns.state.lock().queues.touch(&name, key);
-            known.take_if(|(_, feeds)| !feeds.iter_mut().all(|feed| feed.read(touch)));
-            let known = known.unwrap_or_else(|| {
-                let regions = regions.iter().filter(|_| id != 0);
-                let feeds = regions.filter_map(|it| it.changed_keys(NamespaceId(id))).collect();
-                self.with_queues(|queues| queues.touch_all(&name));
-                (id, feeds)
-            });
-            followed.insert(name, known);
+    fn follow(self: &Arc<Self>, namespace: &str, followed: &mut Followed) {
+        let tables = self.namespaces.tables();
+        let row = tables.namespace(namespace);
+        let regions = row.and_then(|row| self.regions.of_namespace(row)).unwrap_or_default();
+        let source = (row.map_or(0, |row| row.id), regions.first().map(Region::id));
+        let touch = |key: &[u8]| self.with_queues(namespace, |it| it.queues.touch(namespace, key));
+        if followed.source == source && followed.feeds.iter_mut().all(|feed| feed.read(touch)) {
+            return;
         }
+        *followed = Followed {
+            source,
+            applied: regions.iter().map(Region::subscribe).collect(),
+            feeds: regions.iter().filter_map(|it| it.changed_keys(NamespaceId(source.0))).collect(),
+        };
+        self.with_queues(namespace, |it| it.queues.touch_all(namespace));
     }
 
     async fn offer_turns(self: &Arc<Self>, namespace: &str, keys: Vec<Bytes>) -> Result<(), Error> {
@@ -195,12 +201,13 @@ impl Api {
             };
             keys.into_iter().map(state_of).collect::<Result<Vec<_>, Error>>()
         };
-        let mut has_offered = false;
         for (key, found) in tasks::blocking(read).await.map_err(super::local::panicked)?? {
             let line = (namespace.to_owned(), key);
-            has_offered |= self.with_queues(|queues| queues.offer(&line, found, Instant::now()));
+            self.with_queues(namespace, |it| {
+                let has_offered = it.queues.offer(&line, found, Instant::now());
+                it.offered.send_if_modified(|()| has_offered);
+            });
         }
-        self.jobs.turns.offered.send_if_modified(|()| has_offered);
         Ok(())
     }
 }

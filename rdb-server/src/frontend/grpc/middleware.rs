@@ -25,6 +25,7 @@ use rdb_proto::backup::backup_server;
 use rdb_proto::collections::collections_server;
 use rdb_proto::events::events_server;
 use rdb_proto::kv::kv_server;
+use rdb_proto::placement::placement_server;
 use rdb_proto::raft::{join_server, peer_server, raft_service_server};
 use rdb_proto::scrub::scrub_server;
 use rdb_proto::slowlog::slow_log_server;
@@ -49,7 +50,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// The client-facing services. Their callers are authenticated before a message is read.
-const SERVICES: [&str; 9] = [
+const SERVICES: [&str; 10] = [
+    placement_server::SERVICE_NAME,
     auth_server::SERVICE_NAME,
     backup_server::SERVICE_NAME,
     collections_server::SERVICE_NAME,
@@ -62,7 +64,8 @@ const SERVICES: [&str; 9] = [
 ];
 
 /// Read-only methods. Their timeouts report no outcome.
-const READS: [&str; 20] = [
+const READS: [&str; 21] = [
+    "ListRegions",
     "Read",
     "Export",
     "Status",

@@ -17,6 +17,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const PAGES: &[&str] = &[
     "/ui/",
     "/ui/members",
+    "/ui/regions",
     "/ui/tokens",
     "/ui/namespaces/{ns}",
     "/ui/namespaces/{ns}/",
@@ -51,6 +52,7 @@ const FILES: &[(&str, &str)] = embed![
     "parts/key-editor.js",
     "parts/list-card.js",
     "parts/new-namespace.js",
+    "parts/placement.js",
     "parts/resources.js",
     "parts/secret.js",
     "parts/switch.js",
@@ -65,6 +67,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/members.js",
     "pages/namespace.js",
     "pages/overview.js",
+    "pages/regions.js",
     "pages/sign-in.js",
     "pages/tokens.js",
 ];

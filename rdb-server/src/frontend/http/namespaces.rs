@@ -59,6 +59,7 @@ pub(super) async fn create(
         name: new.name,
         mode: new.mode.map_or(0, i32::from),
         policies: Some(new.policies.unwrap_or_default().0.to_wire()),
+        replicas: new.replicas.map(|replicas| replicas.0),
     };
     let created = api.create_namespace(&call.context(), &message).await?;
     let location = HeaderValue::try_from(format!("/v1/namespaces/{}", created.name));

@@ -47,6 +47,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::conflicts::dismiss,
         super::cluster::show,
         super::cluster::diagnose,
+        super::cluster::regions,
         super::event_log::list,
         super::tokens::caller,
         super::tokens::list,

@@ -13,6 +13,7 @@ pub(crate) mod kv;
 pub(crate) mod members;
 pub(crate) mod modes;
 pub(crate) mod namespaces;
+pub(crate) mod regions;
 pub(super) mod replication;
 pub(super) mod tokens;
 pub(crate) mod txn;

@@ -3,12 +3,9 @@
 use super::failure::Outcome;
 use super::session::Session;
 use super::wait::Wait;
-use crate::api::KeyMark;
 use crate::api::redis::{Client, Done, Job, is_blocking};
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use rdb_redis::changes::Needs;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
@@ -67,16 +64,4 @@ pub(super) async fn run_one(
     }
     session.blocked = Some(Box::new(Blocked::Job(done)));
     Ok(Reply::Nil)
-}
-
-/// Records the state of keys for `WATCH`.
-pub(super) async fn mark(session: &Session, keys: &[Bytes]) -> Outcome<Vec<Option<KeyMark>>> {
-    let (api, context) = (&session.shared.api, session.context());
-    let mut snapshot = api.snapshot(&context, &session.namespace, false).await?;
-    if !snapshot.offers(Needs::Atomics) {
-        // The router can tell an eventual namespace from one that is about to be strong.
-        snapshot = api.snapshot(&context, &session.namespace, true).await?;
-        snapshot.require(Needs::Atomics)?;
-    }
-    Ok(keys.iter().map(|key| snapshot.mark(key)).collect::<Result<_, _>>()?)
 }

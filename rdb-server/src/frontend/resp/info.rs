@@ -7,6 +7,7 @@ use super::session::Session;
 use super::{Shared, databases};
 use crate::config::EngineKind;
 use bytes::Bytes;
+use futures::future::join_all;
 use rdb_redis::commands::server::select_sections;
 use rdb_redis::reply::Reply;
 use rdb_runtime::host;
@@ -36,10 +37,10 @@ fn size(name: &str, bytes: Option<u64>) -> String {
     lines.unwrap_or_default()
 }
 
-pub(super) fn run(session: &Session, args: &[Bytes]) -> Reply {
-    let (api, context) = (&session.shared.api, session.context());
+pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
+    let (api, context) = (&session.shared.api, &session.context());
     let mut sections = for_any_caller(&session.shared);
-    if api.may_monitor(&context) {
+    if api.may_monitor(context) {
         for (title, lines) in for_monitors(&session.shared) {
             match sections.iter_mut().find(|section| section.0 == title) {
                 Some(section) => section.1 += &lines,
@@ -48,11 +49,11 @@ pub(super) fn run(session: &Session, args: &[Bytes]) -> Reply {
             }
         }
     }
-    let keyspace = databases::known(api).into_iter().filter_map(|(number, namespace)| {
-        let keys = api.visible_keys(&context, &namespace).filter(|keys| *keys > 0)?;
+    let keyspace = databases::known(api).into_iter().map(|(number, namespace)| async move {
+        let keys = api.visible_keys(context, &namespace).await.filter(|keys| *keys > 0)?;
         Some(format!("db{number}:keys={keys}\n"))
     });
-    sections.push(("Keyspace", keyspace.collect()));
+    sections.push(("Keyspace", join_all(keyspace).await.into_iter().flatten().collect()));
     select_sections(&sections, args)
 }
 

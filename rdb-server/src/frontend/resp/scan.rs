@@ -112,9 +112,8 @@ impl Session {
                 Ok(Reply::bulks(keys.await?.into_iter().map(|(key, _)| key)))
             }
             "dbsize" => {
-                let snapshot =
-                    self.shared.api.snapshot(&self.context(), &self.namespace, false).await?;
-                Ok((snapshot.count()? as usize).into())
+                let keys = self.shared.api.count_keys(&self.context(), &self.namespace).await?;
+                Ok((keys as usize).into())
             }
             _ => {
                 check_flush_options(args)?;

@@ -25,7 +25,7 @@ pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Ou
         "config" => config(session, args).await,
         "flushall" => session.flush_all(args).await,
         "hello" => hello(session, args),
-        "info" => Ok(info::run(session, args)),
+        "info" => Ok(info::run(session, args).await),
         "script" => Ok(script::manage(&session.shared.scripts, args)?),
         "select" => session.select(&args[1]).await,
         "slowlog" => session.slow_log(args).await,

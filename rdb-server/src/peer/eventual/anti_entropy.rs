@@ -96,7 +96,7 @@ pub(super) async fn compare(
         .map_err(|_| Error::new(Reason::Overloaded, "an earlier comparison is still being read"))?;
     let view = shared.core.engine.snapshot();
     // The vector must come from the same snapshot. A record beyond it would count on only one side.
-    let state = EventualState::load(shared.region, namespace, view.as_ref())?;
+    let state = EventualState::load(shared.home, namespace, view.as_ref())?;
     let range = local_range(&shared, namespace);
     let mut reply =
         tasks::blocking(move || differing_records(view.as_ref(), namespace, &range, &request))

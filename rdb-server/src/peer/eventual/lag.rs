@@ -83,7 +83,7 @@ impl Shared {
         state: &EventualState,
     ) -> Option<Timestamp> {
         let last = state.vector.get(origin);
-        let range = layout::entries(self.region, namespace, origin, sequence, last);
+        let range = layout::entries(self.home, namespace, origin, sequence, last);
         let entries = self.core.engine.scan(Family::OriginLog, &range, false);
         let timestamps = entries.map(|entry| {
             let entry = raft::OriginEntry::decode(entry.ok()?.1).ok()?;

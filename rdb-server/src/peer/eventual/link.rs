@@ -7,7 +7,7 @@
 //!
 //! Invariant: only synced entries are read.
 
-use super::{Shared, report_from_wire};
+use super::{ASLEEP_INTERVAL, Shared, report_from_wire};
 use crate::peer::corruption::ReadKind;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -61,9 +61,14 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
     let mut synced = shared.synced.subscribe();
     let mut in_flight: FuturesUnordered<BoxFuture<'static, Completion>> = FuturesUnordered::new();
     let (mut is_polling, mut next_poll_at) = (false, Instant::now());
+    let mut pacer = shared.core.sleep.pacer();
     loop {
         let now = Instant::now();
-        if !is_polling && now >= next_poll_at {
+        let poll_at = match shared.core.sleep.is_asleep() {
+            true => next_poll_at + (ASLEEP_INTERVAL - REPORT_INTERVAL),
+            false => next_poll_at,
+        };
+        if !is_polling && now >= poll_at {
             in_flight.push(link.poll_reports());
             is_polling = true;
         }
@@ -77,7 +82,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
         // spin.
         let mut wake = now + PUSH_TIMEOUT;
         if !is_polling {
-            wake = wake.min(next_poll_at);
+            wake = wake.min(poll_at);
         }
         if let Some(until) = link.paused_until {
             wake = wake.min(until);
@@ -95,6 +100,7 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
             },
             // New entries matter only while a push is allowed.
             changed = synced.changed(), if link.may_push() => if changed.is_err() { return },
+            () = pacer.changed(), if poll_at > next_poll_at => {}
             () = tokio::time::sleep_until(wake) => {}
         }
         if !shared.other_replicas().contains(&to) && in_flight.is_empty() {
@@ -316,7 +322,7 @@ impl Link {
                 return Some(piece);
             }
         }
-        let range = layout::entries(shared.region, run.namespace, run.origin, run.first, run.last);
+        let range = layout::entries(shared.home, run.namespace, run.origin, run.first, run.last);
         let rows = shared.core.engine.scan(Family::OriginLog, &range, false);
         let entries = rows.map_while(|row| match row {
             Ok((key, value)) => Some((layout::sequence_of(&key)?, value)),

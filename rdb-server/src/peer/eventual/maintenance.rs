@@ -5,10 +5,12 @@
 //!
 //! Invariant: at most one anti-entropy sync runs at a time.
 
-use super::{ServingState, Shared, anti_entropy, link};
+use super::{ASLEEP_INTERVAL, ServingState, Shared, anti_entropy, link};
+use crate::peer::sleep::DORMANT_INTERVAL;
 use rdb_region::eventual::applier::expired_collections;
 use rdb_region::eventual::reports::RECENT;
 use rdb_region::eventual::{EventualState, Report};
+use rdb_region::expiring;
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
@@ -47,17 +49,19 @@ pub(super) async fn run(shared: Arc<Shared>) {
         corrupted: BTreeSet::new(),
         lag_logged_at: BTreeMap::new(),
     };
+    let (mut pacer, mut asleep_delay) = (shared.core.sleep.pacer(), DORMANT_INTERVAL);
     loop {
         tokio::select! {
             biased;
             () = shared.stop.cancelled() => return,
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = pacer.wait(POLL_INTERVAL, asleep_delay) => {}
         }
         shared.evict_dropped();
         worker.sync_task.take_if(|(_, task)| task.is_finished());
         let served = shared.served();
         shared.tail.lock().expire(|namespace| served.get(&namespace).map(|it| it.last_seal));
         if served.is_empty() {
+            asleep_delay = DORMANT_INTERVAL;
             continue;
         }
         let others = shared.other_replicas();
@@ -69,7 +73,19 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 tracing::debug!(region = shared.region.0, namespace = shared.name_of(namespace), namespace_id = namespace.0, %error, "namespace maintenance failed");
             }
         }
+        if pacer.was_asleep() {
+            asleep_delay = until_next_expiry(&shared, served).clamp(POLL_INTERVAL, ASLEEP_INTERVAL);
+        }
     }
+}
+
+/// The time until a record of these namespaces expires.
+fn until_next_expiry(shared: &Shared, served: &BTreeMap<NamespaceId, ServingState>) -> Duration {
+    let first_served = |from| served.range(from..).next().map(|(id, _)| *id);
+    let earliest =
+        expiring::earliest_per_namespace(shared.core.engine.as_ref(), shared.home, first_served);
+    let at_ms = earliest.map_while(Result::ok).map(|(_, at_ms)| at_ms).min().unwrap_or(u64::MAX);
+    Duration::from_millis(at_ms.saturating_sub(shared.core.clock.next_timestamp_ms()))
 }
 
 struct MaintenanceWorker {
@@ -180,7 +196,7 @@ impl MaintenanceWorker {
         let through_ms = final_ms.min(now_ms.saturating_sub(delay_ms));
         loop {
             let view = shared.core.engine.as_ref();
-            let keys = expired_collections(view, shared.region, namespace, through_ms)?;
+            let keys = expired_collections(view, shared.home, namespace, through_ms)?;
             if keys.is_empty()
                 || shared
                     .do_job(|reply| Job::Finalize { namespace, keys, through_ms, reply })

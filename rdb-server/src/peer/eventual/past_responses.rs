@@ -39,7 +39,7 @@ impl Eventual {
             return Ok(None);
         };
         let write = IdentifiedWrite {
-            region: layout::with_top_bit(self.0.region),
+            region: layout::with_top_bit(self.0.home),
             namespace: NamespaceId(op.namespace_id),
             fingerprint: fingerprint(op),
             id: &id,
@@ -73,7 +73,7 @@ impl Eventual {
         }
         let engine = self.0.core.engine.clone();
         Ok(Some(PastResponses {
-            region: self.0.region,
+            region: self.0.home,
             namespace,
             ids: load_ids(self.0.region, engine.as_ref())?,
             log_ids,

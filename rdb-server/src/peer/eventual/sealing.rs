@@ -232,7 +232,7 @@ pub(super) fn serve_fetch(
         return Ok(FetchOriginsReply::default());
     }
     let last = fetch.last.min(durable.vector.get(origin));
-    let range = layout::entries(shared.region, namespace, origin, fetch.first, last);
+    let range = layout::entries(shared.home, namespace, origin, fetch.first, last);
     let (mut entries, mut bytes) = (Vec::new(), 0);
     for item in shared.core.engine.scan(Family::OriginLog, &range, false) {
         if bytes >= FETCH_BYTES {

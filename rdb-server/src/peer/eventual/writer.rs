@@ -214,7 +214,8 @@ async fn do_batch(
     let (writes, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_write);
     let engine = shared.core.engine.clone();
     let mut applier =
-        EventualApplier::new(shared.core.me, shared.region, engine.as_ref(), writer_state.ids);
+        EventualApplier::new(shared.core.me, shared.home, engine.as_ref(), writer_state.ids);
+    applier.within(&shared.core.cell);
     applier.resume(std::mem::take(&mut writer_state.checkpoints));
     applier.use_log_ids(shared.core.cell.with(|summary| summary.ids));
     applier.expect(records, bytes);

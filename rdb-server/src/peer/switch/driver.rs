@@ -9,6 +9,7 @@ use super::{Effect, Facts, ReplicaReport, SwitchMachine};
 use crate::config::LiveConfig;
 use crate::peer::Peer;
 use crate::peer::desired_state::{DesiredMode, DesiredState};
+use crate::peer::sleep::DORMANT_INTERVAL;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -105,6 +106,7 @@ enum Completion {
 /// Runs the driver until the region stops.
 pub async fn run(core: DriverCore) {
     let mut desired_state = core.desired_state.subscribe();
+    let Some(mut pacer) = core.peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else { return };
     let mut driver = Driver { core, active: BTreeMap::new(), in_flight: FuturesUnordered::new() };
     loop {
         let delay = if driver.active.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
@@ -116,7 +118,7 @@ pub async fn run(core: DriverCore) {
                 driver.on_completion(&peer, completion);
             }
             changed = desired_state.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(delay) => {}
+            () = pacer.wait(delay, DORMANT_INTERVAL) => {}
         }
         let Some(peer) = driver.core.peer.upgrade() else {
             return;
@@ -190,6 +192,7 @@ impl Driver {
             if is_fence && is_new && fences > CONCURRENT_FENCES {
                 continue;
             }
+            peer.wake();
             self.step(peer, namespace, desired, &committed);
         }
     }

@@ -313,6 +313,8 @@ impl Collector for Regions {
         encode_watches(&mut encoder, manager.watches())?;
         encode_pubsub(&mut encoder, manager.hub().stats())?;
         let tables = Namespaces::new(manager.clone()).tables();
+        let led = reports.iter().filter(|(_, leads)| *leads).map(|(report, _)| report);
+        super::placement::encode(&mut encoder, &manager, &tables, led)?;
         let last_backup_ms = tables.cluster.as_ref().map_or(0, |it| it.last_backup_ms);
         let last_backup = ConstGauge::new(number(last_backup_ms / 1000));
         let help = "Unix time of the cluster's last backup of all namespaces; 0 if there was none";

@@ -14,6 +14,12 @@ pub const REMOVED_STORES_STOP: &str = "removed stores stop";
 /// Time limit for all changes after healing. They run one after another.
 pub const WITHIN_MS: u64 = 60_000;
 
+/// Whether a store stopped with `why` because it was removed or may not join.
+pub fn is_rejected(why: &str) -> bool {
+    let reasons = ["was removed from the cluster", "cannot join the cluster", "is not a member"];
+    reasons.iter().any(|words| why.contains(words))
+}
+
 /// Checks a store that some replica lists as a voter.
 ///
 /// # Errors

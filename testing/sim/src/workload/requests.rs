@@ -29,7 +29,7 @@ pub(crate) fn scan_of(namespace: &str) -> kv::ScanRequest {
     kv::ScanRequest { namespace: namespace.to_owned(), ..Default::default() }
 }
 
-fn context() -> RequestContext {
+pub(crate) fn context() -> RequestContext {
     RequestContext::new(Caller::Local, None)
 }
 

@@ -113,9 +113,7 @@ impl World {
 
     /// Retires a store that stopped because it was removed or may not join. Returns whether it did.
     pub(super) async fn departs(&mut self, id: StoreId, why: &str) -> bool {
-        let is_rejected =
-            ["was removed from the cluster", "cannot join the cluster", "is not a member"];
-        if !self.options.members || !is_rejected.iter().any(|words| why.contains(words)) {
+        if !self.options.members || !members::is_rejected(why) {
             return false;
         }
         self.crash(id, Keep::Everything, Duration::ZERO).await;

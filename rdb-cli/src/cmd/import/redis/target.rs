@@ -133,6 +133,7 @@ fn default_limits(max_format: u32) -> InspectResponse {
         max_value_bytes: limits.max_value.as_bytes(),
         max_request_bytes: limits.max_request.as_bytes(),
         max_format,
+        max_replicas: 0,
         targets: Vec::new(),
     }
 }

@@ -77,7 +77,7 @@ impl Restore<'_> {
         // The types of the collections that the earlier rows write.
         let mut kinds: BTreeMap<Bytes, Kind> = BTreeMap::new();
         for (merged, element) in rows {
-            let (row, region) = (&merged.row, self.router.regions().require(merged.region)?);
+            let (row, region) = (&merged.row, self.logs.replica(merged.region)?);
             if region.applied_at(self.logs.id(), restore_id(row).as_bytes())?.is_some() {
                 self.finish(merged, None);
                 continue;
@@ -140,7 +140,7 @@ impl Restore<'_> {
         if is_own {
             return Ok(None);
         }
-        let region = self.router.regions().require(id)?;
+        let region = self.logs.replica(id)?;
         let owner = region.current_record(namespace, &element.owner)?;
         let state = owner.as_ref().and_then(|owner| MergeState::of(owner, Epoch(0)));
         let cleared_at = state.map_or(Timestamp::ZERO, |state| state.hidden_through());

@@ -92,7 +92,7 @@ fn dead_store_loses_all_its_places_after_one_turn() {
     assert_eq!(leader.queues.pops("n", b"k"), 1);
     assert!(!leader.queues.sync(store(1), SyncWaiters::default(), leader.now));
     leader.queues.expire(leader.now + SESSION_TIMEOUT);
-    assert!(leader.queues.is_idle() && leader.queues.namespaces().is_empty());
+    assert!(leader.queues.is_idle() && leader.queues.lines.is_empty());
 }
 
 #[test]

@@ -2,8 +2,9 @@
 
 use super::{Digits, mode_name};
 use rdb_proto::admin;
+use rdb_status::view::{name, reports};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
 /// The cluster as seen by the responding store.
@@ -23,6 +24,8 @@ pub(crate) struct Cluster {
 pub(crate) struct Store {
     store_id: u32,
     address: String,
+    /// Empty if it has none.
+    zone: String,
     reachable: bool,
     /// The reason why the store is unreachable.
     error: String,
@@ -72,10 +75,11 @@ pub(crate) struct ClusterNamespace {
 
 impl From<admin::ClusterStatusResponse> for Cluster {
     fn from(it: admin::ClusterStatusResponse) -> Cluster {
-        let regions = it.regions.iter().map(|region| Region {
-            region_id: region.id.into(),
-            replicas: replicas_of(region.id, &it.stores),
-        });
+        let mut ids = BTreeSet::from_iter(it.regions.iter().map(|region| region.id));
+        ids.extend(it.plans.iter().filter(|plan| !plan.is_splitting).map(|plan| plan.id));
+        let regions = ids
+            .into_iter()
+            .map(|id| Region { region_id: id.into(), replicas: replicas_of(id, &it) });
         let rows = it.namespaces.iter().filter(|row| !row.deleted);
         Cluster {
             cluster_id: it.cluster_id.clone(),
@@ -95,20 +99,15 @@ impl From<admin::ClusterStatusResponse> for Cluster {
     }
 }
 
-fn replicas_of(region: u64, stores: &[admin::StoreSummary]) -> Vec<RegionReplica> {
-    let statuses = stores.iter().filter_map(|store| store.status.as_ref());
-    statuses
-        .filter_map(|status| {
-            let mut reports = status.regions.iter();
-            let report = reports.find(|report| report.region_id == region)?;
-            Some(RegionReplica {
-                store_id: status.member.as_ref().map_or(0, |member| member.store_id),
-                leader: report.leader,
-                term: report.term.into(),
-                applied_index: report.applied_index.into(),
-                commit_index: report.commit_index.into(),
-                quorum: report.quorum,
-            })
+fn replicas_of(region: u64, status: &admin::ClusterStatusResponse) -> Vec<RegionReplica> {
+    reports(status, region)
+        .map(|(store, report)| RegionReplica {
+            store_id: name(store).0,
+            leader: report.leader,
+            term: report.term.into(),
+            applied_index: report.applied_index.into(),
+            commit_index: report.commit_index.into(),
+            quorum: report.quorum,
         })
         .collect()
 }
@@ -121,6 +120,7 @@ impl From<admin::StoreSummary> for Store {
         Store {
             store_id: member.store_id,
             address: member.address,
+            zone: it.zone,
             reachable: it.reachable,
             error: it.error,
             uptime_ms: status.as_ref().map(|status| status.uptime_ms.into()),

@@ -28,6 +28,12 @@ pub struct Member {
     silent_since_ms: Digits,
     /// What its join, removal or change of role is waiting for.
     pending: Vec<String>,
+    /// Empty if it has none.
+    zone: String,
+    /// The number of replicas that it holds; 0 if it does not respond.
+    regions: u32,
+    /// The number of regions that it leads.
+    leaders: u32,
 }
 
 /// A removal that has begun, or would begin.
@@ -74,6 +80,9 @@ impl From<admin::MemberInfo> for Member {
             reachable: it.reachable,
             silent_since_ms: it.silent_since_ms.into(),
             pending: it.pending,
+            zone: it.zone,
+            regions: it.regions,
+            leaders: it.leaders,
         }
     }
 }

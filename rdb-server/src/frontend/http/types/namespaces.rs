@@ -1,5 +1,6 @@
 //! JSON types for namespaces and their policies.
 
+use super::regions::Replicas;
 use super::{Digits, Mode, Number, Object, mode_name, state_name};
 use rdb_proto::{convert, raft};
 use serde::{Deserialize, Serialize};
@@ -89,6 +90,8 @@ pub(crate) struct NewNamespace {
     pub(crate) mode: Option<Mode>,
     #[schema(value_type = Option<PoliciesChange>)]
     pub(crate) policies: Option<Object<PoliciesChange>>,
+    /// A number needs placement. Defaults to the cluster's default for the mode.
+    pub(crate) replicas: Option<Replicas>,
 }
 
 /// Changes to a namespace.
@@ -146,7 +149,7 @@ pub(crate) struct Policies {
     atomics: &'static str,
 }
 
-/// A namespace. The counts come from the responding store.
+/// A namespace. The counts come from one replica, and `regions` is 0 if none responds.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Namespace {
     id: u32,
@@ -161,6 +164,7 @@ pub struct Namespace {
     keys: Digits,
     bytes: Digits,
     regions: u32,
+    replicas: Replicas,
     /// A restore from a backup began and has not finished, so reads and writes are rejected.
     restoring: bool,
 }
@@ -188,6 +192,7 @@ impl From<raft::Namespace> for Namespace {
             keys: it.keys.into(),
             bytes: it.bytes.into(),
             regions: it.regions,
+            replicas: Replicas(it.replicas),
             restoring: it.restoring,
         }
     }

@@ -92,7 +92,7 @@ impl Session {
 
     pub(super) async fn watch(&mut self, keys: &[Bytes]) -> Outcome<()> {
         self.check_queue(keys)?;
-        let marks = atomic::mark(self, keys).await?;
+        let marks = self.shared.api.mark(&self.context(), &self.namespace, keys).await?;
         for (key, mark) in keys.iter().zip(marks) {
             self.watched.entry(key.clone()).or_insert(mark);
         }

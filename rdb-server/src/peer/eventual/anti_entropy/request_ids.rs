@@ -58,7 +58,7 @@ fn page(
     };
     let mut bytes = 0;
     for generation in ids.generation.saturating_sub(1)..=ids.generation {
-        let prefix = layout::request_id(with_top_bit(shared.region), generation, namespace, &[]);
+        let prefix = layout::request_id(with_top_bit(shared.home), generation, namespace, &[]);
         let mut range = KeyRange::prefix(&prefix);
         range.start = range.start.max(read.start.clone());
         for row in view.scan(Family::RequestIds, &range, false) {

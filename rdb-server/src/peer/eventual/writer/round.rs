@@ -162,8 +162,14 @@ impl Round<'_, '_> {
         // This check must follow `enter`. If `enter` sees an eventual period that began after this store was
         // retired, the check sees the retirement too.
         let me = self.shared.core.me;
-        if self.shared.core.cell.with(|summary| summary.retired.contains(&me)) {
-            return Ok(Err(Error::leaving(me)));
+        let rejection = self.shared.core.cell.with(|summary| match summary.retired.contains(&me) {
+            true => Some(Error::leaving(me).kind(rdb_runtime::error::Kind::Moved)),
+            false => {
+                summary.splits.contains_key(&namespace).then(|| Error::moved(self.shared.home))
+            }
+        });
+        if let Some(rejection) = rejection {
+            return Ok(Err(rejection));
         }
         let last_timestamp = self.applier.state(namespace).map(|state| state.last_timestamp);
         debug_assert!(
@@ -247,7 +253,7 @@ impl Round<'_, '_> {
                 "the namespace was switched while this write was in flight; retry it",
             )
             .with("namespace", namespace)
-            .with("region", self.shared.region)
+            .with("region", self.shared.home)
             .outcome(Outcome::NotApplied)
         };
         // The namespace has become strong.
@@ -295,7 +301,7 @@ impl Round<'_, '_> {
             "the namespace is being switched to strong, or fenced because a store is leaving; retry shortly",
         )
         .with("namespace", namespace)
-        .with("region", self.shared.region)
+        .with("region", self.shared.home)
         .outcome(Outcome::NotApplied);
         self.with_epoch_and_mode(error, namespace).with("state", "sealing")
     }

@@ -1,0 +1,370 @@
+//! The commands that change the map of regions. [`crate::placement`] reads it.
+//!
+//! # Invariants
+//!
+//! - A region id is never reused.
+//! - A replica that is `LEAVING` or `REMOVED` never stays. Its store gets another only after it has deleted that one.
+//! - A region always has a planned voter, unless it is still splitting.
+
+use super::members::{refused, store_id};
+use super::{MetaState, Rows, not_found, not_initialised};
+use crate::placement::{ALL, MAX_VOTERS_OF_ALL, Role, member, members, spread, voters};
+use prost::Message;
+use rdb_proto::raft::change_placement::{Change, Enable, Removal, SetReplicas, SetVoters};
+use rdb_proto::raft::{self, NamespaceRow, PlacementSettings, PlannedReplica, RegionPlan};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Mode, NamespaceId, RegionId, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) const PLAN: &[u8] = b"region/";
+/// New namespaces get a shared region each until there are this many per store, and then share them. More regions
+/// balance better, but make smaller batches.
+const SHARED_REGIONS_PER_STORE: usize = 6;
+
+/// The error for a request that needs placement.
+pub fn not_enabled() -> Error {
+    refused("placement is not enabled: run `flaredb cluster enable-placement` first".to_owned())
+}
+
+fn planned(store_id: u32, id: u64, role: Role) -> PlannedReplica {
+    PlannedReplica { store_id, id, role: role.into(), ..PlannedReplica::default() }
+}
+
+impl MetaState {
+    /// Applies a change of the map. Repeating one has no effect. After an error the tables must be discarded.
+    pub fn change_placement(&mut self, command: &raft::ChangePlacement) -> Result<Rows, Error> {
+        let mut rows = Rows::new();
+        if !matches!(command.change, Some(Change::Enable(_))) {
+            self.placement().ok_or_else(not_enabled)?;
+        }
+        match &command.change {
+            Some(Change::Enable(enable)) => self.enable(&mut rows, enable)?,
+            Some(Change::Pause(is_paused)) => {
+                self.change_settings(&mut rows, |settings| settings.is_paused = *is_paused);
+            }
+            Some(Change::SetReplicas(set)) => self.set_replicas(&mut rows, set)?,
+            Some(Change::SetVoters(set)) => self.set_voters(&mut rows, set)?,
+            Some(Change::Dedicate(id)) => {
+                let row = self.namespaces.get(&NamespaceId(*id)).filter(|row| !row.deleted);
+                if let Some(row) = row.cloned() {
+                    self.dedicate(&mut rows, &row);
+                }
+            }
+            Some(Change::FinishSplit(finish)) => {
+                self.finish_split(&mut rows, &finish.split.clone().unwrap_or_default());
+            }
+            Some(Change::RecordRemoval(removal)) => {
+                self.change_leaving(&mut rows, removal, |it| it.set_role(Role::Removed));
+            }
+            Some(Change::RecordDeletion(removal)) => {
+                self.change_leaving(&mut rows, removal, |it| it.is_deleted = true);
+            }
+            None => return Err(Error::invalid("change", "it is empty")),
+        }
+        Ok(rows)
+    }
+
+    /// The voters that the first regions keep when placement is enabled, from among `candidates`.
+    pub fn first_voters(&self, candidates: &BTreeSet<StoreId>) -> BTreeSet<StoreId> {
+        spread::fill(self, BTreeSet::new(), candidates, MAX_VOTERS_OF_ALL, |store| store)
+    }
+
+    /// Checks that the cluster has enough stores for a number of replicas.
+    pub fn check_replicas(&self, replicas: u32) -> Result<(), Error> {
+        let stores = self.voters().len();
+        if replicas as usize <= stores {
+            return Ok(());
+        }
+        let text = format!(
+            "{replicas} replicas need as many voting stores, but the cluster has {stores}: add stores, or use `all`"
+        );
+        Err(Error::invalid("replicas", text).with("limit", stores).outcome(Outcome::NotApplied))
+    }
+
+    /// Checks that every namespace can keep its replicas if a store no longer votes.
+    pub fn check_replicas_without(&self, store: StoreId) -> Result<(), Error> {
+        let left = self.voters().iter().filter(|voter| **voter != store).count();
+        let live = self.namespaces.values().filter(|row| !row.deleted);
+        match live.max_by_key(|row| row.replicas).filter(|row| row.replicas as usize > left) {
+            Some(NamespaceRow { name, replicas, .. }) if self.voters().contains(&store) => {
+                Err(refused(format!(
+                    "namespace {name} has {replicas} replicas, and only {left} voting stores would remain: add a store first, or run `flaredb ns update {name} --replicas {left}`"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The first regions' plans are made once. A repeat changes only the default number of replicas.
+    fn enable(&mut self, rows: &mut Rows, enable: &Enable) -> Result<(), Error> {
+        let regions = self.cluster.clone().ok_or_else(not_initialised)?.regions;
+        self.require_wire_minor(rdb_proto::WIRE_MINOR_PLACEMENT, "enable placement")?;
+        self.check_replicas(enable.default_replicas)?;
+        if regions.len() > 2 {
+            return Err(refused(
+                "a cluster that was split at bootstrap cannot enable placement".into(),
+            ));
+        }
+        if self.placement().is_none() {
+            let mut candidates = self.voters();
+            if !enable.voters.is_empty() {
+                candidates.retain(|store| enable.voters.contains(&store.get().into()));
+            }
+            let voters = self.first_voters(&candidates);
+            if voters.is_empty() {
+                return Err(refused("none of the proposed voters is a voting member".to_owned()));
+            }
+            for region in &regions {
+                let members = voters.iter().map(|it| planned(it.get().into(), 1, Role::Voter));
+                let members = members.collect();
+                self.put_plan(rows, RegionPlan { id: region.id, members, ..Default::default() });
+            }
+        }
+        let after_last = regions.iter().map(|region| region.id + 1).max().unwrap_or_default();
+        self.change_settings(rows, |settings| {
+            settings.default_replicas = enable.default_replicas;
+            settings.next_region_id = settings.next_region_id.max(after_last);
+        });
+        Ok(())
+    }
+
+    /// Chooses the number of replicas and the region of a new namespace.
+    pub(super) fn place(
+        &mut self,
+        rows: &mut Rows,
+        command: &raft::CreateNamespaceCommand,
+        mode: Mode,
+    ) -> Result<(u32, u64), Error> {
+        let default = self.placement().filter(|_| mode == Mode::Strong);
+        // A write that creates its namespace must not fail because the cluster has shrunk.
+        let default = default.map(|it| it.default_replicas.min(self.voters().len() as u32));
+        let replicas = command.replicas.or(default).unwrap_or(ALL);
+        if replicas == ALL {
+            return Ok((ALL, 0));
+        }
+        self.placement().ok_or_else(not_enabled)?;
+        self.check_replicas(replicas)?;
+        let mut healthy = self.voters();
+        healthy.retain(|store| !command.avoid.contains(&store.get().into()));
+        let mut namespaces: BTreeMap<u64, usize> = BTreeMap::new();
+        for row in self.namespaces.values().filter(|row| !row.deleted) {
+            *namespaces.entry(row.region_id).or_default() += 1;
+        }
+        let count = |plan: &RegionPlan| namespaces.get(&plan.id).copied().unwrap_or(0);
+        let has_quorum = |plan: &&RegionPlan| {
+            voters(plan).intersection(&healthy).count() * 2 > replicas as usize
+        };
+        let shared =
+            self.plans.values().filter(|it| it.replicas == replicas && it.namespace_id == 0);
+        let is_full = shared.clone().count() >= SHARED_REGIONS_PER_STORE * self.voters().len();
+        let emptiest = shared.filter(has_quorum).min_by_key(|plan| count(plan));
+        let region = match emptiest.filter(|plan| is_full || count(plan) == 0) {
+            Some(plan) => plan.id,
+            None => self.found_region(rows, replicas, &healthy),
+        };
+        Ok((replicas, region))
+    }
+
+    /// Creates an empty shared region on the stores with the fewest replicas.
+    pub(super) fn found_region(
+        &mut self,
+        rows: &mut Rows,
+        replicas: u32,
+        healthy: &BTreeSet<StoreId>,
+    ) -> u64 {
+        let (mut held, mut founded) = (BTreeMap::new(), BTreeMap::new());
+        for plan in self.plans.values() {
+            for store in voters(plan).into_iter().filter(|_| plan.replicas != ALL) {
+                *held.entry(store).or_insert(0) += 1;
+            }
+            if let Some(first) = plan.founders.first() {
+                *founded.entry(first.store_id).or_insert(0) += 1;
+            }
+        }
+        let (count, cost) = (replicas as usize, |store| held.get(&store).copied());
+        let chosen = spread::fill(self, BTreeSet::new(), healthy, count, cost);
+        let chosen = spread::fill(self, chosen, &self.voters(), count, cost);
+        let founders = chosen.iter().filter_map(|store| self.stores.get(store)?.member.clone());
+        let mut founders = Vec::from_iter(founders);
+        // The first founder campaigns.
+        let is_healthy = |id: u32| healthy.iter().any(|store| u32::from(store.get()) == id);
+        founders.sort_by_key(|it| (!is_healthy(it.store_id), founded.get(&it.store_id).copied()));
+        let members = chosen.iter().map(|it| planned(it.get().into(), 1, Role::Voter)).collect();
+        let id = self.new_region_id(rows);
+        self.put_plan(rows, RegionPlan { id, replicas, members, founders, ..Default::default() });
+        id
+    }
+
+    fn set_replicas(&mut self, rows: &mut Rows, set: &SetReplicas) -> Result<(), Error> {
+        let row = self.namespace(&set.namespace).cloned();
+        let row = row.ok_or_else(|| not_found(&set.namespace))?;
+        if row.replicas == set.replicas {
+            return Ok(());
+        }
+        self.check_replicas(set.replicas)?;
+        let row = NamespaceRow { replicas: set.replicas, ..row };
+        self.put_namespace(rows, row.clone());
+        self.dedicate(rows, &row);
+        Ok(())
+    }
+
+    /// Gives a namespace a region of its own, with its number of replicas. A shared region is split even if it holds
+    /// nothing else: it must outlast the namespace, for the replicas that have yet to apply its earlier splits.
+    fn dedicate(&mut self, rows: &mut Rows, row: &NamespaceRow) {
+        let own = self.plans.values().find(|plan| plan.namespace_id == row.id);
+        let mut plan = match own.cloned() {
+            Some(plan) => plan,
+            None => {
+                let home_id = self.regions_of(row).first().map_or(0, |region| region.0);
+                let id = self.new_region_id(rows);
+                RegionPlan { id, home_id, is_splitting: true, ..RegionPlan::default() }
+            }
+        };
+        if plan.replicas == ALL && row.replicas != ALL && !plan.is_splitting {
+            // The learners were implicit.
+            for (store, role) in self.roles(RegionId(plan.id)) {
+                if member(&plan, store).is_none() {
+                    plan.members.push(planned(store.get().into(), plan.generation + 1, role));
+                }
+            }
+        }
+        self.put_plan(rows, RegionPlan { namespace_id: row.id, replicas: row.replicas, ..plan });
+    }
+
+    fn finish_split(&mut self, rows: &mut Rows, split: &raft::Split) {
+        let plan = self.plans.get(&RegionId(split.child_id)).filter(|plan| plan.is_splitting);
+        let row = self.namespaces.get(&NamespaceId(split.namespace_id));
+        let (Some(mut plan), Some(row)) = (plan.cloned(), row.cloned()) else {
+            return;
+        };
+        let voters = split.voters.iter().map(|store| (*store, Role::Voter));
+        let learners = split.learners.iter().map(|store| (*store, Role::Learner));
+        for (store, role) in voters.chain(learners) {
+            let role = if split.retired.contains(&store) { Role::Leaving } else { role };
+            plan.members.push(planned(store, plan.generation + 1, role));
+        }
+        if let Some(parent) = self.plans.get(&RegionId(plan.home_id)).cloned() {
+            let min_index = parent.min_index.max(split.index);
+            self.put_plan(rows, RegionPlan { min_index, ..parent });
+        }
+        self.put_namespace(rows, NamespaceRow { region_id: plan.id, ..row });
+        self.put_plan(rows, RegionPlan { is_splitting: false, min_index: split.index, ..plan });
+    }
+
+    fn set_voters(&mut self, rows: &mut Rows, set: &SetVoters) -> Result<(), Error> {
+        let (region, id) = (RegionId(set.region_id), set.generation + 1);
+        let plan = self.plans.get(&region).filter(|plan| !plan.is_splitting);
+        let Some(mut plan) = plan.filter(|plan| plan.generation == set.generation).cloned() else {
+            return Err(refused(format!("the plan of region {region} has changed; try again")));
+        };
+        if set.voters.is_empty() {
+            return Err(Error::invalid("voters", "a region needs a voter"));
+        }
+        for voter in &set.voters {
+            let store = store_id(*voter)?;
+            match member(&plan, store).map(PlannedReplica::role) {
+                Some(Role::Voter) => {}
+                Some(Role::Leaving | Role::Removed) => {
+                    let text = format!("store {store} is still giving up region {region}");
+                    return Err(refused(text));
+                }
+                _ if !self.voters().contains(&store) => {
+                    return Err(refused(format!(
+                        "store {store} is not a voting member that is up"
+                    )));
+                }
+                Some(Role::Learner) => {}
+                None => plan.members.push(planned(*voter, id, Role::Voter)),
+            }
+        }
+        let others = if plan.replicas == ALL { Role::Learner } else { Role::Leaving };
+        for replica in plan.members.iter_mut().filter(|it| it.role() < Role::Leaving) {
+            let is_voter = set.voters.contains(&replica.store_id);
+            replica.set_role(if is_voter { Role::Voter } else { others });
+            replica.is_pinned = is_voter && (replica.is_pinned || replica.store_id == set.pin);
+        }
+        self.put_plan(rows, plan);
+        Ok(())
+    }
+
+    /// Changes a replica that is leaving or was removed, unless the command is about an earlier one.
+    fn change_leaving(
+        &mut self,
+        rows: &mut Rows,
+        removal: &Removal,
+        change: impl FnOnce(&mut PlannedReplica),
+    ) {
+        let Some(mut plan) = self.plans.get(&RegionId(removal.region_id)).cloned() else {
+            return;
+        };
+        let is_meant = |it: &&mut PlannedReplica| {
+            (it.store_id, it.id) == (removal.store_id, removal.replica_id)
+                && it.role() >= Role::Leaving
+        };
+        if let Some(replica) = plan.members.iter_mut().find(is_meant) {
+            change(replica);
+            plan.min_index = plan.min_index.max(removal.index);
+            self.put_plan(rows, plan);
+        }
+    }
+
+    /// Drops the entries of a store that has left the cluster.
+    pub(super) fn forget_store(&mut self, rows: &mut Rows, store: StoreId) {
+        let listing = self.plans.values().filter(|plan| member(plan, store).is_some());
+        for plan in Vec::from_iter(listing.cloned()) {
+            self.put_plan(rows, plan);
+        }
+    }
+
+    /// Deletes the dedicated region of a namespace that was dropped.
+    pub(super) fn delete_region_of(&mut self, rows: &mut Rows, namespace_id: u32) {
+        let plan = self.plans.values().find(|plan| plan.namespace_id == namespace_id);
+        if let Some(id) = plan.map(|plan| plan.id) {
+            self.remove_plan(rows, id);
+        }
+    }
+
+    pub(super) fn remove_plan(&mut self, rows: &mut Rows, id: u64) -> Option<RegionPlan> {
+        let plan = self.plans.remove(&RegionId(id))?;
+        // An empty value stands for a deleted row.
+        rows.push(([PLAN, &id.to_be_bytes()].concat().into(), Default::default()));
+        Some(plan)
+    }
+
+    /// Stores a plan without the entries that have no further use, unless it is unchanged.
+    pub(crate) fn put_plan(&mut self, rows: &mut Rows, mut plan: RegionPlan) {
+        let is_needed = |(store, replica): &(StoreId, &PlannedReplica)| match replica.role() {
+            _ if self.removed.contains_key(store) => false,
+            Role::Learner => plan.replicas != ALL,
+            Role::Removed => !replica.is_deleted,
+            Role::Voter | Role::Leaving => true,
+        };
+        plan.members = members(&plan).filter(is_needed).map(|(_, replica)| *replica).collect();
+        plan.members.sort_by_key(|replica| replica.store_id);
+        if plan.min_index > 0 {
+            plan.founders.clear();
+        }
+        if self.plans.get(&RegionId(plan.id)) != Some(&plan) {
+            plan.generation += 1;
+            rows.push((
+                [PLAN, &plan.id.to_be_bytes()].concat().into(),
+                plan.encode_to_vec().into(),
+            ));
+            self.plans.insert(RegionId(plan.id), plan);
+        }
+    }
+
+    fn new_region_id(&mut self, rows: &mut Rows) -> u64 {
+        let id = self.placement().map_or(0, |settings| settings.next_region_id);
+        self.change_settings(rows, |settings| settings.next_region_id += 1);
+        id
+    }
+
+    fn change_settings(&mut self, rows: &mut Rows, change: impl FnOnce(&mut PlacementSettings)) {
+        let mut cluster = self.cluster.clone().unwrap_or_default();
+        change(cluster.placement.get_or_insert_default());
+        if self.cluster.as_ref() != Some(&cluster) {
+            self.put_cluster(rows, cluster);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Placement calls. A number of replicas of 0 means one on every store.
+
+use crate::batch::MAX_ANSWER_BYTES;
+use crate::call::Call;
+use crate::client::Client;
+use crate::cluster_id::PinnedChannel;
+use crate::error::ClientError;
+use rdb_proto::placement::placement_client::PlacementClient;
+use rdb_proto::placement::{
+    EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
+    MoveReplicaRequest, MoveReplicaResponse, SetPlacementPausedRequest, SetPlacementPausedResponse,
+    SetReplicasRequest, SetReplicasResponse,
+};
+
+fn connect(channel: PinnedChannel) -> PlacementClient<PinnedChannel> {
+    PlacementClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)
+}
+
+impl Client {
+    /// Turns placement on, which cannot be undone. Every store must be newer than 0.2.0, and respond.
+    pub async fn enable_placement(
+        &self,
+        request: EnablePlacementRequest,
+    ) -> Result<EnablePlacementResponse, ClientError> {
+        let call = Call::declaration("enabling placement", "");
+        self.call_service(call, connect, request, |mut client, request| async move {
+            client.enable_placement(request).await
+        })
+        .await
+    }
+
+    /// Pauses or resumes automatic moves. Those that have begun still finish.
+    pub async fn set_placement_paused(
+        &self,
+        paused: bool,
+    ) -> Result<SetPlacementPausedResponse, ClientError> {
+        let call = Call::declaration("pausing or resuming moves", "");
+        let request = SetPlacementPausedRequest { paused };
+        self.call_service(call, connect, request, |mut client, request| async move {
+            client.set_placement_paused(request).await
+        })
+        .await
+    }
+
+    /// Starts to change a namespace's number of replicas. With `dry_run`, only estimates the bytes to move.
+    pub async fn set_replicas(
+        &self,
+        namespace: &str,
+        replicas: u32,
+        dry_run: bool,
+    ) -> Result<SetReplicasResponse, ClientError> {
+        let call = Call::declaration("setting the number of replicas", namespace);
+        let request = SetReplicasRequest { namespace: namespace.to_owned(), replicas, dry_run };
+        self.call_service(call, connect, request, |mut client, request| async move {
+            client.set_replicas(request).await
+        })
+        .await
+    }
+
+    /// Lists the regions that match `request`, with their replicas and moves. The default request matches all.
+    pub async fn list_regions(
+        &self,
+        request: ListRegionsRequest,
+    ) -> Result<ListRegionsResponse, ClientError> {
+        let call = Call::read("listing the regions", "", None);
+        self.call_service(call, connect, request, |mut client, request| async move {
+            client.list_regions(request).await
+        })
+        .await
+    }
+
+    /// Starts to move a region's replica to another store. It is done when [`Client::list_regions`] shows nothing pending.
+    pub async fn move_replica(
+        &self,
+        region_id: u64,
+        from_store: u32,
+        to_store: u32,
+    ) -> Result<MoveReplicaResponse, ClientError> {
+        let call = Call::declaration("moving a replica", "");
+        let request = MoveReplicaRequest { region_id, from_store, to_store };
+        self.call_service(call, connect, request, |mut client, request| async move {
+            client.move_replica(request).await
+        })
+        .await
+    }
+}

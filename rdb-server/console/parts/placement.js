@@ -1,0 +1,44 @@
+// Summaries of placement that stay small in a large cluster: the stores by zone, and the regions by state.
+
+import { h } from "../lib/dom.js";
+import { count, plural } from "../lib/format.js";
+import { badge, notice, prose, table } from "./widgets.js";
+
+export const META_REGION = "1";
+
+/** @type {Record<string, Tone>} worst first */
+const STATES = { "no quorum": "bad", "under-replicated": "warn", splitting: "plain", moving: "plain", ok: "good" };
+
+/** @param {string} state */
+export const stateBadge = (state) => badge(STATES[state] ?? "plain", state);
+
+/**
+ * @param {{ state: string }[]} regions
+ * @param {Placement | null | undefined} placement
+ */
+export function regionSummary(regions, placement) {
+  if (!placement) return notice("plain", prose("Every store holds every region. To hold more data than one store can, see `flaredb cluster enable-placement --dry-run`."));
+  const counts = Object.entries(STATES).map(([state, tone]) => ({ state, tone, number: regions.filter((region) => region.state === state).length }));
+  return h("p", { class: "row" },
+    `${plural(regions.length, "region")}:`,
+    counts.filter(({ number }) => number > 0).map(({ state, tone, number }) => badge(tone, `${count(number)} ${state}`)),
+    placement.paused && badge("warn", "moves are paused"));
+}
+
+/** @param {Store} store */
+function storeBadge({ store_id, address, reachable, state, disk_full }) {
+  const problem = !reachable ? "unreachable" : disk_full ? "full" : state !== "up" && state;
+  const tone = !problem ? "good" : reachable && !disk_full ? "warn" : "bad";
+  return h("span", { class: `badge ${tone}`, title: address }, problem ? `${store_id} ${problem}` : store_id);
+}
+
+/** @param {Store[]} stores */
+export function zoneTable(stores) {
+  const rows = [...new Set(stores.map((store) => store.zone))].sort().map((zone) => {
+    const members = stores.filter((store) => store.zone === zone);
+    /** @param {"regions" | "leaders"} field */
+    const sum = (field) => count(members.reduce((total, store) => total + store[field], 0));
+    return { key: zone, cells: [zone || "(none)", h("div", { class: "row tight" }, members.map(storeBadge)), sum("regions"), sum("leaders")] };
+  });
+  return table("Stores by zone", ["Zone", "Stores", ">Replicas", ">Leaders"], rows);
+}

@@ -1,0 +1,223 @@
+//! Pins the views that a backup is read from, and starts over until they show one point in time.
+
+use super::plan::{Failures, Plan, Statuses};
+use super::views::Views;
+use crate::api::Api;
+use crate::api::namespaces::find_row;
+use crate::region::Cut;
+use rdb_proto::raft::backup_reply::Pinned;
+use rdb_proto::raft::backup_step::{Open, Step};
+use rdb_proto::raft::{BackupReply, NamespaceRow};
+use rdb_proto::{WIRE_MINOR_PLACEMENT, backup, kv};
+use rdb_region::meta::MetaState;
+use rdb_runtime::error::{Error, Kind};
+use rdb_types::{NamespaceId, Reason, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// A store that has failed this many attempts ends the backup. The other holders of its namespaces were tried in between.
+const MAX_FAILURES: u32 = 3;
+
+/// A backup that is ready to be read.
+pub(super) struct Started {
+    pub(super) tables: Arc<MetaState>,
+    pub(super) views: Views,
+    /// In the order of their ids, each with the store that supplies it.
+    pub(super) namespaces: Vec<(NamespaceRow, StoreId, Pinned)>,
+    /// The namespaces that are being restored.
+    pub(super) skipped: Vec<String>,
+    /// The namespaces that a stale backup's store does not hold.
+    pub(super) absent: Vec<String>,
+    pub(super) missed: BTreeSet<StoreId>,
+    /// Whether the strong namespaces may be from different times.
+    pub(super) spans_times: bool,
+}
+
+/// The reason why an attempt failed.
+enum Failure {
+    Final(Error),
+    /// Another store may succeed.
+    At(StoreId, Error),
+    /// The cluster changed meanwhile. The next attempt must wait this long.
+    Raced(Error, Duration),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Final(error)
+    }
+}
+
+impl From<(StoreId, Error)> for Failure {
+    fn from((store, error): (StoreId, Error)) -> Failure {
+        match error.kind == Some(Kind::Moved) || error.reason == Reason::NamespaceNotFound {
+            true => Failure::Raced(error, Duration::ZERO),
+            false => Failure::At(store, error),
+        }
+    }
+}
+
+impl Api {
+    pub(super) async fn start_backup(
+        &self,
+        request: &backup::CreateRequest,
+        deadline: Instant,
+    ) -> Result<Started, Error> {
+        let mut failures = Failures::new();
+        loop {
+            let began = Instant::now();
+            let attempt = match request.stale {
+                true => self.attempt_stale(request, deadline).await,
+                false => self.attempt(&request.namespaces, &failures, deadline).await,
+            };
+            let took = began.elapsed();
+            let (error, wait) = match attempt {
+                Ok(started) => return Ok(started),
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Raced(error, wait)) => (error, wait + RETRY_INTERVAL),
+                Err(Failure::At(store, error)) => {
+                    let count = failures.entry(store).or_default();
+                    *count += 1;
+                    let has_choice =
+                        !request.stale && self.namespaces.tables().placement().is_some();
+                    if *count >= MAX_FAILURES || !has_choice {
+                        return Err(error);
+                    }
+                    (error, RETRY_INTERVAL)
+                }
+            };
+            // An attempt that runs into the deadline would hide the cause.
+            if Instant::now() + wait + took >= deadline {
+                return Err(error);
+            }
+            sleep(wait).await;
+        }
+    }
+
+    async fn attempt(
+        &self,
+        names: &[String],
+        failures: &Failures,
+        deadline: Instant,
+    ) -> Result<Started, Failure> {
+        let mut tables = self.namespaces.refresh(deadline).await?;
+        let statuses: Statuses = self.stores.statuses(&tables).await;
+        if tables.placement().is_some() {
+            // An unreachable store delays the statuses.
+            tables = self.namespaces.tables();
+        }
+        let rows = select(&tables, names)?;
+        let plan = Plan::new(self.store_id, &tables, &rows, &statuses, failures);
+        // A region that was just created has no replica yet.
+        let plan = plan.map_err(|error| Failure::Raced(error, RETRY_INTERVAL * 5))?;
+        let views = self.open(plan.sources, names, deadline).await?;
+        // Only a test cluster can have several regions and a store of an earlier release.
+        let can_hold = tables.require_wire_minor(WIRE_MINOR_PLACEMENT, "pause writes").is_ok();
+        let has_several = plan.strong_regions.len() > 1;
+        let pin = || views.step(|_| Step::Pin(true), deadline);
+        let pins = if has_several && can_hold {
+            let hold = self.regions.hold_writes(plan.leaders).await;
+            let pins = pin().await?;
+            let confirmations = views.step(|_| Step::Confirm(true), deadline).await?;
+            let wait = hold.release();
+            if !confirmations.values().all(|reply| reply.is_confirmed) {
+                return Err(Failure::Raced(Cut::unconfirmed(), wait));
+            }
+            pins
+        } else {
+            pin().await?
+        };
+        // A write in a namespace that was created meanwhile can precede one in the views.
+        if names.is_empty() && tables.placement().is_some() {
+            let now = self.namespaces.refresh(deadline).await?;
+            let is_new = |row: &&NamespaceRow| {
+                !row.deleted && !tables.namespaces.contains_key(&NamespaceId(row.id))
+            };
+            if now.namespaces.values().filter(is_new).any(|row| row.mode() == kv::Mode::Strong) {
+                let text = "namespaces were created during every attempt to start the backup; try again, or allow a longer timeout";
+                return Err(Failure::Raced(Error::new(Reason::NotReady, text), Duration::ZERO));
+            }
+        }
+        let started = Started::new(tables, views, rows, pins);
+        Ok(Started { missed: plan.missed, spans_times: has_several && !can_hold, ..started })
+    }
+
+    async fn attempt_stale(
+        &self,
+        request: &backup::CreateRequest,
+        deadline: Instant,
+    ) -> Result<Started, Failure> {
+        let (me, tables) = (self.store_id, self.namespaces.tables());
+        let (rows, absent): (Vec<_>, Vec<_>) =
+            select(&tables, &request.namespaces)?.into_iter().partition(|row| {
+                tables.placement().is_none() || self.regions.of_namespace(row).is_some()
+            });
+        let absent = Vec::from_iter(absent.into_iter().map(|row| row.name));
+        let may_omit = request.accepts_absent && request.namespaces.is_empty() && !rows.is_empty();
+        if let Some(first) = absent.first().filter(|_| !may_omit) {
+            let text = format!(
+                "a stale backup reads only store {me}, which has no replica of namespace {first}: `flaredb region list` shows the stores of each namespace, and -n selects one"
+            );
+            return Err(Error::new(Reason::Refused, text).with("namespace", first).into());
+        }
+        let strong = rows.iter().filter(|row| row.mode() == kv::Mode::Strong);
+        let spans_times =
+            BTreeSet::from_iter(strong.flat_map(|row| tables.regions_of(row))).len() > 1;
+        let open = Open { namespaces: rows.clone(), stale: true, ..Open::default() };
+        let views = self.open([(me, open)].into(), &request.namespaces, deadline).await?;
+        let pins = views.step(|_| Step::Pin(true), deadline).await?;
+        let missed = tables.stores.keys().copied().filter(|store| *store != me).collect();
+        Ok(Started { absent, missed, spans_times, ..Started::new(tables, views, rows, pins) })
+    }
+
+    async fn open(
+        &self,
+        mut sources: BTreeMap<StoreId, Open>,
+        names: &[String],
+        deadline: Instant,
+    ) -> Result<Views, Failure> {
+        let views = Views::new(self.stores.clone(), sources.keys().copied().collect());
+        let open = |store| {
+            let open = sources.remove(&store).unwrap_or_default();
+            Step::Open(Open { skips_restoring: names.is_empty(), ..open })
+        };
+        views.step(open, deadline).await?;
+        Ok(views)
+    }
+}
+
+impl Started {
+    fn new(
+        tables: Arc<MetaState>,
+        views: Views,
+        rows: Vec<NamespaceRow>,
+        pins: BTreeMap<StoreId, BackupReply>,
+    ) -> Started {
+        let mut pinned = BTreeMap::new();
+        for (store, reply) in pins {
+            pinned.extend(reply.pinned.into_iter().map(|it| (it.namespace_id, (store, it))));
+        }
+        let (mut namespaces, mut skipped) = (Vec::new(), Vec::new());
+        for row in rows {
+            match pinned.remove(&row.id) {
+                Some((store, pinned)) => namespaces.push((row, store, pinned)),
+                None => skipped.push(row.name),
+            }
+        }
+        let (absent, missed) = Default::default();
+        Started { tables, views, namespaces, skipped, absent, missed, spans_times: false }
+    }
+}
+
+/// The named namespaces, or all if there are no names, in the order of their ids.
+fn select(tables: &MetaState, names: &[String]) -> Result<Vec<NamespaceRow>, Error> {
+    tables.cluster.as_ref().ok_or_else(Error::joining)?;
+    if names.is_empty() {
+        return Ok(tables.namespaces.values().filter(|row| !row.deleted).cloned().collect());
+    }
+    let rows = names.iter().map(|name| find_row(tables, name).map(|row| (row.id, row.clone())));
+    Ok(rows.collect::<Result<BTreeMap<_, _>, _>>()?.into_values().collect())
+}

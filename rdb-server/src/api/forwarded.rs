@@ -1,0 +1,242 @@
+//! Serves the requests that other stores forward to this store's replicas. `router::forward` is the other end.
+//!
+//! # Invariants
+//!
+//! - The sender has authorized, validated and counted the request. Only a job's grants and the size quota are checked here.
+//! - A request that this store's replica cannot serve gets `Kind::Moved`. It is not passed on.
+//! - A store that is joining serves nothing. One that is leaving serves for as long as its replica does.
+
+mod cursors;
+
+pub(super) use cursors::Cursors;
+
+use super::backup::READER_TIMEOUT;
+use super::{Api, MAX_TIMEOUT, RequestContext};
+use crate::region::{Read, Receipts, Region, is_about_replica, is_moved};
+use crate::router::{PageTimeout, Pages, ScanSpec};
+use bytes::Bytes;
+use cursors::Cursor;
+use futures::stream::{self, Stream};
+use prost::Message;
+use rdb_proto::raft::forward::{self, Replica, Request, inspect::Subject};
+use rdb_proto::raft::{
+    Forward, ForwardReply, MemberState, NamespaceRow, peer_request, peer_response,
+};
+use rdb_proto::{convert, kv};
+use rdb_runtime::error::{Error, Kind, Outcome};
+use rdb_types::{Mode, NamespaceId, StoreId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest that a request waits for the metadata that its sender has seen.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that is left for an error to reach the sender before its deadline.
+const REPLY_MARGIN: Duration = Duration::from_millis(50);
+
+impl Api {
+    /// Handles a `Forward` or a `NextPiece`.
+    pub(super) async fn serve_forwarded(
+        self: &Arc<Self>,
+        from: StoreId,
+        request: peer_request::Body,
+        timeout: Duration,
+    ) -> Result<peer_response::Body, Error> {
+        let deadline = Instant::now() + (timeout - REPLY_MARGIN.min(timeout / 4));
+        let forward = match request {
+            peer_request::Body::Forward(forward) => forward,
+            peer_request::Body::NextPiece(next) => {
+                return self.next_piece(from, next).await.map(peer_response::Body::Forward);
+            }
+            _ => return Err(unknown_request()),
+        };
+        let row = self.forwarded_row(&forward, deadline).await?;
+        let mut reply = match self.answer(from, &row, forward, deadline).await {
+            Ok(cursor) => self.first_piece(from, cursor).await,
+            Err(error) => ForwardReply { error: Some(error.to_wire()), ..ForwardReply::default() },
+        };
+        if let Ok(region) = self.regions.serving(&row) {
+            reply.mode = region.mode(NamespaceId(row.id)).map_or(0, convert::mode_to_wire);
+            reply.leader = region.leader().map_or(0, |leader| leader.get().into());
+        }
+        Ok(peer_response::Body::Forward(reply))
+    }
+
+    /// Finds the namespace, with the policies that its sender has seen.
+    async fn forwarded_row(
+        &self,
+        forward: &Forward,
+        deadline: Instant,
+    ) -> Result<NamespaceRow, Error> {
+        let id = NamespaceId(forward.namespace_id);
+        let differs = |row: &NamespaceRow| row.encode_to_vec() != forward.row;
+        if self.namespaces.applied_index() < forward.metadata_index
+            && self.namespaces.tables().namespaces.get(&id).is_none_or(differs)
+        {
+            // An eventual namespace serves without a quorum.
+            let _ = self.namespaces.refresh(deadline.min(Instant::now() + METADATA_TIMEOUT)).await;
+        }
+        let tables = self.namespaces.tables();
+        let me = tables.stores.get(&self.store_id);
+        let is_leaving = me.is_some_and(|me| me.state() == MemberState::Leaving);
+        let elsewhere = |error: Error| error.kind(Kind::Moved);
+        if !is_leaving {
+            self.namespaces.check_serving().map_err(elsewhere)?;
+        }
+        match tables.namespaces.get(&id) {
+            Some(row) if row.deleted => Err(rdb_region::meta::not_found(&row.name)),
+            Some(row) => Ok(row.clone()),
+            None => Err(elsewhere(Error::joining())),
+        }
+    }
+
+    async fn answer(
+        self: &Arc<Self>,
+        from: StoreId,
+        row: &NamespaceRow,
+        forward: Forward,
+        deadline: Instant,
+    ) -> Result<Cursor, Error> {
+        let (router, name) = (&self.router, &row.name);
+        let request = forward.request.ok_or_else(unknown_request)?;
+        if matches!(&request, Request::Inspect(it) if it.subject() == Subject::Position) {
+            let session = self.regions.position(row)?;
+            return Ok(Cursor::only(Replica { session, ..Replica::default() }));
+        }
+        let region = self.regions.serving(row)?;
+        Ok(match request {
+            Request::Reads(reads) => Cursor::only(self.serve_reads(row, reads, deadline).await?),
+            Request::Writes(writes) => {
+                let doubt_ms = forward.doubt_through_ms;
+                Cursor::only(self.serve_writes(row, &region, writes, doubt_ms, deadline).await?)
+            }
+            Request::Scan(scan) => {
+                let spec = ScanSpec::from_wire(scan);
+                let PageTimeout(timeout) = spec.reader_timeout;
+                let pages = router.scan_here(row, &spec, deadline).await?;
+                self.cursors.scan(stream_of(pages), timeout.min(MAX_TIMEOUT))?
+            }
+            Request::Watch(watch) => {
+                let watch = router.watch_here(row, &self.validate_watch(watch)?, deadline).await?;
+                self.cursors.watch(stream::unfold(watch, |mut watch| async move {
+                    Some((watch.next().await, watch))
+                }))?
+            }
+            Request::ReadTxn(txn) => Cursor::only(router.read_txn_here(&txn, deadline).await?),
+            Request::CatchUp(session) => {
+                Cursor::only(region.order_after_session(row, &session, deadline).await?)
+            }
+            Request::Inspect(inspect) => {
+                let context = RequestContext::forwarded(deadline);
+                Cursor::only(self.inspect(&context, name, inspect.subject()).await?)
+            }
+            Request::StrongJobs(jobs) => Cursor::only(self.lead_jobs(from, jobs).await?),
+            Request::EventualJobs(jobs) => {
+                Cursor::only(self.receive_jobs(from, Mode::Eventual, jobs).await?)
+            }
+            Request::SyncWaiters(sync) => Cursor::only(self.lead_waiters(from, sync).await?),
+            Request::LocalJob(job) => Cursor::only(self.serve_job(name, job, deadline).await?),
+            Request::Mark(it) => Cursor::only(self.serve_marks(name, &it.keys, deadline).await?),
+            Request::ReadCollection(read) => {
+                Cursor::only(self.read_collection_here(&read, deadline).await?)
+            }
+            Request::Export(export) => {
+                let pages = self.export_here(&export, deadline).await?;
+                self.cursors.scan(stream_of(pages), READER_TIMEOUT.0)?
+            }
+            Request::Folder(folder) => {
+                Cursor::only(self.serve_folder(name, folder, deadline).await?)
+            }
+            Request::ListConflicts(list) => {
+                self.cursors.scan(self.serve_conflicts(&list, deadline).await?, READER_TIMEOUT.0)?
+            }
+            Request::RestoreConflicts(restore) => {
+                Cursor::only(self.restore_conflicts_here(&restore, deadline).await?)
+            }
+        })
+    }
+
+    async fn serve_reads(
+        &self,
+        row: &NamespaceRow,
+        reads: forward::Reads,
+        deadline: Instant,
+    ) -> Result<forward::Results, Error> {
+        let read =
+            |get: kv::GetRequest| Read { key: get.key, options: get.read.unwrap_or_default() };
+        let reads = Vec::from_iter(reads.reads.into_iter().map(read));
+        let _permit = self.router.admit_reads(&reads)?;
+        let found = self.router.read_here(row, &reads, deadline).await;
+        if let Some(Err(moved)) = found.iter().find(|it| it.as_ref().is_err_and(is_moved)) {
+            return Err(moved.clone());
+        }
+        results_of(found, |found| forward::Result {
+            record: found.record.map_or_else(Bytes::new, |record| record.encode()),
+            receipt: Some(found.receipt),
+            ..forward::Result::default()
+        })
+    }
+
+    async fn serve_writes(
+        &self,
+        row: &NamespaceRow,
+        region: &Region,
+        writes: forward::Writes,
+        doubt_ms: u64,
+        deadline: Instant,
+    ) -> Result<forward::Results, Error> {
+        let mut errors =
+            Vec::from_iter(writes.ops.iter().map(|op| region.check_seen(row, op, doubt_ms).err()));
+        let with_epoch = |op: rdb_proto::raft::WriteOp| {
+            let seen_epoch = op.seen_epoch;
+            (op, seen_epoch)
+        };
+        let mut ops = Vec::from_iter(writes.ops.into_iter().map(with_epoch));
+        let mut quota_errors = vec![None; ops.len()];
+        let _reservation = match writes.is_within_quota {
+            true => None,
+            false => self.reserve(row, &ops, &mut quota_errors, deadline).await,
+        };
+        for (error, of_quota) in errors.iter_mut().zip(quota_errors) {
+            *error = error.take().or(of_quota);
+        }
+        let mut rejections = errors.iter();
+        ops.retain(|_| rejections.next().is_some_and(Option::is_none));
+        let receipts = if writes.omits_receipts { Receipts::Omit } else { Receipts::Build };
+        let mut written = region.write(row, ops, receipts, deadline).await.results.into_iter();
+        let results = errors.into_iter().filter_map(|it| it.map(Err).or_else(|| written.next()));
+        results_of(results.collect(), |written| forward::Result {
+            applied: Some(written.applied),
+            receipt: Some(written.receipt),
+            ..forward::Result::default()
+        })
+    }
+}
+
+/// Encodes the results of a request. If the replica served none of it, returns the error that sends it to another.
+fn results_of<T>(
+    results: Vec<Result<T, Error>>,
+    encode: impl Fn(T) -> forward::Result,
+) -> Result<forward::Results, Error> {
+    let errors = || results.iter().filter_map(|result| result.as_ref().err());
+    if let Some(worst) = errors().max_by_key(|error| error.is_unknown())
+        && is_about_replica(worst)
+        && errors().filter(|it| *it == worst || (is_moved(it) && is_moved(worst))).count()
+            == results.len()
+    {
+        return Err(worst.clone());
+    }
+    let failed =
+        |error: Error| forward::Result { error: Some(error.to_wire()), ..Default::default() };
+    let results = results.into_iter().map(|result| result.map_or_else(failed, &encode));
+    Ok(forward::Results { results: results.collect() })
+}
+
+fn stream_of<Page: Send + 'static>(pages: Pages<Page>) -> impl Stream<Item = Result<Page, Error>> {
+    stream::unfold(pages, |mut pages| async move { Some((pages.next().await?, pages)) })
+}
+
+fn unknown_request() -> Error {
+    let text = "this store does not know that request; upgrade it";
+    Error::new(rdb_types::Reason::Unimplemented, text).outcome(Outcome::NotApplied)
+}

@@ -1,0 +1,168 @@
+//! Queries of a namespace's replica, on this store or on another, for `WATCH`, `DBSIZE`, `INFO` and `WAIT`.
+//!
+//! A namespace that does not exist reads as empty.
+
+use super::validate::check_key;
+use crate::api::{Api, Operation, Principal, RequestContext};
+use crate::config::LARGEST_KEY;
+use crate::region::KeyMark;
+use crate::telemetry::metrics::Timed;
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::forward::{Inspect, Keys, Marks, Replica, Request, inspect::Subject};
+use rdb_proto::raft::job::Watched;
+use rdb_redis::changes::Needs;
+use rdb_runtime::error::Error;
+use rdb_types::Reason;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// `INFO` leaves out a database whose replica takes longer to answer.
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn request_for(subject: Subject) -> Request {
+    Request::Inspect(Inspect { subject: subject.into() })
+}
+
+impl Api {
+    /// Records the state of keys for `WATCH`.
+    pub(crate) async fn mark(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        keys: &[Bytes],
+    ) -> Result<Vec<Option<KeyMark>>, Error> {
+        let here = self.mark_here(context, namespace, keys);
+        if let Some(marks) = self.router.try_here(namespace, here).await {
+            return marks;
+        }
+        let check = |caller: &Principal| {
+            keys.iter().try_for_each(|key| {
+                check_key(key, LARGEST_KEY.as_bytes())?;
+                self.access.check(context, caller, &Operation::Get.on(namespace).prefix(key))
+            })
+        };
+        let request = Request::Mark(Keys { keys: keys.to_vec() });
+        let Marks { marks } = self.ask_replica(context, namespace, check, request).await?;
+        Ok((0..keys.len()).map(|at| marks.get(at)?.mark).collect())
+    }
+
+    async fn mark_here(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        keys: &[Bytes],
+    ) -> Result<Vec<Option<KeyMark>>, Error> {
+        let mut snapshot = self.snapshot(context, namespace, false).await?;
+        if !snapshot.offers(Needs::Atomics) {
+            // The router can tell an eventual namespace from one that is about to be strong.
+            snapshot = self.snapshot(context, namespace, true).await?;
+            snapshot.require(Needs::Atomics)?;
+        }
+        keys.iter().map(|key| snapshot.mark(key)).collect()
+    }
+
+    pub(in crate::api) async fn serve_marks(
+        self: &Arc<Self>,
+        namespace: &str,
+        keys: &[Bytes],
+        deadline: Instant,
+    ) -> Result<Marks, Error> {
+        let marks = self.mark_here(&RequestContext::forwarded(deadline), namespace, keys).await?;
+        Ok(Marks {
+            marks: marks.into_iter().map(|mark| Watched { key: Bytes::new(), mark }).collect(),
+        })
+    }
+
+    /// The number of keys. In a strong namespace, it includes expired ones that are about to be removed.
+    pub(crate) async fn count_keys(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+    ) -> Result<u64, Error> {
+        Ok(self.inspect_anywhere(context, namespace, Subject::Count).await?.keys)
+    }
+
+    /// The number of keys in a replica, if the namespace exists and the caller may list them. It needs no quorum.
+    pub(crate) async fn visible_keys(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+    ) -> Option<u64> {
+        let caller = self.access.authenticate(context, Operation::Scan).ok()?;
+        let tables = self.namespaces.tables();
+        let row =
+            tables.namespace(namespace).filter(|_| caller.may(&Operation::Scan.on(namespace)))?;
+        if self.router.is_local(row) {
+            return Some(self.stored_size(row)[0]);
+        }
+        let deadline = Instant::now() + ESTIMATE_TIMEOUT;
+        let answer = self.router.forward(row, request_for(Subject::Estimate), deadline).await;
+        Some(answer.ok()?.only::<Replica>().await.ok()?.keys)
+    }
+
+    /// Inspects the replica that serves this store's clients.
+    pub(in crate::api) async fn inspect_anywhere(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        subject: Subject,
+    ) -> Result<Replica, Error> {
+        let here = self.inspect(context, namespace, subject);
+        if let Some(replica) = self.router.try_here(namespace, here).await {
+            return replica;
+        }
+        let check = |caller: &Principal| match subject {
+            Subject::Count => self.access.check(context, caller, &Operation::Scan.on(namespace)),
+            _ => Ok(()),
+        };
+        self.ask_replica(context, namespace, check, request_for(subject)).await
+    }
+
+    /// Inspects this store's replica. A report is only for another store.
+    pub(in crate::api) async fn inspect(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        subject: Subject,
+    ) -> Result<Replica, Error> {
+        let mut replica = Replica { store_id: self.store_id.get().into(), ..Replica::default() };
+        let row = || self.namespaces.tables().namespace(namespace).cloned();
+        if subject == Subject::Estimate {
+            replica.keys = row().map_or(0, |row| self.stored_size(&row)[0]);
+            return Ok(replica);
+        }
+        let snapshot = self.snapshot(context, namespace, false).await?;
+        if subject == Subject::Count {
+            replica.keys = snapshot.count()?;
+        } else if let Some(row) = row().filter(|_| context.is_forwarded) {
+            replica.report = Some(self.regions.serving(&row)?.report());
+        }
+        Ok(replica)
+    }
+
+    /// Admits and counts a read as [`Api::snapshot`] does, and forwards it if `check` allows it.
+    async fn ask_replica<T: Message + Default>(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        check: impl FnOnce(&Principal) -> Result<(), Error>,
+        request: Request,
+    ) -> Result<T, Error> {
+        let timed = Timed::start(&self.metrics, Operation::Get.name(), namespace);
+        let asked = async {
+            let (caller, deadline) = self.admit_retrying(context, namespace).await?;
+            check(&caller)?;
+            self.check_rate(namespace)?;
+            let reply = match self.router.forward_to(namespace, request, deadline).await {
+                Err(error) if error.reason == Reason::NamespaceNotFound => T::default(),
+                answer => answer?.only().await.map_err(Error::without_outcome)?,
+            };
+            self.access.recheck(context, Operation::Get, &caller).map(|()| reply)
+        };
+        let result = Box::pin(asked).await;
+        timed.done(result.as_ref().err());
+        result
+    }
+}

@@ -1,0 +1,219 @@
+//! The checks and the progress of membership changes with placement, where each region has its own voters. No I/O.
+
+use super::view::{View, stores_with_verb, why_waiting};
+use rdb_proto::raft::{MemberState, RegionPlan, StoreRow};
+use rdb_region::members::stores_from_wire;
+use rdb_region::meta::members::{is_abandoned, refused};
+use rdb_region::placement::{self, ALL, Role};
+use rdb_runtime::error::Error;
+use rdb_types::{RegionId, StoreId};
+use std::collections::BTreeSet;
+
+/// The number of regions whose waits are listed for a store. The rest are counted.
+const MAX_PENDING: usize = 3;
+const PAUSED: &str = "automatic moves are paused: `flaredb cluster resume-moves` resumes them";
+
+impl View {
+    /// A region's voters as its replicas report them, or else as planned.
+    fn voters_of(&self, plan: &RegionPlan) -> BTreeSet<StoreId> {
+        let reported = self.newest_report(plan.id).and_then(|it| stores_from_wire(&it.voters));
+        reported.filter(|voters| !voters.is_empty()).unwrap_or_else(|| placement::voters(plan))
+    }
+
+    /// Checks that each region in which a store votes can replace it, and keeps its quorum. A store that `is_lost` does not help.
+    pub(super) fn check_regions_without(&self, store: StoreId, is_lost: bool) -> Result<(), Error> {
+        let is_live = |id: &StoreId| {
+            self.responds(*id) && self.tables.member(*id).is_ok_and(|row| !is_abandoned(*id, row))
+        };
+        let successors: BTreeSet<StoreId> =
+            self.tables.voters().into_iter().filter(is_live).collect();
+        for plan in self.tables.plans.values().filter(|plan| !plan.is_splitting) {
+            let mut others = self.voters_of(plan);
+            if !others.remove(&store) {
+                continue;
+            }
+            let down: BTreeSet<StoreId> =
+                others.iter().copied().filter(|it| !is_live(it)).collect();
+            let live = others.len() - down.len();
+            let added =
+                usize::from(successors.iter().any(|it| *it != store && !others.contains(it)));
+            let has_quorum = (live + usize::from(!is_lost)) * 2 > others.len() + 1;
+            if has_quorum && (down.is_empty() || (live + added) * 2 > others.len() + added) {
+                continue;
+            }
+            let region = self.describe_region(plan);
+            let recover = "If it is lost for good, see `rdb-server --recover`";
+            return Err(refused(if others.is_empty() {
+                format!(
+                    "store {store} is the only voter of {region}, whose data would be lost: start the store, and remove it without --accept-missing. {recover}"
+                )
+            } else if down.is_empty() {
+                format!(
+                    "{region} has no quorum without store {store}: start the store, and remove it without --accept-missing. {recover}"
+                )
+            } else {
+                format!(
+                    "without store {store}, {region} would have no quorum, because {} not respond: restart or remove the unresponsive stores first",
+                    stores_with_verb(&down)
+                )
+            }));
+        }
+        Ok(())
+    }
+
+    fn describe_region(&self, plan: &RegionPlan) -> String {
+        let mut rows = self.tables.namespaces_in(RegionId(plan.id)).filter(|row| !row.deleted);
+        match (rows.next(), rows.count()) {
+            (None, _) => format!("region {}", plan.id),
+            (Some(row), 0) => format!("region {} (namespace {})", plan.id, row.name),
+            (Some(row), more) => {
+                format!("region {} (namespace {} and {more} more)", plan.id, row.name)
+            }
+        }
+    }
+
+    /// The warnings for a change that takes a store's votes away.
+    pub(super) fn placement_warnings(&self, store: StoreId) -> Vec<String> {
+        let Some(settings) = self.tables.placement() else {
+            return Vec::new();
+        };
+        let mut warnings = Vec::from_iter(settings.is_paused.then(|| PAUSED.to_owned()));
+        // Only a lost store can be removed despite this.
+        warnings.extend(self.tables.check_replicas_without(store).err().map(|error| error.message));
+        warnings
+    }
+
+    /// What each region waits for before a store has the state and role that the table gives it.
+    pub(super) fn pending_moves(&self, store: StoreId, row: &StoreRow) -> Vec<String> {
+        let (id, state) = (u32::from(store.get()), row.state());
+        if state == MemberState::Up && !row.non_voting {
+            return Vec::new();
+        }
+        let mut pending = Vec::new();
+        let is_paused = self.tables.placement().is_some_and(|settings| settings.is_paused);
+        for plan in self.tables.plans.values().filter(|plan| !plan.is_splitting) {
+            let (report, entry) = (self.newest_report(plan.id), placement::member(plan, store));
+            let is_replica = report.is_some_and(|it| it.replicas.contains(&id));
+            let is_planned_voter = entry.is_some_and(|it| it.role() == Role::Voter);
+            let is_waiting = match state {
+                MemberState::Joining => plan.replicas == ALL && !is_replica,
+                MemberState::Up => {
+                    is_planned_voter || report.is_some_and(|it| it.voters.contains(&id))
+                }
+                MemberState::Leaving | MemberState::Removed => {
+                    is_replica || entry.is_some_and(|it| it.role() != Role::Removed)
+                }
+            };
+            let why = match report {
+                _ if !is_waiting => continue,
+                None => "no replica responds".to_owned(),
+                Some(report) if is_planned_voter && report.quorum => match is_paused {
+                    true => PAUSED.to_owned(),
+                    false => "no store can take its replica yet".to_owned(),
+                },
+                Some(report) => why_waiting(report, id, state == MemberState::Leaving),
+            };
+            // The regions that are being worked on say more than those that wait for their turn.
+            pending.push((is_planned_voter, format!("region {}: {why}", plan.id)));
+        }
+        summarize(pending)
+    }
+}
+
+fn summarize(mut pending: Vec<(bool, String)>) -> Vec<String> {
+    pending.sort_by_key(|(is_queued, _)| *is_queued);
+    let further = pending.len().saturating_sub(MAX_PENDING);
+    let listed = pending.into_iter().take(MAX_PENDING).map(|(_, text)| text);
+    listed.chain((further > 0).then(|| format!("and {further} more regions"))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rdb_proto::raft::change_placement::{Change, Enable};
+    use rdb_proto::raft::{
+        self, BootstrapConfig, Member, RegionDescriptor, RegionReport, StoreStatus,
+    };
+    use rdb_region::meta::MetaState;
+    use std::sync::Arc;
+
+    const STRONG: i32 = 1;
+    const EVENTUAL: i32 = 2;
+
+    fn store(id: u32) -> StoreId {
+        StoreId::new(id.into()).unwrap()
+    }
+
+    /// Seven stores, of which 1 to 5 vote in the first regions. Region 3 has `voters`, and holds the namespace `n`.
+    fn view(voters: &[u32], mode: i32, down: &[u32]) -> View {
+        let (mut tables, member) =
+            (MetaState::default(), |store_id| Member { store_id, ..Default::default() });
+        tables.init_cluster(&BootstrapConfig {
+            members: (1..=7).map(member).collect(),
+            regions: [1, 2].map(|id| RegionDescriptor { id, ..Default::default() }).into(),
+            ..Default::default()
+        });
+        tables.stores.values_mut().for_each(|row| row.wire_minor = rdb_proto::WIRE_MINOR);
+        let change = Some(Change::Enable(Enable::default()));
+        tables.change_placement(&raft::ChangePlacement { change }).unwrap();
+        let create = raft::CreateNamespaceCommand {
+            name: "n".into(),
+            mode,
+            replicas: Some(voters.len() as u32),
+            avoid: (1..=7).filter(|id| !voters.contains(id)).collect(),
+            ..Default::default()
+        };
+        tables.create_namespace(&create).unwrap();
+        let report = RegionReport {
+            region_id: 3,
+            voters: voters.to_vec(),
+            replicas: voters.to_vec(),
+            quorum: true,
+            ..Default::default()
+        };
+        let status = |id: u32| match down.contains(&id) {
+            true => Err("down".to_owned()),
+            false => {
+                let regions = Vec::from_iter(voters.contains(&id).then(|| report.clone()));
+                Ok(StoreStatus { regions, ..Default::default() })
+            }
+        };
+        let statuses = (1..=7).map(|id| (store(id), status(id))).collect();
+        View { tables: Arc::new(tables), statuses, now_ms: 0 }
+    }
+
+    #[test]
+    fn a_removal_needs_the_quorum_of_each_region_of_the_store() {
+        for (voters, mode, down, accept_missing, rejection) in [
+            (&[5, 6, 7][..], STRONG, &[][..], false, ""),
+            // A successor keeps the quorum.
+            (&[5, 6, 7], STRONG, &[6], false, ""),
+            (&[5, 6, 7], STRONG, &[5, 6], false, "region 3 (namespace n) would have no quorum"),
+            (&[5, 6, 7], STRONG, &[7], false, "pass --accept-missing"),
+            (&[5, 6, 7], STRONG, &[7], true, ""),
+            (&[5, 6, 7], STRONG, &[6, 7], true, "because store 6 does not respond"),
+            (&[4, 5, 6], STRONG, &[5, 6], false, ""),
+            (&[6, 7], STRONG, &[7], true, "has no quorum without store 7"),
+            (&[7], STRONG, &[], false, ""),
+            (&[7], STRONG, &[], true, "only voter of region 3 (namespace n)"),
+            (&[7], STRONG, &[7], true, "only voter of region 3 (namespace n)"),
+            // Only the replicas of an eventual namespace take part in its fence.
+            (&[5, 6, 7], EVENTUAL, &[1], false, ""),
+            (&[5, 6, 7], EVENTUAL, &[6], false, "because store 6 does not respond"),
+        ] {
+            let removal = view(voters, mode, down).removal(store(7), accept_missing);
+            let error = removal.err().map(|error| error.message).unwrap_or_default();
+            let is_expected = error.contains(rejection) && error.is_empty() == rejection.is_empty();
+            assert!(is_expected, "{voters:?}, {down:?} down: {error:?}");
+        }
+    }
+
+    #[test]
+    fn a_demotion_waits_for_the_regions_in_which_the_store_votes() {
+        let view = view(&[5, 6, 7], STRONG, &[]);
+        let row = StoreRow { non_voting: true, ..StoreRow::default() };
+        let pending = view.pending_moves(store(7), &row);
+        assert_eq!(pending, ["region 3: no store can take its replica yet"]);
+        assert!(view.pending_moves(store(7), &StoreRow::default()).is_empty());
+    }
+}

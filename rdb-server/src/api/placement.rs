@@ -1,0 +1,297 @@
+//! Enables and pauses placement, sets numbers of replicas, and lists and moves regions.
+//!
+//! An operation tries its change on a copy of the tables, and then records it in the map of regions. The allocator and the
+//! regions' leaders do the rest in the background.
+
+use super::namespaces::{explicit_name, find_row};
+use super::{Api, ApiResult, Call, Operation, RequestContext};
+use crate::stores::Query;
+use rdb_proto::placement::{
+    EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
+    MoveReplicaRequest, MoveReplicaResponse, SetPlacementPausedRequest, SetPlacementPausedResponse,
+    SetReplicasRequest, SetReplicasResponse,
+};
+use rdb_proto::raft::change_placement::{Change, Enable, SetReplicas};
+use rdb_proto::raft::{ChangePlacement, MemberState, NamespaceRow, PlacementSettings};
+use rdb_proto::{WIRE_MINOR_PLACEMENT, convert};
+use rdb_region::members::stores_to_wire;
+use rdb_region::meta::members::{is_abandoned, refused, store_id};
+use rdb_region::meta::{self, MetaState};
+use rdb_region::placement::allocator::{Observed, manual_move};
+use rdb_region::placement::{ALL, Role, member, voters};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_status::text;
+use rdb_types::{Mode, RegionId, StoreId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The default number of replicas of new strong namespaces, if there are enough stores.
+const DEFAULT_REPLICAS: u32 = 3;
+/// How long enabling waits for stores that have just started to record their zones.
+const ZONES_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Api {
+    /// Enables placement, or changes its default number of replicas.
+    pub(crate) async fn enable_placement(
+        &self,
+        context: &RequestContext,
+        request: &EnablePlacementRequest,
+    ) -> ApiResult<EnablePlacementResponse> {
+        let work = |deadline| async move {
+            let mut tables = self.confirmed_tables(deadline).await?;
+            tables.require_wire_minor(WIRE_MINOR_PLACEMENT, "enable placement")?;
+            let current = tables.placement().map(|settings| settings.default_replicas);
+            if current.is_none() {
+                tables = self.poll_before_enabling(&tables, deadline).await?;
+            }
+            let voting = tables.voters();
+            let initial =
+                if voting.len() < DEFAULT_REPLICAS as usize { ALL } else { DEFAULT_REPLICAS };
+            let default_replicas = request.default_replicas.or(current).unwrap_or(initial);
+            let mut after = (*tables).clone();
+            if current != Some(default_replicas) {
+                let enable = Enable { default_replicas, voters: stores_to_wire(&voting) };
+                let commit_deadline = (!request.dry_run).then_some(deadline);
+                after = self.change_map(&tables, Change::Enable(enable), commit_deadline).await?;
+            }
+            let kept = after.plans.get(&RegionId::META).map(voters).unwrap_or_default();
+            let demoted = if current.is_some() { BTreeSet::new() } else { &voting - &kept };
+            let warnings = zone_warning(&tables).into_iter().chain(count_warning(default_replicas));
+            Ok(EnablePlacementResponse {
+                was_enabled: current.is_some(),
+                default_replicas,
+                voters: stores_to_wire(&kept),
+                demoted: stores_to_wire(&demoted),
+                warnings: warnings.collect(),
+            })
+        };
+        let default = request.default_replicas.map_or("default".to_owned(), text::replicas);
+        let call = Call::from(Operation::EnablePlacement)
+            .detail(format!("default_replicas={default}"))
+            .audited_if(!request.dry_run);
+        self.run(context, call, work).await
+    }
+
+    /// Checks that every store responds, and returns tables that have their zones.
+    async fn poll_before_enabling(
+        &self,
+        tables: &MetaState,
+        deadline: Instant,
+    ) -> Result<Arc<MetaState>, Error> {
+        let statuses = self.stores.query(tables.stores.keys().copied(), &Query::brief()).await;
+        let expected = tables.stores.iter().filter(|(id, row)| !is_abandoned(**id, row));
+        let silent =
+            expected.map(|(id, _)| *id).filter(|id| !matches!(statuses.get(id), Some(Ok(_))));
+        let silent = stores_to_wire(&silent.collect::<BTreeSet<StoreId>>());
+        if !silent.is_empty() {
+            return Err(refused(format!(
+                "to enable placement, every store must respond: first start or remove {}",
+                text::stores(&silent)
+            )));
+        }
+        let until = Instant::now() + ZONES_TIMEOUT.min(deadline.duration_since(Instant::now()) / 2);
+        loop {
+            let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
+            let is_recorded = statuses
+                .iter()
+                .all(|(id, status)| status.as_ref().map_or(true, |it| it.zone == tables.zone(*id)));
+            if is_recorded || Instant::now() >= until {
+                return Ok(tables);
+            }
+            self.namespaces.changed(index, until.duration_since(Instant::now())).await;
+        }
+    }
+
+    /// Pauses or resumes the allocator.
+    pub(crate) async fn set_placement_paused(
+        &self,
+        context: &RequestContext,
+        request: &SetPlacementPausedRequest,
+    ) -> ApiResult<SetPlacementPausedResponse> {
+        let work = |deadline| async move {
+            let tables = self.confirmed_tables(deadline).await?;
+            let was_paused = settings(&tables)?.is_paused;
+            self.namespaces.change_placement(Change::Pause(request.paused), deadline).await?;
+            Ok(SetPlacementPausedResponse { was_paused })
+        };
+        let call =
+            Call::from(Operation::SetPlacementPaused).detail(format!("paused={}", request.paused));
+        self.run(context, call, work).await
+    }
+
+    /// Starts to change the number of replicas of a namespace.
+    pub(crate) async fn set_replicas(
+        &self,
+        context: &RequestContext,
+        request: &SetReplicasRequest,
+    ) -> ApiResult<SetReplicasResponse> {
+        let (name, replicas) = (&request.namespace, request.replicas);
+        let work = |deadline| async move {
+            explicit_name(name)?;
+            let tables = self.confirmed_tables(deadline).await?;
+            let row = find_row(&tables, name).map_err(|it| it.outcome(Outcome::NotApplied))?;
+            let mut response =
+                SetReplicasResponse { previous_replicas: row.replicas, ..Default::default() };
+            if row.replicas == replicas {
+                return Ok(response);
+            }
+            let is_paused = settings(&tables)?.is_paused;
+            let size = self.describe_anywhere(row).await;
+            let (before, after) = (copies(&tables, row.replicas), copies(&tables, replicas));
+            response.bytes_to_move = size.bytes.saturating_mul(after.saturating_sub(before));
+            response.bytes_to_free = size.bytes.saturating_mul(before.saturating_sub(after));
+            response.warnings.extend(count_warning(replicas));
+            response.warnings.extend(eventual_warning(row, replicas));
+            if size.regions == 0 {
+                response.warnings.push("no replica responds, so the sizes are unknown".to_owned());
+            }
+            if is_paused {
+                let text =
+                    "automatic moves are paused: `flaredb cluster resume-moves` resumes them";
+                response.warnings.push(text.to_owned());
+            }
+            let change = Change::SetReplicas(SetReplicas { namespace: name.clone(), replicas });
+            self.change_map(&tables, change, (!request.dry_run).then_some(deadline)).await?;
+            Ok(response)
+        };
+        let call = Operation::SetReplicas
+            .on(name)
+            .detail(format!("replicas={}", text::replicas(replicas)))
+            .audited_if(!request.dry_run);
+        self.run(context, call, work).await
+    }
+
+    /// Lists regions. Uses local metadata, so it needs no quorum.
+    pub(crate) async fn list_regions(
+        &self,
+        context: &RequestContext,
+        request: &ListRegionsRequest,
+    ) -> ApiResult<ListRegionsResponse> {
+        let (name, id) = (&request.namespace, request.region_id);
+        let work = |deadline| async move {
+            if !name.is_empty() {
+                self.find_namespace(name, deadline).await?;
+            }
+            let tables = self.namespaces.tables();
+            tables.cluster.as_ref().ok_or_else(Error::joining)?;
+            let query = Query::brief().of((id != 0).then_some(RegionId(id)));
+            let status = self.gather_status(&tables, &query).await;
+            let mut regions = rdb_status::regions::list(&status);
+            regions.retain(|it| {
+                (id == 0 || it.id == id) && (name.is_empty() || it.namespaces.contains(name))
+            });
+            Ok(ListRegionsResponse { regions, placement: status.placement })
+        };
+        self.run(context, Operation::ListRegions, work).await
+    }
+
+    /// Starts to move a replica. Repeating a move that is in progress has no effect.
+    pub(crate) async fn move_replica(
+        &self,
+        context: &RequestContext,
+        request: &MoveReplicaRequest,
+    ) -> ApiResult<MoveReplicaResponse> {
+        let region = RegionId(request.region_id);
+        let work = |deadline| async move {
+            let (from, to) = (store_id(request.from_store)?, store_id(request.to_store)?);
+            let tables = self.confirmed_tables(deadline).await?;
+            settings(&tables)?;
+            let query = Query::brief().of([region]);
+            let statuses = self.stores.query(tables.stores.keys().copied(), &query).await;
+            let statuses =
+                statuses.iter().map(|(id, it)| (*id, it.as_ref().or(Err(Duration::ZERO))));
+            let observed = Observed::of(statuses);
+            let (plan, state) = (tables.plans.get(&region), observed.regions.get(&region));
+            let is_leaving = match tables.role(region, from) {
+                Some(Role::Leaving | Role::Removed) => true,
+                Some(Role::Learner) => state.is_some_and(|it| it.voters.contains(&from)),
+                Some(Role::Voter) | None => false,
+            };
+            if !(is_leaving && plan.and_then(|it| member(it, to)).is_some_and(|it| it.is_pinned)) {
+                let set = manual_move(&tables, &observed, region, (from, to))?;
+                self.namespaces.change_placement(Change::SetVoters(set), deadline).await?;
+            }
+            let copied = state.filter(|it| !it.serving.contains(&to));
+            Ok(MoveReplicaResponse { bytes_to_move: copied.map_or(0, |it| it.total_bytes()) })
+        };
+        let detail = format!("region={region} from={} to={}", request.from_store, request.to_store);
+        self.run(context, Call::from(Operation::MoveReplica).detail(detail), work).await
+    }
+
+    /// The metadata tables, confirmed with a quorum.
+    async fn confirmed_tables(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
+        let tables = self.namespaces.refresh_versions(deadline).await;
+        let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
+        tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
+        Ok(tables)
+    }
+
+    /// Tries a change on a copy of the tables and returns the copy. With a deadline, also commits the change.
+    async fn change_map(
+        &self,
+        tables: &MetaState,
+        change: Change,
+        commit_deadline: Option<Instant>,
+    ) -> Result<MetaState, Error> {
+        let mut after = tables.clone();
+        after.change_placement(&ChangePlacement { change: Some(change.clone()) })?;
+        if let Some(deadline) = commit_deadline {
+            self.namespaces.change_placement(change, deadline).await?;
+        }
+        Ok(after)
+    }
+}
+
+/// The settings of placement, or an error if it is not enabled.
+pub(super) fn settings(tables: &MetaState) -> Result<&PlacementSettings, Error> {
+    tables.placement().ok_or_else(|| {
+        refused("placement is not enabled: run `flaredb cluster enable-placement` first".to_owned())
+    })
+}
+
+/// The number of stores that hold a namespace with this number of replicas.
+fn copies(tables: &MetaState, replicas: u32) -> u64 {
+    match replicas {
+        ALL => {
+            tables.stores.values().filter(|row| row.state() != MemberState::Leaving).count() as u64
+        }
+        count => count.into(),
+    }
+}
+
+fn count_warning(replicas: u32) -> Option<String> {
+    let text = match replicas {
+        1 => "with one replica, a namespace is lost with the disk of its store",
+        2 => "with two replicas, a strong namespace stops if either store fails: use three",
+        _ => return None,
+    };
+    Some(text.to_owned())
+}
+
+fn eventual_warning(row: &NamespaceRow, replicas: u32) -> Option<String> {
+    let is_eventual = convert::mode(row.target) == Some(Mode::Eventual);
+    (is_eventual && replicas != ALL).then(|| text::needs_a_replica(&row.name, replicas))
+}
+
+/// Warns if the voting stores' zones cannot keep a region available when one zone fails.
+fn zone_warning(tables: &MetaState) -> Option<String> {
+    let voting = tables.voters();
+    let zones: BTreeSet<&str> = voting.iter().map(|store| tables.zone(*store)).collect();
+    let unzoned: BTreeSet<StoreId> =
+        voting.iter().copied().filter(|store| tables.zone(*store).is_empty()).collect();
+    if unzoned.len() == voting.len() {
+        Some("no store has a zone, so a region's replicas may share a rack or a data centre: start the stores with --zone".to_owned())
+    } else if !unzoned.is_empty() {
+        let stores = text::stores(&stores_to_wire(&unzoned));
+        Some(format!("stores without a zone count as one zone: restart {stores} with --zone"))
+    } else if zones.len() < 3 {
+        Some(
+            "the stores are in fewer than three zones, so the loss of one zone can stop a region"
+                .to_owned(),
+        )
+    } else {
+        None
+    }
+}

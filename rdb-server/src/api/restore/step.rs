@@ -1,0 +1,260 @@
+//! Runs one step of a restore on this store's replicas of the namespace.
+
+use super::invalid;
+use crate::api::Api;
+use crate::api::namespaces::holders;
+use crate::events::kind;
+use crate::region::Region;
+use crate::stores::Query;
+use bytes::Bytes;
+use rdb_proto::backup::{self, RestoreRequest, RestoreResponse, restore_request::Step};
+use rdb_proto::events::Event;
+use rdb_proto::raft::{self, NamespaceRow, RestoreReply, WriteOp, command};
+use rdb_region::apply::restore;
+use rdb_region::state::NamespaceState;
+use rdb_runtime::error::Error;
+use rdb_types::collection::{Kind, row_key};
+use rdb_types::element::user_key;
+use rdb_types::{GlobalKey, NamespaceId, RegionId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A restored region's revision starts this far above the backup's. Revisions that the old cluster
+/// issued after the backup then count as compacted, instead of naming unrelated changes.
+const REVISION_GAP: u64 = 1_000_000_000;
+/// No cluster reaches this revision. A higher one could overflow.
+const MAX_REVISION: u64 = 1 << 62;
+/// How long the last step waits for the other stores to open the namespace.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Api {
+    /// Without a request, only reports the namespace's state. After `Kind::Moved`, repeat the step in the namespace's new place.
+    pub(super) async fn restore_here(
+        &self,
+        row: &NamespaceRow,
+        request: Option<RestoreRequest>,
+        deadline: Instant,
+    ) -> Result<RestoreReply, Error> {
+        let RestoreRequest { restore_id: id, step, .. } = request.unwrap_or_default();
+        let run = RestoreStep { api: self, row, regions: self.regions.holding(row)?, id, deadline };
+        let result = run.run(step).await;
+        // What the step has read of a replica that gave the namespace up is void.
+        run.check_still_holds().and(result)
+    }
+}
+
+struct RestoreStep<'a> {
+    api: &'a Api,
+    row: &'a NamespaceRow,
+    regions: Vec<Region>,
+    id: u64,
+    deadline: Instant,
+}
+
+impl RestoreStep<'_> {
+    async fn run(&self, step: Option<Step>) -> Result<RestoreReply, Error> {
+        let mut response = RestoreResponse::default();
+        match step {
+            Some(Step::Begin(begin)) => response.leftover_keys = self.begin(begin).await?,
+            Some(Step::Records(batch)) => response.expired = self.load(batch.records).await?,
+            Some(Step::Conflicts(batch)) => self.load_conflicts(batch.conflicts).await?,
+            Some(Step::Finish(_)) => self.finish().await?,
+            None => {
+                for region in &self.regions {
+                    region.barrier(self.deadline).await?;
+                }
+            }
+        }
+        Ok(RestoreReply { response: Some(response), target: Some(self.target()) })
+    }
+
+    fn check_still_holds(&self) -> Result<(), Error> {
+        self.regions.iter().try_for_each(|region| region.check_still_holds(self.row))
+    }
+
+    fn target(&self) -> backup::Target {
+        let states = || self.regions.iter().filter_map(|region| state_in(region, self.row));
+        let usage = self.regions.iter().filter_map(|it| it.usage(NamespaceId(self.row.id)));
+        backup::Target {
+            mode: self.row.mode,
+            keys: usage.map(|(keys, _)| keys).sum(),
+            restoring: states().any(|state| state.is_restoring()),
+            source: states().find_map(|state| state.restore).map_or(0, |restore| restore.source),
+            replicas: self.row.replicas,
+        }
+    }
+
+    /// Returns how many records of an unfinished restore remain to be cleared.
+    async fn begin(&self, begin: backup::Begin) -> Result<u64, Error> {
+        if begin.revision > MAX_REVISION {
+            return Err(invalid("revision", "the revision is too large"));
+        }
+        let mut leftover = 0;
+        for region in &self.regions {
+            if state_in(region, self.row).is_none() {
+                region.install(self.row, self.deadline).await?;
+            }
+            let command = command::Kind::BeginRestore(raft::BeginRestore {
+                namespace_id: self.row.id,
+                restore_id: self.id,
+                source: begin.source,
+                min_revision: begin.revision + REVISION_GAP,
+            });
+            region.propose(command, self.deadline).await?;
+            let state = state_in(region, self.row);
+            let clearing = state
+                .filter(|state| state.is_restoring() && restore::admit(state, self.id).is_err());
+            leftover += clearing.map_or(0, |state| state.keys.max(1));
+        }
+        if begin.source != 0 {
+            self.record(kind::RESTORE_STARTED, "has started: it is closed to clients");
+        }
+        Ok(leftover)
+    }
+
+    /// Records an event of this restore. Its id makes a repeated step count once, on whichever store.
+    fn record(&self, kind: kind::Kind, what: &str) {
+        let namespace = self.row.name.clone();
+        let event = kind.event(format!("the restore of namespace {namespace} {what}"));
+        let id = format!("{:016x}-{}-{}", self.id, self.row.id, kind.name);
+        self.api.store.context().events.record(Event { id, namespace, ..event });
+    }
+
+    /// Returns how many strings and collections have expired. Only the strings are skipped here: a collection spans
+    /// several steps, so the region decides about it by its own time.
+    async fn load(&self, mut records: Vec<backup::Record>) -> Result<u64, Error> {
+        let now_ms = self.api.router.unix_ms();
+        let is_expired = |record: &backup::Record| (1..=now_ms).contains(&record.expires_at_ms);
+        let is_row = |record: &backup::Record| record.kind == Kind::Row as u32;
+        let expired = records.iter().filter(|it| is_expired(it) && !is_row(it)).count() as u64;
+        records.retain(|record| record.kind != Kind::String as u32 || !is_expired(record));
+        let context = self.api.store.context();
+        let per_entry = context.max_batch.min(context.max_inflight).max(1);
+        // Only the size of the request limits a row, which can be a stream entry with many values.
+        let by_region = self.by_region(records, |record| {
+            (
+                record.key.clone(),
+                if record.kind == Kind::String as u32 { &record.value } else { &[] },
+            )
+        });
+        for (region, records) in by_region? {
+            let epoch = self.check_loading(&region).await?.epoch.0;
+            let ops = records.into_iter().map(|record| WriteOp {
+                namespace_id: self.row.id,
+                epoch,
+                key: if is_row(&record) {
+                    row_key(&record.key, &record.subkey)
+                } else {
+                    record.key
+                },
+                value: record.value,
+                restore_id: self.id,
+                restored_kind: record.kind,
+                expires_at_ms: record.expires_at_ms,
+                ..WriteOp::default()
+            });
+            let mut ops = ops.peekable();
+            while ops.peek().is_some() {
+                region
+                    .load(self.row, ops.by_ref().take(per_entry).collect(), self.deadline)
+                    .await?;
+            }
+        }
+        Ok(expired)
+    }
+
+    async fn load_conflicts(&self, conflicts: Vec<backup::Conflict>) -> Result<(), Error> {
+        for (region, conflicts) in
+            self.by_region(conflicts, |conflict| (user_key(&conflict.key), &conflict.value[..]))?
+        {
+            self.check_loading(&region).await?;
+            let rows = conflicts.into_iter().map(|conflict| raft::ConflictRow {
+                key: conflict.key,
+                value: conflict.value,
+                deletion: conflict.deletion,
+                timestamp: conflict.version,
+                winner_timestamp: conflict.winner_version,
+                expires_at_ms: conflict.expires_at_ms,
+                quarantined: conflict.quarantined,
+                reason: conflict.reason,
+                from_backup: true,
+                ..Default::default()
+            });
+            let command = command::Kind::QuarantineWrites(raft::QuarantineWrites {
+                namespace_id: self.row.id,
+                rows: rows.collect(),
+                bound_bytes: self.row.policies.as_ref().map_or(0, |it| it.conflict_log_bytes),
+            });
+            region.propose(command, self.deadline).await?;
+        }
+        Ok(())
+    }
+
+    async fn finish(&self) -> Result<(), Error> {
+        for region in &self.regions {
+            let command = command::Kind::FinishRestore(raft::FinishRestore {
+                namespace_id: self.row.id,
+                restore_id: self.id,
+            });
+            region.propose(command, self.deadline).await?;
+        }
+        // `backup restore --abort` supersedes a restore with one that has no source.
+        let source = self.target().source;
+        self.check_still_holds()?;
+        match source {
+            0 => self.record(kind::RESTORE_ABORTED, "was aborted: it is empty"),
+            _ => self.record(kind::RESTORE_FINISHED, "has finished"),
+        }
+        // The restore is complete. Waiting only spares the first readers a retry.
+        let opened = async {
+            while self.is_closed_somewhere().await {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ =
+            tokio::time::timeout_at(self.deadline.min(Instant::now() + OPEN_TIMEOUT), opened).await;
+        Ok(())
+    }
+
+    async fn is_closed_somewhere(&self) -> bool {
+        let query = Query::brief().of(self.regions.iter().map(Region::id));
+        let stores = holders(&self.api.namespaces.tables(), self.row);
+        let statuses = self.api.stores.query(stores, &query).await;
+        let regions = statuses.into_values().flatten().flat_map(|status| status.regions);
+        let mut reports = regions.flat_map(|region| region.namespaces);
+        reports.any(|report| report.namespace_id == self.row.id && report.restoring)
+    }
+
+    /// The namespace's current state, if this restore may load data into it.
+    async fn check_loading(&self, region: &Region) -> Result<NamespaceState, Error> {
+        region.barrier(self.deadline).await?;
+        let state = state_in(region, self.row);
+        let state = state.ok_or_else(|| invalid("step", "a restore starts with Begin"))?;
+        restore::admit(&state, self.id)?;
+        Ok(state)
+    }
+
+    /// Checks the size of each item's key and value, and groups the items by region.
+    fn by_region<T>(
+        &self,
+        items: Vec<T>,
+        pair: impl Fn(&T) -> (Bytes, &[u8]),
+    ) -> Result<impl Iterator<Item = (Region, Vec<T>)>, Error> {
+        let mut regions = BTreeMap::<RegionId, _>::new();
+        for item in items {
+            let (key, value) = pair(&item);
+            self.api.check_new_record(&key, value)?;
+            let global = GlobalKey::new(NamespaceId(self.row.id), &key);
+            let region = self.regions.iter().find(|region| region.covers(&global));
+            let region = region.ok_or_else(Error::joining)?;
+            regions.entry(region.id()).or_insert_with(|| (region.clone(), Vec::new())).1.push(item);
+        }
+        Ok(regions.into_values())
+    }
+}
+
+fn state_in(region: &Region, row: &NamespaceRow) -> Option<NamespaceState> {
+    region.namespace(NamespaceId(row.id))
+}

@@ -1,0 +1,83 @@
+//! Decides whether this store's replica serves a namespace, and what it knows about writes that went to another.
+
+use super::route::{capture_visibility, resolve_route};
+use super::{Region, Regions};
+use bytes::Bytes;
+use rdb_proto::raft::{NamespaceRow, WriteOp};
+use rdb_region::replicas;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
+
+impl Regions {
+    /// The error for a namespace without an open replica on this store.
+    pub(crate) fn missing(&self, row: &NamespaceRow) -> Error {
+        match self.manager.tables().placement() {
+            Some(_) => Error::moved(self.region_of(row)),
+            None => Error::joining().outcome(Outcome::NotApplied),
+        }
+    }
+
+    /// This store's replica of a namespace's first region, if it serves.
+    pub(crate) fn serving(&self, row: &NamespaceRow) -> Result<Region, Error> {
+        let first = self.of_namespace(row).and_then(|regions| regions.into_iter().next());
+        let region = first.ok_or_else(|| self.missing(row))?;
+        region.check_serving(row.region_id != 0).map(|()| region)
+    }
+
+    /// The session token of everything that this store has applied to a namespace. It is empty if this store has no
+    /// replica: it never had one, or the other replicas had its writes before it was deleted.
+    ///
+    /// # Errors
+    /// The replica exists, but is not open.
+    pub(crate) fn position(&self, row: &NamespaceRow) -> Result<Bytes, Error> {
+        let id = self.region_of(row);
+        if let Some(Region { peer }) = self.get(id) {
+            let route = resolve_route(peer, row, 0)?;
+            return Ok(capture_visibility(&route, NamespaceId(row.id), None).token.encode());
+        }
+        let (view, namespace) = (self.context().engine.as_ref(), NamespaceId(row.id));
+        let parent = self.get(self.home_of(id));
+        let has_data = parent.is_some_and(|parent| parent.mode(namespace).is_some())
+            || replicas::has_data(view, id)?
+            // It has missed the split, and kept the namespace's rows.
+            || replicas::load(view, id)?.is_some_and(|it| !it.is_deleted && it.min_index != 0);
+        if has_data { Err(Error::moved(id)) } else { Ok(Bytes::new()) }
+    }
+}
+
+impl Region {
+    /// Fails with `Kind::Moved` if the replica is about to be removed, or has no usable data. That holds only if the
+    /// namespace `is_placed`. Otherwise every store has a replica, and clients choose another themselves.
+    pub(crate) fn check_serving(&self, is_placed: bool) -> Result<(), Error> {
+        let me = self.peer.store_id();
+        let is_unfit = || {
+            let cell = self.peer.cell();
+            cell.with(|summary| summary.retired.contains(&me) || summary.resync_reason.is_some())
+        };
+        if is_placed && is_unfit() { Err(Error::moved(self.peer.home())) } else { Ok(()) }
+    }
+
+    pub(crate) fn leader(&self) -> Option<StoreId> {
+        self.peer.quorum().leader()
+    }
+
+    /// Rejects an eventual write that this replica has not seen, if another may have applied it. That is so if its
+    /// request id is no newer than `doubt_ms`. An id without a time counts as the newest possible.
+    pub(crate) fn check_seen(
+        &self,
+        row: &NamespaceRow,
+        op: &WriteOp,
+        doubt_ms: u64,
+    ) -> Result<(), Error> {
+        let is_old = |id: RequestId| id.made_at_ms().unwrap_or(u64::MAX) <= doubt_ms;
+        if !RequestId::new(op.request_id.clone()).is_some_and(is_old) || self.is_strong(row) {
+            return Ok(());
+        }
+        let applied = self.applied_at(NamespaceId(row.id), &op.request_id);
+        if applied.map_err(|error| error.outcome(Outcome::Unknown))?.is_some() {
+            return Ok(());
+        }
+        let text = "an earlier attempt of this write may have gone to another replica, before this store restarted or lost contact with it: the outcome is not known here; read the key, then write with a fresh id";
+        Err(Error::new(Reason::RequestIdExpired, text).outcome(Outcome::Unknown))
+    }
+}

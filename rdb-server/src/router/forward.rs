@@ -1,0 +1,353 @@
+//! Sends a request that this store's replica cannot serve to one that can. `api::forwarded` is the other end.
+//!
+//! This store is among the destinations, because its own replica may be about to open. [`crate::region::Search`] chooses
+//! them, [`affinity`] keeps to one, and [`answer`] reads the reply.
+//!
+//! Invariant: in an eventual namespace, a request goes to another replica than the last only after a
+//! [handover](Router::hand_over).
+
+mod affinity;
+mod answer;
+
+pub(super) use affinity::Affinities;
+pub(crate) use answer::Answer;
+
+use super::Router;
+use crate::region::{Search, is_moved};
+use crate::timeline::{Phase, Timing};
+use affinity::{Affinity, Sent};
+use prost::Message;
+use rdb_proto::kv::{self, Consistency};
+use rdb_proto::raft::forward::{Inspect, Replica, Request, inspect::Subject};
+use rdb_proto::raft::{Forward, NamespaceRow, WriteOp, peer_request};
+use rdb_raft::transport::{Lane, TransportError};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The longest that a handover waits for the old replica to open, for its position, and for the new one to catch up.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A request id counts as at most this far in the future, so that one client's clock cannot put all writes in doubt.
+const MAX_ID_LEAD_MS: u64 = 5000;
+
+/// The time in a write's request id, if it has one.
+fn id_time_ms(op: &WriteOp) -> Option<u64> {
+    RequestId::new(op.request_id.clone())?.made_at_ms()
+}
+
+/// The properties of a request that decide where it goes, and whether it may be sent again.
+#[derive(Clone, Copy, Default)]
+struct Shape {
+    writes: bool,
+    is_single_use: bool,
+    needs_leader: bool,
+    /// Any replica of a strong namespace serves it equally well.
+    is_local: bool,
+    is_bulk: bool,
+    newest_id_ms: u64,
+}
+
+impl Shape {
+    fn of(request: &Request) -> Shape {
+        let read = Shape::default();
+        let write = Shape { writes: true, is_single_use: true, ..read };
+        let is_stale = |options: &Option<kv::ReadOptions>| {
+            options.as_ref().is_some_and(|it| it.consistency() == Consistency::Stale)
+        };
+        match request {
+            Request::Writes(writes) => Shape {
+                is_single_use: writes.ops.iter().any(|op| op.request_id.is_empty()),
+                newest_id_ms: writes.ops.iter().filter_map(id_time_ms).max().unwrap_or(0),
+                ..write
+            },
+            Request::StrongJobs(_) | Request::SyncWaiters(_) => {
+                Shape { needs_leader: true, ..write }
+            }
+            Request::EventualJobs(_) | Request::RestoreConflicts(_) => write,
+            // The sender gives an id to a job that may write.
+            Request::LocalJob(local) if local.job.iter().any(|job| !job.id.is_empty()) => write,
+            Request::Reads(all) => {
+                Shape { is_local: all.reads.iter().all(|it| is_stale(&it.read)), ..read }
+            }
+            Request::Scan(scan) => {
+                let is_local = scan.request.iter().all(|it| is_stale(&it.read));
+                Shape { is_local, is_bulk: true, ..read }
+            }
+            Request::Export(it) => Shape { is_local: is_stale(&it.read), is_bulk: true, ..read },
+            Request::ListConflicts(_) => Shape { is_bulk: true, ..read },
+            Request::Watch(_) => Shape { is_local: true, ..read },
+            Request::Inspect(it) => Shape { is_local: it.subject() == Subject::Estimate, ..read },
+            _ => read,
+        }
+    }
+}
+
+impl Router {
+    /// Whether this store's replica serves its clients' requests for a namespace. It may still answer `Kind::Moved`.
+    pub(crate) fn is_local(&self, row: &NamespaceRow) -> bool {
+        if row.region_id == 0 && !self.affinities.is_used() {
+            return true;
+        }
+        let region = self.regions.serving(row);
+        region.is_ok_and(|it| it.is_strong(row) || self.affinities.state(row).store == self.me)
+    }
+
+    /// Whether this store's replica must check that it has seen these writes before it accepts them.
+    pub(super) fn has_doubts(&self, row: &NamespaceRow, ops: &[(WriteOp, u64)]) -> bool {
+        let doubt_ms = self.affinities.state(row).doubt_ms;
+        doubt_ms > 0 && ops.iter().any(|(op, _)| id_time_ms(op).is_some_and(|ms| ms <= doubt_ms))
+    }
+
+    /// Whether a namespace is strong, by this store's replica, or else by the last reply or the metadata.
+    pub(crate) fn is_strong(&self, row: &NamespaceRow) -> bool {
+        if let Some(region) = self.regions.of_namespace(row).as_deref().and_then(<[_]>::first) {
+            return region.is_strong(row);
+        }
+        let replied = self.affinities.state(row).mode.filter(|(mode, _)| *mode == row.mode);
+        replied.map_or(row.mode() == kv::Mode::Strong, |(_, is_strong)| is_strong)
+    }
+
+    /// Runs `here` on this store's replica. Returns `None` if the request must be forwarded.
+    pub(crate) async fn try_here<T>(
+        &self,
+        namespace: &str,
+        here: impl Future<Output = Result<T, Error>>,
+    ) -> Option<Result<T, Error>> {
+        let is_remote =
+            || self.namespaces.find_local(namespace).is_ok_and(|it| !self.is_local(&it));
+        if self.affinities.is_used() && is_remote() {
+            return None;
+        }
+        Some(here.await).filter(|it| !it.as_ref().is_err_and(|it| is_moved(it) && !it.is_unknown()))
+    }
+
+    /// Reads from this store's replica with `here`, or else from another with `request`.
+    pub(crate) async fn read_anywhere<T: Message + Default>(
+        &self,
+        namespace: &str,
+        here: impl Future<Output = Result<T, Error>>,
+        request: impl FnOnce() -> Request,
+        deadline: Instant,
+    ) -> Result<T, Error> {
+        if let Some(result) = self.try_here(namespace, here).await {
+            return result;
+        }
+        let answer = self.forward_to(namespace, request(), deadline).await?;
+        answer.only().during(Phase::Forward).await.map_err(Error::without_outcome)
+    }
+
+    /// Like [`Router::forward`], for a namespace's name.
+    pub(crate) async fn forward_to(
+        &self,
+        namespace: &str,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<Answer, Error> {
+        let forward = async {
+            let row = self.namespaces.find(namespace, deadline).await?;
+            match self.forward(&row, request, deadline).await {
+                Err(error) if !error.is_unknown() => {
+                    let outcome = error.outcome;
+                    Err(Error { outcome, ..self.map_recreated_error(&row, error, deadline).await })
+                }
+                answer => answer,
+            }
+        };
+        Box::pin(forward).await
+    }
+
+    /// Sends a request to a replica of the namespace, and to others until one serves it. An error has an outcome if
+    /// the request may write.
+    pub(crate) async fn forward(
+        &self,
+        row: &NamespaceRow,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<Answer, Error> {
+        let shape = Shape::of(&request);
+        let mut search = Search::new(&self.regions, !shape.is_single_use, deadline);
+        let found = Box::pin(self.search(&mut search, row, request, shape, deadline));
+        match found.during(Phase::Forward).await {
+            Ok(mut answer) => {
+                answer.earlier = search.earlier;
+                Ok(answer)
+            }
+            Err(error) => {
+                let error = search.earlier.conclude(error);
+                let outcome = shape.writes.then(|| error.outcome.unwrap_or(Outcome::NotApplied));
+                Err(Error { outcome, ..error })
+            }
+        }
+    }
+
+    async fn search(
+        &self,
+        search: &mut Search<'_>,
+        row: &NamespaceRow,
+        request: Request,
+        shape: Shape,
+        deadline: Instant,
+    ) -> Result<Answer, Error> {
+        let affinity = self.affinities.of(row, &self.namespaces.tables());
+        let patient_until = Instant::now() + HANDOVER_TIMEOUT;
+        loop {
+            let tables = self.namespaces.tables();
+            let row = tables.namespaces.get(&NamespaceId(row.id)).unwrap_or(row);
+            if row.deleted {
+                return Err(rdb_region::meta::not_found(&row.name));
+            }
+            let (is_strong, current) = (self.is_strong(row), affinity.state.lock().store);
+            let preferred = match self.regions.serving(row) {
+                Ok(_) => Some(self.me),
+                Err(_) if is_strong && shape.is_local => None,
+                Err(_) => Some(current),
+            };
+            let Some(store) = search.next(self.regions.region_of(row), preferred).await? else {
+                continue;
+            };
+            let is_sticky = !is_strong && !shape.needs_leader;
+            if is_sticky && store != current {
+                let is_patient = Instant::now() < patient_until;
+                let change = self.hand_over(row, &affinity, (current, store), is_patient, deadline);
+                change.await.or_else(|failure| search.failed(store, failure))?;
+                continue;
+            }
+            let _shared = match is_sticky {
+                true => Some(timeout_at(deadline, affinity.gate.read()).await.map_err(|_| late())?),
+                false => None,
+            };
+            let state = *affinity.state.lock();
+            if is_sticky && state.store != store {
+                continue;
+            }
+            let doubt_ms = match search.unanswered.iter().any(|other| *other != store) {
+                true => u64::MAX,
+                false => state.doubt_ms,
+            };
+            let id_ms = shape.newest_id_ms.min(self.unix_ms() + MAX_ID_LEAD_MS);
+            let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
+            let follows_leader = is_strong && !shape.is_local;
+            if follows_leader && state.store != store {
+                affinity.state.lock().move_to(store, true);
+            }
+            match self.send(row, &affinity, store, request.clone(), doubt_ms, deadline).await {
+                Ok((answer, leader)) => {
+                    sent.is_answered = true;
+                    drop(sent);
+                    if let Some(leader) = leader.filter(|it| follows_leader && *it != store) {
+                        affinity.state.lock().move_to(leader, true);
+                    }
+                    return Ok(answer);
+                }
+                Err(failure) => {
+                    match &failure {
+                        TransportError::Unreachable { .. } => sent.id_ms = 0,
+                        TransportError::Refused(it) if !it.is_unknown() || is_moved(it) => {
+                            sent.id_ms = 0;
+                        }
+                        _ => {}
+                    }
+                    // A lagging replica is no reason for all of this store's clients to change theirs.
+                    if let TransportError::Refused(error) = &failure
+                        && is_sticky
+                        && error.reason != Reason::NotReady
+                    {
+                        return Err(error.clone());
+                    }
+                    search.failed(store, failure)?;
+                }
+            }
+        }
+    }
+
+    /// Changes the replica of an eventual namespace, once the requests in flight have ended. If the old replica
+    /// answers, the new one catches up with it first, and clients notice nothing.
+    async fn hand_over(
+        &self,
+        row: &NamespaceRow,
+        affinity: &Affinity,
+        (from, to): (StoreId, StoreId),
+        is_patient: bool,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let exclusive = timeout_at(deadline, affinity.gate.write()).await;
+        let _exclusive = exclusive.map_err(|_| TransportError::Refused(late()))?;
+        if affinity.state.lock().store != from {
+            return Ok(());
+        }
+        let ask = async |store, request| {
+            let until = deadline.min(Instant::now() + HANDOVER_TIMEOUT);
+            self.send(row, affinity, store, request, 0, until).await.map(|(answer, _)| answer)
+        };
+        let position = Request::Inspect(Inspect { subject: Subject::Position.into() });
+        let position = match self.regions.is_silent(from) {
+            true => None,
+            false => match ask(from, position).await {
+                Ok(answer) => answer.only::<Replica>().await.ok().map(|replica| replica.session),
+                // It holds writes, and its replica is about to open.
+                Err(TransportError::Refused(error)) if is_moved(&error) && is_patient => {
+                    return Err(TransportError::Refused(error));
+                }
+                Err(_) => None,
+            },
+        };
+        let has_caught_up = match ask(to, Request::CatchUp(position.clone().unwrap_or_default()))
+            .await
+        {
+            Ok(_) => true,
+            Err(TransportError::Refused(error)) if error.reason == Reason::StaleReplica => false,
+            // The caller's request was not sent.
+            Err(TransportError::NoAnswer { to, why }) => {
+                return Err(TransportError::Unreachable { to, why });
+            }
+            Err(failure) => return Err(failure),
+        };
+        let state = &mut *affinity.state.lock();
+        // Writes to this store's own replica are not recorded.
+        if from == self.me && position.as_ref().is_none_or(|token| !token.is_empty()) {
+            state.sent_ms = state.sent_ms.max(self.unix_ms());
+        }
+        state.move_to(to, position.is_some() && has_caught_up);
+        Ok(())
+    }
+
+    /// Makes one attempt. Also returns the leader of a strong namespace, if this store can reach it.
+    async fn send(
+        &self,
+        row: &NamespaceRow,
+        affinity: &Affinity,
+        store: StoreId,
+        request: Request,
+        doubt_through_ms: u64,
+        deadline: Instant,
+    ) -> Result<(Answer, Option<StoreId>), TransportError> {
+        let lane = if Shape::of(&request).is_bulk { Lane::Bulk } else { Lane::Forward };
+        let message = peer_request::Body::Forward(Forward {
+            namespace_id: row.id,
+            row: row.encode_to_vec().into(),
+            metadata_index: self.namespaces.applied_index(),
+            doubt_through_ms,
+            request: Some(request),
+        });
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let response =
+            self.regions.call(store, lane, self.regions.region_of(row), message, timeout);
+        let reply = answer::reply_of(response.await?)?;
+        let is_strong = reply.mode() == kv::Mode::Strong;
+        if reply.mode() != kv::Mode::Unspecified {
+            affinity.state.lock().mode = Some((row.mode, is_strong));
+        }
+        if let Some(error) = reply.error {
+            return Err(TransportError::Refused(Error::from_wire(error)));
+        }
+        let leader = StoreId::new(reply.leader.into());
+        let leader = leader.filter(|leader| is_strong && !self.regions.is_silent(*leader));
+        Ok((Answer::new(self.regions.clone(), store, lane, reply), leader))
+    }
+}
+
+fn late() -> Error {
+    let text = "the deadline passed while this store changed its replica of the namespace";
+    Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::NotApplied)
+}

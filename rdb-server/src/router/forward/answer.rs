@@ -1,0 +1,104 @@
+//! Reads a replica's answer to a forwarded request, which is a message or a stream of them, piece by piece.
+//!
+//! Invariant: a piece is asked for only once, so a stream that has lost one fails instead of skipping it.
+
+use crate::region::{Earlier, Regions};
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::{ForwardReply, NextPiece, peer_request, peer_response};
+use rdb_raft::transport::{Lane, TransportError};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Reason, RegionId, StoreId};
+use std::time::Duration;
+
+/// Reading a page or waiting for a watch's progress takes much less.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A replica's answer. Dropping it closes the cursor on that store.
+pub(crate) struct Answer {
+    regions: Regions,
+    store: StoreId,
+    lane: Lane,
+    first: Option<ForwardReply>,
+    cursor: u64,
+    /// Set if a call of [`Answer::next`] failed or was cancelled.
+    is_broken: bool,
+    pub(in crate::router) earlier: Earlier,
+}
+
+/// Extracts the reply to a `Forward` or a `NextPiece`.
+pub(super) fn reply_of(response: peer_response::Body) -> Result<ForwardReply, TransportError> {
+    match response {
+        peer_response::Body::Forward(reply) => Ok(reply),
+        _ => Err(TransportError::Refused(interrupted("it was of another kind"))),
+    }
+}
+
+fn interrupted(why: impl std::fmt::Display) -> Error {
+    Error::new(Reason::NotReady, format!("the replica's answer was interrupted: {why}"))
+}
+
+impl Answer {
+    pub(super) fn new(regions: Regions, store: StoreId, lane: Lane, first: ForwardReply) -> Answer {
+        let (cursor, earlier) = (first.cursor, Earlier::NotApplied);
+        Answer { regions, store, lane, first: Some(first), cursor, is_broken: false, earlier }
+    }
+
+    /// The only message. After an error, the request may have been applied.
+    pub(crate) async fn only<T: Message + Default>(mut self) -> Result<T, Error> {
+        let message = self.next().await.transpose();
+        let message = message.unwrap_or_else(|| Err(interrupted("it was empty")));
+        message.map_err(|error| error.outcome(Outcome::Unknown))
+    }
+
+    /// The next message, or `None` after the last.
+    pub(crate) async fn next<T: Message + Default>(&mut self) -> Result<Option<T>, Error> {
+        if std::mem::replace(&mut self.is_broken, true) {
+            return Err(interrupted("a piece was lost"));
+        }
+        let mut start = Vec::new();
+        let message = loop {
+            let reply = self.next_reply().await?;
+            if let Some(error) = reply.error {
+                return Err(Error::from_wire(error));
+            }
+            match reply.piece {
+                Some(piece) if reply.is_partial => start.push(piece),
+                Some(piece) if !start.is_empty() => {
+                    start.push(piece);
+                    break Some(Bytes::from(start.concat()));
+                }
+                piece => break piece,
+            }
+        };
+        self.is_broken = false;
+        message.map(|message| T::decode(message).map_err(interrupted)).transpose()
+    }
+
+    async fn next_reply(&mut self) -> Result<ForwardReply, Error> {
+        if self.first.is_some() || self.cursor == 0 {
+            return Ok(self.first.take().unwrap_or_default());
+        }
+        let request =
+            peer_request::Body::NextPiece(NextPiece { cursor: self.cursor, close: false });
+        let response =
+            self.regions.call(self.store, self.lane, RegionId(0), request, PIECE_TIMEOUT);
+        let reply = response.await.and_then(reply_of).map_err(interrupted)?;
+        self.cursor = reply.cursor;
+        Ok(reply)
+    }
+}
+
+impl Drop for Answer {
+    fn drop(&mut self) {
+        if self.cursor == 0 || tokio::runtime::Handle::try_current().is_err() {
+            return;
+        }
+        let (regions, store, lane) = (self.regions.clone(), self.store, self.lane);
+        let request = peer_request::Body::NextPiece(NextPiece { cursor: self.cursor, close: true });
+        self.regions.context().tasks.spawn(async move {
+            // If this fails, the cursor expires.
+            let _ = regions.call(store, lane, RegionId(0), request, PIECE_TIMEOUT).await;
+        });
+    }
+}

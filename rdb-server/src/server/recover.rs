@@ -1,0 +1,193 @@
+//! The steps of `rdb-server --recover`: what each checks, and what it tells the operator.
+//!
+//! With several survivors, the operator runs it on each to add a report to the file, and then on each with `--yes`.
+//!
+//! Invariant: a step that is refused changes no data directory.
+
+use super::StartError;
+use super::offline::StoppedStore;
+use super::survivors::Survivors;
+use crate::events::store_list;
+use crate::store::recovery::Recovery;
+use rdb_proto::raft::SurvivorReport;
+use rdb_region::recovery::shape;
+use rdb_types::RegionId;
+use std::fmt::Write;
+use std::path::Path;
+
+impl StoppedStore {
+    /// Makes the store the only member of a new cluster, and returns that cluster's id. Fails if a namespace has no replica here.
+    pub async fn recover(&self) -> Result<String, StartError> {
+        self.recover_alone(false).await
+    }
+
+    /// Like [`StoppedStore::recover`]. With `accept_lost`, it empties the namespaces that have no replica here.
+    pub async fn recover_alone(&self, accept_lost: bool) -> Result<String, StartError> {
+        let recovery = self.disk.plan(vec![self.disk.describe().await?])?;
+        check_lost(&recovery, accept_lost)?;
+        let id = uuid::Uuid::new_v4();
+        self.carry_out(&recovery, id, ALONE_INTERRUPTED).await?;
+        Ok(id.to_string())
+    }
+
+    /// Adds this store's report to the file of survivors. Returns a description of the recovery that the file now stands for.
+    pub async fn add_to_survivors(&self, path: &Path) -> Result<String, StartError> {
+        let mut file = Survivors::open(path)?;
+        let (report, me) = (self.disk.describe().await?, self.disk.me);
+        if report.cluster_id == file.cluster_id().to_string() {
+            return Ok(recovered(&file, me.get().into()));
+        }
+        check_belongs(&file, &report)?;
+        if !file.contents.is_final {
+            file.add(report)?;
+        }
+        let recovery = self.disk.plan(file.contents.reports.clone())?;
+        let next = match file.contents.is_final {
+            true => {
+                "The recovery has begun. Run this command with --yes on each survivor that is not recovered yet."
+            }
+            false => {
+                "No data was changed. Take the file to each other survivor and run the same command there. When it lists them all, take it to each again and add --yes."
+            }
+        };
+        Ok(format!("{}{next}\n", describe(&recovery)))
+    }
+
+    /// Carries out this store's part of the recovery that the file stands for. Returns what to do next.
+    pub async fn recover_with_survivors(
+        &self,
+        path: &Path,
+        accept_lost: bool,
+    ) -> Result<String, StartError> {
+        let mut file = Survivors::open(path)?;
+        let (report, id) = (self.disk.describe().await?, file.cluster_id());
+        let me = report.store_id;
+        if report.cluster_id == id.to_string() {
+            return Ok(recovered(&file, me));
+        }
+        check_belongs(&file, &report)?;
+        let Some(reported) = file.report_of(me).filter(|_| file.contents.reports.len() > 1) else {
+            return Err(refused(
+                "the file must list this store and the other survivors first: run the command without --yes on each. For a single survivor, leave --survivors out".to_owned(),
+            ));
+        };
+        let recovery = self.disk.plan(file.contents.reports.clone())?;
+        let interrupted = format!(
+            "the recovery of this data directory as cluster {id} was interrupted: run `rdb-server --recover --survivors FILE --yes` again, with the same file"
+        );
+        if self.disk.rejection()? != interrupted {
+            check_unchanged(&file, &recovery, reported, &report, accept_lost)?;
+            check_lost(&recovery, accept_lost)?;
+        }
+        file.finalize()?;
+        self.carry_out(&recovery, id, &interrupted).await?;
+        Ok(describe(&recovery) + &recovered(&file, me))
+    }
+}
+
+const ALONE_INTERRUPTED: &str =
+    "a recovery of this data directory was interrupted: run `rdb-server --recover` again";
+
+fn refused(why: String) -> StartError {
+    StartError::Disk(format!("nothing was changed: {why}"))
+}
+
+fn check_belongs(file: &Survivors, report: &SurvivorReport) -> Result<(), StartError> {
+    let (me, cluster) = (report.store_id, &report.cluster_id);
+    match file.contents.reports.first() {
+        Some(first) if first.cluster_id != *cluster => Err(refused(format!(
+            "the file is about cluster {}, and store {me} belongs to cluster {cluster}",
+            first.cluster_id
+        ))),
+        _ if file.contents.is_final && file.report_of(me).is_none() => Err(refused(format!(
+            "the recovery has begun without store {me}. Keep it stopped: `flaredb member unreplicated` lists the eventual writes that only it may hold. To read its other data, recover it alone as a separate cluster"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that the plan still fits a store that may have run since its report.
+fn check_unchanged(
+    file: &Survivors,
+    recovery: &Recovery,
+    reported: &SurvivorReport,
+    now: &SurvivorReport,
+    accept_lost: bool,
+) -> Result<(), StartError> {
+    let me = now.store_id;
+    let overtaken = now.replicas.iter().filter_map(|replica| {
+        let id = RegionId(replica.descriptor.as_ref()?.id);
+        let (region, end) =
+            (recovery.plan.regions.get(&id)?, (replica.last_term, replica.last_index));
+        // The meta region is rebuilt from the report, even on its source.
+        let keeps_log = id != RegionId::META && u32::from(region.source().get()) == me;
+        (!keeps_log && end > region.log_end).then_some(id)
+    });
+    let (overtaken, has_same_shape) = (overtaken.count() > 0, shape(reported) == shape(now));
+    let why = match (file.contents.is_final, has_same_shape) {
+        (_, true) if !overtaken => return Ok(()),
+        (false, _) => "Run the command without --yes to update the file, and use only that copy",
+        (true, true) if accept_lost => return Ok(()),
+        (true, true) => {
+            "It has newer strong writes than the recovery keeps. Pass --accept-lost to discard them"
+        }
+        (true, false) => {
+            "Its regions or namespaces have changed, so it cannot take part. Recover it alone as a separate cluster, and back that up"
+        }
+    };
+    Err(refused(format!("store {me} has run since its report. {why}")))
+}
+
+fn check_lost(recovery: &Recovery, accept_lost: bool) -> Result<(), StartError> {
+    if accept_lost || recovery.plan.lost.is_empty() {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "these namespaces have no surviving replica: {}. Add a store that holds them with --survivors, or pass --accept-lost to empty them",
+        lost_names(recovery)
+    )))
+}
+
+pub(super) fn lost_names(recovery: &Recovery) -> String {
+    Vec::from_iter(recovery.plan.lost.iter().map(|row| row.name.as_str())).join(", ")
+}
+
+fn describe(recovery: &Recovery) -> String {
+    let Recovery { reports, tables, plan } = recovery;
+    let survivors = Vec::from_iter(reports.iter().map(|report| report.store_id));
+    let mut text = format!("The file lists {}. The recovery takes:\n", store_list(&survivors));
+    let held = plan.held(tables);
+    for row in tables.namespaces.values().filter(|row| !row.deleted) {
+        let regions = match held.get(&row.id).filter(|held| held.region_id != 0) {
+            Some(held) => vec![RegionId(held.region_id)],
+            None => tables.regions_of(row),
+        };
+        for region in regions.iter().filter_map(|id| plan.regions.get(id)) {
+            let (name, source, left) = (&row.name, region.source(), region.stores.len());
+            let _ = writeln!(text, "  {name} from store {source} (surviving replicas: {left})");
+        }
+    }
+    for row in &plan.lost {
+        let stores = tables.regions_of(row).into_iter().flat_map(|region| tables.holders(region));
+        let _ = writeln!(text, "  {} is LOST: it was on {}", row.name, store_list(stores));
+    }
+    let members = tables.stores.keys().map(|store| u32::from(store.get()));
+    let others = Vec::from_iter(members.filter(|store| !survivors.contains(store)));
+    if !others.is_empty() {
+        let _ = writeln!(
+            text,
+            "It removes {} for good, with the writes that no survivor has. The survivors' eventual writes are merged.",
+            store_list(others)
+        );
+    }
+    text
+}
+
+fn recovered(file: &Survivors, me: u32) -> String {
+    let others = file.contents.reports.iter().map(|it| it.store_id).filter(|id| *id != me);
+    format!(
+        "Store {me} is now a member of cluster {}. Unless that is done, run the same command with this file on {}. Then start them all as before, and restart their clients.\n",
+        file.cluster_id(),
+        store_list(others)
+    )
+}

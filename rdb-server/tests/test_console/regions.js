@@ -1,0 +1,41 @@
+// Placement: a new namespace with replicas, stores by zone, under-replication, and the pages of a large cluster.
+"use strict";
+
+const { api, assert, button, card, cluster, inspect, link, run, sees } = require("./harness.js");
+
+run(async (open) => {
+  const page = await open(1, "/ui/regions");
+  await sees(page.locator("main"), /Every store holds every region[^]*default/);
+  await link(page, "Overview").click();
+  await button(page, "New namespace").click();
+  const dialog = page.getByRole("dialog");
+  await dialog.getByLabel("Name").fill("bank");
+  await dialog.getByLabel("Replicas").fill("3");
+  await button(dialog, "Create").click();
+  await sees(dialog, /Placement is not enabled/);
+  await cluster("enable placement");
+  await button(dialog, "Create").click();
+  await sees(card(page, "Policies"), /Replicas\s+3/);
+
+  await cluster("kill 3");
+  await link(page, "Overview").click();
+  await sees(card(page, "Stores"), /Zone[^]*zone-2\s+3 unreachable[^]*3 regions:\s+3 under-replicated/);
+  await link(page, "List the regions").click();
+  await sees(card(page, "Regions"), /bank\s+under-replicated\s+3\s+1, 2, 3.*\s+store 3 is unavailable/);
+
+  // The same responses, multiplied to 50 stores and 1,000 regions.
+  const [status, list] = await Promise.all(["/v1/status", "/v1/regions"].map(async (path) => JSON.parse((await api(1, "GET", path)).text)));
+  const times = (length, make) => Array.from({ length }, (_, index) => make(index + 1));
+  status.stores = times(50, (id) => ({ ...status.stores[id === 7 ? 2 : 0], store_id: id, zone: ["a", "b", "<img src=x>"][id % 3] }));
+  list.regions = times(1000, (id) => ({ ...list.regions[2], id: String(id), namespaces: [`n${id}`], unavailable: [], state: id === 900 ? "moving" : "ok" }));
+  await page.route("**/v1/status", (route) => route.fulfill({ json: status }));
+  await page.route("**/v1/regions", (route) => route.fulfill({ json: list }));
+  await sees(card(page, "Regions"), /900\s+n900\s+moving[^]*\s2\s+n2\s[^]*\s10\s+n10\s[^]*1 to 25 of 1,000/);
+  await inspect(page, "regions");
+  await page.getByLabel("Filter").fill("n777");
+  await sees(card(page, "Regions"), /Waiting for\s+777\s+n777[^]{0,80}$/);
+  await link(page, "Overview").click();
+  await sees(card(page, "Stores"), /<img src=x>[^]*7 unreachable/);
+  assert.equal(await page.locator(".topology").count(), 0);
+  await inspect(page, "overview-large");
+});

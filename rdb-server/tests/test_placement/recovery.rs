@@ -1,0 +1,96 @@
+//! Tests a recovery from several survivors.
+
+use super::backups::{create_on, put, through};
+use super::*;
+use crate::support::process::{Exit, run_to_exit};
+use rdb_client::ReadOptions;
+use rdb_types::Mode;
+
+async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
+    let dir = cluster.node(store).data_dir().to_str().unwrap();
+    let args = ["--data-dir", dir, "--memory", "32MiB", "--recover"];
+    run_to_exit(&Vec::from_iter(args.iter().chain(more).map(|it| (*it).to_owned())), SETTLE).await
+}
+
+async fn holds(client: &Client, namespace: &str, key: &'static str, is_present: bool) {
+    eventually(SETTLE, &format!("{namespace}/{key} is present: {is_present}"), async || {
+        let found = client.get(namespace, key, ReadOptions::default()).await;
+        let found = found.map_err(|error| error.to_string())?;
+        (found.found == is_present).then_some(()).ok_or(format!("{found:?}"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_survivors_keep_all_that_either_holds() {
+    let (mut cluster, client) = start(3, &["--namespace-mode", "cart=eventual"], true).await;
+    let stores = [1, 2, 3].map(|id| through(&cluster, id));
+    for (name, id) in [("one", 1), ("two", 2), ("three", 3)] {
+        create_on(&client, name, Mode::Strong, id).await;
+        put(&stores[id as usize - 1], name, "k", "v").await;
+    }
+    put(&stores[1], "cart", "shared", "v").await;
+
+    // Store 2 misses a write and a split, and then accepts a write that only it holds.
+    cluster.stop(1).await;
+    put(&stores[0], "default", "late", "v").await;
+    let splits =
+        async || stores[0].set_replicas("cart", 3, false).await.map_err(|it| it.to_string());
+    eventually(SETTLE, "the split is planned", splits).await;
+    region_where(&stores[0], "cart", |region| region.id != 2 && region.leader != 0).await;
+    put(&stores[0], "cart", "newer", "v").await;
+    cluster.kill_all(&[0, 2]);
+    cluster.launch(1);
+    put(&stores[1], "cart", "isolated", "v").await;
+    cluster.kill(1);
+
+    let alone = recover(&cluster, 0, &["--yes"]).await;
+    assert!(alone.refused().contains("no surviving replica: two, three."), "{alone:?}");
+    let file = cluster.dir().join("survivors").display().to_string();
+    let run = async |cluster: &Cluster, store, more: &[&str]| {
+        recover(cluster, store, &[&["--survivors", &*file], more].concat()).await
+    };
+    let go = ["--yes", "--accept-lost"];
+    assert!(run(&cluster, 0, &[]).await.status.success());
+    assert!(run(&cluster, 0, &go).await.refused().contains("without --yes on each"));
+    let plan = run(&cluster, 1, &[]).await.stdout;
+    for part in ["two from store 2", "cart from store 1", "three is LOST", "removes store 3"] {
+        assert!(plan.contains(part), "{part}: {plan}");
+    }
+    assert!(run(&cluster, 0, &["--yes"]).await.refused().contains("no surviving replica: three."));
+    for _ in 0..2 {
+        let done = run(&cluster, 0, &go).await;
+        assert!(done.status.success(), "{done:?}");
+    }
+    assert!(run(&cluster, 2, &[]).await.refused().contains("has begun without store 3"));
+
+    // Store 2 is started too early, and stops.
+    cluster.launch(0);
+    cluster.launch(1);
+    cluster.node_mut(1).wait_exit(SETTLE).await.unwrap();
+    assert!(cluster.node(1).log_tail(1).contains("--survivors FILE --yes"), "{}", cluster.log(1));
+    let done = run(&cluster, 1, &go).await;
+    assert!(done.status.success(), "{done:?}");
+    cluster.launch(1);
+
+    // The earlier clients belong to the old cluster.
+    let stores = [1, 2].map(|id| through(&cluster, id));
+    for store in &stores {
+        for (namespace, key) in [("one", "k"), ("two", "k"), ("default", "late")] {
+            holds(store, namespace, key, true).await;
+        }
+        for key in ["shared", "newer", "isolated"] {
+            holds(store, "cart", key, true).await;
+        }
+        holds(store, "three", "k", false).await;
+    }
+    put(&stores[1], "three", "new", "v").await;
+
+    stores[0].set_placement_paused(false).await.unwrap();
+    let new = cluster.join(0, &["--zone", "c"]).unwrap();
+    cluster.wait_ready(new).await;
+    for namespace in ["cart", "default"] {
+        region_where(&stores[0], namespace, |region| region.voters == [1, 2, 4]).await;
+    }
+    holds(&through(&cluster, 4), "cart", "isolated", true).await;
+}

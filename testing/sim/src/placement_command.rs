@@ -1,0 +1,144 @@
+//! The `placement` command: runs seeds, or plants each bug.
+
+use clap::{Args, ValueEnum};
+use rdb_sim::placement::bugs::Bug;
+use rdb_sim::placement::{Options, REQUIRED, Report, run};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::{Duration, Instant};
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    /// The number of seeds. With more than one, the search fails if it exercises no move, split, missed split, return,
+    /// backup, watch or sleeping region.
+    #[arg(long, default_value_t = 10)]
+    seeds: u64,
+    /// The first seed.
+    #[arg(long, default_value_t = 1)]
+    first: u64,
+    /// Time limit in minutes.
+    #[arg(long, default_value_t = 1_440)]
+    minutes: u64,
+    /// Number of stores.
+    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u64).range(4..=200))]
+    stores: u64,
+    /// Namespaces without clients. With six for each store, namespaces with three replicas share regions.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=2_000))]
+    idle: u64,
+    /// Simulated seconds of faults.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(2..=300))]
+    seconds: u64,
+    /// Print the messages and metadata of the idle cluster at the end.
+    #[arg(long)]
+    measure: bool,
+    /// Plant this bug.
+    #[arg(long)]
+    bug: Option<Bug>,
+    /// Plant each bug, or only --bug, and find a seed that catches it. Exits with 1 if any bug is missed.
+    #[arg(long)]
+    controls: bool,
+    /// Print every event to standard error.
+    #[arg(long)]
+    events: bool,
+    /// Print the stores' logs to standard error, filtered by RUST_LOG.
+    #[arg(long)]
+    logs: bool,
+}
+
+fn name(bug: Bug) -> String {
+    bug.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
+}
+
+fn list(counts: &BTreeMap<&str, u64>) -> String {
+    Vec::from_iter(counts.iter().map(|(what, count)| format!("{count} {what}"))).join(", ")
+}
+
+impl Arguments {
+    /// Returns whether everything held.
+    pub(crate) fn run(&self) -> io::Result<bool> {
+        if self.logs {
+            super::print_logs();
+        }
+        if self.controls { self.plant_each() } else { self.search() }
+    }
+
+    fn run_seed(&self, seed: u64, bug: Option<Bug>) -> io::Result<Report> {
+        let Arguments { stores, idle, seconds, measure, events, .. } = *self;
+        run(&Options {
+            seed,
+            stores,
+            idle,
+            fault_s: seconds,
+            bug,
+            measures: measure,
+            print: events,
+        })
+    }
+
+    fn search(&self) -> io::Result<bool> {
+        let (began, limit) = (Instant::now(), Duration::from_secs(self.minutes * 60));
+        let (mut seeds, mut failed, mut simulated_ms) = (0, 0, 0);
+        let mut counts = BTreeMap::from(REQUIRED.map(|what| (what, 0)));
+        while seeds < self.seeds && began.elapsed() < limit {
+            let seed = self.first + seeds;
+            let report = self.run_seed(seed, self.bug)?;
+            (seeds, simulated_ms) = (seeds + 1, simulated_ms + report.simulated_ms);
+            report
+                .counts
+                .iter()
+                .for_each(|(what, count)| *counts.entry(what).or_default() += count);
+            let (time_s, (hash, events)) = (report.simulated_ms / 1_000, report.trace);
+            println!("seed {seed}: {time_s} s simulated, trace {hash:016x} of {events} events");
+            report.traffic.iter().for_each(|traffic| println!("{traffic}"));
+            report.violations.iter().for_each(|violation| println!("  BROKEN {violation}"));
+            if !report.violations.is_empty() {
+                failed += 1;
+                let Arguments { stores, idle, seconds, .. } = self;
+                let bug = self.bug.map_or_else(String::new, |bug| format!(" --bug {}", name(bug)));
+                println!(
+                    "  replay: rdb-sim placement --first {seed} --seeds 1 --stores {stores} --idle {idle} --seconds {seconds}{bug}"
+                );
+            }
+        }
+        println!("{}", list(&counts));
+        let (first, real_s) = (self.first, began.elapsed().as_secs_f64());
+        println!(
+            "{seeds} seeds from {first}, {failed} failed; {} s simulated in {real_s:.1} s",
+            simulated_ms / 1_000
+        );
+        counts.retain(|_, count| *count == 0 && self.seeds > 1);
+        if !counts.is_empty() {
+            eprintln!("rdb-sim: the search had {}; increase --seeds", list(&counts));
+        }
+        Ok(failed == 0 && seeds > 0 && counts.is_empty())
+    }
+
+    fn plant_each(&self) -> io::Result<bool> {
+        let mut all_caught = true;
+        println!("{}", super::BUGS_HEADING);
+        for bug in Bug::value_variants().iter().filter(|bug| self.bug.is_none_or(|it| it == **bug))
+        {
+            let (seed, by) = self.catch(*bug)?;
+            all_caught &= seed.is_some();
+            let seed = seed.map_or("none".to_owned(), |seed| seed.to_string());
+            println!("{:<28} {seed:>6}  {by}", name(*bug));
+        }
+        Ok(all_caught)
+    }
+
+    /// Finds a seed that fails with `bug` and passes without it, and names the invariants that it breaks.
+    fn catch(&self, bug: Bug) -> io::Result<(Option<u64>, String)> {
+        for seed in [bug.caught_by()].into_iter().chain(self.first..self.first + self.seeds) {
+            let violations = self.run_seed(seed, Some(bug))?.violations;
+            if violations.is_empty() {
+                continue;
+            }
+            if !self.run_seed(seed, None)?.violations.is_empty() {
+                return Ok((None, format!("seed {seed} is BROKEN without the bug, too")));
+            }
+            let by = BTreeSet::from_iter(violations.iter().map(|it| it.invariant));
+            return Ok((Some(seed), Vec::from_iter(by).join(", ")));
+        }
+        Ok((None, format!("not caught in {} seeds", self.seeds)))
+    }
+}
