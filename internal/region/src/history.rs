@@ -338,7 +338,8 @@ impl History {
                         inner.rings.insert(*namespace, ring);
                     }
                     Some(ring)
-                        if unchanged.contains(namespace)
+                        if local.is_some()
+                            && unchanged.contains(namespace)
                             && ring.time() == period_of(namespace_state) =>
                     {
                         ring.set_period(

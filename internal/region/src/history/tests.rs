@@ -258,6 +258,27 @@ fn a_session_token_identifies_its_period() {
     assert!(Position::of_session(&token(5), &evicted, Epoch::FIRST).is_none());
 }
 
+/// A strong namespace has no local data for a snapshot to replace. It therefore counted as unchanged, and its watches
+/// skipped the changes that the snapshot brought.
+#[test]
+fn a_snapshot_ends_the_watches_of_a_strong_namespace() {
+    let mut region =
+        RegionState::empty(raft::RegionDescriptor { id: REGION.0, ..Default::default() });
+    region.namespaces.insert(NAMESPACE, NamespaceState::new(Mode::Strong));
+    let none = |_| Err("no eventual namespace is here");
+    let history = History::open(&region, none).unwrap();
+    let mut cursor = history.watch(NAMESPACE, Mode::Strong, Begin::Now).unwrap();
+    let before = Begin::After(cursor.position.clone());
+
+    let state = NamespaceState { changed: Some((7, 1)), ..NamespaceState::new(Mode::Strong) };
+    region.namespaces.insert(NAMESPACE, state);
+    (region.applied, region.revision) = (Some(log_id(1, 9)), 4);
+    history.replace(&region, &[NAMESPACE].into(), none).unwrap();
+    let read = history.read_changes(NAMESPACE, &mut cursor, &all_keys());
+    assert_eq!(read.unwrap_err(), Ended::Replaced);
+    assert!(history.watch(NAMESPACE, Mode::Strong, before).is_err());
+}
+
 #[test]
 fn positions_after_the_last_change_survive_a_restart() {
     let mut region =
