@@ -91,7 +91,7 @@ impl Router {
         Router {
             me,
             reads: AdmissionLimiter::new(regions.context().max_inflight),
-            affinities: Arc::new(forward::Affinities::new(me, regions.context().clock.unix_ms())),
+            affinities: Arc::new(forward::Affinities::load(regions.context())),
             regions,
             namespaces,
             scans: Arc::new(Semaphore::new(scan::MAX_SCANS)),

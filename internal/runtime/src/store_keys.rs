@@ -12,6 +12,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// - `roster`: the current members.
 /// - `promise`: the only disk that may name this one in a bootstrap config.
 /// - `starts`: the data directory's incarnation, which counts its starts.
+/// - `forwarded/NAMESPACE`: the upper bound on the request ids of eventual writes that went to other stores.
 /// - `seen/STORE`: the last incarnation seen of that store.
 pub fn row(name: &str) -> Bytes {
     let mut key = BytesMut::with_capacity(8 + name.len());

@@ -226,6 +226,9 @@ impl Router {
                 false => state.doubt_ms,
             };
             let id_ms = shape.newest_id_ms.min(self.unix_ms() + MAX_ID_LEAD_MS);
+            if is_sticky && store != self.me {
+                affinity.store_bound(&self.regions.context().committer, row, id_ms).await?;
+            }
             let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
             let follows_leader = is_strong && !shape.is_local;
             if follows_leader && state.store != store {

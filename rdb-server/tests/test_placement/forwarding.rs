@@ -301,3 +301,27 @@ async fn clients_notice_no_split_or_move() {
         assert_eq!(connection.reply().await, format!(r#"["q{store}", "job"]"#));
     }
 }
+
+/// A store forgot at a restart that it had forwarded writes, and its new replica took their retries for new writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_got_a_replica_still_doubts_what_it_forwarded_after_a_restart() {
+    let (mut cluster, admin) = start(4, &SLOW_ELECTIONS, true).await;
+    admin.create_namespace_with_replicas("cart", Some(Mode::Eventual), 3).await.unwrap();
+    let to = outsider(&cluster, &settled(&admin, "cart").await);
+    let store = to as usize - 1;
+    Plain::on(&cluster, store).await.namespace("cart").put("forwarded", "v").await.unwrap();
+    // Neither store can tell these from writes whose replies were lost.
+    let (doubted, trusted) = (identified("doubted"), identified("trusted"));
+    move_replica(&admin, "cart", 5 - to, to).await;
+    for restarted in [store, 1] {
+        cluster.kill(restarted);
+        cluster.restart(restarted).await;
+    }
+    settled(&admin, "cart").await;
+    let plain = Plain::on(&cluster, store).await.namespace("cart");
+    refused(plain.put_as(doubted).await)
+        .is(Code::FailedPrecondition, "REQUEST_ID_EXPIRED")
+        .outcome("unknown");
+    plain.put_as(identified("fresh")).await.unwrap();
+    Plain::on(&cluster, 1).await.namespace("cart").put_as(trusted).await.unwrap();
+}

@@ -6,14 +6,22 @@
 //! Invariant: a write that this store has sent is at the current replica, or its request id is no newer than
 //! [`State::doubt_ms`].
 
+use crate::peer::PeerContext;
 use parking_lot::Mutex;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::MetaState;
+use rdb_runtime::store_keys;
+use rdb_storage::{Committer, Durability, Family, KeyRange, StorageError, WriteBatch};
 use rdb_types::{NamespaceId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::RwLock;
+
+/// The prefix of the rows that hold [`State::stored_ms`], followed by the namespace's id.
+const BOUND_ROW: &str = "forwarded/";
+/// The stored bound is this far ahead of the newest request id, so that few writes wait for a sync.
+const BOUND_LEAD_MS: u64 = 60_000;
 
 /// The namespaces for which this store has forwarded a request.
 pub(in crate::router) struct Affinities {
@@ -26,6 +34,7 @@ pub(in crate::router) struct Affinities {
 pub(super) struct Affinity {
     /// Shared by the requests in flight, and exclusive during a change of replica.
     pub(super) gate: RwLock<()>,
+    storing: tokio::sync::Mutex<()>,
     pub(super) state: Mutex<State>,
 }
 
@@ -41,9 +50,49 @@ pub(super) struct State {
     pub(super) sent_ms: u64,
     /// The newest write that `store` may yet apply.
     unanswered_ms: u64,
+    /// The durable bound on the eventual writes that went to other stores.
+    stored_ms: u64,
+}
+
+impl Affinity {
+    fn new(state: State) -> Arc<Affinity> {
+        Arc::new(Affinity {
+            gate: RwLock::new(()),
+            storing: Default::default(),
+            state: state.into(),
+        })
+    }
+
+    /// Makes it durable that an eventual write may go to another store. After a restart, this store's own replica could
+    /// otherwise take a retry for a new write.
+    pub(super) async fn store_bound(
+        &self,
+        committer: &Committer,
+        row: &NamespaceRow,
+        id_ms: u64,
+    ) -> Result<(), StorageError> {
+        let is_covered = || id_ms <= self.state.lock().stored_ms;
+        if is_covered() {
+            return Ok(());
+        }
+        let _storing = self.storing.lock().await;
+        if !is_covered() {
+            let (mut batch, bound_ms) = (WriteBatch::new(), id_ms + BOUND_LEAD_MS);
+            let key = store_keys::row(&format!("{BOUND_ROW}{}", row.id));
+            batch.put(Family::Region, key, bound_ms.to_be_bytes());
+            committer.commit(batch, Durability::Synced).await?;
+            self.state.lock().stored_ms = bound_ms;
+        }
+        Ok(())
+    }
 }
 
 impl State {
+    fn new(store: StoreId, started_ms: u64) -> State {
+        let (sent_ms, unanswered_ms) = (started_ms, started_ms);
+        State { store, mode: None, doubt_ms: 0, sent_ms, unanswered_ms, stored_ms: 0 }
+    }
+
     /// Changes the replica. With `is_complete`, the new one has everything that the old one has applied.
     pub(super) fn move_to(&mut self, store: StoreId, is_complete: bool) {
         let open_ms = if is_complete { self.unanswered_ms } else { self.sent_ms };
@@ -76,11 +125,26 @@ impl Drop for Sent<'_> {
 }
 
 impl Affinities {
-    /// Any write from before `started_ms` may have been sent to any replica.
-    pub(in crate::router) fn new(me: StoreId, started_ms: u64) -> Affinities {
-        let (sent_ms, unanswered_ms) = (started_ms, started_ms);
-        let initial = State { store: me, mode: None, doubt_ms: 0, sent_ms, unanswered_ms };
-        Affinities { by_namespace: Mutex::default(), is_used: AtomicBool::new(false), initial }
+    /// Any write from before the start may have been sent to any replica. The store's own replica has it, unless the
+    /// stored bound covers it.
+    pub(in crate::router) fn load(context: &PeerContext) -> Affinities {
+        let started_ms = context.clock.unix_ms();
+        let (mut initial, mut by_namespace) = (State::new(context.me, started_ms), BTreeMap::new());
+        let prefix = store_keys::row(BOUND_ROW);
+        for row in context.engine.scan(Family::Region, &KeyRange::prefix(&prefix), false) {
+            let bound = row.ok().and_then(|(key, value)| {
+                let id = str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok()?;
+                Some((NamespaceId(id), u64::from_be_bytes(value[..].try_into().ok()?)))
+            });
+            let Some((namespace, stored_ms)) = bound else {
+                initial.doubt_ms = started_ms;
+                break;
+            };
+            let state = State { doubt_ms: stored_ms.min(started_ms), stored_ms, ..initial };
+            by_namespace.insert(namespace, Affinity::new(state));
+        }
+        let is_used = AtomicBool::new(!by_namespace.is_empty());
+        Affinities { by_namespace: by_namespace.into(), is_used, initial }
     }
 
     pub(super) fn is_used(&self) -> bool {
@@ -98,7 +162,7 @@ impl Affinities {
             return affinity.clone();
         }
         by_namespace.retain(|id, _| tables.namespaces.get(id).is_none_or(|row| !row.deleted));
-        let affinity = Arc::new(Affinity { gate: RwLock::new(()), state: self.initial.into() });
+        let affinity = Affinity::new(self.initial);
         by_namespace.insert(id, affinity.clone());
         self.is_used.store(true, Ordering::Release);
         affinity
@@ -112,7 +176,7 @@ mod tests {
     #[test]
     fn a_write_is_in_doubt_unless_the_current_replica_has_it() {
         let store = |id| StoreId::new(id).unwrap();
-        let mut state = Affinities::new(store(1), 100).initial;
+        let mut state = State::new(store(1), 100);
         assert_eq!(state.doubt_ms, 0, "a store's own replica survives a restart");
         state.move_to(store(2), true);
         assert_eq!(state.doubt_ms, 100);
