@@ -191,7 +191,7 @@ impl StoreCore {
     /// Waits until this store belongs to a cluster, by joining one or by bootstrapping one with the consent of all
     /// initial members.
     pub(super) async fn join(&self) -> Result<BootstrapConfig, Error> {
-        let mut last_logged_at = None;
+        let (mut last_logged_at, mut last_failed_at) = (None, None);
         // The errors of the last round of contact attempts.
         let mut contact_errors = Vec::new();
         let solo_bootstrap_at = Instant::now() + SOLO_BOOTSTRAP_DELAY;
@@ -225,8 +225,14 @@ impl StoreCore {
                     self.persist_bootstrap_config(bootstrap, roster, false).await?
                 }
                 Step::Join(_) => {
-                    let Some(why) = self.ask_to_join().await? else {
-                        continue;
+                    let why = match self.ask_to_join().await {
+                        Ok(None) => continue,
+                        Ok(Some(why)) => {
+                            last_failed_at = Some(Instant::now());
+                            why
+                        }
+                        Err(error) if self.may_still_replace(last_failed_at) => error.message,
+                        Err(error) => return Err(error),
                     };
                     if last_logged_at
                         .is_none_or(|at: Instant| at.elapsed() > Duration::from_secs(5))
@@ -277,6 +283,13 @@ impl StoreCore {
             .await
             .err()
             .map(|error| error.to_string())
+    }
+
+    /// Whether a request to replace a store, which failed at `failed_at`, may still be applied. A rejection is not final
+    /// until then: the other store may have come back after that request was accepted.
+    fn may_still_replace(&self, failed_at: Option<Instant>) -> bool {
+        self.config.load().cluster.replace.is_some()
+            && failed_at.is_some_and(|at| at.elapsed() < JOIN_TIMEOUT)
     }
 
     /// Asks the stores at the `--join` addresses to add this one. Returns why none did, if that may change.
