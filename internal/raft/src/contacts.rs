@@ -58,8 +58,12 @@ impl Contacts {
 
     /// Records a request or a response from `store`.
     pub fn record_contact(&self, store: StoreId) {
-        let now = self.started.elapsed().as_millis() as u64 + 1;
-        self.last_contact_ms[usize::from(store.get())].store(now, Ordering::Relaxed);
+        self.record_contact_at(store, Instant::now());
+    }
+
+    fn record_contact_at(&self, store: StoreId, at: Instant) {
+        let at_ms = (at - self.started).as_millis() as u64 + 1;
+        self.last_contact_ms[usize::from(store.get())].fetch_max(at_ms, Ordering::Relaxed);
     }
 
     /// The time since the last contact with `store`, or `None` if there has been none since startup.
@@ -100,13 +104,45 @@ impl Transport for ContactTracker {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<peer_response::Body, TransportError>> {
         let response = self.inner.call(to, lane, region, request, timeout);
-        let contacts = self.contacts.clone();
+        let (contacts, deadline) = (self.contacts.clone(), Instant::now() + timeout);
         Box::pin(async move {
             let response = response.await;
             if matches!(response, Ok(_) | Err(TransportError::Refused(_))) {
-                contacts.record_contact(to);
+                // The caller may poll long after the response arrived.
+                contacts.record_contact_at(to, deadline.min(Instant::now()));
             }
             response
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Answers;
+
+    impl Transport for Answers {
+        fn call(
+            &self,
+            _: StoreId,
+            _: Lane,
+            _: RegionId,
+            _: peer_request::Body,
+            _: Duration,
+        ) -> BoxFuture<'static, Result<peer_response::Body, TransportError>> {
+            Box::pin(std::future::ready(Ok(peer_response::Body::Status(Default::default()))))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_that_is_read_late_counts_as_of_its_deadline() {
+        let (contacts, store) = (Arc::new(Contacts::new()), StoreId::new(2).unwrap());
+        let tracker = ContactTracker::new(Arc::new(Answers), contacts.clone());
+        let request = peer_request::Body::Status(Default::default());
+        let call = tracker.call(store, Lane::Control, RegionId(0), request, Duration::from_secs(1));
+        tokio::time::advance(Duration::from_secs(60)).await;
+        call.await.unwrap();
+        assert_eq!(contacts.age(store), Some(Duration::from_secs(59)));
     }
 }
