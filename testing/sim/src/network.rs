@@ -76,6 +76,10 @@ pub struct Envelope {
 pub trait Tap: Send + Sync {
     /// Called when a request is sent.
     fn leaves(&self, _envelope: &Envelope) {}
+    /// Extra latency for a request.
+    fn delay(&self, _envelope: &Envelope) -> Duration {
+        Duration::ZERO
+    }
     /// Called when a request arrives. Return `Some` to answer it instead of delivering it.
     fn request(&self, envelope: &mut Envelope) -> Option<Answer>;
     /// Called when the receiver sends its response. `envelope` is the request.
@@ -284,6 +288,9 @@ impl Network {
         let now = Instant::now();
         let clogged = state.clogged.get(&(from, lane)).copied();
         let mut arrives = now + Duration::from_micros(delay) + clogged.unwrap_or_default();
+        if let Event::Request { envelope, .. } = &event {
+            arrives += self.0.taps.iter().map(|tap| tap.delay(envelope)).sum();
+        }
         if overtakes >= weather.overtaking_permille {
             let last = state.last.entry((from, to, lane, is_answer)).or_insert(arrives);
             arrives = arrives.max(*last);

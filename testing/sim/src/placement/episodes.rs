@@ -4,7 +4,7 @@
 
 use super::faults::{Fault, Faults};
 use super::operator::Operator;
-use super::setup::{self, DEAD_AFTER_MS, QUIET, SNAPSHOT_AFTER, SWITCHED, ZONES};
+use super::setup::{self, DEAD_AFTER_MS, FEED, QUIET, SNAPSHOT_AFTER, SWITCHED, ZONES};
 use super::steps::{Step, Steps};
 use super::{Counts, Options, SPARES, World};
 use futures::future::{OptionFuture, join};
@@ -78,6 +78,7 @@ impl Episodes {
             78..81 => self.freeze_map().await,
             81..84 => self.lose_zone().await,
             84..89 => self.dead_store().await,
+            89..93 => self.mute_eventual_replica().await,
             _ => self.random_fault().await,
         }
     }
@@ -317,6 +318,13 @@ impl Episodes {
         let store = self.pick(self.operator.net.stores())?;
         let ms = DEAD_AFTER_MS + 1_000..3 * DEAD_AFTER_MS;
         self.inject(&[Fault::Crash, Fault::Isolate], &[store], ms).await
+    }
+
+    /// A replica applies forwarded eventual writes, but neither answers nor replicates them.
+    async fn mute_eventual_replica(&mut self) -> Option<()> {
+        let holders = self.operator.tables().holders(self.operator.region_of(FEED)?);
+        let store = self.pick(holders)?;
+        self.inject(&[Fault::Mute], &[store], 1_500..3_000).await
     }
 
     async fn random_fault(&mut self) -> Option<()> {

@@ -19,6 +19,8 @@ pub(super) const SNAPSHOT_AFTER: u64 = 40;
 
 /// Strong, and idle for long enough to sleep.
 pub(super) const QUIET: &str = "quiet";
+/// Eventual, and at first on three stores.
+pub(super) const FEED: &str = "feed";
 /// Strong, with keys that expire.
 pub(super) const LEASES: &str = "leases";
 /// The namespaces that switch modes.
@@ -27,7 +29,7 @@ pub(super) const SWITCHED: [&str; 2] = ["mixed", "flags"];
 pub(super) const KEYED: [(&str, u32); 7] = [
     ("cart", 50),
     ("likes", 40),
-    ("feed", 50),
+    (FEED, 50),
     ("mixed", 40),
     ("flags", 40),
     (LEASES, 40),
@@ -65,7 +67,7 @@ pub(super) async fn create(operator: Operator, options: Options) -> Result<(), S
     // The history of the strong workload assumes that its two namespaces have different home regions.
     let (one, other) = if options.seed.is_multiple_of(2) { (ALL, 3) } else { (3, ALL) };
     let earlier = [
-        ("feed", Mode::Eventual, 3),
+        (FEED, Mode::Eventual, 3),
         (CHAIN[1], Mode::Strong, 3),
         (QUIET, Mode::Strong, 3),
         (REGISTER_NAMESPACE, Mode::Strong, one),

@@ -9,8 +9,9 @@ use rdb_proto::raft::change_placement::Change;
 use rdb_proto::raft::command::Kind;
 use rdb_proto::raft::entry::Payload;
 use rdb_proto::raft::peer_request::Body;
-use rdb_proto::raft::{Command, Entry};
+use rdb_proto::raft::{BackupStep, Command, Entry, backup_step};
 use rdb_types::{RegionId, StoreId};
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// The most messages kept for one replica.
@@ -158,6 +159,15 @@ impl Tap for Steps {
         {
             recording.messages.push(envelope.clone());
         }
+    }
+
+    /// Some sources of a backup pin their views late, so that writes have time to separate them.
+    fn delay(&self, envelope: &Envelope) -> Duration {
+        let Body::Backup(BackupStep { id, step: Some(backup_step::Step::Pin(_)) }) = envelope.body
+        else {
+            return Duration::ZERO;
+        };
+        Duration::from_millis(if id.is_multiple_of(3) { 100 } else { 0 })
     }
 
     fn request(&self, _: &mut Envelope) -> Option<Answer> {
