@@ -88,6 +88,10 @@ fn describe(answer: &ClusterStatusResponse, id: u64) -> RegionInfo {
     if let Some(plan) = plan.filter(|plan| plan.is_splitting) {
         info.set_state(RegionState::Splitting);
         info.pending.push(format!("it is being split off region {}", plan.home_id));
+        let voters = newest(answer, plan.home_id).map_or(&[][..], |report| &report.voters);
+        let silent = answer.stores.iter().filter(|it| !it.reachable).map(|it| name(it).0);
+        let silent = silent.filter(|store| voters.contains(store));
+        info.pending.extend(silent.map(|store| format!("store {store}: it does not respond")));
         return info;
     }
     let (view, newest) = (Region::of(answer, id), newest(answer, id));
@@ -116,11 +120,15 @@ fn describe(answer: &ClusterStatusResponse, id: u64) -> RegionInfo {
         Some(plan) if plan.replicas > 0 => plan.replicas as usize,
         _ => voters.len().min(wanted_voters.len()),
     };
+    let has_surplus = info.replicas > 0 && wanted_holders.len() > needed;
+    if has_surplus && changing.is_empty() {
+        info.pending.push("it has yet to give up its surplus replicas".to_owned());
+    }
     info.set_state(if !view.quorum {
         RegionState::NoQuorum
     } else if voters.intersection(&available).count() < needed {
         RegionState::UnderReplicated
-    } else if changing.is_empty() {
+    } else if changing.is_empty() && !has_surplus {
         RegionState::Ok
     } else {
         RegionState::Moving

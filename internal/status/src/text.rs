@@ -65,6 +65,16 @@ pub fn stores(ids: &[u32]) -> String {
     format!("{noun} {}", Vec::from_iter(ids.iter().map(u32::to_string)).join(", "))
 }
 
+/// The warning for a number of replicas that tolerates no failure.
+pub fn too_few_replicas(replicas: u32) -> Option<String> {
+    let text = match replicas {
+        1 => "with one replica, a namespace is lost with the disk of its store",
+        2 => "with two replicas, a strong namespace stops if either store fails: use three",
+        _ => return None,
+    };
+    Some(text.to_owned())
+}
+
 /// The warning for an eventual namespace that only some stores hold.
 pub fn needs_a_replica(namespace: &str, replicas: u32) -> String {
     format!(

@@ -171,12 +171,14 @@ fn item(region: &RegionInfo) -> Item {
             format!("unavailable: {}", abbreviated(&region.unavailable, MAX_STORES, ",")),
         );
     }
+    let is_known = region.unavailable.len() < region.stores.len();
+    let size = |size: u64| if is_known { size.to_string() } else { "unknown".to_owned() };
     Item {
         row: vec![
             region.id.to_string(),
             namespaces(region),
-            region.keys.to_string(),
-            region.bytes.to_string(),
+            size(region.keys),
+            size(region.bytes),
             text::replicas(region.replicas),
             if region.leader == 0 { "none".to_owned() } else { region.leader.to_string() },
             stores(region),

@@ -21,7 +21,7 @@ use rdb_region::placement::allocator::{Observed, manual_move};
 use rdb_region::placement::{ALL, Role, member, voters};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_status::text;
-use rdb_types::{Mode, RegionId, StoreId};
+use rdb_types::{Mode, Reason, RegionId, StoreId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,8 @@ impl Api {
             }
             let kept = after.plans.get(&RegionId::META).map(voters).unwrap_or_default();
             let demoted = if current.is_some() { BTreeSet::new() } else { &voting - &kept };
-            let warnings = zone_warning(&tables).into_iter().chain(count_warning(default_replicas));
+            let warnings =
+                zone_warning(&tables).into_iter().chain(text::too_few_replicas(default_replicas));
             Ok(EnablePlacementResponse {
                 was_enabled: current.is_some(),
                 default_replicas,
@@ -142,7 +143,7 @@ impl Api {
             let (before, after) = (copies(&tables, row.replicas), copies(&tables, replicas));
             response.bytes_to_move = size.bytes.saturating_mul(after.saturating_sub(before));
             response.bytes_to_free = size.bytes.saturating_mul(before.saturating_sub(after));
-            response.warnings.extend(count_warning(replicas));
+            response.warnings.extend(text::too_few_replicas(replicas));
             response.warnings.extend(eventual_warning(row, replicas));
             if size.regions == 0 {
                 response.warnings.push("no replica responds, so the sizes are unknown".to_owned());
@@ -178,6 +179,14 @@ impl Api {
             tables.cluster.as_ref().ok_or_else(Error::joining)?;
             let query = Query::brief().of((id != 0).then_some(RegionId(id)));
             let status = self.gather_status(&tables, &query).await;
+            // The members stop answering a removed store before it learns of its removal.
+            let state = tables.member(self.store_id).map(|row| row.state());
+            let is_leaving = matches!(state, Ok(MemberState::Leaving | MemberState::Removed));
+            if is_leaving && status.stores.iter().filter(|it| it.reachable).count() <= 1 {
+                let text =
+                    "this store is leaving the cluster, and no member answers it: ask another";
+                return Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
+            }
             let mut regions = rdb_status::regions::list(&status);
             regions.retain(|it| {
                 (id == 0 || it.id == id) && (name.is_empty() || it.namespaces.contains(name))
@@ -259,15 +268,6 @@ fn copies(tables: &MetaState, replicas: u32) -> u64 {
         }
         count => count.into(),
     }
-}
-
-fn count_warning(replicas: u32) -> Option<String> {
-    let text = match replicas {
-        1 => "with one replica, a namespace is lost with the disk of its store",
-        2 => "with two replicas, a strong namespace stops if either store fails: use three",
-        _ => return None,
-    };
-    Some(text.to_owned())
 }
 
 fn eventual_warning(row: &NamespaceRow, replicas: u32) -> Option<String> {

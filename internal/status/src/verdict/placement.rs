@@ -84,7 +84,10 @@ impl Verdict {
         if !short.is_empty() {
             let missing = missing_voters(&short);
             let advice = match (missing.is_empty(), settings.is_paused) {
-                (true, _) => "replicas are added as soon as enough stores can take them".to_owned(),
+                (true, true) => "resume moves".to_owned(),
+                (true, false) => {
+                    "replicas are added as soon as enough stores can take them".to_owned()
+                }
                 (false, true) => format!("restore {}, or resume moves", listed("store", missing)),
                 (false, false) => format!(
                     "restore {}. A silent store's votes move after `placement.dead_after`, if a store can take \
@@ -101,6 +104,15 @@ impl Verdict {
             self.notes.push(format!(
                 "moves or splits are in progress in {}: `flaredb region list` shows what they wait for",
                 ids(&moving)
+            ));
+        }
+        let fragile = all.iter().filter(|it| matches!(it.replicas, 1 | 2));
+        let fragile = Vec::from_iter(fragile.filter(|it| !it.namespaces.is_empty()));
+        if !fragile.is_empty() {
+            self.notes.push(format!(
+                "with fewer than three replicas, the loss of one store or zone can stop {}: see \
+                 `flaredb ns update --replicas`",
+                namespaces(&fragile)
             ));
         }
         if settings.is_paused {

@@ -70,8 +70,9 @@ pub(super) async fn plan(
     out.end()
 }
 
-/// Warns about a new eventual namespace that only some stores hold.
+/// Warns about a new namespace with too few replicas, or an eventual one that only some stores hold.
 pub(super) fn warn_of_new(namespace: &raft::Namespace) {
+    warn(text::too_few_replicas(namespace.replicas).as_slice());
     if convert::mode(namespace.mode) == Some(Mode::Eventual) {
         warn_if_partial(namespace);
     }

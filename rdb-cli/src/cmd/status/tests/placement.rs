@@ -129,6 +129,14 @@ fn full_disks_stop_only_their_regions() {
 }
 
 #[test]
+fn too_many_replicas_are_a_move_and_fewer_than_three_a_note() {
+    let mut answer = placed(9, 3, 0);
+    answer.plans[2].replicas = 2;
+    assert_eq!(regions::list(&answer)[2].state(), RegionState::Moving);
+    assert_says(&Verdict::of(&answer).notes, "one store or zone can stop namespace n1");
+}
+
+#[test]
 fn a_move_and_a_pause_are_notes() {
     let mut answer = placed(9, 3, 0);
     answer.plans[2].members[0].set_role(Role::Leaving);
