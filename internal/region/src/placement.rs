@@ -74,7 +74,12 @@ impl MetaState {
         rows.filter(move |row| row.region_id == id && !(row.deleted && row.last_epoch != 0))
     }
 
-    /// Whether a region existed once, and was deleted with its namespace.
+    /// Whether a region is not a first one, and holds at most deleted namespaces.
+    pub fn is_unused(&self, region: RegionId) -> bool {
+        !self.is_first_region(region) && self.namespaces_in(region).all(|row| row.deleted)
+    }
+
+    /// Whether a region existed once, and was deleted.
     pub fn is_deleted_region(&self, region: RegionId) -> bool {
         let was_created = self.placement().is_some_and(|it| region.0 < it.next_region_id);
         was_created && !self.plans.contains_key(&region)

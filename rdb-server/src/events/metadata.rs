@@ -254,7 +254,7 @@ mod tests {
         };
         let store = Some(raft::RegisterStore { member: Some(member(3)), ..Default::default() });
         let request = Some(raft::JoinRequest { store, replace: 2, ..Default::default() });
-        let replaced = Some(Leave { accept_missing: vec![2], silent_since_ms: 0 });
+        let replaced = Some(Leave { accept_missing: vec![2], ..Leave::default() });
         assert_eq!(
             change(3, Change::Add(Add { request, replaced })),
             "member.leaving: store 2 is being removed, without waiting for store 2\n\

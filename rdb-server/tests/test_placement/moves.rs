@@ -4,6 +4,8 @@ use super::*;
 use crate::support::cluster::{DATA, META};
 use rdb_client::{PutOptions, ReadOptions};
 use rdb_proto::admin::SetMemberRoleRequest;
+use rdb_proto::admin::{MemberInfo, RemoveMemberRequest};
+use rdb_proto::raft::MemberState;
 use rdb_testkit::wait::ensure;
 use rdb_types::Mode;
 
@@ -102,4 +104,39 @@ async fn a_dead_store_loses_its_votes_and_hands_its_writes_over_when_it_returns(
     others.create_namespace_with_replicas("cart", Some(Mode::Strong), 3).await.unwrap();
     let found = others.get("cart", "before", ReadOptions::default()).await.unwrap();
     assert!(!found.found);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_store_is_removed_once_the_namespaces_that_need_it_are_deleted() {
+    let (mut cluster, client) = start(4, &[], false).await;
+    client.create_namespace_with_replicas("pair", Some(Mode::Strong), 2).await.unwrap();
+    put(&client, "pair", "old").await;
+    let region = settled(&client, "pair").await;
+    let (store_id, lost) = (region.voters[0], region.voters[0] as usize - 1);
+    cluster.kill(lost);
+    let others = Vec::from_iter((0..4).filter(|store| *store != lost));
+    let client = client_of(&cluster, &others);
+    let request = RemoveMemberRequest { store_id, accept_missing: true, dry_run: false };
+    eventually(SETTLE, "the removal is refused", async || {
+        let result = client.remove_member(request).await.map_err(|error| error.to_string());
+        let advice = "delete the region's namespaces";
+        ensure(result.as_ref().is_err_and(|it| it.contains(advice)), format!("{result:?}"))
+    })
+    .await;
+    // The deletion is recorded, although its region cannot complete it.
+    let _ = client.delete_namespace("pair").await;
+    client.remove_member(request).await.unwrap();
+    eventually(SETTLE, "the store and the region are gone", async || {
+        let members = client.list_members().await.map_err(|error| error.to_string())?;
+        let listed = client.list_regions(ListRegionsRequest::default()).await;
+        let regions = listed.map_err(|error| error.to_string())?.regions;
+        let is_gone = |it: &MemberInfo| it.state() == MemberState::Removed;
+        let is_done = members.iter().all(|it| it.store_id != store_id || is_gone(it))
+            && regions.iter().all(|it| it.id != region.id && is_settled(it));
+        ensure(is_done, format!("{members:?}, {regions:?}"))
+    })
+    .await;
+    client.create_namespace_with_replicas("pair", Some(Mode::Strong), 3).await.unwrap();
+    put(&client, "pair", "new").await;
+    has_keys(&cluster, others[0] as u32 + 1, "pair", &["new".to_owned()]).await;
 }

@@ -86,6 +86,7 @@ impl MetaState {
                 if !is_abandoned(id, &row) {
                     self.check_replicas_without(id)?;
                 }
+                self.drop_regions(&mut rows, &leave.drop_regions)?;
                 row
             }
             Some(Change::SetRole(role)) if role.non_voting => {
@@ -211,6 +212,7 @@ impl MetaState {
         if let (Some(leave), Some(request)) = (&add.replaced, &add.request) {
             let replaced = store_id(request.replace)?;
             let row = self.leaving(replaced, leave)?;
+            self.drop_regions(rows, &leave.drop_regions)?;
             self.put_store(rows, replaced, row);
         }
         Ok(())

@@ -20,6 +20,8 @@ pub(super) const PLAN: &[u8] = b"region/";
 /// New namespaces get a shared region each until there are this many per store, and then share them. More regions
 /// balance better, but make smaller batches.
 const SHARED_REGIONS_PER_STORE: usize = 6;
+/// The epochs that a namespace is assumed to have used, if its region can no longer report them.
+const UNKNOWN_EPOCHS: u64 = 1_000_000;
 
 /// The error for a request that needs placement.
 pub fn not_enabled() -> Error {
@@ -136,8 +138,10 @@ impl MetaState {
         mode: Mode,
     ) -> Result<(u32, u64), Error> {
         let default = self.placement().filter(|_| mode == Mode::Strong);
-        // A write that creates its namespace must not fail because the cluster has shrunk.
-        let default = default.map(|it| it.default_replicas.min(self.voters().len() as u32));
+        // A write that creates its namespace must not fail because the cluster has shrunk. With `all`, it gains replicas
+        // as the cluster grows again.
+        let default = default.map(|it| it.default_replicas);
+        let default = default.filter(|count| self.check_replicas(*count).is_ok());
         let replicas = command.replicas.or(default).unwrap_or(ALL);
         if replicas == ALL {
             return Ok((ALL, 0));
@@ -314,6 +318,22 @@ impl MetaState {
         for plan in Vec::from_iter(listing.cloned()) {
             self.put_plan(rows, plan);
         }
+    }
+
+    /// Deletes regions that hold no namespace, and completes the deletions that wait for them.
+    pub(super) fn drop_regions(&mut self, rows: &mut Rows, ids: &[u64]) -> Result<(), Error> {
+        for region in ids.iter().copied().map(RegionId) {
+            if !self.is_unused(region) {
+                return Err(refused(format!("region {region} has a new namespace; try again")));
+            }
+            for row in Vec::from_iter(self.namespaces_in(region).cloned()) {
+                let last_epoch = row.first_epoch + UNKNOWN_EPOCHS;
+                self.delete_region_of(rows, row.id);
+                self.put_namespace(rows, NamespaceRow { last_epoch, ..row });
+            }
+            self.remove_plan(rows, region.0);
+        }
+        Ok(())
     }
 
     /// Deletes the dedicated region of a namespace that was dropped.

@@ -284,6 +284,26 @@ fn a_large_namespace_gets_a_region_that_is_deleted_with_it() {
 }
 
 #[test]
+fn a_cluster_smaller_than_its_default_puts_new_namespaces_on_all_stores() {
+    let mut cluster = Cluster::new(3, 0);
+    cluster.tables.stores.retain(|store, _| *store == id(1));
+    assert_eq!(cluster.create("new", None).unwrap().replicas, ALL);
+}
+
+#[test]
+fn a_removal_drops_a_region_only_if_its_namespaces_are_deleted() {
+    let mut cluster = Cluster::new(4, 1);
+    let leave = change_member::Leave { drop_regions: vec![3], ..Default::default() };
+    let change = Some(change_member::Change::Leave(leave));
+    let command = raft::ChangeMember { store_id: 1, change };
+    assert!(cluster.tables.clone().change_member(&command).is_err());
+    cluster.tables.delete_namespace(&raft::DeleteNamespaceCommand { name: "n0".into() }).unwrap();
+    cluster.tables.change_member(&command).unwrap();
+    assert!(cluster.tables.is_deleted_region(RegionId(3)));
+    assert!(cluster.create("n0", None).unwrap().first_epoch > 1000);
+}
+
+#[test]
 fn a_store_deletes_a_replica_only_after_its_removal_and_returns_from_a_snapshot() {
     let mut cluster = Cluster::new(4, 1);
     let set = |cluster: &mut Cluster, voters: &[u32]| {

@@ -21,7 +21,13 @@ impl View {
     }
 
     /// Checks that each region in which a store votes can replace it, and keeps its quorum. A store that `is_lost` does not help.
-    pub(super) fn check_regions_without(&self, store: StoreId, is_lost: bool) -> Result<(), Error> {
+    /// Returns the regions that fail the check, but can be dropped.
+    pub(super) fn check_regions_without(
+        &self,
+        store: StoreId,
+        is_lost: bool,
+    ) -> Result<Vec<u64>, Error> {
+        let mut dropped = Vec::new();
         let is_live = |id: &StoreId| {
             self.responds(*id) && self.tables.member(*id).is_ok_and(|row| !is_abandoned(*id, row))
         };
@@ -41,8 +47,17 @@ impl View {
             if has_quorum && (down.is_empty() || (live + added) * 2 > others.len() + added) {
                 continue;
             }
+            if self.can_drop(plan, store) {
+                dropped.push(plan.id);
+                continue;
+            }
             let region = self.describe_region(plan);
-            let recover = "If it is lost for good, see `rdb-server --recover`";
+            let recover = match self.tables.is_first_region(RegionId(plan.id)) {
+                true => "If it is lost for good, see `rdb-server --recover`",
+                false => {
+                    "If it is lost for good, delete the region's namespaces, or see `rdb-server --recover`"
+                }
+            };
             return Err(refused(if others.is_empty() {
                 format!(
                     "store {store} is the only voter of {region}, whose data would be lost: start the store, and remove it without --accept-missing. {recover}"
@@ -58,7 +73,23 @@ impl View {
                 )
             }));
         }
-        Ok(())
+        Ok(dropped)
+    }
+
+    /// Whether dropping a region loses nothing, except on `store`. A replica that has yet to apply a split still holds
+    /// the child's eventual writes.
+    fn can_drop(&self, plan: &RegionPlan, store: StoreId) -> bool {
+        let region = RegionId(plan.id);
+        let has_applied_splits = |holder: &StoreId| {
+            let status = self.statuses.get(holder).and_then(|status| status.as_ref().ok());
+            let mut reports = status.iter().flat_map(|status| &status.regions);
+            reports.any(|it| it.region_id == plan.id && it.applied_index >= plan.min_index)
+        };
+        let children = self.tables.plans.values().filter(|it| it.home_id == plan.id);
+        let holders = self.tables.holders(region);
+        let mut shared = children.flat_map(|child| self.tables.holders(RegionId(child.id)));
+        self.tables.is_unused(region)
+            && shared.all(|it| it == store || !holders.contains(&it) || has_applied_splits(&it))
     }
 
     fn describe_region(&self, plan: &RegionPlan) -> String {
@@ -205,6 +236,34 @@ mod tests {
             let error = removal.err().map(|error| error.message).unwrap_or_default();
             let is_expected = error.contains(rejection) && error.is_empty() == rejection.is_empty();
             assert!(is_expected, "{voters:?}, {down:?} down: {error:?}");
+        }
+    }
+
+    #[test]
+    fn a_region_without_namespaces_is_dropped_if_it_blocks_a_removal() {
+        for (voters, down, dropped) in [
+            (&[7][..], &[7][..], &[3][..]),
+            (&[6, 7], &[7], &[3]),
+            (&[5, 6, 7], &[6, 7], &[3]),
+            (&[5, 6, 7], &[7], &[]),
+        ] {
+            let mut view = view(voters, STRONG, down);
+            let delete = raft::DeleteNamespaceCommand { name: "n".into() };
+            Arc::make_mut(&mut view.tables).delete_namespace(&delete).unwrap();
+            assert_eq!(view.removal(store(7), true).unwrap().drop_regions, dropped, "{voters:?}");
+        }
+    }
+
+    #[test]
+    fn a_region_is_kept_while_a_replica_has_yet_to_apply_its_split() {
+        for (split_index, can_drop) in [(0, true), (9, false)] {
+            let mut view = view(&[6, 7], STRONG, &[7]);
+            let tables = Arc::make_mut(&mut view.tables);
+            tables.delete_namespace(&raft::DeleteNamespaceCommand { name: "n".into() }).unwrap();
+            let parent =
+                RegionPlan { min_index: split_index, ..tables.plans[&RegionId(3)].clone() };
+            tables.plans.insert(RegionId(4), RegionPlan { id: 4, home_id: 3, ..parent.clone() });
+            assert_eq!(view.can_drop(&parent, store(7)), can_drop);
         }
     }
 

@@ -124,7 +124,7 @@ impl View {
 
     pub(super) fn check_quorum_without(&self, store: StoreId) -> Result<(), Error> {
         if self.tables.placement().is_some() {
-            return self.check_regions_without(store, !self.responds(store));
+            return self.check_regions_without(store, !self.responds(store)).map(drop);
         }
         let mut voters = self.tables.voters();
         voters.remove(&store);
@@ -188,14 +188,14 @@ impl View {
         if accept_missing && missing.is_empty() {
             missing.insert(store);
         }
-        if missing.contains(&store) && self.tables.placement().is_some() {
-            self.check_regions_without(store, true)?;
-        }
+        let is_lost = missing.contains(&store) || !self.responds(store);
+        let drop_regions = self.check_regions_without(store, is_lost)?;
         let abandoned = self.tables.stores.iter().filter(|(id, row)| is_abandoned(**id, row));
         missing.extend(abandoned.map(|(id, _)| *id));
         Ok(Leave {
             accept_missing: stores_to_wire(&missing),
             silent_since_ms: self.silent_since_ms(store),
+            drop_regions,
         })
     }
 
