@@ -109,7 +109,9 @@ impl<'a> Search<'a> {
     ) -> Result<Option<StoreId>, Error> {
         let stores = self.regions.candidates(region);
         let first = [self.leader.take(), preferred].into_iter().flatten();
-        let mut in_order = first.filter(|it| stores.contains(it)).chain(stores.iter().copied());
+        // An attempt at a store behind a partition would take until the deadline.
+        let first = first.filter(|it| stores.contains(it) && !self.regions.is_silent(*it));
+        let mut in_order = first.chain(stores.iter().copied());
         let next = in_order.find(|store| !self.failures.contains_key(store));
         let now = Instant::now();
         if next.is_some() && (self.failures.is_empty() || now < self.limit) {

@@ -324,7 +324,7 @@ impl Episodes {
     async fn mute_eventual_replica(&mut self) -> Option<()> {
         let holders = self.operator.tables().holders(self.operator.region_of(FEED)?);
         let store = self.pick(holders)?;
-        self.inject(&[Fault::Mute], &[store], 1_500..3_000).await
+        self.inject(&[Fault::Mute], &[store], 4_000..6_000).await
     }
 
     async fn random_fault(&mut self) -> Option<()> {

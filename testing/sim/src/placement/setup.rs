@@ -72,7 +72,7 @@ pub(super) async fn create(operator: Operator, options: Options) -> Result<(), S
         (QUIET, Mode::Strong, 3),
         (REGISTER_NAMESPACE, Mode::Strong, one),
         (PUTS_NAMESPACE, Mode::Strong, other),
-        (CHAIN[0], Mode::Strong, ALL),
+        (CHAIN[0], Mode::Strong, one),
         (LEASES, Mode::Strong, ALL),
         ("cart", Mode::Eventual, ALL),
         (SWITCHED[0], Mode::Eventual, ALL),

@@ -167,7 +167,8 @@ impl Tap for Steps {
         else {
             return Duration::ZERO;
         };
-        Duration::from_millis(if id.is_multiple_of(3) { 100 } else { 0 })
+        let is_late = (id ^ u64::from(envelope.to.get())).is_multiple_of(3);
+        Duration::from_millis(if is_late { 100 } else { 0 })
     }
 
     fn request(&self, _: &mut Envelope) -> Option<Answer> {
