@@ -128,7 +128,7 @@ impl Arguments {
 
     /// Finds a seed that fails with `bug` and passes without it, and names the invariants that it breaks.
     fn catch(&self, bug: Bug) -> io::Result<(Option<u64>, String)> {
-        for seed in [bug.caught_by()].into_iter().chain(self.first..self.first + self.seeds) {
+        for seed in self.first..self.first + self.seeds {
             let violations = self.run_seed(seed, Some(bug))?.violations;
             if violations.is_empty() {
                 continue;

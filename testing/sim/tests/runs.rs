@@ -5,6 +5,7 @@
 
 use rdb_sim::bugs::Bug;
 use rdb_sim::disk::Point;
+use rdb_sim::placement;
 use rdb_sim::plan::{Fault, Keep, Planned};
 use rdb_sim::search::{Limits, record_next, resume_from, search, shrink};
 use rdb_sim::world::{Report, RunOptions, run};
@@ -39,6 +40,14 @@ fn a_seed_is_deterministic() {
     assert_eq!(first.trace, second.trace);
     assert_eq!(first.tally, second.tally);
     assert_ne!(first.trace, run(&short(12)).unwrap().trace);
+}
+
+#[test]
+fn a_seed_with_placement_is_deterministic() {
+    let options = placement::Options { fault_s: 4, ..placement::Options::new(1) };
+    let [first, second] = [(); 2].map(|()| placement::run(&options).unwrap());
+    assert!(first.violations.is_empty(), "{:#?}", first.violations);
+    assert_eq!(first.trace, second.trace);
 }
 
 /// Seed 284 promoted a store before all its regions were open. In seed 751 a seal never retried a store that its quorum needed.

@@ -53,13 +53,6 @@ pub enum Bug {
     FollowerNeverWakes,
 }
 
-impl Bug {
-    /// A seed that caught the bug with the default options. A search tries it first.
-    pub fn caught_by(self) -> u64 {
-        1
-    }
-}
-
 pub(super) struct Planted {
     bug: Option<Bug>,
     operator: Operator,
