@@ -161,7 +161,7 @@ impl Contents {
     pub(super) fn warnings(&self) -> Vec<String> {
         let missed = match self.header.stale_store {
             0 => Vec::from_iter(self.header.missed_stores.iter().map(|store| {
-                format!("store {store} was unreachable: eventual writes that only it held are not in the backup")
+                format!("store {store} was unreachable or not ready: eventual writes that only it held are not in the backup")
             })),
             store => vec![format!(
                 "this is a stale backup of store {store}: writes that it had not applied are missing, in strong namespaces too"

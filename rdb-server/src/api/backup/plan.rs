@@ -2,8 +2,9 @@
 
 use rdb_proto::kv;
 use rdb_proto::raft::backup_step::{Open, Report};
-use rdb_proto::raft::{NamespaceRow, RegionReport, StoreStatus};
+use rdb_proto::raft::{MemberState, NamespaceRow, RegionPlan, RegionReport, StoreStatus};
 use rdb_region::meta::MetaState;
+use rdb_region::placement::{ALL, member};
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,9 @@ pub(super) struct Plan {
     pub(super) leaders: Leaders,
     /// The unreachable stores that hold one of the namespaces.
     pub(super) missed: BTreeSet<StoreId>,
+    /// The reachable stores whose replica of an eventual namespace is not open, as after a restart or a missed split.
+    /// It may hold writes that no other has.
+    pub(super) unopened: BTreeSet<StoreId>,
 }
 
 impl Plan {
@@ -39,10 +43,12 @@ impl Plan {
     ) -> Result<Plan, Error> {
         let mut replicas: BTreeMap<RegionId, Vec<(StoreId, &RegionReport)>> = BTreeMap::new();
         let mut reports: BTreeMap<u32, Vec<Report>> = BTreeMap::new();
+        let mut held = BTreeSet::new();
         for (store, status) in statuses {
             for replica in status.iter().flat_map(|status| &status.regions) {
                 replicas.entry(RegionId(replica.region_id)).or_default().push((*store, replica));
                 let namespaces = replica.namespaces.iter();
+                held.extend(namespaces.clone().map(|it| (*store, it.namespace_id)));
                 for namespace in namespaces.filter(|it| it.mode() == kv::Mode::Eventual) {
                     reports.entry(namespace.namespace_id).or_default().push(Report {
                         store_id: store.get().into(),
@@ -73,6 +79,18 @@ impl Plan {
                     best.ok_or_else(|| unreachable(row, &holders))?.0
                 }
             };
+            let region = regions.first().and_then(|region| tables.plans.get(region));
+            if let Some(region) = region.filter(|_| row.mode() == kv::Mode::Eventual) {
+                let replicas = replicas_of(&RegionId(region.id)).map(|(_, it)| *it);
+                let voters = BTreeSet::from_iter(replicas.flat_map(|it| it.voters.clone()));
+                let is_unopened = |store: &&StoreId| {
+                    let id = u32::from(store.get());
+                    let has_reported = held.contains(&(**store, row.id));
+                    let is_new = is_late_member(tables, region, **store) && !voters.contains(&id);
+                    is_reachable(store) && !has_reported && !is_new
+                };
+                plan.unopened.extend(holders.iter().filter(is_unopened));
+            }
             let open = plan.sources.entry(source).or_default();
             open.namespaces.push(row.clone());
             open.reports.extend(reports.remove(&row.id).unwrap_or_default());
@@ -90,10 +108,48 @@ impl Plan {
     }
 }
 
+/// Whether a store is joining, or got its replica by a move. It then has no data before its first snapshot.
+fn is_late_member(tables: &MetaState, region: &RegionPlan, store: StoreId) -> bool {
+    let first_id = region.members.iter().map(|replica| replica.id).min();
+    let is_moved = member(region, store).is_some_and(|replica| Some(replica.id) > first_id);
+    (is_moved && region.replicas != ALL)
+        || tables.stores.get(&store).is_some_and(|row| row.state() == MemberState::Joining)
+}
+
 fn unreachable(row: &NamespaceRow, holders: &BTreeSet<StoreId>) -> Error {
     let (name, stores) = (&row.name, store_list(holders));
     let text = format!(
         "no replica of namespace {name} responds: it is on {stores}. Check `flaredb status`, or back up the other namespaces with -n"
     );
     Error::new(Reason::NoQuorum, text).with("namespace", name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rdb_proto::raft::{NamespaceReport, PlannedReplica, StoreRow};
+
+    #[test]
+    fn a_replica_that_is_not_open_is_noticed_unless_a_move_is_adding_it() {
+        let store = |id: u32| StoreId::new(id.into()).unwrap();
+        let mode = kv::Mode::Eventual.into();
+        let row = NamespaceRow { id: 5, mode, region_id: 3, ..Default::default() };
+        // Store 2 has missed the split that created the region. Store 3 is new.
+        let members = [(1, 2), (2, 2), (3, 4)].map(|(store_id, id)| PlannedReplica {
+            store_id,
+            id,
+            ..Default::default()
+        });
+        let plan = RegionPlan { id: 3, replicas: 3, members: members.into(), ..Default::default() };
+        let mut tables = MetaState::default();
+        tables.plans.insert(RegionId(3), plan);
+        tables.stores.extend([1, 2, 3].map(|id| (store(id), StoreRow::default())));
+        let namespaces = vec![NamespaceReport { namespace_id: 5, mode, ..Default::default() }];
+        let report =
+            RegionReport { region_id: 3, voters: vec![1], namespaces, ..Default::default() };
+        let mut statuses = Statuses::from([2, 3].map(|id| (store(id), Ok(StoreStatus::default()))));
+        statuses.insert(store(1), Ok(StoreStatus { regions: vec![report], ..Default::default() }));
+        let plan = Plan::new(store(1), &tables, &[row], &statuses, &Failures::new()).unwrap();
+        assert_eq!((plan.unopened, plan.missed), ([store(2)].into(), [].into()));
+    }
 }

@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep};
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A store that has failed this many attempts ends the backup. The other holders of its namespaces were tried in between.
 const MAX_FAILURES: u32 = 3;
+/// How long a backup waits for replicas of eventual namespaces to open. It then counts their stores as missed.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A backup that is ready to be read.
 pub(super) struct Started {
@@ -66,12 +68,13 @@ impl Api {
         request: &backup::CreateRequest,
         deadline: Instant,
     ) -> Result<Started, Error> {
-        let mut failures = Failures::new();
+        let (mut failures, now) = (Failures::new(), Instant::now());
+        let open_by = now + OPEN_TIMEOUT.min(deadline.duration_since(now) / 4);
         loop {
             let began = Instant::now();
             let attempt = match request.stale {
                 true => self.attempt_stale(request, deadline).await,
-                false => self.attempt(&request.namespaces, &failures, deadline).await,
+                false => self.attempt(&request.namespaces, &failures, open_by, deadline).await,
             };
             let took = began.elapsed();
             let (error, wait) = match attempt {
@@ -101,6 +104,7 @@ impl Api {
         &self,
         names: &[String],
         failures: &Failures,
+        open_by: Instant,
         deadline: Instant,
     ) -> Result<Started, Failure> {
         let mut tables = self.namespaces.refresh(deadline).await?;
@@ -113,6 +117,11 @@ impl Api {
         let plan = Plan::new(self.store_id, &tables, &rows, &statuses, failures);
         // A region that was just created has no replica yet.
         let plan = plan.map_err(|error| Failure::Raced(error, RETRY_INTERVAL * 5))?;
+        if !plan.unopened.is_empty() && Instant::now() < open_by {
+            let text = "a replica of an eventual namespace is not open yet; try again";
+            return Err(Failure::Raced(Error::new(Reason::NotReady, text), RETRY_INTERVAL * 5));
+        }
+        let missed = &plan.missed | &plan.unopened;
         let views = self.open(plan.sources, names, deadline).await?;
         // Only a test cluster can have several regions and a store of an earlier release.
         let can_hold = tables.require_wire_minor(WIRE_MINOR_PLACEMENT, "pause writes").is_ok();
@@ -142,7 +151,7 @@ impl Api {
             }
         }
         let started = Started::new(tables, views, rows, pins);
-        Ok(Started { missed: plan.missed, spans_times: has_several && !can_hold, ..started })
+        Ok(Started { missed, spans_times: has_several && !can_hold, ..started })
     }
 
     async fn attempt_stale(
