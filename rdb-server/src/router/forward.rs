@@ -227,7 +227,8 @@ impl Router {
             };
             let id_ms = shape.newest_id_ms.min(self.unix_ms() + MAX_ID_LEAD_MS);
             if is_sticky && store != self.me {
-                affinity.store_bound(&self.regions.context().committer, row, id_ms).await?;
+                let stored = affinity.store_bound(&self.regions.context().committer, row, id_ms);
+                timeout_at(deadline, stored).await.map_err(|_| late())??;
             }
             let mut sent = Sent { affinity: &affinity, store, id_ms, is_answered: false };
             let follows_leader = is_strong && !shape.is_local;
@@ -351,6 +352,6 @@ impl Router {
 }
 
 fn late() -> Error {
-    let text = "the deadline passed while this store changed its replica of the namespace";
+    let text = "the deadline passed before this store could forward the request to a replica";
     Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::NotApplied)
 }
