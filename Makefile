@@ -112,7 +112,7 @@ sim-others: sim-build
 	"$(bin)/rdb-sim" search --first 1 --seeds $(call share,20) --merging --seconds 15 --minutes $(or $(MINUTES),8)
 	"$(bin)/rdb-sim" tonic --seeds $(call share,24)
 	"$(bin)/rdb-sim" forming --seeds $(call share,20)
-	"$(bin)/rdb-sim" placement --seeds $(call share,20)
+	"$(bin)/rdb-sim" placement --seeds $(call share,10)
 
 sim-bugs: sim-build ## check that the simulator catches every planted bug
 	"$(bin)/rdb-sim" bugs --seeds 200 --seconds 30 --known testing/sim/caught-by

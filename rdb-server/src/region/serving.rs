@@ -61,16 +61,23 @@ impl Region {
         self.peer.quorum().leader()
     }
 
+    /// The Unix time up to which this replica may lack the request ids of eventual writes, because of a resync.
+    pub(crate) fn unanswered_through_ms(&self, row: &NamespaceRow) -> u64 {
+        self.peer.eventual().state(NamespaceId(row.id)).unanswered_through_ms
+    }
+
     /// Rejects an eventual write that this replica has not seen, if another may have applied it. That is so if its
-    /// request id is no newer than `doubt_ms`. An id without a time counts as the newest possible.
+    /// request id is no newer than `doubt_ms`, or than a resync. An id without a time counts as the newest possible.
     pub(crate) fn check_seen(
         &self,
         row: &NamespaceRow,
         op: &WriteOp,
         doubt_ms: u64,
     ) -> Result<(), Error> {
-        let is_old = |id: RequestId| id.made_at_ms().unwrap_or(u64::MAX) <= doubt_ms;
-        if !RequestId::new(op.request_id.clone()).is_some_and(is_old) || self.is_strong(row) {
+        let is_old = |id: RequestId| {
+            id.made_at_ms().unwrap_or(u64::MAX) <= doubt_ms.max(self.unanswered_through_ms(row))
+        };
+        if self.is_strong(row) || !RequestId::new(op.request_id.clone()).is_some_and(is_old) {
             return Ok(());
         }
         let applied = self.applied_at(NamespaceId(row.id), &op.request_id);

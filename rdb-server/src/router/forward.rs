@@ -95,7 +95,10 @@ impl Router {
 
     /// Whether this store's replica must check that it has seen these writes before it accepts them.
     pub(super) fn has_doubts(&self, row: &NamespaceRow, ops: &[(WriteOp, u64)]) -> bool {
-        let doubt_ms = self.affinities.state(row).doubt_ms;
+        let state = self.affinities.state(row);
+        let replica = (state.stored_ms > 0).then(|| self.regions.serving(row).ok()).flatten();
+        let lacks_ms = replica.map_or(0, |it| it.unanswered_through_ms(row));
+        let doubt_ms = state.doubt_ms.max(lacks_ms.min(state.stored_ms));
         doubt_ms > 0 && ops.iter().any(|(op, _)| id_time_ms(op).is_some_and(|ms| ms <= doubt_ms))
     }
 

@@ -50,6 +50,17 @@ fn a_seed_with_placement_is_deterministic() {
     assert_eq!(first.trace, second.trace);
 }
 
+/// In seed 1541 a forwarded write waited for a stalled disk past its deadline. In seed 1607 a backup overlooked a store
+/// that had missed a split. In seed 1615 a replica that had been resynced applied a forwarded retry again.
+#[test]
+fn seeds_with_placement_that_once_failed_pass() {
+    for seed in [1541, 1607, 1615] {
+        let options = placement::Options { fault_s: 10, ..placement::Options::new(seed) };
+        let violations = placement::run(&options).unwrap().violations;
+        assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
+    }
+}
+
 /// Seed 284 promoted a store before all its regions were open. In seed 751 a seal never retried a store that its quorum needed.
 /// In seed 217 a store was refused although its earlier request had made it a member.
 #[test]

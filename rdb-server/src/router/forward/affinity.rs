@@ -51,7 +51,7 @@ pub(super) struct State {
     /// The newest write that `store` may yet apply.
     unanswered_ms: u64,
     /// The durable bound on the eventual writes that went to other stores.
-    stored_ms: u64,
+    pub(super) stored_ms: u64,
 }
 
 impl Affinity {
