@@ -104,6 +104,20 @@ impl Api {
             return Ok(Cursor::only(Replica { session, ..Replica::default() }));
         }
         let region = self.regions.serving(row)?;
+        // A replica that has yet to apply a switch to eventual would neither catch up nor check a retry.
+        let follows_other = match request {
+            Request::CatchUp(_) => true,
+            Request::Writes(_) => forward.doubt_through_ms > 0,
+            _ => false,
+        };
+        let is_eventual =
+            |row: &NamespaceRow| [row.mode(), row.target()].contains(&kv::Mode::Eventual);
+        // The metadata here may lag too.
+        let was_sent_as_eventual =
+            || NamespaceRow::decode(&forward.row[..]).is_ok_and(|it| is_eventual(&it));
+        if follows_other && (is_eventual(row) || was_sent_as_eventual()) && region.is_strong(row) {
+            region.barrier(deadline).await.map_err(|it| it.outcome(Outcome::NotApplied))?;
+        }
         Ok(match request {
             Request::Reads(reads) => Cursor::only(self.serve_reads(row, reads, deadline).await?),
             Request::Writes(writes) => {

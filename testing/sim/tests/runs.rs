@@ -51,10 +51,11 @@ fn a_seed_with_placement_is_deterministic() {
 }
 
 /// In seed 1541 a forwarded write waited for a stalled disk past its deadline. In seed 1607 a backup overlooked a store
-/// that had missed a split. In seed 1615 a replica that had been resynced applied a forwarded retry again.
+/// that had missed a split. A forwarded retry was applied again by a replica that had been resynced in seed 1615,
+/// and by one that lagged behind a switch in seed 1775.
 #[test]
 fn seeds_with_placement_that_once_failed_pass() {
-    for seed in [1541, 1607, 1615] {
+    for seed in [1541, 1607, 1615, 1775] {
         let options = placement::Options { fault_s: 10, ..placement::Options::new(seed) };
         let violations = placement::run(&options).unwrap().violations;
         assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
