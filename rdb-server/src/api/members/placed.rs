@@ -47,7 +47,7 @@ impl View {
             if has_quorum && (down.is_empty() || (live + added) * 2 > others.len() + added) {
                 continue;
             }
-            if self.can_drop(plan, store) {
+            if self.can_drop(plan, is_lost.then_some(store)) {
                 dropped.push(plan.id);
                 continue;
             }
@@ -76,9 +76,9 @@ impl View {
         Ok(dropped)
     }
 
-    /// Whether dropping a region loses nothing, except on `store`. A replica that has yet to apply a split still holds
+    /// Whether dropping a region loses nothing, except on a `lost` store. A replica that has yet to apply a split still holds
     /// the child's eventual writes.
-    fn can_drop(&self, plan: &RegionPlan, store: StoreId) -> bool {
+    fn can_drop(&self, plan: &RegionPlan, lost: Option<StoreId>) -> bool {
         let region = RegionId(plan.id);
         let has_applied_splits = |holder: &StoreId| {
             let status = self.statuses.get(holder).and_then(|status| status.as_ref().ok());
@@ -89,7 +89,8 @@ impl View {
         let holders = self.tables.holders(region);
         let mut shared = children.flat_map(|child| self.tables.holders(RegionId(child.id)));
         self.tables.is_unused(region)
-            && shared.all(|it| it == store || !holders.contains(&it) || has_applied_splits(&it))
+            && shared
+                .all(|it| Some(it) == lost || !holders.contains(&it) || has_applied_splits(&it))
     }
 
     fn describe_region(&self, plan: &RegionPlan) -> String {
@@ -263,7 +264,8 @@ mod tests {
             let parent =
                 RegionPlan { min_index: split_index, ..tables.plans[&RegionId(3)].clone() };
             tables.plans.insert(RegionId(4), RegionPlan { id: 4, home_id: 3, ..parent.clone() });
-            assert_eq!(view.can_drop(&parent, store(7)), can_drop);
+            assert_eq!(view.can_drop(&parent, Some(store(7))), can_drop);
+            assert!(!view.can_drop(&parent, None), "store 7 has not shown that it applied it");
         }
     }
 
