@@ -62,8 +62,10 @@ use writer::Job;
 
 /// The capacity of the writer's queue. Client writes are also limited by operations and bytes, and pushes by bytes.
 const QUEUE_CAPACITY: usize = 4096;
-/// The interval between a sleeping replica's polls and maintenance passes. A replica that answers them counts as responsive.
+/// The interval between a sleeping replica's polls, and its maintenance passes while it has work. A replica that answers them counts as responsive.
 const ASLEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// Sleeping replicas poll at multiples of this, so that a store sends many polls in one write.
+const POLL_SLOT_MS: u64 = 250;
 /// The size limit of a conflict log page. A page may exceed it by one row.
 const CONFLICT_PAGE_BYTES: usize = 256 << 10;
 /// The maximum number of rows scanned for one page.

@@ -7,7 +7,7 @@
 //!
 //! Invariant: only synced entries are read.
 
-use super::{ASLEEP_INTERVAL, Shared, report_from_wire};
+use super::{ASLEEP_INTERVAL, POLL_SLOT_MS, Shared, report_from_wire};
 use crate::peer::corruption::ReadKind;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -61,16 +61,17 @@ pub(super) async fn run(shared: Arc<Shared>, to: StoreId) {
     let mut synced = shared.synced.subscribe();
     let mut in_flight: FuturesUnordered<BoxFuture<'static, Completion>> = FuturesUnordered::new();
     let (mut is_polling, mut next_poll_at) = (false, Instant::now());
-    let mut pacer = shared.core.sleep.pacer();
+    let (mut pacer, mut slot_offset) = (shared.core.sleep.pacer(), Duration::ZERO);
     loop {
         let now = Instant::now();
         let poll_at = match shared.core.sleep.is_asleep() {
-            true => next_poll_at + (ASLEEP_INTERVAL - REPORT_INTERVAL),
+            true => next_poll_at + (ASLEEP_INTERVAL - REPORT_INTERVAL) - slot_offset,
             false => next_poll_at,
         };
         if !is_polling && now >= poll_at {
             in_flight.push(link.poll_reports());
             is_polling = true;
+            slot_offset = Duration::from_millis(shared.core.clock.unix_ms() % POLL_SLOT_MS);
         }
         link.paused_until.take_if(|until| now >= *until);
         while link.may_push()

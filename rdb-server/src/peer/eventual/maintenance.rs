@@ -74,7 +74,9 @@ pub(super) async fn run(shared: Arc<Shared>) {
             }
         }
         if pacer.was_asleep() {
-            asleep_delay = until_next_expiry(&shared, served).clamp(POLL_INTERVAL, ASLEEP_INTERVAL);
+            let is_idle = served.keys().all(|namespace| worker.is_at_rest(*namespace));
+            let longest = if is_idle { DORMANT_INTERVAL } else { ASLEEP_INTERVAL };
+            asleep_delay = until_next_expiry(&shared, served).clamp(POLL_INTERVAL, longest);
         }
     }
 }
@@ -102,6 +104,15 @@ struct MaintenanceWorker {
 }
 
 impl MaintenanceWorker {
+    /// Whether there is nothing to collect, sweep or fetch. A push would wake the replica.
+    fn is_at_rest(&self, namespace: NamespaceId) -> bool {
+        let (state, reports) = (self.shared.state(namespace), &self.shared.reports);
+        state.causally_stable.covers(&state.vector)
+            && state.partial.is_empty()
+            && state.unswept_rows == 0
+            && reports.lock().has_caught_up(namespace, Instant::now())
+    }
+
     /// Ensures that one sender runs for each other replica.
     fn start_links(&mut self, others: &BTreeSet<StoreId>) {
         self.links.retain(|_, link| !link.is_finished());
