@@ -9,7 +9,7 @@
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build release install uninstall up down demo test verify fix bench bench-heal openapi api-check upgrade-check
-.PHONY: sim sim-build sim-three sim-others sim-bugs sim-placement sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
+.PHONY: sim sim-build sim-three sim-others sim-bugs sim-placement sim-shards sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
 .PHONY: dist image image-test chart-test scale-test
 
 PREFIX ?= $(HOME)/.local
@@ -121,6 +121,9 @@ sim-bugs: sim-build ## check that the simulator catches every planted bug
 
 sim-placement: sim-build ## simulate nine stores whose regions move and split (SEEDS=100)
 	"$(bin)/rdb-sim" placement --seeds $(or $(SEEDS),100)
+
+sim-shards: sim-build ## the same, with namespaces that split by key (SEEDS=100)
+	"$(bin)/rdb-sim" placement --sharded --seeds $(or $(SEEDS),100)
 
 sim-search: sim-build ## simulate new seeds, continuing the last search (MINUTES=10)
 	"$(bin)/rdb-sim" search --state target/sim-next-seed --minutes $(or $(MINUTES),10)

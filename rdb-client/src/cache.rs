@@ -1,19 +1,18 @@
-//! Caches the modes, epochs and session tokens that receipts and errors report.
+//! Caches the modes, epochs and shards that receipts and errors report.
 //!
 //! Invariants:
 //! - A region's epoch only grows until it is evicted, and its mode is that of the highest epoch.
 //! - The client sends the lowest epoch of a namespace's known regions, so a region is never
 //!   considered stale for lagging behind another.
-//! - A session token drops a dependency only after a store has checked it.
 
 use crate::failure::Failure;
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
-use rdb_types::session::joined;
-use rdb_types::{Mode, Reason, SessionToken};
+use rdb_types::{Mode, Reason};
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 /// The maximum number of cached namespaces. Exceeding it clears the cache.
 const MAX_NAMESPACES: usize = 4096;
@@ -27,6 +26,8 @@ struct Namespace {
     /// The mode in the latest response whose epoch was not outdated.
     mode: Option<Mode>,
     regions: BTreeMap<u64, Region>,
+    /// The regions of a sharded namespace by their first keys, except the one that starts with the empty key.
+    shards: BTreeMap<Bytes, u64>,
 }
 
 /// The cached state of a namespace in one region.
@@ -41,6 +42,34 @@ impl ModeCache {
     pub(crate) fn record_receipt(&self, namespace: &str, receipt: &Receipt) {
         let mode = convert::mode(receipt.mode);
         self.record_epoch(namespace, receipt.region_id, receipt.epoch, mode);
+        if let Some(start) = receipt.shard_start.as_ref().filter(|start| !start.is_empty())
+            && self.shard_of(namespace, start) != Some(receipt.region_id)
+            && let Some(cached) = self.0.write().get_mut(namespace)
+        {
+            cached.shards.insert(Bytes::copy_from_slice(start), receipt.region_id);
+        }
+    }
+
+    /// Replaces the shards of a namespace that is in use.
+    pub(crate) fn record_shards(&self, namespace: &str, shards: BTreeMap<Bytes, u64>) {
+        if let Some(cached) = self.0.write().get_mut(namespace) {
+            cached.shards = shards;
+        }
+    }
+
+    /// The region that probably holds a key, unless that is the first of the namespace.
+    pub(crate) fn shard_of(&self, namespace: &str, key: &[u8]) -> Option<u64> {
+        let namespaces = self.0.read();
+        let mut before = namespaces
+            .get(namespace)?
+            .shards
+            .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        before.next_back().map(|(_, region)| *region)
+    }
+
+    /// The epoch of one region, if it is known.
+    pub(crate) fn epoch_of(&self, namespace: &str, region: u64) -> Option<u64> {
+        Some(self.0.read().get(namespace)?.regions.get(&region)?.epoch)
     }
 
     /// Records the mode and epoch that a rejection reports, if any.
@@ -159,73 +188,9 @@ impl ModeCache {
     }
 }
 
-/// The session tokens and newest versions of one session, per namespace.
-#[derive(Default)]
-pub(crate) struct SessionState(Mutex<BTreeMap<String, NamespaceSession>>);
-
-/// A session's state in one namespace.
-#[derive(Default)]
-struct NamespaceSession {
-    /// Session tokens by region id.
-    tokens: BTreeMap<u64, Bytes>,
-    /// The newest version that was read or written.
-    newest_version: u64,
-    /// The region that responded last, which will most likely serve the next request too.
-    last_region: u64,
-}
-
-impl SessionState {
-    /// Merges the session token of a receipt. `sent_token` is the token that the request carried, or empty.
-    pub(crate) fn record_receipt(&self, namespace: &str, receipt: &Receipt, sent_token: &[u8]) {
-        if receipt.session.is_empty() {
-            return;
-        }
-        let mut namespaces = self.0.lock();
-        let cached = namespaces.entry(namespace.to_owned()).or_default();
-        cached.last_region = receipt.region_id;
-        let token = cached.tokens.entry(receipt.region_id).or_default();
-        *token = joined(token, sent_token, &receipt.session);
-    }
-
-    /// Records a version that was read or written.
-    pub(crate) fn record_version(&self, namespace: &str, version: u64) {
-        if version > 0 {
-            let mut namespaces = self.0.lock();
-            let cached = namespaces.entry(namespace.to_owned()).or_default();
-            cached.newest_version = cached.newest_version.max(version);
-        }
-    }
-
-    /// The newest version that was read or written, or 0. The next write gets a newer version on any store.
-    pub(crate) fn newest_version(&self, namespace: &str) -> u64 {
-        self.0.lock().get(namespace).map_or(0, |cached| cached.newest_version)
-    }
-
-    /// Continues the session with the token `fresh`, after a write that `sent_token` depends on was quarantined.
-    pub(crate) fn replace_lost_token(&self, namespace: &str, sent_token: &[u8], fresh: &Bytes) {
-        let Some(region) = SessionToken::decode(fresh).map(|token| token.region().0) else {
-            return;
-        };
-        let mut namespaces = self.0.lock();
-        let cached = namespaces.entry(namespace.to_owned()).or_default();
-        let token = cached.tokens.entry(region).or_default();
-        *token = joined(token, sent_token, fresh);
-    }
-
-    /// The token for a read in `region`, or by default in the region that responded last. Empty if there is none.
-    pub(crate) fn token(&self, namespace: &str, region: Option<u64>) -> Bytes {
-        let namespaces = self.0.lock();
-        let cached = namespaces.get(namespace);
-        cached
-            .and_then(|cached| cached.tokens.get(&region.unwrap_or(cached.last_region)).cloned())
-            .unwrap_or_default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rdb_types::{Epoch, NamespaceId, RegionId, StoreId};
     use tonic::Code;
 
     fn receipt(mode: Mode, region_id: u64, epoch: u64) -> Receipt {
@@ -295,67 +260,5 @@ mod tests {
         cache.record_rejection("n", &ahead);
         assert!(cache.may_be_eventual("n"));
         assert_eq!(cache.seen_epoch("n"), 5);
-    }
-
-    fn token(epoch: u64) -> SessionToken {
-        SessionToken::new(RegionId(2), NamespaceId(5), Epoch(epoch))
-    }
-
-    fn token_after_seal(seal: u64, parts: &[(u64, u64)]) -> SessionToken {
-        let store = |id| StoreId::new(id).unwrap();
-        let vector = parts.iter().map(|(id, at)| (store(*id), *at)).collect();
-        token(seal + 1).with_writes(Epoch(seal), &vector)
-    }
-
-    fn receipt_with(token: &SessionToken) -> Receipt {
-        Receipt { session: token.encode(), ..receipt(Mode::Eventual, 2, 1) }
-    }
-
-    #[test]
-    fn session_merges_the_tokens_of_all_responses() {
-        let session = SessionState::default();
-        assert!(session.token("n", None).is_empty());
-        // Responses from two stores, each missing a write that the other has.
-        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(1, 9)])), b"");
-        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(1, 3), (2, 4)])), b"");
-        let merged = token_after_seal(0, &[(1, 9), (2, 4)]).encode();
-        assert_eq!(session.token("n", None), merged);
-        assert_eq!(session.token("n", Some(2)), merged);
-        assert!(session.token("n", Some(3)).is_empty());
-        assert!(session.token("other", None).is_empty());
-    }
-
-    #[test]
-    fn session_tracks_the_newest_version() {
-        let session = SessionState::default();
-        assert_eq!(session.newest_version("n"), 0);
-        for version in [7, 9, 0, 8] {
-            session.record_version("n", version);
-        }
-        assert_eq!((session.newest_version("n"), session.newest_version("other")), (9, 0));
-    }
-
-    #[test]
-    fn session_keeps_pre_switch_writes_until_a_store_checks_them() {
-        let session = SessionState::default();
-        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
-        // A later strong write keeps the dependency, because no store has checked the first write yet.
-        session.record_receipt("n", &receipt_with(&token(3).at_revision(1)), b"");
-        let sent_token = session.token("n", None);
-        assert!(SessionToken::decode(&sent_token).unwrap().writes(Epoch(0)).is_some());
-        session.record_receipt("n", &receipt_with(&token(3).at_revision(2)), &sent_token);
-        assert_eq!(session.token("n", None), token(3).at_revision(2).encode());
-    }
-
-    #[test]
-    fn session_keeps_other_dependencies_after_a_lost_write() {
-        let session = SessionState::default();
-        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
-        session.record_receipt("n", &receipt_with(&token(3).at_revision(4)), b"");
-        let sent_token = session.token("n", None);
-        // Meanwhile, another call of the session gets a response.
-        session.record_receipt("n", &receipt_with(&token(3).at_revision(6)), b"");
-        session.replace_lost_token("n", &sent_token, &token(3).at_revision(4).encode());
-        assert_eq!(session.token("n", None), token(3).at_revision(6).encode());
     }
 }

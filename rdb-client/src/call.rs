@@ -37,6 +37,8 @@ pub(crate) struct Call<'a> {
     pub(crate) operation: &'static str,
     /// Empty if the call does not concern a single namespace.
     pub(crate) namespace: &'a str,
+    /// In a sharded namespace, the region that probably holds the call's key.
+    pub(crate) shard: Option<u64>,
     pub(crate) idempotency: Idempotency,
     pub(crate) request_id: Option<Bytes>,
     /// An earlier call may have been sent under the same id.
@@ -73,6 +75,7 @@ impl<'a> Call<'a> {
         Call {
             operation,
             namespace,
+            shard: None,
             idempotency: Idempotency::Read,
             request_id: None,
             may_be_repeat: false,
@@ -92,6 +95,7 @@ impl<'a> Call<'a> {
         Call {
             operation,
             namespace,
+            shard: None,
             idempotency: Idempotency::Anonymous,
             request_id: None,
             may_be_repeat: false,
@@ -146,11 +150,15 @@ impl Client {
         let mut policy = options.retry.clone();
         policy.max_attempts = policy.max_attempts.filter(|_| !call.until_deadline);
         let (mut state, token_file) = (CallState::default(), self.cluster_pin().token_file());
+        // Each shard of a strong namespace has its own leader.
+        let shard = call.shard.filter(|_| !self.cache().is_eventual(call.namespace));
+        let shard = shard.map(|region| shard_route(call.namespace, region));
+        let route = shard.as_deref().unwrap_or(call.namespace);
         loop {
             let began = Instant::now();
             let (position, node) = match state.required_endpoint.take() {
                 Some(endpoint) => endpoint,
-                None => self.route(call.namespace, &state.tried, began),
+                None => self.route(route, &state.tried, began),
             };
             state.attempts += 1;
             let params = AttemptParams {
@@ -168,7 +176,7 @@ impl Client {
                         }
                         if state.attempts > 1 {
                             tracing::Span::current().record("attempts", state.attempts);
-                            self.endpoints().prefer(call.namespace, position);
+                            self.endpoints().prefer(route, position);
                         }
                         self.discover_if_due(&node);
                         return Ok(());
@@ -214,7 +222,7 @@ impl Client {
             if failure.is_network() || hangs {
                 node.mark_failed(now);
             } else if !eventual {
-                follow_leader(self.endpoints(), call.namespace, &failure, &mut state.tried);
+                follow_leader(self.endpoints(), route, &failure, &mut state.tried);
             }
             let awaits_token = failure.code == Code::Unauthenticated
                 && token_file.is_some_and(TokenFile::record_rejected);
@@ -257,7 +265,7 @@ impl Client {
             }
             // Computed before the sleep. A mode that other calls learn during the backoff does not make a retry
             // elsewhere safe.
-            state.only_epoch = self.only_epoch(call.namespace, &state);
+            state.only_epoch = self.only_epoch(&call, &state);
             state.is_blind_retry = !state.maybe_applied.is_empty() && !state.eventual;
             if !wait.is_zero() {
                 sleep(wait).await;
@@ -323,10 +331,12 @@ impl Client {
         }
     }
 
-    fn only_epoch(&self, namespace: &str, state: &CallState) -> u64 {
+    fn only_epoch(&self, call: &Call<'_>, state: &CallState) -> u64 {
+        let namespace = call.namespace;
+        let own = call.shard.and_then(|region| self.cache().epoch_of(namespace, region));
         match state.maybe_applied.is_empty() || self.cache().may_be_eventual(namespace) {
             true => 0,
-            false => self.cache().common_epoch(namespace),
+            false => own.unwrap_or_else(|| self.cache().common_epoch(namespace)),
         }
     }
 }
@@ -449,6 +459,11 @@ fn strip_not_applied(message: &str) -> String {
     ["; ", " and ", ". "].iter().fold(message.to_owned(), |text, separator| {
         text.replace(&format!("{separator}{NOT_APPLIED}"), "")
     })
+}
+
+/// The name under which a shard's preferred endpoint is kept.
+pub(crate) fn shard_route(namespace: &str, region: u64) -> String {
+    format!("{namespace}#{region}")
 }
 
 /// Routes the next attempt to the leader, if the error names one that is a known endpoint.

@@ -1,7 +1,7 @@
 //! [`Client`] and the state that its clones share. Other modules add its operations.
 
 use crate::address::parse;
-use crate::cache::{ModeCache, SessionState};
+use crate::cache::ModeCache;
 use crate::cluster_id::ClusterPin;
 use crate::credentials::Credentials;
 use crate::dial::{Dial, Tcp};
@@ -11,6 +11,7 @@ use crate::error::ClientError;
 use crate::failure::Failure;
 use crate::node::Node;
 use crate::options::{ClientOptions, ReadOptions};
+use crate::session::{Scope, SessionState};
 use rdb_proto::kv;
 use std::fmt;
 use std::sync::atomic::AtomicBool;
@@ -160,24 +161,24 @@ impl Client {
     /// If a mode switch quarantined writes that the session has seen, one read fails with
     /// `SESSION_LOST`. The session then continues without them.
     ///
-    /// A scan over several regions has these guarantees only in the region that last served the
-    /// session. A token in [`ReadOptions::session`] overrides the session's token.
+    /// A scan over several regions of a namespace that is not sharded has these guarantees only in the
+    /// region that last served the session. A token in [`ReadOptions::session`] overrides the session's token.
     pub fn session(&self) -> Client {
         Client { session: Some(Arc::default()), ..self.clone() }
     }
 
-    /// Encodes read options, with the session's token for `region`, or by default for the region that responded last.
+    /// Encodes read options, with the session's token for `scope`.
     pub(crate) fn read_options_with_session(
         &self,
         namespace: &str,
         read: &ReadOptions,
-        region: Option<u64>,
+        scope: Scope<'_>,
     ) -> kv::ReadOptions {
         let mut wire = read.to_wire();
         if wire.session.is_empty()
             && let Some(session) = &self.session
         {
-            wire.session = session.token(namespace, region);
+            wire.session = session.token(namespace, scope);
         }
         wire
     }

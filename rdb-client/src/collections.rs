@@ -7,6 +7,7 @@ use crate::cluster_id::PinnedChannel;
 use crate::error::ClientError;
 use crate::failure::Failure;
 use crate::options::{ReadOptions, WriteOptions};
+use crate::session::Scope;
 use bytes::Bytes;
 use rdb_proto::collections::collections_client::CollectionsClient;
 use rdb_proto::collections::{
@@ -67,11 +68,12 @@ impl Client {
         key: impl Into<Bytes>,
         options: PageOptions,
     ) -> Result<ReadResponse, ClientError> {
-        let mut asked = self.read_options_with_session(namespace, &options.read, None);
+        let key = key.into();
+        let mut asked = self.read_options_with_session(namespace, &options.read, Scope::Key(&key));
         asked.seen_epoch = asked.seen_epoch.max(self.cache().seen_epoch(namespace));
         let request = ReadRequest {
             namespace: namespace.to_owned(),
-            key: key.into(),
+            key,
             cursor: options.cursor,
             limit: options.limit,
             read: Some(asked.clone()),
@@ -99,7 +101,7 @@ impl Client {
         let request = ExportRequest {
             namespace: namespace.to_owned(),
             prefix: prefix.into(),
-            read: Some(self.read_options_with_session(namespace, &read, None)),
+            read: Some(self.read_options_with_session(namespace, &read, Scope::Range(&[], &[]))),
         };
         let call = Call::read(EXPORT, namespace, read.timeout);
         let pages = self.call_service(call, connect, request, |mut client, request| async move {

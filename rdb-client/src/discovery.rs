@@ -7,6 +7,7 @@
 mod follower;
 
 use crate::batch::MAX_ANSWER_BYTES;
+use crate::call::shard_route;
 use crate::client::{Client, with_deadline};
 use crate::error::ErrorKind;
 use crate::failure::Failure;
@@ -18,7 +19,7 @@ use futures::stream::FuturesUnordered;
 use rdb_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, admin_client::AdminClient};
 use rdb_proto::kv::{self, kv_client::KvClient};
 use rdb_proto::raft::planned_replica::Role;
-use rdb_proto::raft::{MemberState, NamespaceRow};
+use rdb_proto::raft::{MemberState, NamespaceRow, Shard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +59,9 @@ impl Client {
         let reached = futures::future::join_all(reached).await;
         let positions: BTreeMap<String, usize> = reached.into_iter().flatten().collect();
         let deadline = Instant::now() + TIMEOUT;
+        for (namespace, shards) in topology.shards {
+            self.cache().record_shards(&namespace, shards);
+        }
         for (namespace, address) in topology.leaders {
             if let Some(position) = positions.get(&address)
                 && !self.cache().is_eventual(&namespace)
@@ -212,8 +216,10 @@ async fn probe(
 struct Topology {
     /// The stores that the responding store can reach.
     addresses: Vec<String>,
-    /// Namespace -> address of the store that leads its (first) region.
+    /// Namespace, or route of a shard -> address of the store that leads its (first) region.
     leaders: BTreeMap<String, String>,
+    /// Namespace -> the first keys of its further shards -> their regions.
+    shards: BTreeMap<String, BTreeMap<Bytes, u64>>,
 }
 
 fn topology_of(status: &ClusterStatusResponse) -> Topology {
@@ -253,13 +259,26 @@ fn topology_of(status: &ClusterStatusResponse) -> Topology {
         })?;
         reported(region.id).cloned()
     };
-    let leaders = status
-        .namespaces
-        .iter()
-        .filter(|row| !row.deleted)
-        .filter_map(|row| Some((row.name.clone(), leader_of(row)?)))
-        .collect();
-    Topology { addresses: addresses.values().cloned().collect(), leaders }
+    let mut topology =
+        Topology { addresses: addresses.values().cloned().collect(), ..Topology::default() };
+    for root in status.namespaces.iter().filter(|row| !row.deleted) {
+        let name = &root.name;
+        topology.leaders.extend(leader_of(root).map(|leader| (name.clone(), leader)));
+        let is_own = |shard: &&Shard| shard.root_id == root.id && !shard.is_pending;
+        for row in status.shards.iter().filter(|_| root.shard.is_some()) {
+            if let Some(shard) = row.shard.as_ref().filter(is_own) {
+                topology
+                    .shards
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(shard.start.clone(), row.region_id);
+                topology.leaders.extend(
+                    leader_of(row).map(|leader| (shard_route(name, row.region_id), leader)),
+                );
+            }
+        }
+    }
+    topology
 }
 
 #[cfg(test)]

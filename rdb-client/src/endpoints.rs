@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 /// Discovery adds no endpoints once the list has this many.
 const MAX_ENDPOINTS: usize = 128;
-/// The maximum number of namespaces with a preferred endpoint. Exceeding it clears all preferences.
-const MAX_NAMESPACES: usize = 4096;
+/// The maximum number of namespaces and shards with a preferred endpoint. Exceeding it clears all preferences.
+const MAX_NAMESPACES: usize = 16_384;
 /// The latency assumed for an unmeasured endpoint. It ranks after measured endpoints and before unfit ones.
 const UNMEASURED: Duration = Duration::from_secs(3600);
 

@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use crate::node::Node;
 use crate::options::{Change, PutOptions, ReadOptions, WriteOptions};
 use crate::retry::Idempotency;
+use crate::session::Scope;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rdb_proto::kv::{
@@ -31,7 +32,7 @@ impl Client {
         read: ReadOptions,
     ) -> Result<kv::GetResponse, ClientError> {
         let key = key.into();
-        let mut options = self.read_options_with_session(namespace, &read, None);
+        let mut options = self.read_options_with_session(namespace, &read, Scope::Key(&key));
         loop {
             let request = kv::GetRequest {
                 namespace: namespace.to_owned(),
@@ -47,7 +48,8 @@ impl Client {
             let answer = self.handle_session_lost(namespace, &options, answer)?;
             // Only the response reveals the key's region. The session may have seen more of that region than the
             // response reflects.
-            let region = answer.receipt.as_ref().map(|receipt| receipt.region_id);
+            let region =
+                answer.receipt.as_ref().map_or(Scope::Key(&key), |it| Scope::Region(it.region_id));
             let required_options = self.read_options_with_session(namespace, &read, region);
             if self.satisfies_session(answer.receipt.as_ref(), &options, &required_options) {
                 self.record_read_receipt(namespace, answer.receipt.as_ref(), &options);
@@ -188,7 +190,12 @@ impl Client {
         op: Op,
         extract_response: fn(Answer) -> Option<T>,
     ) -> Result<T, ClientError> {
-        let call = Call { expects_prompt_response: true, ..call };
+        let (Op::Get(kv::GetRequest { key, .. })
+        | Op::Put(kv::PutRequest { key, .. })
+        | Op::Delete(kv::DeleteRequest { key, .. })
+        | Op::CompareAndSwap(kv::CompareAndSwapRequest { key, .. })) = &op;
+        let shard = self.cache().shard_of(call.namespace, key);
+        let call = Call { expects_prompt_response: true, shard, ..call };
         self.with_usable_id(call, |call| {
             let mut op = op.clone();
             set_request_id(&mut op, &call.request_id.clone().unwrap_or_default());

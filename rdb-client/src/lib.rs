@@ -52,6 +52,7 @@ mod placement;
 mod retry;
 mod scan;
 mod scrub;
+mod session;
 mod slow_log;
 mod switching;
 mod tokens;

@@ -150,6 +150,7 @@ impl Client {
             mode: mode.map_or(kv::Mode::Unspecified as i32, convert::mode_to_wire),
             policies,
             replicas,
+            sharded: false,
         };
         self.create_namespace_from(request).await
     }

@@ -5,11 +5,13 @@ use crate::call::Call;
 use crate::client::Client;
 use crate::cluster_id::PinnedChannel;
 use crate::error::ClientError;
+use bytes::Bytes;
 use rdb_proto::placement::placement_client::PlacementClient;
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
     MoveReplicaRequest, MoveReplicaResponse, SetPlacementPausedRequest, SetPlacementPausedResponse,
-    SetReplicasRequest, SetReplicasResponse,
+    SetReplicasRequest, SetReplicasResponse, ShardNamespaceRequest, ShardNamespaceResponse,
+    SplitNamespaceRequest, SplitNamespaceResponse,
 };
 
 fn connect(channel: PinnedChannel) -> PlacementClient<PinnedChannel> {
@@ -53,6 +55,35 @@ impl Client {
         let request = SetReplicasRequest { namespace: namespace.to_owned(), replicas, dry_run };
         self.call_service(call, connect, request, |mut client, request| async move {
             client.set_replicas(request).await
+        })
+        .await
+    }
+
+    /// Lets a namespace split by key range, which cannot be undone. With `dry_run`, only reports the recent operations that
+    /// would then fail.
+    pub async fn shard_namespace(
+        &self,
+        namespace: &str,
+        dry_run: bool,
+    ) -> Result<ShardNamespaceResponse, ClientError> {
+        let call = Call::declaration("sharding a namespace", namespace);
+        let request = ShardNamespaceRequest { namespace: namespace.to_owned(), dry_run };
+        self.call_service(call, connect, request, |mut client, request| async move {
+            client.shard_namespace(request).await
+        })
+        .await
+    }
+
+    /// Starts to split a sharded namespace at a key's group, and waits up to a second. Repeat it until `is_finished`.
+    pub async fn split_namespace(
+        &self,
+        namespace: &str,
+        key: impl Into<Bytes>,
+    ) -> Result<SplitNamespaceResponse, ClientError> {
+        let call = Call::declaration("splitting a namespace", namespace);
+        let request = SplitNamespaceRequest { namespace: namespace.to_owned(), key: key.into() };
+        self.call_service(call, connect, request, |mut client, request| async move {
+            client.split_namespace(request).await
         })
         .await
     }

@@ -11,6 +11,7 @@ use crate::error::ClientError;
 use crate::failure::Failure;
 use crate::node::Node;
 use crate::options::ScanOptions;
+use crate::session::Scope;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::Stream;
 use futures::stream::{self, StreamExt};
@@ -91,7 +92,7 @@ pub struct Scanner {
 impl Scanner {
     /// Makes the scan of a strong namespace fail, instead of resuming, once it has returned a page.
     /// The store then allows 10 minutes to read each page. An eventual namespace has no
-    /// transactions, so its scan still resumes.
+    /// transactions, so its scan still resumes. A sharded one has a snapshot for each region: use [`Client::export`].
     #[must_use]
     pub fn single_snapshot(mut self) -> Scanner {
         self.single_snapshot = true;
@@ -155,8 +156,12 @@ impl Scanner {
                 }
             }
         }
-        let read =
-            self.client.read_options_with_session(&self.cursor.namespace, &self.options.read, None);
+        let Cursor { namespace, start, end, .. } = &self.cursor;
+        let read = self.client.read_options_with_session(
+            namespace,
+            &self.options.read,
+            Scope::Range(start, end),
+        );
         self.sent_options.clone_from(&read);
         let request = kv::ScanRequest {
             knows_types: self.knows_types,

@@ -5,6 +5,7 @@ use crate::call::{Call, LONGEST_TIMEOUT, random_fraction};
 use crate::client::{Client, with_deadline};
 use crate::error::{ClientError, ErrorKind};
 use crate::options::{ReadOptions, ScanOptions, WriteOptions};
+use crate::session::Scope;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use rdb_proto::kv::kv_client::KvClient;
@@ -44,9 +45,13 @@ impl Client {
             true => self.identified("transaction", namespace, options),
             false => Call::read("transaction", namespace, options.timeout),
         };
+        let (key, _) = request.bounds();
+        let call = Call { shard: self.cache().shard_of(namespace, &key), ..call };
         let read = match call.idempotency.is_write() {
             true => kv::ReadOptions::default(),
-            false => self.read_options_with_session(namespace, &ReadOptions::default(), None),
+            false => {
+                self.read_options_with_session(namespace, &ReadOptions::default(), Scope::Key(&key))
+            }
         };
         let request = &TxnRequest {
             namespace: namespace.to_owned(),

@@ -37,7 +37,8 @@ impl Client {
     /// An eventual namespace may repeat events after a failover.
     ///
     /// `COMPACTED` means that no store retains all the requested changes. To recover, scan and then
-    /// watch from the token in the first page's receipt. Later pages can have newer tokens.
+    /// watch from the token in the first page's receipt. Later pages can have newer tokens. In a sharded
+    /// namespace, only the last page of an uninterrupted scan has a token for all regions.
     ///
     /// Once established, a watch tries to reconnect until its timeout, regardless of
     /// [`crate::ClientOptions::wait_for_ready`] and [`crate::RetryPolicy::max_attempts`].

@@ -110,6 +110,8 @@ interface RegionPlacement {
   state: string;
   unavailable: number[];
   pending: string[];
+  requests: string;
+  range?: { start?: string; start_base64?: string; end?: string; end_base64?: string };
 }
 
 interface NamespaceStatus {
@@ -129,6 +131,7 @@ interface Namespace {
   keys: string;
   bytes: string;
   replicas: number | "all";
+  sharded: boolean;
   policies: { durability: string; max_lag_ms: string; ttl_ms: string; conflict_log_bytes: string; atomics: string };
   quota: { max_bytes: string; max_keys: string; max_rate: string };
 }
@@ -277,6 +280,8 @@ interface NamedRow {
   name: string;
   cells: Child[];
   isUrgent?: boolean;
+  /** Sorts before the name. */
+  position?: number;
 }
 
 interface Sample {

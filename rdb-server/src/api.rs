@@ -51,6 +51,7 @@ pub(crate) mod redis;
 mod replication;
 mod restore;
 mod scrub;
+mod sharding;
 mod slow;
 mod tokens;
 mod usage;
@@ -221,6 +222,12 @@ impl Api {
     ) -> Result<(Principal, Instant), Error> {
         tracing::trace!(caller = ?context.caller, operation = call.operation.name(), namespace = call.namespace, "request");
         let principal = self.access.authorize(context, call)?;
+        // Only a store may address a shard.
+        if let Some(name) =
+            call.namespace.filter(|it| it.contains(rdb_region::meta::shards::SEPARATOR))
+        {
+            namespaces::explicit_name(name)?;
+        }
         Ok((principal, self.start(context, call.operation)?))
     }
 

@@ -68,7 +68,7 @@ pub mod json {
     pub use crate::frontend::http::types::events::{ClusterEvent, parse_time};
     pub use crate::frontend::http::types::kv::{Change, Entry, Receipt};
     pub use crate::frontend::http::types::members::Member;
-    pub use crate::frontend::http::types::modes::{ModeChange, NamespaceMode, Plan};
+    pub use crate::frontend::http::types::modes::{ModeChange, NamespaceMode, Plan, Usage};
     pub use crate::frontend::http::types::namespaces::Namespace;
     pub use crate::frontend::http::types::regions::RegionPlacement;
     pub use crate::frontend::http::types::txn::{parse as parse_txn, render as render_txn};

@@ -61,6 +61,12 @@ impl Namespaces {
         (!self.regions.has_dropped(row)).then(|| row.clone())
     }
 
+    /// Returns `None` unless the text is a shard's address.
+    fn shard_at(&self, address: &str) -> Option<Result<NamespaceRow, Error>> {
+        let (name, _) = address.split_once(meta::shards::SEPARATOR)?;
+        Some(self.tables().namespace(address).cloned().ok_or_else(|| meta::not_found(name)))
+    }
+
     /// The cluster metadata as applied on this store.
     pub fn tables(&self) -> Arc<MetaState> {
         let metadata = self.regions.get(RegionId::META).and_then(|meta| meta.metadata());
@@ -89,28 +95,32 @@ impl Namespaces {
     /// The names and policies of all namespaces, from the local metadata.
     pub fn policies(&self) -> BTreeMap<NamespaceId, (String, Policies)> {
         let tables = self.tables();
-        let rows = tables.namespaces.iter().filter(|(_, row)| !row.deleted);
-        rows.filter_map(|(id, row)| {
-            let policies = convert::policies(row.policies.as_ref()).ok()?;
-            Some((*id, (row.name.clone(), policies)))
-        })
-        .collect()
+        tables
+            .rows()
+            .filter(|row| !row.deleted)
+            .filter_map(|row| {
+                let policies = convert::policies(row.policies.as_ref()).ok()?;
+                Some((NamespaceId(row.id), (row.name.clone(), policies)))
+            })
+            .collect()
     }
 
     /// The desired mode of every namespace, from the local metadata.
     pub fn desired_state(&self) -> BTreeMap<NamespaceId, DesiredMode> {
         let tables = self.tables();
-        let rows = tables.namespaces.iter().filter(|(_, row)| !row.deleted);
-        rows.filter_map(|(id, row)| {
-            let missing = row.accept_missing.iter();
-            let desired = DesiredMode {
-                target: convert::mode(row.target)?,
-                attempt: row.attempt,
-                accept_missing: missing.filter_map(|id| StoreId::new(u64::from(*id))).collect(),
-            };
-            Some((*id, desired))
-        })
-        .collect()
+        tables
+            .rows()
+            .filter(|row| !row.deleted)
+            .filter_map(|row| {
+                let missing = row.accept_missing.iter();
+                let desired = DesiredMode {
+                    target: convert::mode(row.target)?,
+                    attempt: row.attempt,
+                    accept_missing: missing.filter_map(|id| StoreId::new(u64::from(*id))).collect(),
+                };
+                Some((NamespaceId(row.id), desired))
+            })
+            .collect()
     }
 
     /// The applied index of the metadata, for [`Namespaces::changed`].
@@ -181,6 +191,9 @@ impl Namespaces {
 
     /// Finds the namespace of a read, or fails with `NAMESPACE_NOT_FOUND`.
     pub async fn find(&self, name: &str, deadline: Instant) -> Result<NamespaceRow, Error> {
+        if let Some(shard) = self.shard_at(name) {
+            return shard;
+        }
         let name = Self::parse(name)?;
         if let Some(row) = self.local_row(&name) {
             return Ok(row);
@@ -197,6 +210,9 @@ impl Namespaces {
     /// # Errors
     /// The namespace does not exist, or this store cannot know yet.
     pub(crate) fn find_local(&self, name: &str) -> Result<NamespaceRow, Error> {
+        if let Some(shard) = self.shard_at(name) {
+            return shard;
+        }
         let name = Self::parse(name)?;
         if let Some(row) = self.local_row(&name) {
             return Ok(row);
@@ -220,6 +236,9 @@ impl Namespaces {
         stores_value: impl Fn(WriteRules) -> bool,
         deadline: Instant,
     ) -> Result<Lookup, Error> {
+        if let Some(shard) = self.shard_at(name) {
+            return shard.map(Lookup::Found);
+        }
         let parsed = Self::parse(name)?;
         if let Some(row) = self.local_row(&parsed) {
             return Ok(Lookup::Found(row));
@@ -406,7 +425,7 @@ impl Namespaces {
         if convert::atomics(create.policies.as_ref()) == Atomics::Local {
             self.require_local_atomics(deadline).await?;
         }
-        if create.replicas.is_some_and(|replicas| replicas != placement::ALL) {
+        if create.sharded || create.replicas.is_some_and(|replicas| replicas != placement::ALL) {
             // An older replica would ignore the field, and create the namespace.
             let tables = self.refresh(deadline).await;
             let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;

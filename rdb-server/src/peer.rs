@@ -65,6 +65,7 @@ use reads::{ReadCore, Reads};
 use snapshot_server::ServedSnapshot;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use strong::{Proposer, StrongCore, StrongQueue, StrongSettings};
 use switch::driver::{self, DriverCore, Progress};
@@ -151,6 +152,8 @@ pub struct Peer {
     /// Snapshots in flight to other replicas. The log is retained for them.
     snapshots_in_flight: InFlightSnapshots,
     progress: Progress,
+    /// The reads and writes that this replica has answered.
+    pub(crate) requests: AtomicU64,
     /// While this replica leads: what each store's membership change is waiting for.
     member_waits: Mutex<BTreeMap<StoreId, String>>,
     served_snapshots: tokio::sync::Mutex<BTreeMap<StoreId, ServedSnapshot>>,
@@ -252,6 +255,7 @@ impl Peer {
             view,
             contacts: context.contacts.clone(),
             commits: Mutex::default(),
+            requests: AtomicU64::new(0),
             corruption,
             snapshots_in_flight,
             progress: Progress::default(),

@@ -394,8 +394,7 @@ impl PeerHandler for PeerManager {
             return answer.unwrap_or_else(|| Box::pin(not_ready));
         }
         if let peer_request::Body::Scrub(poll) = &request {
-            let progress =
-                self.scrubs.poll(&self.context, poll, |range| self.peers_of_range(range));
+            let progress = self.scrubs.poll(&self.context, poll, |id| self.peers_of_shards(id));
             return Box::pin(async move { progress.map(peer_response::Body::Scrub) });
         }
         self.dispatch(from, region, request, timeout)

@@ -2,7 +2,8 @@
 //!
 //! A request uses one barrier for all its reads, and one queue entry for all its writes to a region. [`scan`] and
 //! [`pages`] serve scans, [`snapshot`] reads of several keys, [`watch`] watches, and [`mod@write`] writes. [`absent`]
-//! answers writes that need no namespace. [`mod@forward`] sends a request to another store if this one has no replica.
+//! answers writes that need no namespace. [`shards`] divides a request by key.
+//! [`mod@forward`] sends a request to another store if this one has no replica.
 //!
 //! The router is protocol-neutral and expects decoded, validated requests. It knows a region only through
 //! [`crate::region`], which checks modes, epochs and sessions.
@@ -12,11 +13,13 @@ mod forward;
 mod one_time;
 mod pages;
 mod scan;
+mod shards;
 mod snapshot;
 mod watch;
 mod write;
 
 pub(crate) use pages::{PageTimeout, Pages};
+pub(crate) use shards::{give_up, is_divided, is_out_of_range};
 
 use crate::namespace::Namespaces;
 use crate::peer::admission::{AdmissionLimiter, AdmissionPermit};
@@ -29,7 +32,9 @@ use rdb_proto::raft::forward::{self as wire, Request};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_types::{GlobalKey, NamespaceId, Reason, Record, StoreId};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -63,11 +68,16 @@ pub struct Router {
     scans: Arc<Semaphore>,
     reads: AdmissionLimiter,
     affinities: Arc<forward::Affinities>,
+    /// The pending shards that are known to exist.
+    born: Arc<parking_lot::Mutex<BTreeSet<u32>>>,
 }
 
 /// Limit on the value bytes in one response, exceeded by at most one value. A 1 MB request can name keys that hold 100
 /// GB.
 const MAX_RESPONSE_VALUE_BYTES: usize = 32 << 20;
+
+/// One request reads this many shards at a time.
+const CONCURRENT_READS: usize = 8;
 
 /// Whether the error says that a region has dropped the namespace.
 fn is_namespace_dropped(error: &Error) -> bool {
@@ -92,6 +102,7 @@ impl Router {
             me,
             reads: AdmissionLimiter::new(regions.context().max_inflight),
             affinities: Arc::new(forward::Affinities::load(regions.context())),
+            born: Arc::default(),
             regions,
             namespaces,
             scans: Arc::new(Semaphore::new(scan::MAX_SCANS)),
@@ -106,6 +117,12 @@ impl Router {
     /// The current time by this store's clock.
     pub fn unix_ms(&self) -> u64 {
         self.regions.context().clock.unix_ms()
+    }
+
+    /// The deadline of a step that a long request starts now.
+    pub(crate) fn default_deadline(&self) -> Instant {
+        let timeout = self.regions.context().config.load().consistency.request_timeout;
+        Instant::now() + timeout.min(crate::api::MAX_TIMEOUT)
     }
 
     /// The route table.
@@ -130,6 +147,11 @@ impl Router {
             Ok(slots) => slots,
             Err(error) => return reads.iter().map(|_| Err(error.clone())).collect(),
         };
+        for read in reads.iter().filter(|read| !read.options.session.is_empty()) {
+            if let Err(error) = Box::pin(self.learn_shards(&read.options.session, deadline)).await {
+                return vec![Err(error); reads.len()];
+            }
+        }
         let local_only = reads.iter().all(|read| is_stale(&read.options));
         let row = if local_only {
             self.namespaces.find_local(namespace)
@@ -143,18 +165,54 @@ impl Router {
                 return reads.iter().map(|_| Err(error.clone())).collect();
             }
         };
+        let mut answers = match is_divided(namespace, &row) {
+            true => Box::pin(self.read_shards(&row, reads, deadline)).await,
+            false => self.read_shard(&row, reads, deadline).await,
+        };
+        answers
+            .iter_mut()
+            .filter_map(|it| it.as_mut().err())
+            .for_each(|it| *it = give_up(it.clone()));
+        self.map_recreated_errors(&row, answers, Error::without_outcome, deadline).await
+    }
+
+    async fn read_shards(
+        &self,
+        root: &NamespaceRow,
+        reads: Vec<Read>,
+        deadline: Instant,
+    ) -> Vec<Result<Found, Error>> {
+        let bytes = &AtomicUsize::new(0);
+        let read = |shard, reads: Vec<Read>| async move {
+            if bytes.load(Ordering::Relaxed) >= MAX_RESPONSE_VALUE_BYTES {
+                return vec![Err(response_too_large()); reads.len()];
+            }
+            let answers = self.read_shard(&shard, reads, deadline).await;
+            let values = answers.iter().flatten().filter_map(|found| found.record.as_ref());
+            bytes.fetch_add(values.map(|record| record.value.len()).sum(), Ordering::Relaxed);
+            answers
+        };
+        let reads = reads.into_iter().map(|read| (read.key.clone(), read)).collect();
+        self.divide(root, reads, (CONCURRENT_READS, deadline), read).await
+    }
+
+    async fn read_shard(
+        &self,
+        row: &NamespaceRow,
+        reads: Vec<Read>,
+        deadline: Instant,
+    ) -> Vec<Result<Found, Error>> {
         let is_served = |answers: &Vec<Result<Found, Error>>| {
             !answers.iter().any(|answer| answer.as_ref().is_err_and(is_moved))
         };
-        let local = match self.is_local(&row) {
-            true => Some(self.read_here(&row, &reads, deadline).await).filter(is_served),
+        let local = match self.is_local(row) {
+            true => Some(self.read_here(row, &reads, deadline).await).filter(is_served),
             false => None,
         };
-        let answers = match local {
+        match local {
             Some(answers) => answers,
-            None => Box::pin(self.forward_reads(&row, reads, deadline)).await,
-        };
-        self.map_recreated_errors(&row, answers, Error::without_outcome, deadline).await
+            None => Box::pin(self.forward_reads(row, reads, deadline)).await,
+        }
     }
 
     /// Counts reads against the store's limit.
@@ -231,7 +289,7 @@ impl Router {
         }
         let tables = self.namespaces.refresh(deadline).await.ok()?;
         let now = tables.namespace(&row.name)?;
-        (now.id != row.id).then(|| {
+        (now.id != rdb_region::meta::shards::root_id(row)).then(|| {
             Error::new(
                 Reason::NotReady,
                 format!(
@@ -286,6 +344,8 @@ impl Router {
         session: &[u8],
         deadline: Instant,
     ) -> Result<(), Error> {
+        self.learn_shards(session, deadline).await?;
+        let namespace = &self.address_of(namespace, &Bytes::copy_from_slice(key));
         // The write itself reports the namespace error, or creates the namespace.
         let Ok(row) = self.namespaces.find(namespace, deadline).await else {
             return Ok(());

@@ -14,8 +14,8 @@ use rdb_proto::raft::{PollScrub, ScrubProgress};
 use rdb_region::scrub::{Scrub, Step};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
-use rdb_storage::{Engine, KeyRange};
-use rdb_types::{GlobalKey, NamespaceId, Reason};
+use rdb_storage::Engine;
+use rdb_types::{NamespaceId, Reason};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -66,7 +66,7 @@ impl Scrubs {
         self: &Arc<Self>,
         context: &PeerContext,
         poll: &PollScrub,
-        peers_of: impl FnOnce(&KeyRange) -> Option<Vec<(Arc<Peer>, KeyRange)>>,
+        peers_of: impl FnOnce(NamespaceId) -> Vec<(Arc<Peer>, NamespaceId)>,
     ) -> Result<ScrubProgress, Error> {
         let namespace = NamespaceId(poll.namespace_id);
         let mut requests = self.requests.lock();
@@ -80,11 +80,8 @@ impl Scrubs {
             let text = "too many scrubs were requested from this store; try again later";
             return Err(Error::new(Reason::Overloaded, text).with("limit", MAX_REQUESTS));
         }
-        let range = KeyRange {
-            start: GlobalKey::namespace_start(namespace),
-            end: GlobalKey::namespace_end(namespace),
-        };
-        let peers = peers_of(&range).ok_or_else(Error::joining)?;
+        let peers =
+            Some(peers_of(namespace)).filter(|it| !it.is_empty()).ok_or_else(Error::joining)?;
         let request = Arc::new(Mutex::new(Request {
             progress: ScrubProgress::default(),
             polled: Instant::now(),
@@ -93,8 +90,7 @@ impl Scrubs {
         let (scrubs, engine) = (self.clone(), context.engine.clone());
         context.tasks.spawn(async move {
             let _reading = scrubs.reading.lock().await;
-            let peers = peers.into_iter().map(|(peer, _)| peer);
-            let scrubbed = run_request(&engine, peers, namespace, &request).await;
+            let scrubbed = run_request(&engine, peers, &request).await;
             let progress = &mut request.lock().progress;
             progress.done = true;
             progress.error = scrubbed.err().map(|it| it.to_string()).unwrap_or_default();
@@ -105,12 +101,11 @@ impl Scrubs {
 
 async fn run_request(
     engine: &Arc<dyn Engine>,
-    peers: impl Iterator<Item = Arc<Peer>>,
-    namespace: NamespaceId,
+    peers: Vec<(Arc<Peer>, NamespaceId)>,
     request: &Mutex<Request>,
 ) -> Result<(), Error> {
     clear_cache(engine).await?;
-    for peer in peers {
+    for (peer, namespace) in peers {
         let mut scrub = Scrub::new(peer.descriptor(), &[namespace]);
         while let Some((advanced, bytes)) = step(engine, &peer, scrub).await? {
             scrub = advanced;

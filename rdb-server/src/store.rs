@@ -22,6 +22,7 @@ pub mod reload;
 mod removals;
 mod replicas;
 mod security;
+mod shards;
 mod splits;
 mod switches;
 pub mod unreplicated;
@@ -462,6 +463,7 @@ impl StoreCore {
                 self.install_namespaces(),
                 self.finish_joining(),
                 self.change_members(),
+                self.split_shards(),
                 self.finish_removals(),
                 self.allocate(),
                 self.drive_switches(),

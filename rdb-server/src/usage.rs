@@ -21,7 +21,7 @@ const MAX_TOKENS_PER_NAMESPACE: usize = 64;
 
 /// A number of operations for each [`Kind`].
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) struct Counts([u64; Kind::Script as usize + 1]);
+pub(crate) struct Counts([u64; Kind::CrossGroupWatch as usize + 1]);
 
 impl FromIterator<Kind> for Counts {
     fn from_iter<I: IntoIterator<Item = Kind>>(kinds: I) -> Counts {

@@ -135,6 +135,9 @@ async fn play(
             ["enable", "placement"] => {
                 drop(client.enable_placement(Default::default()).await.unwrap())
             }
+            ["split", name, key] => {
+                while !client.split_namespace(name, key.to_owned()).await.unwrap().is_finished {}
+            }
             ["backup"] => {
                 // The store replaces a time in the future with its own.
                 let header = Header {

@@ -10,6 +10,7 @@ pub mod digest;
 pub mod element;
 pub mod expiry;
 pub mod grant;
+pub mod group;
 pub mod ids;
 pub mod key;
 pub mod merge;

@@ -29,7 +29,14 @@ pub struct WatchCursor {
     pub expired_through_ms: u64,
 }
 
-/// A watch's cursors in all of its regions.
+impl From<SessionToken> for WatchCursor {
+    /// A cursor without a log position, which continues after what the session has seen.
+    fn from(seen: SessionToken) -> WatchCursor {
+        WatchCursor { seen, index: 0, nth: 0, expired_through_ms: 0 }
+    }
+}
+
+/// A watch's cursors in all of its regions. It also carries a session's tokens of several shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchToken(pub Vec<WatchCursor>);
 

@@ -17,6 +17,7 @@ use crate::expiring;
 use crate::layout;
 use crate::meta;
 use crate::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
+use crate::sharding::{self, stage::Totals};
 use crate::state::{NamespaceState, RegionState};
 use crate::sweep::{self, Sweep};
 use bytes::Bytes;
@@ -69,6 +70,8 @@ pub struct Applier<'a> {
     nth: u32,
     /// The size of the current entry's transaction results.
     result_bytes: usize,
+    /// The child's totals, if the first entry splits a shard. Its rows are in the view.
+    pub(crate) staged: Option<Totals>,
 }
 
 impl<'a> Applier<'a> {
@@ -91,6 +94,7 @@ impl<'a> Applier<'a> {
             changes: Vec::new(),
             nth: 0,
             result_bytes: 0,
+            staged: None,
         }
     }
 
@@ -161,6 +165,8 @@ impl<'a> Applier<'a> {
                 command::Kind::Tick(_)
                     | command::Kind::DropNamespace(_)
                     | command::Kind::SplitOff(_)
+                    | command::Kind::PrepareSplit(_)
+                    | command::Kind::CommitSplit(_)
                     | command::Kind::SwitchStep(_)
                     | command::Kind::QuarantineWrites(_)
                     | command::Kind::RemoveQuarantined(_)
@@ -241,6 +247,8 @@ impl<'a> Applier<'a> {
                 self.meta(|meta| meta.change_placement(change).map(|rows| (done(), rows)))?
             }
             Some(command::Kind::SplitOff(split)) => self.split_off(split)?,
+            Some(command::Kind::PrepareSplit(prepare)) => self.prepare_split(prepare),
+            Some(command::Kind::CommitSplit(commit)) => self.commit_split(commit)?,
             Some(command::Kind::RetireStore(retire)) => self.retire(retire),
             Some(command::Kind::RecoverCluster(recover)) => {
                 self.meta(|meta| meta.recover(recover).map(|rows| (done(), rows)))?
@@ -337,8 +345,20 @@ impl<'a> Applier<'a> {
             _ => Ok(self.write_key(op, global, (timestamp, time))?),
         };
         if let (Some(identified), Ok(applied)) = (identified, &applied) {
+            let is_sharded = || {
+                self.state
+                    .namespaces
+                    .get(&identified.namespace)
+                    .is_some_and(|it| it.shard.is_some())
+            };
+            let key: &[u8] = if op.jobs.is_empty() && is_sharded() { &op.key } else { &[] };
             let ids = &mut self.state.ids;
-            ids.record_result(&mut self.batch, &mut self.fresh_ids, identified, applied.clone());
+            ids.record_result(
+                &mut self.batch,
+                &mut self.fresh_ids,
+                (identified, key),
+                applied.clone(),
+            );
         }
         Ok(applied)
     }
@@ -417,6 +437,7 @@ impl<'a> Applier<'a> {
         let Some(state) = self.state.namespaces.get(&namespace) else {
             return Err(self.missing_namespace_error(namespace));
         };
+        sharding::check_write(state.end(), op)?;
         restore::admit(state, op.restore_id)?;
         if state.epoch.0 != op.epoch || state.mode != rdb_types::Mode::Strong {
             return Err(Error::new(
@@ -600,7 +621,23 @@ impl<'a> Applier<'a> {
         if let std::collections::btree_map::Entry::Vacant(entry) =
             self.state.namespaces.entry(namespace)
         {
-            entry.insert(NamespaceState::installed(mode, install.first_epoch));
+            let range = |it: raft::Shard| raft::Shard {
+                root_id: it.root_id,
+                start: it.start,
+                end: it.end,
+                ..raft::Shard::default()
+            };
+            let shard = install.shard.clone().map(range);
+            entry.insert(NamespaceState {
+                shard,
+                ..NamespaceState::installed(mode, install.first_epoch)
+            });
+            self.touched.insert(namespace);
+        }
+        // A namespace that becomes sharded has all keys.
+        let unsharded = self.state.namespaces.get_mut(&namespace).filter(|it| it.shard.is_none());
+        if let Some((state, shard)) = unsharded.zip(install.shard.as_ref()) {
+            state.shard = Some(raft::Shard { root_id: shard.root_id, ..raft::Shard::default() });
             self.touched.insert(namespace);
         }
         done()
@@ -615,6 +652,7 @@ impl<'a> Applier<'a> {
         if self.state.splits.contains_key(&namespace) {
             return Ok(refuse(self.missing_namespace_error(namespace)));
         }
+        layout::owned::delete(&mut self.batch, layout::owned::staged(self.state));
         let removed = self.state.namespaces.remove(&namespace);
         let last = removed.map_or(rdb_types::Epoch(0), |state| state.epoch);
         self.state.dropped.insert(namespace, last);
@@ -698,6 +736,8 @@ pub(crate) fn was_deleted(namespace: NamespaceId) -> Error {
 mod collections;
 pub(crate) use collections::prefix_in_use;
 pub use collections::reserved_key;
+
+mod shards;
 
 pub(crate) mod split;
 

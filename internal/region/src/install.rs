@@ -284,6 +284,7 @@ impl Installer {
             before.namespaces.remove(&NamespaceId(split.namespace_id));
         }
         owned::delete(&mut batch, owned::replicated(&before, &plan.kept));
+        owned::delete(&mut batch, owned::staged(&before));
         self.replace(mark, batch).await
     }
 

@@ -61,6 +61,14 @@ pub fn request_id(region: RegionId, generation: u64, namespace: NamespaceId, id:
     key(&[&region.0.to_be_bytes(), &generation.to_be_bytes(), &namespace.0.to_be_bytes(), id])
 }
 
+/// The region, generation and id in the key of a [`request_id`].
+pub(crate) fn parse_request_id(key: &[u8]) -> Option<(RegionId, u64, &[u8])> {
+    let (region, rest) = key.split_first_chunk()?;
+    let (generation, rest) = rest.split_first_chunk()?;
+    let id = rest.get(PREFIX_BYTES..)?;
+    Some((RegionId(u64::from_be_bytes(*region)), u64::from_be_bytes(*generation), id))
+}
+
 const EXPIRING: u8 = 0;
 const DEAD: u8 = 1;
 const REMOVED: u8 = 2;

@@ -42,6 +42,7 @@ pub mod replicas;
 pub mod request_ids;
 pub mod scrub;
 pub mod session;
+pub mod sharding;
 pub mod state;
 pub mod sweep;
 pub mod switching;

@@ -15,6 +15,7 @@ use crate::install::Installer;
 use crate::layout::owned;
 use crate::meta::MetaState;
 use crate::replicas;
+use crate::sharding::{self, staging::Staging};
 use crate::state::RegionState;
 use crate::switching;
 use futures::future::BoxFuture;
@@ -251,8 +252,10 @@ impl RegionMachine {
         };
         let replacing = plan.replacing();
         {
+            let mut staging = Staging::lock(&self.cell).await;
             let _owner = self.cell.lock_owner().await;
             self.cell.begin_installing(replacing.clone());
+            staging.reset();
         }
         self.installer.fill(plan).await?;
         let mut state = RegionState::load(self.state.descriptor.clone(), self.engine.as_ref())
@@ -292,13 +295,18 @@ enum Decoded {
 }
 
 impl Decoded {
-    /// Whether the entry may take a namespace's data from the eventual writer.
+    /// Whether the entry may take a namespace's data from the eventual writer, or concerns a split.
     fn changes_owner(&self) -> bool {
         let dropped = match self {
             Decoded::Command(command) => {
                 matches!(
                     command.kind,
-                    Some(command::Kind::DropNamespace(_) | command::Kind::SplitOff(_))
+                    Some(
+                        command::Kind::DropNamespace(_)
+                            | command::Kind::SplitOff(_)
+                            | command::Kind::PrepareSplit(_)
+                            | command::Kind::CommitSplit(_)
+                    )
                 )
             }
             Decoded::Nothing => false,
@@ -373,7 +381,7 @@ impl StateMachine for RegionMachine {
             let cell = self.cell.clone();
             let mut owner = None;
             if first.1.changes_owner() {
-                owner = Some(cell.lock_owner().await);
+                owner = Some((Staging::lock(&cell).await, cell.lock_owner().await));
             }
             if let Some(step) = first.1.switch_step()
                 && let Some(why) = self.resync_reason(step)?
@@ -383,9 +391,20 @@ impl StateMachine for RegionMachine {
                 carried_over = Some(first);
                 continue;
             }
+            let split = match &first.1 {
+                Decoded::Command(command) => sharding::split_by(&self.state, command),
+                Decoded::Nothing => None,
+            };
+            let mut staged = None;
+            if let (Some((_, expired_through_ms)), Some((staging, _))) = (split, &mut owner) {
+                let finished = staging.finish(&self.engine, &self.committer, expired_through_ms);
+                let closed = || io::Error::other("the replica was closed during a split");
+                staged = Some(finished.await.map_err(io::Error::other)?.ok_or_else(closed)?);
+            }
             let mut answers = Vec::new();
             let (batch, touched, changes) = {
                 let mut applier = Applier::new(self.me, &mut self.state, self.engine.as_ref());
+                applier.staged = staged;
                 let mut next = Some(first);
                 while let Some(((entry, responder), decoded)) = next.take() {
                     let membership = match entry.payload {
@@ -395,10 +414,13 @@ impl StateMachine for RegionMachine {
                     applier.applied(entry.log_id, membership);
                     let before = applier.tables().cloned();
                     // A watch of the namespace must not pass the position at which the child continues.
-                    let ends_batch = matches!(
-                        &decoded,
-                        Decoded::Command(raft::Command { kind: Some(command::Kind::SplitOff(_)) })
-                    );
+                    let ends_batch = split.is_some()
+                        || matches!(
+                            &decoded,
+                            Decoded::Command(raft::Command {
+                                kind: Some(command::Kind::SplitOff(_))
+                            })
+                        );
                     let outcome =
                         Self::apply_one(&mut applier, decoded).map_err(io::Error::other)?;
                     if let (Some(before), Some(after)) = (&before, applier.tables())
@@ -432,7 +454,13 @@ impl StateMachine for RegionMachine {
                 let (batch, touched) = applier.finish().map_err(io::Error::other)?;
                 (batch, touched, changes)
             };
+            if let Some((namespace, _)) = split {
+                cell.narrow(namespace, &self.state);
+            }
+            let changed =
+                if split.is_some() { Default::default() } else { cell.changed_by(&batch) };
             self.committer.write_inline(batch).await.map_err(io::Error::other)?;
+            cell.staging().record(changed);
             self.cell.publish(&self.state, &touched, changes);
             if owner.is_some() {
                 self.births.notify_one();

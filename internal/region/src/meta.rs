@@ -14,7 +14,8 @@ pub mod auth;
 pub mod members;
 pub mod modes;
 pub mod placement;
-mod recovery;
+pub(crate) mod recovery;
+pub mod shards;
 
 use bytes::Bytes;
 use prost::Message;
@@ -40,6 +41,8 @@ pub struct MetaState {
     pub namespaces: BTreeMap<NamespaceId, raft::NamespaceRow>,
     /// Namespace ids by name, including deleted ones.
     pub by_name: BTreeMap<String, NamespaceId>,
+    /// The further shards of sharded namespaces.
+    pub shards: Arc<shards::Shards>,
     /// The members, including those that are joining or leaving.
     pub stores: BTreeMap<StoreId, raft::StoreRow>,
     /// Former members.
@@ -55,7 +58,11 @@ pub type Rows = Vec<(Bytes, Bytes)>;
 
 /// Whether an entry of [`Rows`] deletes its row.
 pub(crate) fn deletes(key: &[u8], value: &[u8]) -> bool {
-    key.starts_with(placement::PLAN) && value.is_empty()
+    value.is_empty() && (key.starts_with(placement::PLAN) || key.starts_with(NAMESPACE))
+}
+
+fn namespace_key(id: u32) -> Bytes {
+    [NAMESPACE, &id.to_be_bytes()].concat().into()
 }
 
 /// The settings that decide which writes a namespace accepts.
@@ -93,9 +100,7 @@ impl MetaState {
         if key == CLUSTER {
             self.cluster = Some(raft::ClusterRow::decode(value)?);
         } else if key.starts_with(NAMESPACE) {
-            let row = raft::NamespaceRow::decode(value)?;
-            self.by_name.insert(row.name.clone(), NamespaceId(row.id));
-            self.namespaces.insert(NamespaceId(row.id), row);
+            self.insert_namespace(raft::NamespaceRow::decode(value)?);
         } else if key.starts_with(placement::PLAN) {
             let plan = raft::RegionPlan::decode(value)?;
             self.plans.insert(RegionId(plan.id), plan);
@@ -114,14 +119,24 @@ impl MetaState {
         Ok(())
     }
 
-    /// Looks up a live namespace by name.
+    /// Looks up a live namespace by name, or a shard by its [address](shards::address).
     pub fn namespace(&self, name: &str) -> Option<&raft::NamespaceRow> {
-        self.by_name.get(name).and_then(|id| self.namespaces.get(id)).filter(|row| !row.deleted)
+        let row = self.by_name.get(name).and_then(|id| self.namespaces.get(id));
+        row.filter(|row| !row.deleted).or_else(|| self.shard_at(name))
     }
 
     fn put_namespace(&mut self, rows: &mut Rows, row: raft::NamespaceRow) {
-        let key = [NAMESPACE, &row.id.to_be_bytes()].concat();
-        rows.push((key.into(), row.encode_to_vec().into()));
+        rows.push((namespace_key(row.id), row.encode_to_vec().into()));
+        if row.shard.as_ref().is_some_and(|shard| shard.root_id == row.id) {
+            self.update_shards(rows, &row);
+        }
+        self.insert_namespace(row);
+    }
+
+    fn insert_namespace(&mut self, row: raft::NamespaceRow) {
+        if shards::root_id(&row) != row.id {
+            return Arc::make_mut(&mut self.shards).insert(row);
+        }
         self.by_name.insert(row.name.clone(), NamespaceId(row.id));
         self.namespaces.insert(NamespaceId(row.id), row);
     }
@@ -238,6 +253,7 @@ impl MetaState {
                         && same_policies(row.policies.as_ref(), command.policies.as_ref())
                         && (!names_atomics || row.atomics() == atomics)
                         && command.replicas.is_none_or(|replicas| replicas == row.replicas)
+                        && (!command.sharded || row.shard.is_some())
                 {
                     return Ok((row.clone(), Rows::new()));
                 }
@@ -285,7 +301,11 @@ impl MetaState {
             &mut rows,
             raft::ClusterRow { next_namespace_id: cluster.next_namespace_id + 1, ..cluster },
         );
-        Ok((row, rows))
+        if command.sharded {
+            self.placement().ok_or_else(placement::not_enabled)?;
+            self.make_sharded(&mut rows, &row.name)?;
+        }
+        Ok((self.namespaces[&NamespaceId(row.id)].clone(), rows))
     }
 
     /// The mode that every member's configuration declares for a name, with the policies if those agree too.
@@ -417,7 +437,7 @@ impl MetaState {
         &mut self,
         settle: &raft::SettleDeletion,
     ) -> Result<(raft::NamespaceRow, Rows), Error> {
-        let known = self.namespaces.get(&NamespaceId(settle.namespace_id));
+        let known = self.row(NamespaceId(settle.namespace_id));
         let Some(known) = known.filter(|row| row.deleted).cloned() else {
             let why = format!("namespace {} is not deleted", settle.namespace_id);
             return Err(Error::invalid("namespace_id", why).outcome(Outcome::NotApplied));
@@ -425,10 +445,13 @@ impl MetaState {
         if known.last_epoch != 0 {
             return Ok((known, Rows::new()));
         }
-        let row = raft::NamespaceRow { last_epoch: settle.last_epoch.max(1), ..known };
-        let mut rows = Rows::new();
+        let (mut rows, mut last_epoch) = (Rows::new(), settle.last_epoch.max(1));
+        if shards::root_id(&known) == known.id {
+            last_epoch = last_epoch.max(self.remove_shards(&mut rows, &known)?);
+            self.delete_region_of(&mut rows, known.id);
+        }
+        let row = raft::NamespaceRow { last_epoch, ..known };
         self.put_namespace(&mut rows, row.clone());
-        self.delete_region_of(&mut rows, row.id);
         Ok((row, rows))
     }
 

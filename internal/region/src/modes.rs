@@ -46,6 +46,8 @@ pub struct RegionView {
     pub replicas: usize,
     /// The number of those [`RegionView::replicas`] that are at the newest epoch.
     pub replicas_at_epoch: usize,
+    /// The lowest end of its shard that a replica reports.
+    pub end: Option<bytes::Bytes>,
 }
 
 impl RegionView {
@@ -56,6 +58,8 @@ impl RegionView {
 
     fn add(&mut self, report: &NamespaceReport) {
         self.replicas += 1;
+        let end = report.shard.as_ref().and_then(|shard| crate::sharding::range(shard).end);
+        self.end = self.end.take().into_iter().chain(end).min();
         let newest = (report.epoch, report.attempt) >= (self.epoch, self.attempt);
         if report.epoch > self.epoch {
             self.replicas_at_epoch = 0;

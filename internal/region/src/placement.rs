@@ -58,8 +58,16 @@ impl MetaState {
         self.cluster.iter().flat_map(|cluster| &cluster.regions).any(|it| it.id == region.0)
     }
 
-    /// The regions that hold a namespace, in key order. There are several only in a cluster that was split at bootstrap.
+    /// The regions that hold a namespace with all its shards, in key order.
     pub fn regions_of(&self, row: &NamespaceRow) -> Vec<RegionId> {
+        match row.shard {
+            Some(_) => self.shards_of(row).flat_map(|shard| self.own_regions(shard)).collect(),
+            None => self.own_regions(row),
+        }
+    }
+
+    /// The regions that hold the rows under one namespace id. There are several only in a cluster that was split at bootstrap.
+    pub fn own_regions(&self, row: &NamespaceRow) -> Vec<RegionId> {
         match row.region_id {
             0 => data_regions(self.cluster.as_ref()),
             id => vec![RegionId(id)],
@@ -70,7 +78,10 @@ impl MetaState {
     pub fn namespaces_in(&self, region: RegionId) -> impl Iterator<Item = &NamespaceRow> {
         let is_first = region != RegionId::META && self.is_first_region(region);
         let id = if is_first { 0 } else { region.0 };
-        let rows = self.namespaces.values();
+        // A dedicated region needs no search.
+        let own = self.plans.get(&region).map_or(0, |plan| plan.namespace_id);
+        let shared = self.rows().take(if own == 0 { usize::MAX } else { 0 });
+        let rows = self.row(NamespaceId(own)).into_iter().chain(shared);
         rows.filter(move |row| row.region_id == id && !(row.deleted && row.last_epoch != 0))
     }
 

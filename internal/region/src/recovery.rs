@@ -9,11 +9,13 @@
 //! - A recovery deletes no replica of a region that still exists. Eventual writes therefore merge, or are quarantined, as usual.
 //! - A source's new log position is after that of every other replica.
 //! - Every survivor that holds a split's parent applies the split, if any survivor knows of it.
+//! - A split by key that a replica has not applied is abandoned. The map then gives the keys to the child if that survives.
 
 mod plan;
 
 pub use plan::{Plan, Surviving, shape};
 
+use crate::layout::owned;
 use crate::members::stores_to_wire;
 use crate::state::{NamespaceState, RegionState};
 use crate::{replicas, switching};
@@ -61,6 +63,7 @@ pub fn describe(
         id: id.0,
         mode: convert::mode_to_wire(it.mode),
         attempt: it.attempt,
+        shard: it.shard.clone(),
         ..Held::default()
     });
     let dropped =
@@ -88,7 +91,10 @@ fn predict(state: &mut RegionState, me: StoreId, command: raft::Command) -> bool
             let is_gone = state.dropped.contains_key(&id) || state.splits.contains_key(&id);
             if let Some(mode) = convert::mode(install.mode).filter(|_| !is_gone) {
                 let installed = NamespaceState::installed(mode, install.first_epoch);
-                state.namespaces.entry(id).or_insert(installed);
+                state
+                    .namespaces
+                    .entry(id)
+                    .or_insert(NamespaceState { shard: install.shard, ..installed });
             }
         }
         Some(Kind::DropNamespace(drop)) => {
@@ -123,6 +129,24 @@ fn predict(state: &mut RegionState, me: StoreId, command: raft::Command) -> bool
         _ => {}
     }
     true
+}
+
+/// Forgets a shard's pending split, and deletes the keys that were copied for it. Call it before the log is applied.
+pub fn abandon_split(mut state: RegionState) -> WriteBatch {
+    let mut batch = WriteBatch::new();
+    owned::delete(&mut batch, owned::staged(&state));
+    for id in Vec::from_iter(state.namespaces.keys().copied()) {
+        if state.namespaces.get_mut(&id).and_then(|it| it.pending_split.take()).is_some() {
+            state.write_namespace_row(id, &mut batch);
+        }
+    }
+    batch
+}
+
+/// Whether a recovery must skip a log entry, because it would begin a split by key.
+pub fn is_skipped(payload: &EntryPayload) -> bool {
+    let EntryPayload::Normal(command) = payload else { return false };
+    command.decode().is_ok_and(|it: raft::Command| matches!(it.kind, Some(Kind::PrepareSplit(_))))
 }
 
 /// Applies the splits of the plan that a replica has not applied. Take the children over afterwards.

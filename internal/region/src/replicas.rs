@@ -13,7 +13,7 @@ use crate::layout::{self, owned};
 use crate::meta::MetaState;
 use crate::meta::members::is_abandoned;
 use crate::placement::{self, Role};
-use crate::state::RegionState;
+use crate::state::{NamespaceState, RegionState};
 use prost::Message;
 use rdb_proto::raft::{self, RegionPlan, ReplicaRow};
 use rdb_raft::{Membership, StoreNode, StoredMembership, log_id, recovery};
@@ -101,19 +101,39 @@ pub(crate) fn create_child(
     parent: &RegionState,
     split: &raft::Split,
 ) -> Result<(), StorageError> {
+    let child = inherit(batch, view, parent, split, 0)?;
+    continue_from(batch, me, parent, child);
+    Ok(())
+}
+
+/// Like [`create_child`], for a split by key. The child's rows are already under its own ids.
+pub(crate) fn create_shard(
+    batch: &mut WriteBatch,
+    view: &dyn View,
+    (me, parent): (StoreId, &RegionState),
+    (split, state): (&raft::Split, NamespaceState),
+) -> Result<(), StorageError> {
+    let descriptor = Some(placement::descriptor(split.child_id, 0));
+    let row = ReplicaRow { descriptor, parent_id: parent.id().0, ..ReplicaRow::default() };
+    let child = create(batch, view, parent, row, (NamespaceId(split.namespace_id), Some(state)))?;
+    continue_from(batch, me, parent, child);
+    Ok(())
+}
+
+/// Gives a child its parent's members, log position, time and revision.
+fn continue_from(batch: &mut WriteBatch, me: StoreId, parent: &RegionState, child: RegionState) {
     let child = RegionState {
         applied: parent.applied,
         membership: parent.membership.clone(),
         retired: parent.retired.clone(),
         last_timestamp: parent.last_timestamp,
         revision: parent.revision,
-        ..inherit(batch, view, parent, split, 0)?
+        ..child
     };
     child.write_row(batch);
     if let Some(last) = child.applied {
         recovery::begin_after(batch, child.id(), me, last);
     }
-    Ok(())
 }
 
 /// Creates the child of a split that `parent` has missed. It owns the namespace's rows as they are, and has no log position
@@ -128,7 +148,7 @@ pub(crate) fn create_heir(
     Ok(())
 }
 
-/// Gives the child the namespace's state and both request id tables.
+/// Gives the child the namespace.
 fn inherit(
     batch: &mut WriteBatch,
     view: &dyn View,
@@ -137,12 +157,25 @@ fn inherit(
     min_index: u64,
 ) -> Result<RegionState, StorageError> {
     let namespace = NamespaceId(split.namespace_id);
-    let descriptor = placement::descriptor(split.child_id, parent.home().0);
-    let mut child = RegionState { ids: parent.ids, ..RegionState::empty(descriptor.clone()) };
-    child.namespaces.extend(parent.namespaces.get(&namespace).map(|it| (namespace, it.clone())));
+    let descriptor = Some(placement::descriptor(split.child_id, parent.home().0));
+    let row = ReplicaRow { descriptor, min_index, ..ReplicaRow::default() };
+    create(batch, view, parent, row, (namespace, parent.namespaces.get(&namespace).cloned()))
+}
+
+/// Writes a child's record, its namespace's state and both request id tables.
+fn create(
+    batch: &mut WriteBatch,
+    view: &dyn View,
+    parent: &RegionState,
+    row: ReplicaRow,
+    (namespace, state): (NamespaceId, Option<NamespaceState>),
+) -> Result<RegionState, StorageError> {
+    let empty = RegionState::empty(row.descriptor.clone().unwrap_or_default());
+    let mut child = RegionState { ids: parent.ids, ..empty };
+    child.namespaces.extend(state.map(|state| (namespace, state)));
     child.write_namespace_row(namespace, batch);
     write_ids(&load_ids(parent.id(), view)?, child.id(), batch);
-    put(batch, &ReplicaRow { descriptor: Some(descriptor), min_index, ..ReplicaRow::default() });
+    put(batch, &row);
     Ok(child)
 }
 

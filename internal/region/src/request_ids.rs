@@ -181,12 +181,12 @@ impl IdTable {
         Ok(Ok(Known::New))
     }
 
-    /// Records the result of a write under its id.
+    /// Records the result of a write under its id. `written_key` spares a split from copying the row, and may be empty.
     pub fn record_result(
         &mut self,
         batch: &mut WriteBatch,
         batch_ids: &mut FreshIds,
-        write: IdentifiedWrite<'_>,
+        (write, written_key): (IdentifiedWrite<'_>, &[u8]),
         applied: Applied,
     ) {
         let key = write.key(self.generation);
@@ -194,6 +194,7 @@ impl IdTable {
             fingerprint: write.fingerprint,
             applied: Some(applied),
             timestamp: write.now.0,
+            key_prefix: Bytes::copy_from_slice(crate::sharding::key_prefix(written_key)),
         };
         batch.put(Family::RequestIds, &key, row.encode_to_vec());
         batch_ids.insert(key, row);

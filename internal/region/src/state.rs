@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A namespace within a region.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct NamespaceState {
     /// The namespace's mode in this region.
     pub mode: Mode,
@@ -68,6 +68,10 @@ pub struct NamespaceState {
     pub fence_due: Option<BTreeSet<StoreId>>,
     /// Every seal after the one of this epoch included all replicas, so it quarantined nothing. `None` if the last did not.
     pub complete_since: Option<Epoch>,
+    /// The range of keys, if this is a shard.
+    pub shard: Option<raft::Shard>,
+    /// The split that the replicas of the shard are preparing.
+    pub pending_split: Option<raft::PendingSplit>,
 }
 
 /// Size accounting for the bounded, replicated list of quarantined writes.
@@ -127,6 +131,8 @@ impl NamespaceState {
             restore: None,
             fence_due: None,
             complete_since: None,
+            shard: None,
+            pending_split: None,
         }
     }
 
@@ -219,6 +225,8 @@ impl NamespaceState {
                 .map(|missing| raft::FenceDue { accept_missing: stores_to_wire(missing) }),
             complete_since: self.complete_since.map(|epoch| epoch.0),
             split: None,
+            shard: self.shard.clone(),
+            pending_split: self.pending_split.clone(),
         }
     }
 
@@ -255,6 +263,8 @@ impl NamespaceState {
             changed: (row.changed_index > 0).then_some((row.changed_index, row.changed_next)),
             restore: row.restore.clone(),
             complete_since: row.complete_since.map(Epoch),
+            shard: row.shard.clone(),
+            pending_split: row.pending_split.clone(),
             fence_due: match &row.fence_due {
                 Some(due) => Some(stores_from_wire(&due.accept_missing)?),
                 None => None,
@@ -285,7 +295,7 @@ pub struct RegionState {
     /// Deleted namespaces with their last epochs (0 if never installed). Ids are never reused, so these are never
     /// installed again.
     pub dropped: BTreeMap<NamespaceId, Epoch>,
-    /// The namespaces that other regions have taken over.
+    /// The namespaces that other regions have taken over, and the shards that were split off.
     pub splits: BTreeMap<NamespaceId, raft::Split>,
     /// Strong namespaces that may still hold dead records from their last eventual period. Local to this replica, and
     /// invisible to clients.
@@ -551,7 +561,7 @@ pub struct Summary {
     pub namespaces: BTreeMap<NamespaceId, NamespaceState>,
     /// Deleted namespaces with their last epochs.
     pub dropped: BTreeMap<NamespaceId, Epoch>,
-    /// The namespaces that other regions have taken over.
+    /// The namespaces that other regions have taken over, and the shards that were split off.
     pub splits: BTreeMap<NamespaceId, raft::Split>,
     /// Whether the replica is being deleted.
     pub is_closed: bool,

@@ -94,6 +94,11 @@ impl Sweep {
         }
     }
 
+    /// The user key of the next row.
+    pub(crate) fn into_first_key(self) -> Bytes {
+        self.keys.start
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }

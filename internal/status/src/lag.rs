@@ -41,9 +41,9 @@ pub fn of(answer: &ClusterStatusResponse) -> Vec<(&NamespaceRow, Vec<Replica>)> 
 }
 
 fn replicas(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Vec<Replica> {
-    let plan = plan(answer, row.region_id).filter(|plan| plan.replicas > 0);
-    let holds = |store: u32| {
-        plan.is_none_or(|plan| {
+    let regions = regions_of(answer, row);
+    let holds = |store: u32, region: u64| {
+        plan(answer, region).filter(|plan| plan.replicas > 0).is_none_or(|plan| {
             let mut members = plan.members.iter();
             members.any(|it| it.store_id == store && it.role() != Role::Removed && !it.is_deleted)
         })
@@ -51,16 +51,16 @@ fn replicas(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Vec<Replica> 
     let mut replicas: BTreeMap<u32, Replica> = answer
         .stores
         .iter()
-        .filter(|store| holds(name(store).0))
+        .filter(|store| regions.iter().any(|region| holds(name(store).0, *region)))
         .map(|store| {
             let replica =
                 Replica { store: name(store).0, reachable: store.reachable, ..Replica::default() };
             (replica.store, replica)
         })
         .collect();
-    for region in regions_of(answer, row) {
+    for region in regions {
         let reports: BTreeMap<u32, &NamespaceReport> = reports(answer, region)
-            .filter(|(store, _)| holds(name(store).0))
+            .filter(|(store, _)| holds(name(store).0, region))
             .filter_map(|(store, report)| {
                 let mut namespaces = report.namespaces.iter();
                 let report = namespaces.find(|report| report.namespace_id == row.id)?;
@@ -72,7 +72,7 @@ fn replicas(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Vec<Replica> 
             .map(|(store, report)| (*store, vector(&report.vector).unwrap_or_default()))
             .collect();
         let (known, skipped) = known(reports.values().copied());
-        for replica in replicas.values_mut() {
+        for replica in replicas.values_mut().filter(|it| holds(it.store, region)) {
             let report = reports.get(&replica.store);
             let seen = reports.values().flat_map(|report| &report.lags);
             let seen = seen.filter(|lag| lag.store_id == replica.store);

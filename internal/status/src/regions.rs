@@ -20,14 +20,19 @@ pub fn list(answer: &ClusterStatusResponse) -> Vec<RegionInfo> {
             names.entry(id).or_default().push(row.name.clone());
         }
     }
-    for plan in answer.plans.iter().filter(|plan| plan.is_splitting) {
-        let name = by_id.get(&plan.namespace_id).map(|name| (*name).clone());
-        names.entry(plan.id).or_default().extend(name);
+    let rows = answer.namespaces.iter().chain(&answer.shards);
+    let shards = BTreeMap::from_iter(rows.filter_map(|row| Some((row.id, row.shard.as_ref()?))));
+    for plan in &answer.plans {
+        let root = shards.get(&plan.namespace_id).map_or(plan.namespace_id, |it| it.root_id);
+        if plan.is_splitting || root != plan.namespace_id {
+            names.entry(plan.id).or_default().extend(by_id.get(&root).map(|name| (*name).clone()));
+        }
     }
     let first = answer.regions.iter().map(|region| region.id);
     let ids: BTreeSet<u64> = first.chain(answer.plans.iter().map(|plan| plan.id)).collect();
     let info = |id| RegionInfo {
         namespaces: names.remove(&id).unwrap_or_default(),
+        shard: plan(answer, id).and_then(|it| shards.get(&it.namespace_id)).map(|it| (*it).clone()),
         ..describe(answer, id)
     };
     ids.into_iter().map(info).collect()
@@ -87,8 +92,9 @@ fn describe(answer: &ClusterStatusResponse, id: u64) -> RegionInfo {
         RegionInfo { id, replicas: plan.map_or(0, |it| it.replicas), ..Default::default() };
     if let Some(plan) = plan.filter(|plan| plan.is_splitting) {
         info.set_state(RegionState::Splitting);
-        info.pending.push(format!("it is being split off region {}", plan.home_id));
-        let voters = newest(answer, plan.home_id).map_or(&[][..], |report| &report.voters);
+        let parent = plan.parent_id.max(plan.home_id);
+        info.pending.push(format!("it is being split off region {parent}"));
+        let voters = newest(answer, parent).map_or(&[][..], |report| &report.voters);
         let silent = answer.stores.iter().filter(|it| !it.reachable).map(|it| name(it).0);
         let silent = silent.filter(|store| voters.contains(store));
         info.pending.extend(silent.map(|store| format!("store {store}: it does not respond")));
@@ -152,6 +158,7 @@ fn describe(answer: &ClusterStatusResponse, id: u64) -> RegionInfo {
     }
     RegionInfo {
         keys: view.keys,
+        requests: reports(answer, id).map(|(_, report)| report.requests).sum(),
         bytes: view.bytes,
         leader: view.leader,
         unavailable: stores.difference(&available).copied().collect(),

@@ -2,7 +2,7 @@
 
 use rdb_proto::admin::{ClusterStatusResponse, StoreSummary};
 use rdb_proto::raft::planned_replica::Role;
-use rdb_proto::raft::{NamespaceReport, NamespaceRow, RegionPlan, RegionReport};
+use rdb_proto::raft::{NamespaceReport, NamespaceRow, RegionPlan, RegionReport, Shard};
 
 /// A region's state, merged from the reports of its replicas.
 #[derive(Debug, Default)]
@@ -98,7 +98,11 @@ pub(crate) fn newest(answer: &ClusterStatusResponse, region: u64) -> Option<&Reg
 pub(crate) fn regions_of(answer: &ClusterStatusResponse, row: &NamespaceRow) -> Vec<u64> {
     match row.region_id {
         0 => answer.regions.iter().map(|region| region.id).collect(),
-        id => vec![id],
+        id => {
+            let is_own = |it: &Shard| it.root_id == row.id && !it.is_pending;
+            let shards = answer.shards.iter().filter(|it| it.shard.as_ref().is_some_and(is_own));
+            [id].into_iter().chain(shards.map(|it| it.region_id)).collect()
+        }
     }
 }
 

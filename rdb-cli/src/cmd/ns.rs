@@ -5,6 +5,7 @@
 
 pub(super) mod replicas;
 mod set_mode;
+mod shards;
 
 use crate::args::{Shared, duration};
 use crate::exit::{self, Error};
@@ -99,14 +100,22 @@ pub(crate) enum Ns {
     /// Show each namespace's mode and any mismatch between stores
     Modes,
     /// Change the given policies, quotas or replicas of a namespace and keep the others
+    #[command(group(clap::ArgGroup::new("planned").args(["replicas", "sharded"]).multiple(true)))]
     Update {
         /// The namespace
         name: String,
         /// The number of stores that hold it; the cluster moves the data in the background
         #[arg(long, value_name = "all|N", value_parser = replicas::parse)]
         replicas: Option<u32>,
-        /// Only check --replicas and show the bytes to move
-        #[arg(long, requires = "replicas", conflicts_with = "PolicyArgs")]
+        /// Let it split by key range, which cannot be undone; a transaction must then stay in one key group
+        #[arg(long)]
+        sharded: bool,
+        /// Skip the confirmation of --sharded, which only a terminal gets
+        #[arg(long, requires = "sharded")]
+        yes: bool,
+        /// Only show the bytes that --replicas moves, or the recent operations that would fail with --sharded (exit
+        /// code 1 if there are any)
+        #[arg(long, requires = "planned", conflicts_with = "PolicyArgs")]
         dry_run: bool,
         #[command(flatten)]
         policies: PolicyArgs,
@@ -128,6 +137,11 @@ pub(crate) enum Ns {
     /// code 1). --timeout limits only how long this command tries to reach a store. Interrupting
     /// the command does not stop the switch.
     SetMode(SetMode),
+    /// Split a sharded namespace at a key
+    ///
+    /// The keys from there on get a region of their own, while they stay in use. Exits with code 4 if a
+    /// store blocks the split for --timeout. Interrupting the command does not stop the split.
+    Split(shards::Split),
 }
 
 #[derive(Args, Debug)]
@@ -141,6 +155,10 @@ pub(crate) struct Create {
     /// [default: the cluster's default if strong, all if eventual]
     #[arg(long, value_name = "all|N", value_parser = replicas::parse)]
     replicas: Option<u32>,
+    /// Let it split by key range, so that it can outgrow a store; needs `flaredb cluster enable-placement`.
+    /// A transaction must then stay in one key group
+    #[arg(long)]
+    sharded: bool,
     #[command(flatten)]
     policies: PolicyArgs,
 }
@@ -224,6 +242,7 @@ impl Ns {
                         ..convert::policies_to_wire(&policies)
                     }),
                     replicas: create.replicas,
+                    sharded: create.sharded,
                 };
                 let made = client.create_namespace_from(request).await?;
                 replicas::warn_of_new(&made);
@@ -233,10 +252,22 @@ impl Ns {
                 show_namespace(shared, &client.describe_namespace(&name).await?)?
             }
             Ns::Modes => show_modes(shared, client.list_modes().await?)?,
-            Ns::Update { name, replicas: Some(count), dry_run: true, .. } => {
-                replicas::plan(shared, &client, &name, count).await?;
+            Ns::Update { name, replicas, sharded, dry_run: true, .. } => {
+                match (replicas, sharded) {
+                    (Some(count), false) => replicas::plan(shared, &client, &name, count).await?,
+                    (None, _) => return shards::plan(shared, &client, &name).await,
+                    (Some(_), true) => {
+                        return Err(Error::Usage(
+                            "--dry-run checks either --replicas or --sharded: run it once for each"
+                                .to_owned(),
+                        ));
+                    }
+                }
             }
-            Ns::Update { name, replicas, policies, .. } => {
+            Ns::Update { name, replicas, sharded, yes, policies, .. } => {
+                if sharded {
+                    shards::convert(&client, &name, yes).await?;
+                }
                 if let Some(count) = replicas {
                     replicas::change(&client, &name, count).await?;
                 }
@@ -254,6 +285,7 @@ impl Ns {
                 exit::note(&format!("flaredb: namespace {name} is deleted"));
             }
             Ns::SetMode(set) => return set.run(shared, &client).await,
+            Ns::Split(split) => return split.run(shared, &client).await,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -313,7 +345,7 @@ fn namespace_item(namespace: &raft::Namespace) -> Item {
             if namespace.restoring { "restoring" } else { state(namespace.state) }.to_owned(),
             known(namespace.keys),
             known(namespace.bytes),
-            namespace.regions.to_string(),
+            format!("{}{}", namespace.regions, if namespace.sharded { " (sharded)" } else { "" }),
             ttl,
             policies.durability.clone(),
             if limits.is_empty() { "none".to_owned() } else { limits.join(", ") },

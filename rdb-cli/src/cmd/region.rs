@@ -27,7 +27,7 @@ const MAX_STORES: usize = 9;
 pub(crate) enum Region {
     /// List the regions, their stores and the progress of moves
     ///
-    /// With -n, lists only that namespace's region. Needs no quorum.
+    /// With -n, lists only that namespace's regions, in key order. Needs no quorum.
     List,
     /// Move a region's replica to another store
     ///
@@ -63,8 +63,11 @@ impl Region {
 
 async fn list(shared: &Shared) -> Result<ExitCode, Error> {
     let namespace = shared.given_namespace().unwrap_or_default().to_owned();
-    let listed =
+    let mut listed =
         shared.client()?.list_regions(ListRegionsRequest { namespace, region_id: 0 }).await?;
+    if shared.given_namespace().is_some() {
+        listed.regions.sort_by_key(|region| region.shard.as_ref().map(|it| it.start.clone()));
+    }
     let mut out = Output::list(shared.output, COLUMNS);
     let is_table = out.is_table();
     for region in &listed.regions {
@@ -144,11 +147,15 @@ fn abbreviated(items: &[impl ToString], most: usize, separator: &str) -> String 
     }
 }
 
-/// The cell with a region's namespaces.
+/// The cell with a region's namespaces, and a shard's key range.
 pub(super) fn namespaces(region: &RegionInfo) -> String {
-    match RegionId(region.id) {
-        RegionId::META => "(metadata)".to_owned(),
-        _ => abbreviated(&region.namespaces, MAX_NAMED, ", "),
+    let names = abbreviated(&region.namespaces, MAX_NAMED, ", ");
+    match (RegionId(region.id), &region.shard) {
+        (RegionId::META, _) => "(metadata)".to_owned(),
+        (_, Some(it)) => {
+            format!("{names} [{}..{})", crate::text::cell(&it.start), crate::text::cell(&it.end))
+        }
+        (_, None) => names,
     }
 }
 

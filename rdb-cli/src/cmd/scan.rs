@@ -9,6 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use rdb_client::{KeyValue, Receipt, ScanOptions};
 use rdb_server::json;
+use rdb_types::{SessionToken, WatchCursor, WatchToken};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -130,7 +131,7 @@ impl Scan {
 struct ScanReceipt {
     /// The first page's, with the highest staleness of any.
     receipt: Option<Receipt>,
-    /// Whether the pages came from several regions. A session token covers only one.
+    /// Whether the pages came from regions that the token does not cover.
     spans_regions: bool,
 }
 
@@ -138,7 +139,10 @@ impl ScanReceipt {
     fn add(&mut self, page: Option<&Receipt>) {
         match (&mut self.receipt, page) {
             (Some(receipt), Some(page)) => {
-                self.spans_regions |= receipt.region_id != page.region_id;
+                match extended(&receipt.session, &page.session) {
+                    Some(token) => receipt.session = token,
+                    None => self.spans_regions |= receipt.region_id != page.region_id,
+                }
                 receipt.staleness_bound_ms =
                     receipt.staleness_bound_ms.max(page.staleness_bound_ms);
             }
@@ -157,6 +161,17 @@ impl ScanReceipt {
         }
         json.to_string()
     }
+}
+
+/// Adds the further shards of a page's token to `known`. `None` unless the page continues a scan of several shards.
+fn extended(known: &[u8], page: &[u8]) -> Option<Bytes> {
+    let single = || Some(WatchToken(vec![SessionToken::decode(known)?.into()]));
+    let mut known = WatchToken::decode(known).or_else(single)?;
+    let is_known = |it: &WatchCursor| known.cursor(it.seen.region()).is_some();
+    let (shared, further): (Vec<_>, Vec<_>) =
+        WatchToken::decode(page)?.0.into_iter().partition(is_known);
+    known.0.extend(further);
+    (!shared.is_empty()).then(|| known.encode())
 }
 
 #[cfg(test)]

@@ -2,6 +2,10 @@
 
 use super::real_stores::{TIMEOUT, client, json, prepare, put_all};
 use super::run;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use futures::TryStreamExt;
+use rdb_client::WatchOptions;
+use rdb_proto::kv::{TxnOp, TxnRequest};
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::wait::{ensure, eventually};
 use serde_json::{Value, json};
@@ -58,6 +62,7 @@ async fn placement_is_enabled_used_and_watched() {
     enable(&cluster).await;
     let outsider = move_a_replica(&cluster).await;
     convert_a_namespace(&cluster, outsider).await;
+    shard_a_namespace(&cluster).await;
     lose_a_region(&mut cluster).await;
 }
 
@@ -69,6 +74,8 @@ async fn enable(cluster: &Cluster) {
         "ns update default --replicas 3",
         "region move 2 --from 1 --to 2",
         "cluster pause-moves",
+        "ns create big --sharded",
+        "ns update default --sharded",
     ] {
         cli.expect(line, 1, "run `flaredb cluster enable-placement` first");
     }
@@ -83,6 +90,51 @@ async fn enable(cluster: &Cluster) {
     assert_eq!(cli.json("member list")[2]["zone"], "c");
     cli.expect("ns create bank --replicas 5", 2, "5 replicas need as many voting stores");
     cli.expect("region list -n bank", 3, "bank");
+}
+
+async fn shard_a_namespace(cluster: &Cluster) {
+    let (cli, client) = (Operator::of(cluster, 1), client(cluster));
+    cli.expect("ns create big", 0, "big");
+    put_all(&client, "big", ["a", "{n}1", "z"].map(|key| (key.into(), b"v".to_vec()))).await;
+    cli.expect(
+        "ns split big m",
+        1,
+        "is not sharded: see `flaredb ns update big --sharded --dry-run`",
+    );
+    cli.expect(
+        "ns update big --sharded --dry-run",
+        0,
+        "sessions across regions need an rdb-client newer than 0.2.0",
+    );
+    let both = TxnRequest::of([TxnOp::get("a"), TxnOp::get("z")]);
+    client.txn("big", both, Default::default()).await.unwrap();
+    cli.expect("ns update big --sharded --dry-run -o table", 1, "on several key groups  1");
+    assert_eq!(cli.json("ns describe big")["sharded"], false);
+    cli.expect("ns update big --sharded", 0, "1 recent transactions");
+    for _ in 0..2 {
+        assert_eq!(cli.json("ns split big {n}2")["start"], "{n}");
+    }
+    cli.expect("ns split big m", 0, "done");
+    cli.expect("region list -n big -o table", 0, "big [m..{n})");
+    cli.expect("ns describe big -o table", 0, "3 (sharded)");
+    let scanned = run(&cli.0, &["scan", "-n", "big", "--receipt"]);
+    let session = serde_json::from_str::<Value>(&scanned.err).unwrap()["session"].clone();
+    cli.expect("put -n big o later", 0, "");
+    let session = BASE64_STANDARD.decode(session.as_str().unwrap()).unwrap().into();
+    let events = client.watch("big", WatchOptions { session, ..Default::default() });
+    let first = events.try_filter_map(async |it| Ok(it.events.first().cloned()));
+    assert_eq!(std::pin::pin!(first).try_next().await.unwrap().unwrap().kv.unwrap().key, "o");
+    cli.expect("export - -n big --format csv", 0, "{n}1");
+    cli.expect("export - -n big --stale", 0, "later");
+    cli.expect("verify big", 0, "hold the same data");
+
+    let file = cluster.dir().join("big.backup").display().to_string();
+    cli.expect(&format!("backup create {file} -n big"), 0, "big");
+    cli.expect("ns delete big --yes", 0, "is deleted");
+    cli.expect(&format!("backup restore {file}"), 0, "big");
+    let restored = cli.json("ns describe big");
+    assert_eq!((&restored["sharded"], &restored["keys"]), (&json!(true), &json!("4")));
+    cli.expect("ns delete big --yes", 0, "is deleted");
 }
 
 /// Returns the store that has no replica of `bank` afterwards.

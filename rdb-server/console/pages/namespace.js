@@ -1,11 +1,12 @@
-// One namespace: lag, modes, policies and quota. Each part is polled on its own, because only some need a quorum.
+// One namespace: key ranges, lag, modes, policies and quota. Each part is polled on its own, because only some need a quorum.
 
 import { call, failedWith } from "../lib/api.js";
 import { h, show, update } from "../lib/dom.js";
 import { count, duration, plural, rate, size } from "../lib/format.js";
-import { may } from "../lib/session.js";
+import { may, mayMonitor } from "../lib/session.js";
 import { Chart } from "../parts/chart.js";
 import { confirm } from "../parts/dialog.js";
+import { keyRanges } from "../parts/key-ranges.js";
 import { switchDialog } from "../parts/switch.js";
 import { badge, button, card, facts, failure, meter, modeBadge, namespaceHeader, notice, poll, prose, table } from "../parts/widgets.js";
 
@@ -14,7 +15,7 @@ export function namespacePage(namespace) {
   const path = `/v1/namespaces/${namespace}`;
   const [heading, result] = [h("div", { class: "row grow" }), h("div", { class: "banner" })];
   const [lag, modes, policies, quota] = [h("div", { class: "stack" }), h("div", { class: "stack" }), h("div"), h("div")];
-  const chart = new Chart("Behind by", count, 10);
+  const [chart, ranges] = [new Chart("Behind by", count, 10), h("div", { class: "stack", hidden: true })];
 
   const cancelSwitch = async () => {
     if (!(await confirm("Cancel the switch?", `${namespace} keeps its current mode, unless the switch has already sealed it.`, "Cancel the switch"))) return;
@@ -35,12 +36,17 @@ export function namespacePage(namespace) {
     const described = await call(path).catch((error) => {
       throw failedWith(error, "NO_QUORUM") ? new Error("Policies and quota use need a quorum, and this store has none. Check the overview, or use the console of another store.") : error;
     });
+    if (described.sharded && ranges.hidden && mayMonitor()) {
+      ranges.hidden = false;
+      show(ranges, keyRanges(namespace));
+    }
     update(policies, policiesView(described));
     update(quota, quotaView(described));
   });
   return [
     namespaceHeader(namespace, heading),
     h("div", { class: "banners" }, result, modeBanner, lagBanner, policyBanner),
+    ranges,
     card("Replication lag", lag),
     card("Modes", modes),
     h("div", { class: "columns" }, card("Policies", policies), card("Quota", quota)),
@@ -97,9 +103,10 @@ function modesView({ stores, mismatch, given_up }) {
 }
 
 /** @param {Namespace} namespace */
-const policiesView = ({ policies, replicas }) =>
+const policiesView = ({ policies, replicas, sharded }) =>
   facts([
     ["Replicas", replicas === "all" ? "on all stores" : replicas],
+    ["Sharded", sharded ? "yes" : "no"],
     ["Durability", policies.durability],
     ["Atomics while eventual", policies.atomics],
     ["Lag objective", Number(policies.max_lag_ms) ? duration(policies.max_lag_ms) : "none"],

@@ -17,7 +17,7 @@ export function listCard(noun, columns, nothing, action) {
   let rows = [];
   let page = 0;
   const view = h("div");
-  const filter = h("input", { type: "search", id: `${noun.toLowerCase()}s`, spellcheck: "false", oninput: () => draw(0) });
+  const filter = h("input", { type: "search", id: `${noun.toLowerCase().replace(" ", "-")}s`, spellcheck: "false", oninput: () => draw(0) });
   /** @param {number} wanted the page */
   const draw = (wanted) => {
     const found = rows.filter(({ name }) => name.includes(filter.value.trim().toLowerCase()));
@@ -33,7 +33,7 @@ export function listCard(noun, columns, nothing, action) {
       h("div", { class: "row" }, h("h2", { class: "grow" }, `${noun}s`), h("label", { class: "row" }, "Filter", filter), action), view),
     /** @param {NamedRow[]} all */
     set(all) {
-      rows = all.sort((one, other) => Number(other.isUrgent ?? 0) - Number(one.isUrgent ?? 0) || (one.name < other.name ? -1 : 1));
+      rows = all.sort((one, other) => Number(other.isUrgent ?? 0) - Number(one.isUrgent ?? 0) || (one.position ?? 0) - (other.position ?? 0) || (one.name < other.name ? -1 : 1));
       draw(page);
     },
   };

@@ -77,6 +77,12 @@ impl Api {
             placement: cluster.placement,
             plans: tables.plans.values().cloned().collect(),
             namespaces: tables.namespaces.values().cloned().collect(),
+            shards: tables
+                .namespaces
+                .values()
+                .flat_map(|root| tables.all_shards(root).skip(1))
+                .map(brief)
+                .collect(),
             answered_by: u32::from(self.store_id.get()),
         }
     }
@@ -246,6 +252,21 @@ impl Api {
     }
 }
 
+/// The parts of a shard's row that differ from its namespace's, and that a status needs.
+fn brief(row: &raft::NamespaceRow) -> raft::NamespaceRow {
+    let range = |it: raft::Shard| raft::Shard {
+        ancestors: Vec::new(),
+        first_token: Default::default(),
+        ..it
+    };
+    raft::NamespaceRow {
+        id: row.id,
+        region_id: row.region_id,
+        shard: row.shard.clone().map(range),
+        ..Default::default()
+    }
+}
+
 /// The part of a status that a client needs to find the leaders.
 fn routes_of(status: admin::ClusterStatusResponse) -> admin::ClusterStatusResponse {
     let leader = |report: raft::RegionReport| raft::RegionReport {
@@ -268,6 +289,7 @@ fn routes_of(status: admin::ClusterStatusResponse) -> admin::ClusterStatusRespon
         mode: row.mode,
         region_id: row.region_id,
         replicas: row.replicas,
+        shard: row.shard,
         ..Default::default()
     };
     admin::ClusterStatusResponse {

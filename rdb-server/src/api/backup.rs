@@ -11,6 +11,7 @@
 //! - Every namespace is in the backup, or named in its header.
 //! - The trailer is sent only after everything else.
 
+mod export;
 mod plan;
 mod records;
 mod report;
@@ -22,16 +23,18 @@ pub(super) use source::Sessions;
 
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
 use crate::router::PageTimeout;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
 use prost::Message;
 use rdb_proto::WIRE_MINOR_BACKUPS;
 use rdb_proto::backup::{self, Block, block::Kind};
 use rdb_proto::raft::{self, NamespaceRow, command, peer_request, peer_response};
+use rdb_region::meta::shards;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::collection::Kind as RecordKind;
-use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
+use rdb_types::{Reason, RegionId, StoreId};
 use report::Report;
 use start::Started;
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +62,7 @@ impl Api {
         let report = &Report::new(self, names);
         let work = |deadline| async move {
             let created_at_ms = self.router.unix_ms();
-            let started = self.start_backup(request, deadline).await?;
+            let started = self.start_backup(request, None, deadline).await?;
             let header = self.header(request, &started, created_at_ms)?;
             let (blocks, receiver) = mpsc::channel(1);
             let sender = Sender { api: self.clone(), blocks, totals: backup::Trailer::default() };
@@ -192,25 +195,37 @@ impl Sender {
     async fn send_all(&mut self, header: backup::Header, started: &Started) -> Result<(), Error> {
         self.send(Kind::Header(header)).await?;
         let mut pages_read = BTreeMap::<StoreId, u64>::new();
-        for (row, source, pinned) in &started.namespaces {
+        for shards in started.namespaces.chunk_by(|one, other| one.0.name == other.0.name) {
             self.totals.namespaces += 1;
+            let row = &shards[0].0;
             let namespace = backup::Namespace {
                 name: row.name.clone(),
                 mode: row.mode,
                 policies: self.api.describe(row).policies,
-                revision: pinned.revision,
+                revision: shards.iter().map(|(.., pinned)| pinned.revision).max().unwrap_or(0),
                 quota: row.quota,
                 replicas: started.tables.placement().map(|_| row.replicas),
+                sharded: row.shard.is_some(),
             };
             self.send(Kind::Namespace(namespace)).await?;
-            let (number, mut is_last) = (pages_read.entry(*source).or_default(), false);
-            while !is_last {
-                *number += 1;
-                let page = started.views.read(*source, *number).await?;
-                is_last = page.is_last;
-                self.send_records(page.records).await?;
+            for (_, source, _) in shards {
+                let (number, mut is_last) = (pages_read.entry(*source).or_default(), false);
+                while !is_last {
+                    *number += 1;
+                    let page = started.views.read(*source, *number).await?;
+                    is_last = page.is_last;
+                    self.send_records(page.records).await?;
+                }
             }
-            self.send_conflicts(row, &started.missed).await?;
+            // The namespace may have been moved or split since its views were pinned.
+            let mut next = Some(Bytes::new());
+            while let Some(start) = next {
+                let shard = self.api.router.shard_of(row, &start);
+                self.send_conflicts(&shard, &started.missed).await?;
+                next = shards::range(&self.api.router.shard_of(row, &start))
+                    .end
+                    .filter(|end| *end > start);
+            }
         }
         self.send(Kind::Trailer(self.totals)).await
     }
@@ -227,9 +242,6 @@ impl Sender {
         row: &NamespaceRow,
         missed: &BTreeSet<StoreId>,
     ) -> Result<(), Error> {
-        // The namespace may have moved since its view was pinned.
-        let tables = self.api.namespaces.tables();
-        let row = tables.namespaces.get(&NamespaceId(row.id)).unwrap_or(row);
         let mut rows = self.api.conflict_logs_of(row.clone()).rows(missed).await?;
         loop {
             let (mut conflicts, mut bytes) = (Vec::new(), 0);

@@ -11,6 +11,7 @@ mod merge;
 mod remove;
 mod restore;
 mod selection;
+mod shards;
 mod step;
 
 pub use element::element_of;
@@ -18,7 +19,7 @@ pub(super) use step::PausedRestores;
 
 use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
 use crate::region::{Region, Regions, is_moved};
-use crate::router::Router;
+use crate::router::{Router, give_up};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -53,10 +54,21 @@ impl Api {
         request: &raft::ListConflictsRequest,
     ) -> ApiResult<(ApiStream<raft::Conflict>, BTreeSet<StoreId>)> {
         let work = |deadline| async move {
-            let (name, here) = (&request.namespace, self.list_conflicts_here(request, deadline));
-            let (rows, missing) = match self.router.try_here(name, here).await {
-                Some(listed) => listed?,
-                None => self.list_conflicts_remotely(request, deadline).await?,
+            let row = self.find_namespace(&request.namespace, deadline).await?;
+            let (name, here) = (
+                &request.namespace,
+                self.list_conflicts_here(&request.namespace, request, deadline),
+            );
+            let (rows, missing) = match row.shard {
+                Some(_) => {
+                    shards::list(self.router.clone(), row, request.clone(), deadline).await?
+                }
+                None => match self.router.try_here(name, here).await {
+                    Some(listed) => listed?,
+                    None => list_remotely(&self.router, &row, request, deadline)
+                        .await
+                        .map_err(give_up)?,
+                },
             };
             Ok((rows.map_err(ApiError::idempotent).boxed(), missing))
         };
@@ -68,10 +80,11 @@ impl Api {
     /// A listing shows the current state of elements, so it needs a replica.
     async fn list_conflicts_here(
         &self,
+        at: &str,
         request: &raft::ListConflictsRequest,
         deadline: Instant,
     ) -> Result<(Rows, BTreeSet<StoreId>), Error> {
-        let logs = self.conflict_logs_here(&request.namespace, deadline).await?;
+        let logs = self.conflict_logs_here(at, deadline).await?;
         let (listing, missing) = logs.list(request.prefix.clone(), None).await?;
         let limit = match request.limit {
             0 => usize::MAX,
@@ -84,29 +97,14 @@ impl Api {
         Ok((rows.map_ok(move |row| to_wire(row, &router, &logs)).take(limit).boxed(), missing))
     }
 
-    async fn list_conflicts_remotely(
-        &self,
-        request: &raft::ListConflictsRequest,
-        deadline: Instant,
-    ) -> Result<(Rows, BTreeSet<StoreId>), Error> {
-        let forwarded = Request::ListConflicts(request.clone());
-        let mut answer = self.router.forward_to(&request.namespace, forwarded, deadline).await?;
-        let first: Conflicts = answer.next().await?.unwrap_or_default();
-        let missing = first.missing_stores.into_iter().filter_map(|id| StoreId::new(id.into()));
-        let pages = stream::try_unfold(answer, async |mut answer| {
-            let page: Option<Conflicts> = answer.next().await?;
-            Ok::<_, Error>(page.map(|page| (stream::iter(page.conflicts).map(Ok), answer)))
-        });
-        Ok((pages.try_flatten().boxed(), missing.collect()))
-    }
-
     /// Lists conflicts for another store. The first message has only the missing stores.
     pub(super) async fn serve_conflicts(
         &self,
+        at: &str,
         request: &raft::ListConflictsRequest,
         deadline: Instant,
     ) -> Result<BoxStream<'static, Result<Conflicts, Error>>, Error> {
-        let (rows, missing) = self.list_conflicts_here(request, deadline).await?;
+        let (rows, missing) = self.list_conflicts_here(at, request, deadline).await?;
         let missing_stores = missing.into_iter().map(|store| store.get().into()).collect();
         let first = Conflicts { conflicts: Vec::new(), missing_stores };
         let pages = rows.ready_chunks(FORWARDED_ROWS).map(|rows| {
@@ -127,14 +125,22 @@ impl Api {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
+            if self.is_sharded(&request.namespace) {
+                return self.restore_in_shards(request, cursor, deadline).await;
+            }
             let (name, cursor) = (&request.namespace, cursor.map(str::to_owned));
             let restore = Restore { request: Some(request.clone()), cursor };
-            let here = self.restore_conflicts_here(&restore, deadline);
+            let here = self.restore_conflicts_here(name, &restore, deadline);
             let restored = match self.router.try_here(name, here).await {
                 Some(restored) => restored?,
                 None => {
                     let restore = Request::RestoreConflicts(restore);
-                    self.router.forward_to(name, restore, deadline).await?.only().await?
+                    self.router
+                        .forward_to(name, restore, deadline)
+                        .await
+                        .map_err(give_up)?
+                        .only()
+                        .await?
                 }
             };
             Ok((restored.response.unwrap_or_default(), restored.cursor))
@@ -148,13 +154,14 @@ impl Api {
 
     pub(super) async fn restore_conflicts_here(
         &self,
+        at: &str,
         restore: &Restore,
         deadline: Instant,
     ) -> Result<Restored, Error> {
         let request = restore.request.clone().unwrap_or_default();
         let selection = Selection::parse(&request.id, request.all, &request.prefix)?;
         let step = Step::parse(restore.cursor.as_deref(), deadline)?;
-        let logs = self.conflict_logs_here(&request.namespace, deadline).await?;
+        let logs = self.conflict_logs_here(at, deadline).await?;
         let steps = (&step, &self.paused_restores);
         let (response, cursor) =
             logs.restore(&self.router, &selection, request.if_untouched, steps, deadline).await?;
@@ -171,6 +178,11 @@ impl Api {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
+            if self.is_sharded(&request.namespace) {
+                return self
+                    .dismiss_in_shards(&request.namespace, &selection?, cursor, deadline)
+                    .await;
+            }
             let (selection, step) = (selection?, Step::parse(cursor, deadline)?);
             let logs = self.conflict_logs(&request.namespace, deadline).await?;
             logs.dismiss(&selection, &step).await
@@ -202,7 +214,7 @@ impl Api {
 
     pub(super) fn conflict_logs_of(&self, namespace: NamespaceRow) -> ConflictLogs {
         let tables = self.namespaces.tables();
-        let regions = tables.regions_of(&namespace);
+        let regions = tables.own_regions(&namespace);
         let members = match namespace.region_id {
             0 => tables.stores.keys().copied().collect(),
             id => BTreeSet::from_iter(tables.holders(RegionId(id))).into_iter().collect(),
@@ -210,6 +222,23 @@ impl Api {
         let homes = regions.into_iter().map(|region| self.regions.home_of(region)).collect();
         ConflictLogs { namespace, homes, members, regions: self.regions.clone() }
     }
+}
+
+async fn list_remotely(
+    router: &Router,
+    row: &NamespaceRow,
+    request: &raft::ListConflictsRequest,
+    deadline: Instant,
+) -> Result<(Rows, BTreeSet<StoreId>), Error> {
+    let forwarded = Request::ListConflicts(request.clone());
+    let mut answer = router.forward_to_shard(row, forwarded, deadline).await?;
+    let first: Conflicts = answer.next().await?.unwrap_or_default();
+    let missing = first.missing_stores.into_iter().filter_map(|id| StoreId::new(id.into()));
+    let pages = stream::try_unfold(answer, async |mut answer| {
+        let page: Option<Conflicts> = answer.next().await?;
+        Ok::<_, Error>(page.map(|page| (stream::iter(page.conflicts).map(Ok), answer)))
+    });
+    Ok((pages.try_flatten().boxed(), missing.collect()))
 }
 
 /// The conflict logs of one namespace, on all of its stores.

@@ -119,18 +119,24 @@ impl Api {
     ) -> Result<impl Stream<Item = (Copies, usize)> + Send + Unpin + '_, Error> {
         let (mut written, mut stores) = (Vec::new(), BTreeSet::new());
         let everyone = || self.store.context().cluster.others().into_iter().chain([self.store_id]);
+        let mut replicas = Vec::new();
         for name in namespaces {
             // In a strong namespace, this waits until the replica has applied the writes.
-            let replica = self.inspect_anywhere(context, name, Subject::Report).await?;
-            let tables = self.namespaces.tables();
-            let Some(row) = tables.namespace(name) else { continue };
+            replicas.extend(self.inspect_shards(context, name, Subject::Report).await?);
+        }
+        let tables = self.namespaces.tables();
+        for (replica, row) in replicas {
+            let row = &row;
             let local = StoreId::new(replica.store_id.into()).unwrap_or(self.store_id);
             let own = || {
                 self.regions.of_namespace(row).into_iter().flatten().map(|it| it.report()).collect()
             };
             let (mut targets, is_placed) = (Vec::new(), row.region_id != 0);
             for region in replica.report.map_or_else(own, |report| vec![report]) {
-                let reports = region.namespaces.iter().filter(|it| it.namespace_id == row.id);
+                let reports = region
+                    .namespaces
+                    .iter()
+                    .filter(|it| it.namespace_id == rdb_region::meta::shards::root_id(row));
                 targets.extend(
                     reports.flat_map(|it| Target::of_replica(local, &region, it, is_placed)),
                 );

@@ -62,7 +62,7 @@ impl Api {
         Ok(peer_response::Body::Forward(reply))
     }
 
-    /// Finds the namespace, with the policies that its sender has seen.
+    /// Finds the namespace, with the policies that its sender has seen, and with the sender's idea of a shard's end.
     async fn forwarded_row(
         &self,
         forward: &Forward,
@@ -71,7 +71,7 @@ impl Api {
         let id = NamespaceId(forward.namespace_id);
         let differs = |row: &NamespaceRow| row.encode_to_vec() != forward.row;
         if self.namespaces.applied_index() < forward.metadata_index
-            && self.namespaces.tables().namespaces.get(&id).is_none_or(differs)
+            && self.namespaces.tables().row(id).is_none_or(differs)
         {
             // An eventual namespace serves without a quorum.
             let _ = self.namespaces.refresh(deadline.min(Instant::now() + METADATA_TIMEOUT)).await;
@@ -83,9 +83,16 @@ impl Api {
         if !is_leaving {
             self.namespaces.check_serving().map_err(elsewhere)?;
         }
-        match tables.namespaces.get(&id) {
+        match tables.row(id) {
             Some(row) if row.deleted => Err(rdb_region::meta::not_found(&row.name)),
-            Some(row) => Ok(row.clone()),
+            Some(row) => {
+                let mut row = row.clone();
+                if let Some(shard) = &mut row.shard {
+                    let sent = NamespaceRow::decode(&forward.row[..]).ok().and_then(|it| it.shard);
+                    shard.end = sent.unwrap_or_default().end;
+                }
+                Ok(row)
+            }
             None => Err(elsewhere(Error::joining())),
         }
     }
@@ -97,7 +104,7 @@ impl Api {
         forward: Forward,
         deadline: Instant,
     ) -> Result<Cursor, Error> {
-        let (router, name) = (&self.router, &row.name);
+        let (router, name) = (&self.router, &rdb_region::meta::shards::address(row));
         let request = forward.request.ok_or_else(unknown_request)?;
         if matches!(&request, Request::Inspect(it) if it.subject() == Subject::Position) {
             let session = self.regions.position(row)?;
@@ -136,13 +143,16 @@ impl Api {
                     Some((watch.next().await, watch))
                 }))?
             }
-            Request::ReadTxn(txn) => Cursor::only(router.read_txn_here(&txn, deadline).await?),
+            Request::ReadTxn(txn) => {
+                Cursor::only(router.read_txn_here(name, &txn, deadline).await?)
+            }
             Request::CatchUp(session) => {
                 Cursor::only(region.order_after_session(row, &session, deadline).await?)
             }
             Request::Inspect(inspect) => {
                 let context = RequestContext::forwarded(deadline);
-                Cursor::only(self.inspect(&context, name, inspect.subject()).await?)
+                let replica = self.inspect(&context, name, inspect.subject()).await?;
+                region.check_range(row).map(|()| Cursor::only(replica))?
             }
             Request::StrongJobs(jobs) => Cursor::only(self.lead_jobs(from, jobs).await?),
             Request::EventualJobs(jobs) => {
@@ -152,20 +162,23 @@ impl Api {
             Request::LocalJob(job) => Cursor::only(self.serve_job(name, job, deadline).await?),
             Request::Mark(it) => Cursor::only(self.serve_marks(name, &it.keys, deadline).await?),
             Request::ReadCollection(read) => {
-                Cursor::only(self.read_collection_here(&read, deadline).await?)
+                Cursor::only(self.read_collection_here(name, &read, deadline).await?)
             }
             Request::Export(export) => {
-                let pages = self.export_here(&export, deadline).await?;
+                let pages = self.export_here(name, &export, deadline).await?;
                 self.cursors.scan(stream_of(pages), READER_TIMEOUT.0)?
             }
             Request::Folder(folder) => {
                 Cursor::only(self.serve_folder(name, folder, deadline).await?)
             }
             Request::ListConflicts(list) => {
-                self.cursors.scan(self.serve_conflicts(&list, deadline).await?, READER_TIMEOUT.0)?
+                let pages = self.serve_conflicts(name, &list, deadline).await?;
+                region.check_range(row)?;
+                self.cursors.scan(pages, READER_TIMEOUT.0)?
             }
             Request::RestoreConflicts(restore) => {
-                Cursor::only(self.restore_conflicts_here(&restore, deadline).await?)
+                region.check_range(row)?;
+                Cursor::only(self.restore_conflicts_here(name, &restore, deadline).await?)
             }
         })
     }
@@ -207,7 +220,7 @@ impl Api {
         };
         let mut ops = Vec::from_iter(writes.ops.into_iter().map(with_epoch));
         let mut quota_errors = vec![None; ops.len()];
-        let _reservation = match writes.is_within_quota {
+        let _reservation = match writes.is_within_quota || row.shard.is_some() {
             true => None,
             false => self.reserve(row, &ops, &mut quota_errors, deadline).await,
         };

@@ -19,6 +19,7 @@ mod snapshot;
 mod txn;
 mod validate;
 
+pub(super) use collections::export_page;
 pub(super) use combining::Combiner;
 pub(crate) use folders::FolderRequest;
 pub(super) use jobs::no_op;
@@ -232,6 +233,8 @@ impl Api {
         let timed = Timed::start(&self.metrics, Operation::Watch.name(), name);
         let prefix = if request.key.is_empty() { &request.prefix } else { &request.key }.clone();
         let kind = if request.from_revision > 0 { Kind::RevisionWatch } else { Kind::Watch };
+        let crosses =
+            request.from_revision > 0 && request.key.is_empty() && !prefix.contains(&b'}');
         let open = |deadline: Instant| async move {
             let open_by = deadline.min(self.default_deadline());
             let spec = self.validate_watch(request)?;
@@ -241,7 +244,11 @@ impl Api {
         let watch = self.run_timed(context, Operation::Watch.on(name).prefix(&prefix), open).await;
         timed.done(watch.as_ref().err().map(|failed| &failed.error));
         let (caller, watch) = watch?;
-        self.count_usage(&caller, name, [kind]);
+        self.count_usage(
+            &caller,
+            name,
+            [kind].into_iter().chain(crosses.then_some(Kind::CrossGroupWatch)),
+        );
         let events = stream::unfold(watch, |mut watch| async move {
             Some((watch.next().await?.map_err(ApiError::idempotent), watch))
         });

@@ -2,7 +2,7 @@
 //! predict the effect of a switch ([`dry_run`]), also on recent callers ([`impact`]).
 
 mod dry_run;
-mod impact;
+pub(super) mod impact;
 mod listing;
 mod switching;
 

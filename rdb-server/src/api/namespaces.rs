@@ -35,6 +35,7 @@ impl Api {
                 // Defaults are stored explicitly so that descriptions show them.
                 policies: Some(policies),
                 replicas: request.replicas,
+                sharded: request.sharded,
                 ..raft::CreateNamespaceCommand::default()
             };
             // An older replica would ignore the number, and diverge.
@@ -50,7 +51,7 @@ impl Api {
             Ok(self.describe_anywhere(&row).await)
         };
         let replicas = request.replicas.map(|it| format!(" replicas={}", text::replicas(it)));
-        let replicas = replicas.unwrap_or_default();
+        let replicas = replicas.unwrap_or_default() + if request.sharded { " sharded" } else { "" };
         let call = Operation::CreateNamespace.on(&request.name).detail(format!(
             "mode={} {}{replicas}",
             convert::mode(request.mode).map_or("default", Mode::as_str),
@@ -205,27 +206,36 @@ impl Api {
         let (mut described, mut remote) = (Vec::new(), BTreeSet::new());
         for row in rows {
             let local = self.describe(row);
-            if local.regions == 0 && tables.placement().is_some() {
+            if (local.regions == 0 || local.sharded) && tables.placement().is_some() {
                 remote.extend(tables.regions_of(row));
                 // The map may not show a split yet.
-                let own = tables.plans.values().filter(|plan| plan.namespace_id == row.id);
+                let shards = BTreeSet::from_iter(tables.all_shards(row).map(|shard| shard.id));
+                let own = tables.plans.values().filter(|plan| shards.contains(&plan.namespace_id));
                 remote.extend(own.map(|plan| RegionId(plan.id)));
             }
             described.push(local);
         }
         let reports = self.stores.reports(&tables, remote).await;
-        let mut newest: BTreeMap<u32, &raft::RegionReport> = BTreeMap::new();
+        // By the ids of the namespace and the shard.
+        let mut newest: BTreeMap<(u32, u32), &raft::RegionReport> = BTreeMap::new();
         for report in &reports {
-            for namespace in &report.namespaces {
-                let known = newest.entry(namespace.namespace_id).or_insert(report);
+            for it in &report.namespaces {
+                let known = newest
+                    .entry((it.namespace_id, it.shard_id.max(it.namespace_id)))
+                    .or_insert(report);
                 if known.applied_index < report.applied_index {
                     *known = report;
                 }
             }
         }
-        for (row, local) in rows.iter().zip(&mut described) {
-            if let Some(report) = newest.get(&row.id).filter(|_| local.regions == 0) {
-                *local = description(row, std::slice::from_ref(*report));
+        for (row, local) in
+            rows.iter().zip(&mut described).filter(|(_, it)| it.regions == 0 || it.sharded)
+        {
+            let reports = Vec::from_iter(
+                newest.range((row.id, 0)..=(row.id, u32::MAX)).map(|(_, it)| (*it).clone()),
+            );
+            if !reports.is_empty() {
+                *local = description(row, &reports);
             }
         }
         described
@@ -236,6 +246,14 @@ impl Api {
         self.regions.of_namespace(row).unwrap_or_default().iter().any(|region| {
             region.namespace(NamespaceId(row.id)).is_some_and(|state| state.is_restoring())
         })
+    }
+
+    /// Whether a namespace is sharded, by the local metadata.
+    pub(super) fn is_sharded(&self, name: &str) -> bool {
+        self.namespaces
+            .tables()
+            .namespace(super::operation::name_of(name))
+            .is_some_and(|row| row.shard.is_some())
     }
 
     /// Looks up a namespace, in the local metadata first.
@@ -274,6 +292,7 @@ fn description(row: &NamespaceRow, reports: &[raft::RegionReport]) -> raft::Name
         regions: parts.len() as u32,
         restoring: parts.iter().any(|part| part.restoring),
         replicas: row.replicas,
+        sharded: row.shard.is_some(),
     }
 }
 

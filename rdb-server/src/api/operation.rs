@@ -95,6 +95,8 @@ operations! {
     EnablePlacement: Need::Root, audited;
     SetPlacementPaused: Need::Root, audited;
     SetReplicas: Need::Keys(Admin), audited;
+    ShardNamespace: Need::Keys(Admin), audited;
+    SplitNamespace: Need::Keys(Admin), audited;
     ListRegions: Need::Monitor;
     MoveReplica: Need::Root, audited;
     AuthStatus: Need::AnyToken;
@@ -166,9 +168,13 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The empty name means `default`.
+/// The empty name means `default`, and a shard's address its namespace.
 pub(super) fn name_of(namespace: &str) -> &str {
-    if namespace.is_empty() { NamespaceName::DEFAULT } else { namespace }
+    if namespace.is_empty() {
+        NamespaceName::DEFAULT
+    } else {
+        rdb_region::meta::shards::name_in(namespace)
+    }
 }
 
 impl Operation {

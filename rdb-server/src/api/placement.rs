@@ -230,7 +230,10 @@ impl Api {
     }
 
     /// The metadata tables, confirmed with a quorum.
-    async fn confirmed_tables(&self, deadline: Instant) -> Result<Arc<MetaState>, Error> {
+    pub(super) async fn confirmed_tables(
+        &self,
+        deadline: Instant,
+    ) -> Result<Arc<MetaState>, Error> {
         let tables = self.namespaces.refresh_versions(deadline).await;
         let tables = tables.map_err(|error| error.outcome(Outcome::NotApplied))?;
         tables.cluster.as_ref().ok_or_else(meta::not_initialised)?;
@@ -238,7 +241,7 @@ impl Api {
     }
 
     /// Tries a change on a copy of the tables and returns the copy. With a deadline, also commits the change.
-    async fn change_map(
+    pub(super) async fn change_map(
         &self,
         tables: &MetaState,
         change: Change,

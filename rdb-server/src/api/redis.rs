@@ -9,6 +9,7 @@
 //! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
 //! | [`local`] | the client's store | runs a job by itself: reads, plain eventual writes and older clusters |
 //! | [`remote`] | the client's store, and a replica | does the same for a store that has no replica |
+//! | [`groups`] | the client's store | the rules of a sharded namespace |
 //! | [`load`] | the client's store | the job behind `flaredb import` |
 //! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
@@ -29,6 +30,7 @@ mod blocked;
 mod evaluation;
 mod executor;
 mod forward;
+mod groups;
 mod job;
 mod limits;
 mod load;
@@ -104,6 +106,7 @@ impl Default for Jobs {
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(crate) context: RequestContext,
+    /// The namespace's name, or while a job runs the address of its shard.
     pub(crate) namespace: String,
     /// The id for [`Api::unblock`].
     pub(crate) id: i64,
@@ -157,7 +160,8 @@ impl Api {
         let run = async {
             let job = Job::parse(commands)?;
             let may_block = matches!(&job.commands[..], [(command, _)] if is_blocking(command));
-            let done = self.run_job(&client, Job { may_block, ..job }).await?;
+            let is_transaction = job.commands.len() > 1;
+            let done = self.run_job(&client, Job { may_block, is_transaction, ..job }).await?;
             if done.blocked.is_none() {
                 return Ok(done.replies.unwrap_or_default());
             }
@@ -189,13 +193,29 @@ impl Api {
         job: Job,
     ) -> Result<Done, Error> {
         let shape = usage::Shape::of(&job);
-        let done = match self.leader_form(client, &job) {
-            Some(form) => Box::pin(self.forward(client, job, form)).await?,
-            None => self.run_alone(client, job, None).await?,
+        let mut crosses_groups =
+            !job.is_optional && job.separable().is_none() && job.crossing().is_some();
+        let across = match self.is_sharded(&client.namespace) {
+            true => Box::pin(self.run_across_groups(client, &job)).await?,
+            false => None,
         };
-        self.count_usage_of(&client.context, &client.namespace, shape.kinds(&done));
+        let done = match across {
+            Some(done) => done,
+            None => self.run_in_shard(client, job).await?,
+        };
+        crosses_groups |= done.crosses_groups;
+        let kinds =
+            shape.kinds(&done).chain(crosses_groups.then_some(crate::usage::Kind::CrossGroup));
+        self.count_usage_of(&client.context, &client.namespace, kinds);
         self.send_published(&client.namespace, &done.published).await;
         Ok(done)
+    }
+
+    async fn run_in_shard(self: &Arc<Self>, client: &Client, job: Job) -> Result<Done, Error> {
+        match self.leader_form(client, &job) {
+            Some(form) => Box::pin(self.forward(client, job, form)).await,
+            None => self.run_alone(client, job, None).await,
+        }
     }
 
     /// This store's replica of the region whose leader runs a namespace's jobs and queues its blocked clients. For a

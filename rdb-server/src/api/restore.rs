@@ -3,6 +3,7 @@
 //! The client drives the steps, and any store accepts each one. [`rdb_region::apply::restore`] has
 //! the rules that make them safe to repeat, also in the region to which the namespace has moved.
 
+mod shards;
 mod step;
 
 use super::backup::COLLECTIONS_FORMAT;
@@ -112,14 +113,30 @@ impl Api {
         request: Option<backup::RestoreRequest>,
         deadline: Instant,
     ) -> Result<RestoreReply, Error> {
+        match row.shard {
+            Some(_) => Box::pin(self.restore_shards(row, request, deadline)).await,
+            None => {
+                self.restore_shard(row, request, deadline).await.map_err(crate::router::give_up)
+            }
+        }
+    }
+
+    async fn restore_shard(
+        &self,
+        row: &NamespaceRow,
+        request: Option<backup::RestoreRequest>,
+        deadline: Instant,
+    ) -> Result<RestoreReply, Error> {
         if self.namespaces.tables().placement().is_none() {
             return self.restore_here(row, request, deadline).await;
         }
-        let step = peer_request::Body::Restore(RestoreStep { namespace_id: row.id, request });
+        let shard_end = row.shard.as_ref().map(|shard| shard.end.clone());
+        let step =
+            peer_request::Body::Restore(RestoreStep { namespace_id: row.id, request, shard_end });
         let mut search = Search::new(&self.regions, true, deadline);
         loop {
             let tables = self.namespaces.tables();
-            let row = tables.namespaces.get(&NamespaceId(row.id)).unwrap_or(row);
+            let row = tables.row(NamespaceId(row.id)).unwrap_or(row);
             let next = search.next(self.regions.region_of(row), None).await;
             let Some(store) = next.map_err(|error| search.earlier.conclude(error))? else {
                 continue;
@@ -146,12 +163,18 @@ impl Api {
             step.request.as_ref().and_then(|it| it.step.as_ref()),
             Some(Step::Conflicts(_))
         );
-        if needs_policies || step.request.is_none() || !tables.namespaces.contains_key(&id) {
+        if needs_policies || step.request.is_none() || tables.row(id).is_none() {
             tables = self.namespaces.refresh(deadline).await?;
         }
-        match tables.namespaces.get(&id).ok_or_else(Error::joining)? {
+        match tables.row(id).ok_or_else(Error::joining)? {
             row if row.deleted => Err(meta::not_found(&row.name)),
-            row => self.restore_here(row, step.request, deadline).await,
+            row => {
+                let mut row = row.clone();
+                if let Some(shard) = &mut row.shard {
+                    shard.end = step.shard_end.unwrap_or_default();
+                }
+                self.restore_here(&row, step.request, deadline).await
+            }
         }
     }
 }

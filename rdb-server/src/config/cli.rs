@@ -165,7 +165,7 @@ pub struct Cli {
     /// Replace the voters of a store that is silent for this long [default: 10m]
     #[arg(long, value_name = "DURATION", help_heading = "Placement")]
     pub dead_after: Option<String>,
-    /// Split the largest namespace off a shared region above this size [default: 1GiB]
+    /// Split a region above this size: by key if sharded, else by namespace [default: 1GiB]
     #[arg(long, value_name = "SIZE", help_heading = "Placement")]
     pub region_size: Option<String>,
     /// Bytes per second at which this store fetches new replicas; 0 is unlimited [default: 64MiB]

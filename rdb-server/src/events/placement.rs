@@ -54,7 +54,7 @@ fn plan_changes(
     plan: &RegionPlan,
 ) -> Vec<(Kind, String)> {
     let (id, parent, now) = (plan.id, plan.home_id, voters(plan));
-    let name = tables.namespaces.get(&NamespaceId(plan.namespace_id)).map_or("", |row| &row.name);
+    let name = tables.row(NamespaceId(plan.namespace_id)).map_or("", |row| &row.name);
     let old = match old {
         None if plan.is_splitting => {
             let message =

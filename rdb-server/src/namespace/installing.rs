@@ -16,7 +16,7 @@ const REMOTE_DROP_TIMEOUT: Duration = Duration::from_secs(2);
 impl Namespaces {
     /// Installs a new namespace in those of its regions that this store holds. Otherwise its first write does.
     pub(super) async fn install(&self, row: &NamespaceRow, deadline: Instant) {
-        let regions = self.tables().regions_of(row).into_iter();
+        let regions = self.tables().own_regions(row).into_iter();
         for region in regions.filter_map(|id| self.regions.get(id)) {
             if let Err(error) = region.install(row, deadline).await {
                 tracing::warn!(namespace = %row.name, region = region.id().0, %error, "could not install the namespace in the region yet");
@@ -48,7 +48,7 @@ impl Namespaces {
         let namespace = NamespaceId(row.id);
         // A region that never installed the namespace has no epoch for it.
         let mut last_epoch = row.first_epoch;
-        for id in self.tables().regions_of(row) {
+        for id in self.tables().own_regions(row) {
             let region = self.regions.require(id)?;
             if region.dropped_in(namespace).is_none() {
                 let drop = raft::DropNamespace { namespace_id: row.id };
@@ -59,6 +59,13 @@ impl Namespaces {
                 Error::new(Reason::NotReady, text)
             })?;
             last_epoch = epoch.0.max(last_epoch);
+            let tables = self.tables();
+            if tables
+                .pending_child(row)
+                .is_some_and(|child| region.has_split(NamespaceId(child.id)))
+            {
+                return Err(Error::new(Reason::NotReady, "the map has yet to record a split"));
+            }
         }
         let settle = raft::SettleDeletion { namespace_id: row.id, last_epoch };
         self.change(command::Kind::SettleDeletion(settle), deadline).await.map(drop)
@@ -83,7 +90,7 @@ impl Namespaces {
         for row in tables.namespaces_in(region.id()) {
             let step = match row.deleted {
                 true => self.finish_deletion(row, deadline).await,
-                false if region.mode(NamespaceId(row.id)).is_some() => Ok(()),
+                false if region.has_installed(row) => Ok(()),
                 false => region.install(row, deadline).await,
             };
             // A namespace that was split off is refused until the map shows that.

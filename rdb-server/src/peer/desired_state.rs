@@ -8,6 +8,11 @@
 use rdb_runtime::watch;
 use rdb_types::{Mode, NamespaceId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// A store seals this many shards at a time. With more, each would pause its writes for longer.
+const CONCURRENT_SEALS: usize = 8;
 
 /// The desired mode of one namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,12 +25,12 @@ pub struct DesiredMode {
     pub accept_missing: BTreeSet<StoreId>,
 }
 
-/// The desired modes of all namespaces.
-pub struct DesiredState(watch::Sender<BTreeMap<NamespaceId, DesiredMode>>);
+/// The desired modes of all namespaces, and the store's turns to seal shards.
+pub struct DesiredState(watch::Sender<BTreeMap<NamespaceId, DesiredMode>>, Arc<Semaphore>);
 
 impl Default for DesiredState {
     fn default() -> Self {
-        DesiredState(watch::channel(BTreeMap::new()).0)
+        DesiredState(watch::channel(BTreeMap::new()).0, Arc::new(Semaphore::new(CONCURRENT_SEALS)))
     }
 }
 
@@ -37,6 +42,20 @@ impl DesiredState {
             *known = desired_state;
             changed
         });
+    }
+
+    /// A turn to seal a shard, if one is free.
+    pub(super) fn take_turn(&self) -> Option<OwnedSemaphorePermit> {
+        self.1.clone().try_acquire_owned().ok()
+    }
+
+    /// The desired modes of those of these namespaces that exist.
+    pub(super) fn of(
+        &self,
+        namespaces: impl Iterator<Item = NamespaceId>,
+    ) -> BTreeMap<NamespaceId, DesiredMode> {
+        let all = self.0.borrow();
+        namespaces.filter_map(|id| Some((id, all.get(&id)?.clone()))).collect()
     }
 
     /// The current desired modes.

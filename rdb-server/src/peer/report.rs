@@ -74,6 +74,15 @@ impl Peer {
                 report.conflicts_dropped += eventual_state.conflicts_dropped;
             }
         }
+        for report in &mut namespaces {
+            let id = NamespaceId(report.namespace_id);
+            report.shard = self.cell.with(|summary| summary.namespaces.get(&id)?.shard.clone());
+            // To the readers of a report, a shard is one of its namespace's regions.
+            if let Some(shard) = &report.shard {
+                (report.namespace_id, report.shard_id) = (shard.root_id, id.0);
+                report.is_ready_to_split = self.cell.staging().is_ready();
+            }
+        }
         let members = self.cell.with(Summary::members);
         let waits = self.member_waits.lock().clone().into_iter();
         raft::RegionReport {
@@ -84,6 +93,7 @@ impl Peer {
             unreported_writes: self.has_unreported_writes(),
             region_id: self.id().0,
             home_id: self.descriptor().home_id,
+            requests: self.requests.load(std::sync::atomic::Ordering::Relaxed),
             is_asleep: self.is_asleep(),
             leader: position.leader.map_or(0, |leader| u32::from(leader.get())),
             term: position.term,

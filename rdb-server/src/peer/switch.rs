@@ -12,7 +12,7 @@
 //!                          promise: send the fence, and ask each to hold exactly that
 //!                          Seal if all agree; AbortSeal on timeout or mismatch
 //! sealing      otherwise   AbortSeal
-//! eventual     eventual    if a store was retired: as for strong, but the Seal reopens the namespace
+//! eventual     eventual    if a store was retired or a split is due: as for strong, but the Seal reopens the namespace
 //! already as desired       AbortSeal, to record the attempt in the region
 //! ```
 //!
@@ -90,6 +90,13 @@ impl Facts<'_> {
                 && state.mode == desired.target
                 && state.sealing.is_none()
                 && state.fence_due.is_none())
+    }
+
+    /// Whether a seal is wanted, and has not begun.
+    fn needs_drain(&self) -> bool {
+        let Facts { state, desired, .. } = self;
+        let wants_seal = desired.target == Mode::Strong || state.fence_due.is_some();
+        wants_seal && state.mode == Mode::Eventual && state.sealing.is_none()
     }
 
     /// Whether the operator has accepted a seal without `store`.
@@ -177,6 +184,11 @@ impl SwitchMachine {
             }
             (None, _, _) => self.propose(facts, abort("")),
         }
+    }
+
+    /// Whether the last round has ended, and found a store that is not ready.
+    fn is_held_up(&self) -> bool {
+        self.phase == Phase::Idle && !self.waiting_for.is_empty()
     }
 
     /// Whether responses to `round` are still awaited.

@@ -128,6 +128,25 @@ impl PeerManager {
         Some(held.filter(|(_, part)| !part.is_empty()).collect())
     }
 
+    /// This store's peers of a namespace and of its shards, each with the id of its rows.
+    pub(crate) fn peers_of_shards(&self, namespace: NamespaceId) -> Vec<(Arc<Peer>, NamespaceId)> {
+        let tables = self.tables();
+        let rows = tables
+            .namespaces
+            .get(&namespace)
+            .into_iter()
+            .flat_map(|it| tables.all_shards(it).skip(1));
+        let peers_of = |id| {
+            let peers = self.peers_of_range(&layout::global_range(id, &KeyRange::all()));
+            peers.into_iter().flatten().map(move |(peer, _)| (peer, id))
+        };
+        [namespace]
+            .into_iter()
+            .chain(rows.map(|row| NamespaceId(row.id)))
+            .flat_map(peers_of)
+            .collect()
+    }
+
     /// The peer that serves a global key.
     pub(crate) fn peer_of_key(&self, global: &[u8]) -> Option<Arc<Peer>> {
         let peers = self.peers.read();
@@ -185,7 +204,7 @@ fn placed_peer(peers: &Peers, global: &[u8]) -> Option<Option<Arc<Peer>>> {
     let namespace = NamespaceId(u32::from_be_bytes(*global.first_chunk()?));
     let mapped = peers.get(&RegionId::META)?.cell().with(|summary| {
         let tables = summary.meta.as_ref().filter(|tables| tables.placement().is_some())?;
-        Some(tables.namespaces.get(&namespace).map(|row| row.region_id))
+        Some(tables.row(namespace).map(|row| row.region_id))
     })?;
     let mapped = mapped.and_then(|region| match region {
         0 => first_peers(peers).next(),

@@ -38,12 +38,21 @@ impl Region {
         self.peer.cell().wait_applied(index).await;
     }
 
+    /// Whether [`Region::install`] has nothing left to do.
+    pub(crate) fn has_installed(&self, row: &NamespaceRow) -> bool {
+        self.peer.cell().with(|summary| {
+            let state = summary.namespaces.get(&rdb_types::NamespaceId(row.id));
+            state.is_some_and(|state| state.shard.is_some() || row.shard.is_none())
+        })
+    }
+
     /// Installs a namespace in the region. Idempotent.
     pub(crate) async fn install(&self, row: &NamespaceRow, deadline: Instant) -> Result<(), Error> {
         let install = raft::InstallNamespace {
             namespace_id: row.id,
             mode: row.mode,
             first_epoch: row.first_epoch,
+            shard: row.shard.clone(),
         };
         match self.command(command::Kind::InstallNamespace(install), deadline).await? {
             command_outcome::Outcome::Error(error) => Err(Error::from_wire(error).named(&row.name)),

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use rdb_proto::kv::{self, Consistency, Receipt};
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::session::{self, LocalState, SessionToken, Verdict};
+use rdb_region::sharding::check_key;
 use rdb_region::state::Summary;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{GlobalKey, Mode, NamespaceId, Reason, Record, VersionVector};
@@ -75,6 +76,7 @@ impl Region {
             }
             (before, rereads_left) = (after, rereads_left - 1);
         };
+        check_key(&peer.cell().end(namespace), &read.key).map_err(Error::without_outcome)?;
         // The region's summary lags its data, so the record may be newer than the token.
         if let Some(record) = &stored {
             visibility.token.saw(record, visibility.since);
@@ -218,6 +220,17 @@ impl Region {
             };
             peer.check_holds(namespace)?;
             let verdict = peer.cell().with(|summary| {
+                let local = local_state(peer, summary, namespace, &vector);
+                // A shard began with all that its ancestors had, but a seal may have quarantined the session's writes.
+                let mut ancestors = row.shard.iter().flat_map(|shard| &shard.ancestors);
+                if ancestors.any(|it| it.id == token.namespace().0 && token.epoch().0 < it.epoch) {
+                    let (region, namespace) = (token.region(), token.namespace());
+                    return match session::evaluate(token, LocalState { region, namespace, ..local })
+                    {
+                        Verdict::Wait(_) => Verdict::Ready,
+                        verdict => verdict,
+                    };
+                }
                 // After a split, the revisions of two namespaces with one home are unrelated.
                 let is_child = peer.id() != peer.home();
                 if token.namespace() != namespace
@@ -225,7 +238,7 @@ impl Region {
                 {
                     return Verdict::Ready;
                 }
-                session::evaluate(token, local_state(peer, summary, namespace, &vector))
+                session::evaluate(token, local)
             });
             let missing = match verdict {
                 Verdict::Ready => return Ok(()),

@@ -35,6 +35,8 @@ pub(super) struct Route {
     pub(super) epoch: u64,
     /// The namespace accepts no writes and is about to become strong.
     pub(super) sealing: bool,
+    /// The first key, if the namespace is sharded.
+    pub(super) shard_start: Option<bytes::Bytes>,
 }
 
 impl Route {
@@ -46,8 +48,9 @@ impl Route {
         }
     }
 
-    /// The metadata of a response that was served on this route.
+    /// Counts a response that was served on this route, and returns its metadata.
     pub(super) fn receipt(&self, token: &SessionToken, staleness_bound_ms: u64) -> Receipt {
+        self.peer.requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let revision = match self.mode {
             Mode::Strong => token.revision(),
             Mode::Eventual => 0,
@@ -61,6 +64,7 @@ impl Route {
             staleness_bound_ms,
             session: token.encode(),
             hidden_version: 0,
+            shard_start: self.shard_start.clone(),
             serving_region_id: if self.peer.id() == self.peer.home() {
                 0
             } else {
@@ -110,7 +114,8 @@ pub(super) fn resolve_route(
         .with("epoch", epoch)
         .outcome(Outcome::NotApplied));
     }
-    Ok(Route { peer, mode, epoch: epoch.0, sealing })
+    let shard_start = row.shard.as_ref().map(|shard| shard.start.clone());
+    Ok(Route { peer, mode, epoch: epoch.0, sealing, shard_start })
 }
 
 /// Like [`resolve_route`], but asks the leader if the caller has seen an epoch that the region has not reached. `confirmed`

@@ -16,6 +16,7 @@ use rdb_proto::kv::{self, KeyValue, Receipt};
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::layout::user_ranges;
 use rdb_region::session::SessionToken;
+use rdb_region::sharding::check_range_end;
 use rdb_region::state::time_and_revision;
 use rdb_region::txn::needs_types;
 use rdb_runtime::error::Error;
@@ -73,6 +74,8 @@ impl Region {
             namespace,
             has_rows: route.peer.has_rows(namespace),
             range,
+            is_whole: false,
+            end: Bytes::new(),
             installs,
             revision: 0,
             now: expiry_time(&route, namespace),
@@ -95,6 +98,12 @@ pub(super) fn take_view<'p>(
     for part in parts {
         part.peer.check_holds(part.namespace).map_err(Error::without_outcome)?;
         part.peer.end_read(part.installs)?;
+        part.end = part.peer.cell().end(part.namespace);
+        if !part.is_whole && !part.end.is_empty() {
+            let end = part.range.end.clone().and_then(GlobalKey::from_bytes);
+            let end = end.filter(|end| end.namespace() == part.namespace).map(|end| end.user_key());
+            check_range_end(&part.end, end.as_deref()).map_err(Error::without_outcome)?;
+        }
         // Check expiry against the snapshot's own time.
         if part.receipt.mode == convert::mode_to_wire(Mode::Strong) {
             (part.now, part.revision) = time_and_revision(part.peer.id(), view.as_ref())?;
@@ -112,6 +121,10 @@ pub(crate) struct Part {
     pub(super) has_rows: bool,
     /// Global keys that are still to be read.
     pub(super) range: KeyRange,
+    /// Whether it stands for all keys that the shard has. Otherwise the shard must have all of `range`.
+    pub(crate) is_whole: bool,
+    /// The end of the shard in the snapshot. It is empty if there is none.
+    pub(super) end: Bytes,
     /// See [`Peer::begin_read`] and [`Peer::begin_eventual_read`].
     installs: u64,
     /// The region's time. Records that have expired by then are hidden.

@@ -221,7 +221,7 @@ impl Regions {
         let (tables, me) = (self.manager.tables(), self.context().me);
         // A child has no members in the map yet, and starts on the stores of its parent.
         let parent = tables.plans.get(&region).filter(|plan| plan.is_splitting);
-        let planned = parent.map_or(region, |plan| RegionId(plan.home_id));
+        let planned = parent.and_then(rdb_region::meta::shards::parent_region).unwrap_or(region);
         let mut stores = tables.holders(planned);
         stores.retain(|it| {
             tables.stores.get(it).is_some_and(|it| it.state() != MemberState::Joining)

@@ -4,7 +4,9 @@ use super::route::{capture_visibility, resolve_route};
 use super::{Region, Regions};
 use bytes::Bytes;
 use rdb_proto::raft::{NamespaceRow, WriteOp};
+use rdb_region::meta::shards;
 use rdb_region::replicas;
+use rdb_region::sharding::check_range_end;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
 
@@ -55,6 +57,21 @@ impl Region {
             cell.with(|summary| summary.retired.contains(&me) || summary.resync_reason.is_some())
         };
         if is_placed && is_unfit() { Err(Error::moved(self.peer.home())) } else { Ok(()) }
+    }
+
+    /// The end of a shard on this replica. It is empty if there is none.
+    pub(crate) fn end(&self, namespace: NamespaceId) -> Bytes {
+        self.peer.cell().end(namespace)
+    }
+
+    /// Fails with `Kind::OutOfRange` if the shard ends before its row says.
+    pub(crate) fn check_range(&self, row: &NamespaceRow) -> Result<(), Error> {
+        check_range_end(&self.end(NamespaceId(row.id)), shards::range(row).end.as_deref())
+    }
+
+    /// Whether this replica has applied the split that created a shard.
+    pub(crate) fn has_split(&self, child: NamespaceId) -> bool {
+        self.peer.cell().with(|summary| summary.splits.contains_key(&child))
     }
 
     pub(crate) fn leader(&self) -> Option<StoreId> {

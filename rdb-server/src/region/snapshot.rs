@@ -56,6 +56,11 @@ impl Snapshot {
         Receipt { revision: part.revision, session, ..part.receipt.clone() }
     }
 
+    /// The end of the shard. It is empty if there is none.
+    pub(crate) fn end(&self) -> &[u8] {
+        &self.parts[0].end
+    }
+
     /// Whether the namespace may have a collection.
     pub(crate) fn has_collections(&self) -> Result<bool, Error> {
         self.parts.iter().try_fold(false, |found, part| {

@@ -15,9 +15,12 @@ use rdb_region::change::{Change, Kind};
 use rdb_region::history::Begin;
 use rdb_region::history::position::Position;
 use rdb_region::history::ring::{Cursor, Ended, Keys};
+use rdb_region::meta::shards;
 use rdb_region::session::{self, SessionToken, Token};
+use rdb_region::sharding::{check_range_end, overlap};
 use rdb_runtime::error::Error;
 use rdb_runtime::watch;
+use rdb_storage::KeyRange;
 use rdb_types::{
     Epoch, Mode, NamespaceId, Reason, Record, RegionId, Timestamp, WatchCursor, WatchToken,
 };
@@ -35,6 +38,15 @@ pub struct WatchSpec {
     pub session: Bytes,
 }
 
+impl WatchSpec {
+    pub(crate) fn range(&self) -> KeyRange {
+        match &self.keys {
+            Keys::One(key) => KeyRange::new(key.clone(), Bytes::from([key, &[0][..]].concat())),
+            Keys::Prefix(prefix) => KeyRange::prefix(prefix),
+        }
+    }
+}
+
 /// The position of a watch in one region.
 pub(crate) struct RegionWatch {
     peer: Arc<Peer>,
@@ -42,6 +54,8 @@ pub(crate) struct RegionWatch {
     name: String,
     /// See [`Region::check_serving`].
     is_placed: bool,
+    /// The end of the watched keys that the watcher takes this shard to hold.
+    end: Option<Bytes>,
     cursor: Cursor,
     history_changes: watch::Receiver<u64>,
 }
@@ -55,10 +69,17 @@ impl RegionWatch {
         &mut self,
         keys: &Keys,
     ) -> Result<(Vec<watch_response::Event>, bool), Error> {
-        match self.peer.cell().history().read_changes(self.namespace, &mut self.cursor, keys) {
-            Ok(batch) => Ok((batch.changes.into_iter().map(event).collect(), batch.more)),
-            Err(ended) => Err(self.end_error(&ended)),
+        let cell = self.peer.cell();
+        let shard_end = cell.end(self.namespace);
+        let batch = cell.history().read_changes(self.namespace, &mut self.cursor, keys);
+        let mut batch = batch.map_err(|ended| self.end_error(&ended))?;
+        // A replica that lags behind a split still has the child's keys.
+        batch.changes.retain(|it| self.end.as_ref().is_none_or(|end| *it.pair.key() < **end));
+        // The child's changes must follow all of these.
+        if batch.changes.is_empty() && !batch.more {
+            check_range_end(&shard_end, self.end.as_deref()).map_err(Error::without_outcome)?;
         }
+        Ok((batch.changes.into_iter().map(event).collect(), batch.more))
     }
 
     /// Resolves when the history has grown.
@@ -141,9 +162,15 @@ impl Region {
         let from = begin(&token, spec.from_revision, peer.home(), namespace)?;
         // Subscribe before reading the history, so that no change is missed.
         let history_changes = peer.cell().history().subscribe();
+        let is_from_now = matches!(from, From::Now);
         let cursor = self.cursor(row, from, deadline).await?;
+        let end = overlap(&spec.range(), &shards::range(row)).end;
+        if is_from_now {
+            check_range_end(&self.end(namespace), end.as_deref())
+                .map_err(Error::without_outcome)?;
+        }
         let (name, is_placed) = (row.name.clone(), row.region_id != 0);
-        Ok(RegionWatch { peer, namespace, name, is_placed, cursor, history_changes })
+        Ok(RegionWatch { peer, namespace, name, is_placed, end, cursor, history_changes })
     }
 
     async fn cursor(

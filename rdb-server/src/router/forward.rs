@@ -147,12 +147,22 @@ impl Router {
         request: Request,
         deadline: Instant,
     ) -> Result<Answer, Error> {
+        let row = self.namespaces.find(namespace, deadline).await?;
+        self.forward_to_shard(&row, request, deadline).await
+    }
+
+    /// Like [`Router::forward`], but tells a namespace that was deleted from one that was created again.
+    pub(crate) async fn forward_to_shard(
+        &self,
+        row: &NamespaceRow,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<Answer, Error> {
         let forward = async {
-            let row = self.namespaces.find(namespace, deadline).await?;
-            match self.forward(&row, request, deadline).await {
+            match self.forward(row, request, deadline).await {
                 Err(error) if !error.is_unknown() => {
                     let outcome = error.outcome;
-                    Err(Error { outcome, ..self.map_recreated_error(&row, error, deadline).await })
+                    Err(Error { outcome, ..self.map_recreated_error(row, error, deadline).await })
                 }
                 answer => answer,
             }
@@ -196,7 +206,9 @@ impl Router {
         let patient_until = Instant::now() + HANDOVER_TIMEOUT;
         loop {
             let tables = self.namespaces.tables();
-            let row = tables.namespaces.get(&NamespaceId(row.id)).unwrap_or(row);
+            // The replica checks the caller's idea of the shard's range.
+            let current = tables.row(NamespaceId(row.id)).unwrap_or(row);
+            let row = &NamespaceRow { shard: row.shard.clone(), ..current.clone() };
             if row.deleted {
                 return Err(rdb_region::meta::not_found(&row.name));
             }

@@ -44,7 +44,7 @@ enum Source<Page> {
         /// The scan's final result, or `None` once it has been returned.
         end: Option<oneshot::Receiver<Result<(), Error>>>,
     },
-    /// Another store holds the snapshot, and times the reader.
+    /// Pages that are read elsewhere, where the reader is timed too.
     Remote(BoxStream<'static, Result<Page, Error>>),
 }
 
@@ -69,6 +69,13 @@ impl<Page: Send + 'static> Pages<Page> {
     /// A scan that has finished with one page or an error. It pins no snapshot, so it needs no permit or timeout.
     pub(super) fn single(result: Result<Page, Error>) -> Self {
         Pages(Source::Single(Some(result)))
+    }
+
+    /// The pages of a stream, which must end after an error.
+    pub(crate) fn of(
+        pages: impl futures::Stream<Item = Result<Page, Error>> + Send + 'static,
+    ) -> Self {
+        Pages(Source::Remote(pages.fuse().boxed()))
     }
 
     /// Calls `read` on a blocking thread until it returns no page. Holds `permit` until the last page is sent.

@@ -5,6 +5,8 @@
 //!
 //! Invariant: at most [`MAX_SCANS`] scans run at once.
 
+mod shards;
+
 use super::pages::{PageTimeout, Pages};
 use super::{Router, ScanSpec};
 use crate::region::{Part, ScanCursor, ScanShape, Waits, is_moved, is_stale};
@@ -30,13 +32,25 @@ impl Router {
         deadline: Instant,
     ) -> Result<Pages, Error> {
         let row = self.namespace_to_read(namespace, &spec.options, deadline).await?;
-        if self.is_local(&row) {
-            match self.scan_here(&row, &spec, deadline).await {
+        match row.shard {
+            Some(_) => Box::pin(self.scan_shards(row, spec, deadline)).await,
+            None => self.scan_shard(&row, &spec, deadline).await.map_err(super::give_up),
+        }
+    }
+
+    async fn scan_shard(
+        &self,
+        row: &NamespaceRow,
+        spec: &ScanSpec,
+        deadline: Instant,
+    ) -> Result<Pages, Error> {
+        if self.is_local(row) {
+            match self.scan_here(row, spec, deadline).await {
                 Err(error) if is_moved(&error) => {}
                 pages => return pages,
             }
         }
-        let answer = self.forward_to(namespace, Request::Scan(spec.to_wire()), deadline).await?;
+        let answer = self.forward_to_shard(row, Request::Scan(spec.to_wire()), deadline).await?;
         Ok(Pages::remote(answer, spec.reader_timeout))
     }
 
@@ -70,12 +84,15 @@ impl Router {
     }
 
     /// Finds a namespace. For a stale read, this contacts no other store.
-    pub(super) async fn namespace_to_read(
+    pub(crate) async fn namespace_to_read(
         &self,
         namespace: &str,
         options: &kv::ReadOptions,
         deadline: Instant,
     ) -> Result<NamespaceRow, Error> {
+        if !options.session.is_empty() {
+            Box::pin(self.learn_shards(&options.session, deadline)).await?;
+        }
         let row = match is_stale(options) {
             true => self.namespaces.find_local(namespace),
             false => self.namespaces.find(namespace, deadline).await,

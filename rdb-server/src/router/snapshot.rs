@@ -10,35 +10,32 @@ use crate::region::{Snapshot, Waits, local_atomics_hint, needs_strong_text};
 use rdb_proto::kv;
 use rdb_proto::raft::forward::Request;
 use rdb_runtime::error::{Error, Kind, Outcome};
-use rdb_storage::KeyRange;
 use rdb_types::{Atomics, NamespaceId, Reason};
 use tokio::time::Instant;
 
 impl Router {
-    /// Takes a snapshot of a range. With `needs_strong`, an eventual namespace is an error.
+    /// Takes a snapshot of a namespace, or of the keys that a shard has. With `needs_strong`, an eventual namespace is an error.
     pub(crate) async fn snapshot(
         &self,
         namespace: &str,
-        keys: KeyRange,
         needs_strong: bool,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let consistency =
             if needs_strong { kv::Consistency::Linearizable } else { Default::default() };
-        self.snapshot_with(namespace, keys, consistency, deadline).await
+        self.snapshot_with(namespace, consistency, deadline).await
     }
 
     /// Like [`Router::snapshot`], at any consistency level.
     pub(crate) async fn snapshot_with(
         &self,
         namespace: &str,
-        keys: KeyRange,
         consistency: kv::Consistency,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
-        let mut spec = ScanSpec { start: keys.start, end: keys.end, ..ScanSpec::default() };
+        let mut spec = ScanSpec::default();
         spec.options.set_consistency(consistency);
-        self.snapshot_of(namespace, &spec, deadline).await
+        self.take_snapshot(namespace, (&spec, true), deadline).await
     }
 
     /// Takes a snapshot of the range of a scan, with its read options.
@@ -48,9 +45,19 @@ impl Router {
         spec: &ScanSpec,
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
+        self.take_snapshot(namespace, (spec, false), deadline).await
+    }
+
+    async fn take_snapshot(
+        &self,
+        namespace: &str,
+        (spec, is_whole): (&ScanSpec, bool),
+        deadline: Instant,
+    ) -> Result<Snapshot, Error> {
         let _permit = self.reads.take_reads(1, 0)?;
         let row = self.namespace_to_read(namespace, &spec.options, deadline).await?;
-        let parts = self.parts(&row, spec, &mut Waits::until(deadline), deadline).await?;
+        let mut parts = self.parts(&row, spec, &mut Waits::until(deadline), deadline).await?;
+        parts.iter_mut().for_each(|part| part.is_whole = is_whole);
         Snapshot::take(NamespaceId(row.id), parts)
     }
 
@@ -61,20 +68,27 @@ impl Router {
         request: &kv::TxnRequest,
         deadline: Instant,
     ) -> Result<kv::TxnResponse, Error> {
-        let here = self.read_txn_here(request, deadline);
-        let remote = || Request::ReadTxn(request.clone());
-        let response = self.read_anywhere(&request.namespace, here, remote, deadline).await;
+        let read = |at: String| async move {
+            let here = self.read_txn_here(&at, request, deadline);
+            self.read_anywhere(&at, here, || Request::ReadTxn(request.clone()), deadline).await
+        };
+        let response = async {
+            self.learn_shards(&request.session, deadline).await?;
+            self.at_key((&request.namespace, &request.bounds().0), deadline, read).await
+        };
+        let response = response.await;
         response.map_err(|error| error.outcome(Outcome::NotApplied))
     }
 
     /// Like [`Router::read_txn`], on this store's replica.
     pub(crate) async fn read_txn_here(
         &self,
+        at: &str,
         request: &kv::TxnRequest,
         deadline: Instant,
     ) -> Result<kv::TxnResponse, Error> {
         let (start, end) = request.bounds();
-        let row = self.namespaces.find(&request.namespace, deadline).await;
+        let row = self.namespaces.find(at, deadline).await;
         let row = row.map_err(|error| error.outcome(Outcome::NotApplied))?;
         let mut spec = ScanSpec { start, end, ..ScanSpec::default() };
         if request.only_strong || row.atomics() == Atomics::Reject {
@@ -82,7 +96,7 @@ impl Router {
         } else {
             spec.options.session = request.session.clone();
         }
-        let snapshot = self.snapshot_of(&request.namespace, &spec, deadline);
+        let snapshot = self.snapshot_of(at, &spec, deadline);
         let snapshot = snapshot.await.map_err(|mut error| {
             if error.kind == Some(Kind::NeedsStrong) {
                 let mut hint = "use a strong namespace".to_owned();

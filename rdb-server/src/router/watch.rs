@@ -1,4 +1,5 @@
-//! Watches: streams a namespace's changes, from this store's replica ([`local`]) or from another store's.
+//! Watches: streams a namespace's changes, from this store's replica ([`local`]) or from another store's. [`shards`] merges
+//! those of a sharded namespace.
 //!
 //! # Invariants
 //!
@@ -7,9 +8,10 @@
 //! - The number of watches on a store is limited (`peer_manager::watches`).
 
 mod local;
+mod shards;
 
-use super::Router;
 use super::forward::Answer;
+use super::{Router, give_up, is_out_of_range};
 use crate::region::{WatchSpec, is_about_replica, is_moved};
 use futures::future;
 use local::LocalWatch;
@@ -19,15 +21,17 @@ use rdb_proto::raft::forward::Request;
 use rdb_region::history::ring::Keys;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
+use shards::ShardedWatch;
+use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
+
+/// The pause before a watch that a replica has ended is opened again.
+const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 
 /// An open watch.
 pub struct ActiveWatch {
     router: Router,
-    row: NamespaceRow,
-    /// For a remote source, it starts after the last message.
-    spec: WatchSpec,
     source: Source,
     /// The caller's deadline for the whole watch.
     until: Option<Instant>,
@@ -36,6 +40,20 @@ pub struct ActiveWatch {
 }
 
 enum Source {
+    Whole(Box<ShardWatch>),
+    Sharded(Box<ShardedWatch>),
+}
+
+/// A watch of a namespace that is not sharded, or of one shard.
+struct ShardWatch {
+    router: Router,
+    row: NamespaceRow,
+    /// It starts after the last message.
+    spec: WatchSpec,
+    replica: Replica,
+}
+
+enum Replica {
     Local(LocalWatch),
     Remote(Box<Answer>),
 }
@@ -52,24 +70,19 @@ impl Router {
         deadline: Instant,
         until: Option<Instant>,
     ) -> Result<ActiveWatch, Error> {
+        self.learn_shards(&spec.session, deadline).await?;
         let row = self.namespaces.find(namespace, deadline).await;
         let row = row.map_err(Error::without_outcome)?;
         let _permit = self.regions.watches().enter()?;
-        let local = match self.is_local(&row) {
-            true => Some(self.watch_here(&row, &spec, deadline).await),
-            false => None,
-        };
-        // A replica that has just arrived has less history than the others.
-        let is_elsewhere = |error: &Error| {
-            is_moved(error) || (error.reason == Reason::Compacted && row.region_id != 0)
-        };
-        let source = match local.filter(|local| !local.as_ref().is_err_and(is_elsewhere)) {
-            Some(local) => Source::Local(local?),
-            None => Source::Remote(
-                self.forward_to(namespace, request_of(&spec), deadline).await?.into(),
+        let source = match row.shard {
+            Some(_) => {
+                Source::Sharded(ShardedWatch::open(self.clone(), row, spec, deadline).await?.into())
+            }
+            None => Source::Whole(
+                ShardWatch::open(self.clone(), row, spec, deadline).await.map_err(give_up)?.into(),
             ),
         };
-        Ok(ActiveWatch { router: self.clone(), row, spec, source, until, ended: false, _permit })
+        Ok(ActiveWatch { router: self.clone(), source, until, ended: false, _permit })
     }
 }
 
@@ -112,27 +125,79 @@ impl ActiveWatch {
 
     async fn read(&mut self) -> Result<WatchResponse, Error> {
         loop {
-            match &mut self.source {
-                Source::Local(local) => match local.next().await {
-                    Err(error) if is_moved(&error) => {
+            let (error, whole) = match &mut self.source {
+                Source::Sharded(sharded) => return sharded.next().await,
+                Source::Whole(whole) => match whole.next().await {
+                    Err(error) if is_out_of_range(&error) => (error, whole),
+                    next => return next,
+                },
+            };
+            // The namespace has become sharded, and was split.
+            let ShardWatch { router, row, spec, .. } = &**whole;
+            let deadline = router.default_deadline();
+            let tables = router.namespaces.refresh(deadline).await?;
+            let root = tables
+                .namespace(&row.name)
+                .filter(|it| it.id == row.id)
+                .ok_or_else(|| give_up(error))?;
+            let resumed = ShardedWatch::open(router.clone(), root.clone(), spec.clone(), deadline);
+            self.source = Source::Sharded(resumed.await?.into());
+        }
+    }
+}
+
+impl ShardWatch {
+    async fn open(
+        router: Router,
+        row: NamespaceRow,
+        spec: WatchSpec,
+        deadline: Instant,
+    ) -> Result<ShardWatch, Error> {
+        let local = match router.is_local(&row) {
+            true => Some(router.watch_here(&row, &spec, deadline).await),
+            false => None,
+        };
+        // A replica that has just arrived has less history than the others.
+        let is_elsewhere = |error: &Error| {
+            is_moved(error) || (error.reason == Reason::Compacted && row.region_id != 0)
+        };
+        let replica = match local.filter(|local| !local.as_ref().is_err_and(is_elsewhere)) {
+            Some(local) => Replica::Local(local?),
+            None => Replica::Remote(
+                router.forward_to_shard(&row, request_of(&spec), deadline).await?.into(),
+            ),
+        };
+        Ok(ShardWatch { router, row, spec, replica })
+    }
+
+    async fn next(&mut self) -> Result<WatchResponse, Error> {
+        loop {
+            match &mut self.replica {
+                Replica::Local(local) => match local.next().await {
+                    Err(error) if is_moved(&error) || is_out_of_range(&error) => {
                         (self.spec.session, self.spec.from_revision) =
                             (local.message(Vec::new()).session, 0);
+                        is_moved(&error).then_some(()).ok_or(error)?;
                     }
                     next => return next,
                 },
-                Source::Remote(answer) => match answer.next::<WatchResponse>().await {
+                Replica::Remote(answer) => match answer.next::<WatchResponse>().await {
                     Ok(Some(message)) => {
                         (self.spec.session, self.spec.from_revision) = (message.session.clone(), 0);
                         return Ok(message);
                     }
                     Err(error) if !is_about_replica(&error) => return Err(error),
-                    _ => {}
+                    // A replica that is closing may accept the watch, and end it at once.
+                    _ => tokio::select! {
+                        biased;
+                        error = self.router.regions.watches().closed() => return Err(error),
+                        () = tokio::time::sleep(REOPEN_PAUSE) => {}
+                    },
                 },
             }
-            let timeout = self.router.regions.context().config.load().consistency.request_timeout;
-            let deadline = Instant::now() + timeout.min(crate::api::MAX_TIMEOUT);
+            let deadline = self.router.default_deadline();
             let answer = self.router.forward(&self.row, request_of(&self.spec), deadline).await?;
-            self.source = Source::Remote(answer.into());
+            self.replica = Replica::Remote(answer.into());
         }
     }
 }

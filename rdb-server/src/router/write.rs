@@ -2,7 +2,7 @@
 //!
 //! Invariant: the writes of one request to one region are applied in order.
 
-use super::{Router, absent};
+use super::{Router, absent, give_up, is_divided};
 use crate::namespace::Lookup;
 use crate::region::{Earlier, Receipts, Region, WriteResults, Written, is_moved, is_unrecorded};
 use crate::timeline::{Phase, Timing};
@@ -52,19 +52,46 @@ impl Router {
             // The namespace lookup failed, so nothing was written.
             Err(error) => return fail_all(error.outcome(Outcome::NotApplied)),
         };
-        let is_local = self.is_local(&row);
-        let WriteResults { mut results, moved } = match self.sole_region(&row, &ops) {
-            _ if !is_local || self.has_doubts(&row, &ops) => self.all_moved(&row, ops),
-            Some(region) => region.write(&row, ops, receipts, deadline).await,
-            None => self.write_split(&row, ops, receipts, deadline).await,
+        let results = match is_divided(namespace, &row) {
+            true => {
+                let ops = ops.into_iter().map(|op| (op.0.key.clone(), op)).collect();
+                let write = |shard, ops| async move {
+                    self.write_shard(&shard, ops, receipts, deadline).await
+                };
+                Box::pin(self.divide(&row, ops, (usize::MAX, deadline), write)).await
+            }
+            false => self.write_shard(&row, ops, receipts, deadline).await,
+        };
+        let mut results = self.map_recreated_errors(&row, results, |error| error, deadline).await;
+        // This store does not know yet that the namespace is sharded.
+        for error in
+            results.iter_mut().filter_map(|it| it.as_mut().err()).filter(|_| row.shard.is_none())
+        {
+            *error = give_up(error.clone());
+        }
+        results
+    }
+
+    async fn write_shard(
+        &self,
+        row: &NamespaceRow,
+        ops: Vec<(WriteOp, u64)>,
+        receipts: Receipts,
+        deadline: Instant,
+    ) -> Vec<Result<Written, Error>> {
+        let is_local = self.is_local(row);
+        let WriteResults { mut results, moved } = match self.sole_region(row, &ops) {
+            _ if !is_local || self.has_doubts(row, &ops) => self.all_moved(row, ops),
+            Some(region) => region.write(row, ops, receipts, deadline).await,
+            None => self.write_split(row, ops, receipts, deadline).await,
         };
         if !moved.is_empty() {
-            let omits_receipts = receipts == Receipts::Omit;
-            let form =
-                forward::Writes { ops: Vec::new(), omits_receipts, is_within_quota: is_local };
-            Box::pin(self.forward_writes(&row, form, moved, &mut results, deadline)).await;
+            let (omits_receipts, is_within_quota) =
+                (receipts == Receipts::Omit, is_local || row.shard.is_some());
+            let form = forward::Writes { ops: Vec::new(), omits_receipts, is_within_quota };
+            Box::pin(self.forward_writes(row, form, moved, &mut results, deadline)).await;
         }
-        self.map_recreated_errors(&row, results, |error| error, deadline).await
+        results
     }
 
     /// The results of writes for which this store has no replica.

@@ -10,9 +10,12 @@ use super::survivors::Survivors;
 use crate::events::store_list;
 use crate::store::recovery::Recovery;
 use rdb_proto::raft::SurvivorReport;
+use rdb_proto::raft::{NamespaceRow, recover_cluster::Held};
+use rdb_region::meta::shards;
 use rdb_region::recovery::shape;
 use rdb_types::RegionId;
 use std::fmt::Write;
+use std::ops::Bound;
 use std::path::Path;
 
 impl StoppedStore {
@@ -149,7 +152,15 @@ fn check_lost(recovery: &Recovery, accept_lost: bool) -> Result<(), StartError> 
 }
 
 pub(super) fn lost_names(recovery: &Recovery) -> String {
-    Vec::from_iter(recovery.plan.lost.iter().map(|row| row.name.as_str())).join(", ")
+    Vec::from_iter(recovery.plan.lost.iter().map(name_with_range)).join(", ")
+}
+
+fn name_with_range(row: &NamespaceRow) -> String {
+    let range = row
+        .shard
+        .as_ref()
+        .map(|it| format!(" [{}..{})", it.start.escape_ascii(), it.end.escape_ascii()));
+    format!("{}{}", row.name, range.unwrap_or_default())
 }
 
 fn describe(recovery: &Recovery) -> String {
@@ -158,18 +169,28 @@ fn describe(recovery: &Recovery) -> String {
     let mut text = format!("The file lists {}. The recovery takes:\n", store_list(&survivors));
     let held = plan.held(tables);
     for row in tables.namespaces.values().filter(|row| !row.deleted) {
-        let regions = match held.get(&row.id).filter(|held| held.region_id != 0) {
+        let mut regions = match held.get(&row.id).filter(|held| held.region_id != 0) {
             Some(held) => vec![RegionId(held.region_id)],
-            None => tables.regions_of(row),
+            None => tables.own_regions(row),
         };
+        let is_further = |it: &&Held| {
+            it.id != row.id && it.shard.as_ref().is_some_and(|it| it.root_id == row.id)
+        };
+        regions.extend(held.values().filter(is_further).map(|it| RegionId(it.region_id)));
         for region in regions.iter().filter_map(|id| plan.regions.get(id)) {
             let (name, source, left) = (&row.name, region.source(), region.stores.len());
             let _ = writeln!(text, "  {name} from store {source} (surviving replicas: {left})");
         }
     }
     for row in &plan.lost {
-        let stores = tables.regions_of(row).into_iter().flat_map(|region| tables.holders(region));
-        let _ = writeln!(text, "  {} is LOST: it was on {}", row.name, store_list(stores));
+        let old = tables
+            .last_shard(row.id, Bound::Included(shards::start(row)), |it| !shards::is_pending(it));
+        let stores = tables
+            .own_regions(old.unwrap_or(row))
+            .into_iter()
+            .flat_map(|region| tables.holders(region));
+        let _ =
+            writeln!(text, "  {} is LOST: it was on {}", name_with_range(row), store_list(stores));
     }
     let members = tables.stores.keys().map(|store| u32::from(store.get()));
     let others = Vec::from_iter(members.filter(|store| !survivors.contains(store)));

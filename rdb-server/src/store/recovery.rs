@@ -18,7 +18,9 @@ use rdb_proto::raft::{self, BootstrapConfig, RegionDescriptor, SurvivorReport};
 use rdb_raft::{Entry, EntryPayload, Membership, SnapshotSpool, StateMachine, recovery, wire};
 use rdb_region::eventual::EventualState;
 use rdb_region::meta::MetaState;
-use rdb_region::recovery::{Plan, Surviving, complete_splits, describe, take_over};
+use rdb_region::recovery::{
+    Plan, Surviving, abandon_split, complete_splits, describe, is_skipped, take_over,
+};
 use rdb_region::{RegionMachine, RegionState, Summary, placement, replicas};
 use rdb_runtime::store_keys;
 use rdb_storage::{Committer, Durability, Engine, Family, View, WriteBatch};
@@ -157,7 +159,7 @@ impl Survivor {
             for (id, state) in &summary.namespaces {
                 let eventual_state = EventualState::load(home, *id, self.engine.as_ref())?;
                 holdings.last_write = holdings.last_write.max(eventual_state.last_timestamp);
-                let name = tables.namespaces.get(id).map(|row| row.name.clone());
+                let name = tables.row(*id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| format!("recovered-{id}"));
                 let (_, keys) = holdings.namespaces.entry(name).or_insert((state.mode, 0));
                 *keys += if state.mode == Mode::Strong { state.keys } else { eventual_state.keys };
@@ -255,6 +257,7 @@ impl Survivor {
                 continue;
             }
             let descriptor = &region.descriptor;
+            self.commit(abandon_split(self.state(descriptor)?)).await?;
             if plan.replays(self.me, *id) {
                 self.replay(descriptor, engine).await?;
             }
@@ -278,7 +281,10 @@ impl Survivor {
         let (region, mut machine) = (RegionId(descriptor.id), self.open(descriptor).await?);
         let end = recovery::log_end(log, region)?.next_index;
         while let Some(next) = machine.applied().map(|id| id.index + 1).filter(|next| *next < end) {
-            for entry in recovery::read(log, region, next..end)? {
+            for mut entry in recovery::read(log, region, next..end)? {
+                if is_skipped(&entry.payload) {
+                    entry.payload = EntryPayload::Blank;
+                }
                 let log_id = entry.log_id;
                 let Err(error) = apply(&mut machine, entry).await else {
                     continue;

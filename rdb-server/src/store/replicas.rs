@@ -10,6 +10,7 @@ use rdb_proto::raft::change_placement::{Change, Removal};
 use rdb_proto::raft::{RegionPlan, ReplicaRow};
 use rdb_region::RegionMachine;
 use rdb_region::meta::MetaState;
+use rdb_region::meta::shards::parent_region;
 use rdb_region::replicas::{self, Held, Step};
 use rdb_runtime::error::Error;
 use rdb_storage::{Durability, WriteBatch};
@@ -76,11 +77,13 @@ impl StoreCore {
     ) -> Result<BTreeMap<RegionId, (Step, Option<ReplicaRow>)>, Error> {
         let view = self.engine.as_ref();
         let mut unborn = BTreeSet::new();
-        for (id, plan) in tables.plans.iter().filter(|(_, plan)| plan.home_id != 0) {
-            let (parent, namespace) = (RegionId(plan.home_id), NamespaceId(plan.namespace_id));
+        for (id, plan) in &tables.plans {
+            let Some(parent) = parent_region(plan) else { continue };
+            let namespace = NamespaceId(plan.namespace_id);
             let is_behind = match self.manager.peer(parent) {
                 Some(peer) => !peer.cell().with(|summary| summary.splits.contains_key(&namespace)),
-                None if running.contains_key(&parent) => true,
+                // A parent has a lower id than its child.
+                None if running.contains_key(&parent) || unborn.contains(&parent) => true,
                 None => replicas::load(view, parent)?.is_some_and(|row| !row.is_deleted),
             };
             unborn.extend(is_behind.then_some(*id));
@@ -146,7 +149,7 @@ impl StoreCore {
         cancel: CancellationToken,
     ) -> Result<(), Error> {
         let descriptor = row.descriptor.unwrap_or_default();
-        let parent = self.manager.peer(RegionId(descriptor.home_id));
+        let parent = self.manager.peer(RegionId(row.parent_id.max(descriptor.home_id)));
         let peer = self.manager.start(descriptor, Vec::new(), row.min_index, cancel).await?;
         if campaigns || parent.is_some_and(|parent| parent.quorum().is_leader()) {
             peer.campaign().await;

@@ -11,10 +11,11 @@ use crate::stores::{Stores, poll_interval};
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use rdb_proto::raft::{NamespaceRow, RegionReport, SettleTarget};
-use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::{is_rolling_back, is_switching};
+use rdb_region::meta::{MetaState, shards};
 use rdb_region::modes::reconciler::{Next, next};
 use rdb_region::modes::{RegionView, mode_name, regions, write_pause_us};
+use rdb_region::sharding::check_range_end;
 use rdb_types::{NamespaceId, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,6 +36,8 @@ const META_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 struct ObservedAttempt {
     attempt: u64,
     since: Instant,
+    /// The most regions that had followed it, and when that number last rose.
+    progress: (usize, Instant),
 }
 
 /// The latest region reports of the other stores.
@@ -126,7 +129,7 @@ impl StoreCore {
         let since = known.map_or(now, |observed| observed.since);
         if known.is_none() {
             let attempt = row.attempt;
-            observed.insert(id, ObservedAttempt { attempt, since });
+            observed.insert(id, ObservedAttempt { attempt, since, progress: (0, since) });
             log_start(row);
         }
         let expected = tables.regions_of(row);
@@ -134,8 +137,14 @@ impl StoreCore {
             Vec::from_iter(expected.iter().filter_map(|id| Some(self.manager.peer(*id)?.report())));
         let views = regions(id, &expected, local_reports.iter().chain(remote));
         let limit = self.config.load().consistency.switch_timeout;
-        let (why, waiting_for) = match next(row, &views, now - since, limit) {
+        let followed = views.values().filter(|view| view.followed(row.target, row.attempt)).count();
+        let Some(ObservedAttempt { progress, .. }) = observed.get_mut(&id) else { return };
+        if followed > progress.0 {
+            *progress = (followed, now);
+        }
+        let (why, waiting_for) = match next(row, &views, now - progress.1, limit) {
             Next::Wait => return,
+            Next::Settle if !covers_all_keys(tables, row, &views) => return,
             Next::Settle => (String::new(), Vec::new()),
             Next::GiveUp { why, waiting_for } => (why, waiting_for),
         };
@@ -210,6 +219,18 @@ impl RemoteReports<'_> {
         self.query = None;
         self.reports.clear();
     }
+}
+
+/// Whether the regions of the map have no child that it lacks. A child inherits the mode from before its parent followed.
+fn covers_all_keys(
+    tables: &MetaState,
+    row: &NamespaceRow,
+    views: &BTreeMap<RegionId, RegionView>,
+) -> bool {
+    tables.shards_of(row).all(|shard| {
+        let end = views.get(&RegionId(shard.region_id)).and_then(|view| view.end.as_deref());
+        check_range_end(end.unwrap_or_default(), shards::range(shard).end.as_deref()).is_ok()
+    })
 }
 
 /// Whether the row's new state resulted from this store's command.

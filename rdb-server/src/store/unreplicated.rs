@@ -45,7 +45,7 @@ impl Survivor {
                 continue;
             }
             for (id, namespace_state) in &state.namespaces {
-                let name = tables.namespaces.get(id).map(|row| row.name.clone());
+                let name = tables.row(*id).map(|row| row.name.clone());
                 let name = name.unwrap_or_else(|| id.to_string());
                 let quarantined = eventual::all_unreported(home(descriptor), *id);
                 for row in self.engine.scan(Family::Conflicts, &quarantined, false) {

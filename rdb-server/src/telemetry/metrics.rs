@@ -326,10 +326,8 @@ impl Metrics {
 
     fn label_of_id(&self, namespace: NamespaceId) -> NamespaceLabel {
         let tables = self.tables();
-        let row = tables
-            .as_ref()
-            .and_then(|tables| tables.namespaces.get(&namespace))
-            .filter(|row| !row.deleted);
+        let row =
+            tables.as_ref().and_then(|tables| tables.row(namespace)).filter(|row| !row.deleted);
         NamespaceLabel { namespace: row.map_or_else(|| UNKNOWN.to_owned(), |row| row.name.clone()) }
     }
 

@@ -194,6 +194,7 @@ impl World {
         let position = self.log.at(index);
         let (members, retired) = (&position.members, position.retired);
         let split = Split {
+            shard: None,
             namespace_id: self.map.as_ref().unwrap().latest().namespace(NAME).unwrap().id,
             child_id: CHILD.0,
             index: index.into(),

@@ -38,4 +38,17 @@ run(async (open) => {
   await sees(card(page, "Stores"), /<img src=x>[^]*7 unreachable/);
   assert.equal(await page.locator(".topology").count(), 0);
   await inspect(page, "overview-large");
+
+  await page.unrouteAll();
+  await cluster("restart 3");
+  await button(page, "New namespace").click();
+  await dialog.getByLabel("Name").fill("big");
+  await dialog.getByLabel("Regions").selectOption("sharded");
+  await button(dialog, "Create").click();
+  await sees(card(page, "Policies"), /Sharded\s+yes/);
+  for (const key of ["m", "<b>"]) await cluster(`split big ${key}`);
+  const writing = setInterval(() => api(1, "PUT", "/v1/kv/big/z", "value").catch(() => {}), 100);
+  await sees(card(page, "Key ranges"), /first key – <b>[^]*<b> – m[^]*m – last key\s+\d+\s+ok\s+1, 2, 3\s+Store \d\s+1\s+6 B\s+[1-9]/).finally(() => clearInterval(writing));
+  assert.equal(await page.locator(".ranges rect").count(), 6);
+  await inspect(page, "key-ranges");
 });

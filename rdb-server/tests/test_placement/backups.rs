@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 type Pairs = BTreeMap<Bytes, Bytes>;
 
 #[derive(Default)]
-struct Backup {
+pub(super) struct Backup {
     header: backup::Header,
     namespaces: BTreeMap<String, (backup::Namespace, Pairs)>,
 }
 
 impl Backup {
-    async fn read(mut blocks: BackupBlocks) -> Backup {
+    pub(super) async fn read(mut blocks: BackupBlocks) -> Backup {
         let (mut backup, mut name) = (Backup::default(), String::new());
         loop {
             match blocks.next().await.unwrap().unwrap().kind.unwrap() {
@@ -37,7 +37,7 @@ impl Backup {
         }
     }
 
-    fn pairs(&self, namespace: &str) -> &Pairs {
+    pub(super) fn pairs(&self, namespace: &str) -> &Pairs {
         &self.namespaces[namespace].1
     }
 }
@@ -67,7 +67,10 @@ pub(super) async fn put(client: &Client, namespace: &str, key: &str, value: impl
 }
 
 /// Writes 1, 2, 3 and so on, each to the first place and then to the second, until `check` is done.
-async fn while_counting(places: [(&Client, &str, &str); 2], check: impl Future<Output = ()>) {
+pub(super) async fn while_counting(
+    places: [(&Client, &str, &str); 2],
+    check: impl Future<Output = ()>,
+) {
     let is_done = AtomicBool::new(false);
     let write = async |number: u64| {
         for (client, namespace, key) in places {
@@ -87,7 +90,7 @@ async fn while_counting(places: [(&Client, &str, &str); 2], check: impl Future<O
 }
 
 #[track_caller]
-fn assert_one_time(first: &[u8], second: &[u8]) {
+pub(super) fn assert_one_time(first: &[u8], second: &[u8]) {
     let [first, second] =
         [first, second].map(|it| str::from_utf8(it).unwrap().parse::<u64>().unwrap());
     assert!(first == second || first == second + 1, "the first is {first}, the second {second}");

@@ -16,20 +16,23 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::{Code, Streaming};
 
-async fn select(addr: SocketAddr, namespace: &str) -> Resp {
+pub(super) async fn select(addr: SocketAddr, namespace: &str) -> Resp {
     let mut connection = Resp::connect(addr).await;
     assert_eq!(connection.call(&["SELECT", namespace]).await, "+OK");
     connection
 }
 
-async fn watch(plain: &Plain, prefix: &str) -> Streaming<kv::WatchResponse> {
+pub(super) async fn watch(plain: &Plain, prefix: &str) -> Streaming<kv::WatchResponse> {
     let (namespace, prefix) = (plain.namespace.clone(), prefix.to_owned().into());
     let request = kv::WatchRequest { namespace, prefix, ..Default::default() };
     plain.kv.clone().watch(request).await.unwrap().into_inner()
 }
 
 /// The values of a watch's events, up to `last`.
-async fn values_until(watch: &mut Streaming<kv::WatchResponse>, last: &str) -> Vec<String> {
+pub(super) async fn values_until(
+    watch: &mut Streaming<kv::WatchResponse>,
+    last: &str,
+) -> Vec<String> {
     let mut values = Vec::new();
     let read = async {
         while !values.iter().any(|value| value == last) {
@@ -41,7 +44,7 @@ async fn values_until(watch: &mut Streaming<kv::WatchResponse>, last: &str) -> V
     values
 }
 
-fn identified(key: &'static str) -> kv::PutRequest {
+pub(super) fn identified(key: &'static str) -> kv::PutRequest {
     let request_id = Bytes::copy_from_slice(uuid::Uuid::now_v7().as_bytes());
     kv::PutRequest { key: key.into(), value: "v".into(), request_id, ..Default::default() }
 }

@@ -1,9 +1,14 @@
 //! Tests a recovery from several survivors.
 
 use super::backups::{create_on, put, through};
+use super::shards::{create, regions, split};
 use super::*;
 use crate::support::process::{Exit, run_to_exit};
+use futures::TryStreamExt;
 use rdb_client::ReadOptions;
+use rdb_proto::admin::RemoveMemberRequest;
+use rdb_proto::raft::MemberState;
+use rdb_testkit::wait::ensure;
 use rdb_types::Mode;
 
 async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
@@ -93,4 +98,64 @@ async fn two_survivors_keep_all_that_either_holds() {
         region_where(&stores[0], namespace, |region| region.voters == [1, 2, 4]).await;
     }
     holds(&through(&cluster, 4), "cart", "isolated", true).await;
+}
+
+/// One survivor has a shard from before two splits. The other has only the middle one of the three.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sharded_namespace_is_rebuilt_from_overlapping_shards() {
+    let (mut cluster, client) = start(5, &[], false).await;
+    create(&client, "big", Mode::Strong, 3).await;
+    for key in ["a", "n", "z"] {
+        put(&client, "big", key, "old").await;
+    }
+    let first = regions(&client, "big", 1).await.remove(0);
+    let stale = if first.stores.contains(&1) { 0 } else { 3 };
+    holds(&client_of(&cluster, &[stale]), "big", "z", true).await;
+    cluster.stop(stale).await;
+    eventually(SETTLE, "the store is removed", async || {
+        let request = RemoveMemberRequest {
+            store_id: stale as u32 + 1,
+            accept_missing: true,
+            dry_run: false,
+        };
+        client.remove_member(request).await.ok();
+        let members = client.list_members().await.map_err(|it| it.to_string())?;
+        ensure(members[stale].state() == MemberState::Removed, format!("{members:?}"))
+    })
+    .await;
+    client.set_placement_paused(true).await.unwrap();
+    split(&client, "big", "m").await;
+    split(&client, "big", "t").await;
+    let middle = regions(&client, "big", 3).await.remove(1);
+    let (from, to) = if middle.stores.contains(&2) { (2, 5) } else { (5, 2) };
+    client.move_replica(middle.id, from, to).await.unwrap();
+    let has_moved = async || ensure(regions(&client, "big", 3).await[1].voters.contains(&to), "no");
+    eventually(SETTLE, "the shard has moved", has_moved).await;
+    put(&client, "big", "n", "new").await;
+    holds(&through(&cluster, to), "big", "n", true).await;
+    cluster.kill_all(&Vec::from_iter((0..5).filter(|it| *it != stale)));
+
+    let (file, partial) = (cluster.dir().join("survivors").display().to_string(), to as usize - 1);
+    recover(&cluster, stale, &["--survivors", &file]).await;
+    let plan = recover(&cluster, partial, &["--survivors", &file]).await.stdout;
+    assert!(plan.contains("big [t..) is LOST"), "{plan}");
+    for store in [stale, partial] {
+        let done =
+            recover(&cluster, store, &["--survivors", &file, "--yes", "--accept-lost"]).await;
+        assert!(done.status.success(), "{done:?}");
+        cluster.launch(store);
+    }
+    let client = through(&cluster, to);
+    client.set_placement_paused(false).await.unwrap();
+    client.set_replicas("big", 2, false).await.unwrap();
+    put(&client, "big", "y", "new").await;
+    eventually(SETTLE, "the first shard has dropped its old copies", async || {
+        let keys = Vec::from_iter(regions(&client, "big", 3).await.iter().map(|it| it.keys));
+        ensure(keys == [1, 1, 1], format!("{keys:?}"))
+    })
+    .await;
+    split(&client, "big", "b").await;
+    let all: Vec<_> = client.scan("big", Default::default()).try_collect().await.unwrap();
+    let all = all.iter().map(|it| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii()));
+    assert_eq!(Vec::from_iter(all), ["a=old", "n=new", "y=new"]);
 }

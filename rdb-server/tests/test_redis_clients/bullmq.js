@@ -8,7 +8,8 @@ const { test } = require("node:test");
 const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
 const { TIMEOUT_MS, address, eventually } = require("./support.js");
 
-const stores = process.argv.slice(2).map(address);
+const stores = process.argv.slice(2, 5).map(address);
+const prefix = process.argv[5] ?? "bull";
 
 /** Runs a test on its own queue. An error event from any BullMQ object fails it. */
 function queueTest(name, body) {
@@ -19,9 +20,9 @@ function queueTest(name, body) {
       t.after(() => object.close());
       return object;
     };
-    const queue = own(new Queue(name, { connection: stores[0] }));
-    const events = own(new QueueEvents(name, { connection: stores[2], lastEventId: "0" }));
-    const work = (processor, options) => own(new Worker(name, processor, { connection: stores[1], ...options }));
+    const queue = own(new Queue(name, { connection: stores[0], prefix }));
+    const events = own(new QueueEvents(name, { connection: stores[2], prefix, lastEventId: "0" }));
+    const work = (processor, options) => own(new Worker(name, processor, { connection: stores[1], prefix, ...options }));
     const reaches = (state, count) => eventually(state, async () => (await queue.getJobCountByTypes(state)) === count);
     await body({ queue, events, work, own, reaches });
     assert.deepEqual(errors, []);
@@ -86,7 +87,7 @@ queueTest("priorities and pausing", async ({ queue, work, reaches }) => {
 queueTest("flows", async ({ queue, events, work, own }) => {
   work(async (job) => Object.values(await job.getChildrenValues()).reduce((a, b) => a + b, job.data.n));
   const node = (n, ...children) => ({ name: "sum", queueName: queue.name, data: { n }, children });
-  const { job } = await own(new FlowProducer({ connection: stores[0] })).add(node(1, node(2, node(4)), node(8)));
+  const { job } = await own(new FlowProducer({ connection: stores[0], prefix })).add(node(1, node(2, node(4)), node(8)));
   assert.equal(await job.waitUntilFinished(events), 15);
 });
 

@@ -152,6 +152,8 @@ fn rpc_rows() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("Placement/EnablePlacement", message!(rdb_proto::placement::EnablePlacementRequest { dry_run: true }), ROOT),
         ("Placement/SetPlacementPaused", vec![], ROOT),
         ("Placement/SetReplicas", message!(rdb_proto::placement::SetReplicasRequest { namespace: "gone" }), ADMIN),
+        ("Placement/ShardNamespace", message!(rdb_proto::placement::ShardNamespaceRequest { namespace: "gone" }), ADMIN),
+        ("Placement/SplitNamespace", message!(rdb_proto::placement::SplitNamespaceRequest { namespace: "gone" }), ADMIN),
         ("Placement/ListRegions", vec![], MONITOR),
         ("Placement/MoveReplica", vec![], ROOT),
         ("Backup/Create", vec![], ROOT),

@@ -23,7 +23,7 @@ pub(crate) const NAMESPACE: &str = "default";
 pub(crate) const RELAXED: &str = "relaxed";
 
 /// How to run a store.
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Server {
     /// The rdb-server to measure [default: next to this program]
     #[arg(long, value_name = "FILE")]
@@ -36,6 +36,11 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) fn program(&self) -> Result<PathBuf, Error> {
         find_server(self.rdb_server.as_deref())
+    }
+
+    pub(crate) fn with_arg(mut self, arg: String) -> Server {
+        self.server_arg.push(arg);
+        self
     }
 
     pub(crate) fn args(&self) -> Vec<&str> {

@@ -4,6 +4,7 @@
 
 mod idle;
 mod moves;
+mod shards;
 mod work;
 
 use crate::flaredb::Server;
@@ -40,7 +41,7 @@ pub struct Args {
         value_enum,
         value_name = "SECTION,...",
         value_delimiter = ',',
-        default_value = "work,idle,pauses,join"
+        default_value = "work,idle,pauses,join,key-splits,switch,load"
     )]
     only: Vec<Section>,
     /// Cluster sizes of the work section
@@ -81,6 +82,12 @@ enum Section {
     Pauses,
     /// The data moved when a store joins
     Join,
+    /// The write pause of a split by key
+    KeySplits,
+    /// A mode switch of a namespace with --idle-replicas regions
+    Switch,
+    /// Loads --keys small keys into one sharded namespace on six stores, and reads them back
+    Load,
 }
 
 impl Args {
@@ -100,6 +107,9 @@ pub async fn measure(args: &Args) -> Result<(), Error> {
             Section::Idle => idle::measure(args).await?,
             Section::Pauses => moves::measure_pauses(args).await?,
             Section::Join => moves::measure_join(args).await?,
+            Section::KeySplits => shards::measure_splits(args).await?,
+            Section::Switch => shards::measure_switch(args).await?,
+            Section::Load => shards::measure_load(args).await?,
         }
     }
     println!("Machine: {}.", host::describe());

@@ -76,6 +76,8 @@ pub struct Options {
     pub idle: u64,
     /// Duration of the fault phase, in simulated seconds.
     pub fault_s: u64,
+    /// Whether some namespaces are sharded, and split by key.
+    pub sharded: bool,
     /// The planted bug, if any.
     pub bug: Option<Bug>,
     /// Whether to measure the [`Traffic`] of the idle cluster at the end.
@@ -87,7 +89,16 @@ pub struct Options {
 impl Options {
     /// Returns the default options for a seed.
     pub fn new(seed: u64) -> Options {
-        Options { seed, stores: 9, idle: 0, fault_s: 20, bug: None, measures: false, print: false }
+        Options {
+            seed,
+            stores: 9,
+            idle: 0,
+            fault_s: 20,
+            sharded: false,
+            bug: None,
+            measures: false,
+            print: false,
+        }
     }
 
     /// Whether the operator may leave a store out of a switch or give it up. Otherwise no eventual write may be missing.
@@ -116,6 +127,9 @@ pub const REQUIRED: [&str; 7] = [
     watches::EVENTS,
     verdict::WAKES,
 ];
+
+/// The same, in addition, with [`Options::sharded`].
+pub const REQUIRED_OF_SHARDS: [&str; 2] = [replicas::KEY_SPLITS, keys::SCANS];
 
 /// The result of a run.
 #[derive(Clone, Debug)]
@@ -287,7 +301,7 @@ impl World {
         }
         for (number, (namespace, rate)) in (0..).zip(setup::KEYED.iter().cycle().take(13)) {
             let client = env.client(&keys::PROFILE, number, Duration::from_secs(10) / *rate);
-            tasks.spawn(client.run(Keys::new(namespace, self.keys.clone())));
+            tasks.spawn(client.run(Keys::new(namespace, self.keys.clone(), self.options.sharded)));
         }
         for (number, namespace) in (20..).zip(setup::WATCHED) {
             let client = env.client(&keys::PROFILE, number, Duration::from_millis(5));

@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use rdb_sim::placement::bugs::Bug;
-use rdb_sim::placement::{Options, REQUIRED, Report, run};
+use rdb_sim::placement::{Options, REQUIRED, REQUIRED_OF_SHARDS, run};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
@@ -28,6 +28,9 @@ pub(crate) struct Arguments {
     /// Simulated seconds of faults.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(2..=300))]
     seconds: u64,
+    /// Shard five namespaces, and race their splits by key with the other events.
+    #[arg(long)]
+    sharded: bool,
     /// Print the messages and metadata of the idle cluster at the end.
     #[arg(long)]
     measure: bool,
@@ -62,26 +65,28 @@ impl Arguments {
         if self.controls { self.plant_each() } else { self.search() }
     }
 
-    fn run_seed(&self, seed: u64, bug: Option<Bug>) -> io::Result<Report> {
+    fn options(&self, seed: u64, bug: Option<Bug>) -> Options {
         let Arguments { stores, idle, seconds, measure, events, .. } = *self;
-        run(&Options {
+        Options {
             seed,
             stores,
             idle,
             fault_s: seconds,
+            sharded: self.sharded || bug.is_some_and(Bug::needs_shards),
             bug,
             measures: measure,
             print: events,
-        })
+        }
     }
 
     fn search(&self) -> io::Result<bool> {
         let (began, limit) = (Instant::now(), Duration::from_secs(self.minutes * 60));
         let (mut seeds, mut failed, mut simulated_ms) = (0, 0, 0);
         let mut counts = BTreeMap::from(REQUIRED.map(|what| (what, 0)));
+        counts.extend(REQUIRED_OF_SHARDS.iter().filter(|_| self.sharded).map(|what| (*what, 0)));
         while seeds < self.seeds && began.elapsed() < limit {
             let seed = self.first + seeds;
-            let report = self.run_seed(seed, self.bug)?;
+            let report = run(&self.options(seed, self.bug))?;
             (seeds, simulated_ms) = (seeds + 1, simulated_ms + report.simulated_ms);
             report
                 .counts
@@ -95,8 +100,9 @@ impl Arguments {
                 failed += 1;
                 let Arguments { stores, idle, seconds, .. } = self;
                 let bug = self.bug.map_or_else(String::new, |bug| format!(" --bug {}", name(bug)));
+                let sharded = if self.sharded { " --sharded" } else { "" };
                 println!(
-                    "  replay: rdb-sim placement --first {seed} --seeds 1 --stores {stores} --idle {idle} --seconds {seconds}{bug}"
+                    "  replay: rdb-sim placement --first {seed} --seeds 1 --stores {stores} --idle {idle} --seconds {seconds}{sharded}{bug}"
                 );
             }
         }
@@ -129,11 +135,12 @@ impl Arguments {
     /// Finds a seed that fails with `bug` and passes without it, and names the invariants that it breaks.
     fn catch(&self, bug: Bug) -> io::Result<(Option<u64>, String)> {
         for seed in self.first..self.first + self.seeds {
-            let violations = self.run_seed(seed, Some(bug))?.violations;
+            let options = self.options(seed, Some(bug));
+            let violations = run(&options)?.violations;
             if violations.is_empty() {
                 continue;
             }
-            if !self.run_seed(seed, None)?.violations.is_empty() {
+            if !run(&Options { bug: None, ..options })?.violations.is_empty() {
                 return Ok((None, format!("seed {seed} is BROKEN without the bug, too")));
             }
             let by = BTreeSet::from_iter(violations.iter().map(|it| it.invariant));

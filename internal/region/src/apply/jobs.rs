@@ -34,7 +34,12 @@ impl Applier<'_> {
             let fingerprint = fingerprint(&job_write(namespace, &job.id));
             let asked = IdentifiedWrite { region, namespace, fingerprint, id: &id, now: timestamp };
             let result = Applied { txn: job.result.clone(), ..Applied::default() };
-            self.state.ids.record_result(&mut self.batch, &mut self.fresh_ids, asked, result);
+            self.state.ids.record_result(
+                &mut self.batch,
+                &mut self.fresh_ids,
+                (asked, &[]),
+                result,
+            );
         }
         Ok(applied)
     }

@@ -27,6 +27,20 @@ pub(crate) fn id_runs(
 }
 
 impl Applier<'_> {
+    /// Describes a split at the current entry. The child starts with the parent's members.
+    pub(super) fn record_of_split(&self, namespace: NamespaceId, child_id: u64) -> raft::Split {
+        let members = self.state.members();
+        raft::Split {
+            namespace_id: namespace.0,
+            child_id,
+            index: self.state.applied.map_or(0, |id| id.index),
+            voters: stores_to_wire(&members.voters),
+            learners: stores_to_wire(&(&members.all - &members.voters)),
+            retired: stores_to_wire(&(&members.all & &self.state.retired)),
+            shard: None,
+        }
+    }
+
     /// The namespace's eventual writer must not be running.
     pub(super) fn split_off(&mut self, command: &raft::SplitOff) -> Result<Answer, StorageError> {
         let namespace = NamespaceId(command.namespace_id);
@@ -42,16 +56,8 @@ impl Applier<'_> {
             let error = Error::new(Reason::NotReady, "a seal or a change of voters is in progress");
             return Ok(refuse(error.outcome(Outcome::NotApplied)));
         }
-        let members = self.state.members();
-        let split = raft::Split {
-            namespace_id: namespace.0,
-            child_id: command.child_id,
-            index: self.state.applied.map_or(0, |id| id.index),
-            voters: stores_to_wire(&members.voters),
-            learners: stores_to_wire(&(&members.all - &members.voters)),
-            retired: stores_to_wire(&(&members.all & &self.state.retired)),
-        };
-        if members.all.contains(&self.me) {
+        let split = self.record_of_split(namespace, command.child_id);
+        if self.state.members().all.contains(&self.me) {
             replicas::create_child(&mut self.batch, self.view, self.me, self.state, &split)?;
         } else {
             // This replica was removed, and its store has yet to delete it.

@@ -14,6 +14,7 @@ use crate::eventual::EventualState;
 use crate::eventual::applier::MANY_ROWS;
 use crate::layout::eventual as eventual_layout;
 use crate::members::stores_from_wire;
+use crate::state::NamespaceState;
 use crate::switching::{self, Change};
 use crate::{layout, removals, sweep};
 use bytes::Bytes;
@@ -52,6 +53,7 @@ impl Applier<'_> {
                     return Err(unknown_to_this_build("step of a switch"));
                 };
                 self.seal(namespace, seal)?;
+                self.split_in_seal(namespace)?;
                 if seal.reopen {
                     self.open(namespace)?;
                 }
@@ -84,16 +86,26 @@ impl Applier<'_> {
 
     /// Transfers a namespace's records to the local eventual writer. All replicas start from the same state.
     fn open(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
-        let last_timestamp = self.state.last_timestamp;
         let local_state = self.local_state_of(namespace)?.clone();
-        let Some(state) = self.state.namespaces.get(&namespace) else {
-            return Ok(());
-        };
+        if let Some(state) = self.state.namespaces.get(&namespace) {
+            self.local_states.insert(namespace, self.opened(namespace, state, local_state)?);
+        }
+        Ok(())
+    }
+
+    /// The local state with which an eventual period begins.
+    pub(super) fn opened(
+        &self,
+        namespace: NamespaceId,
+        state: &NamespaceState,
+        local_state: EventualState,
+    ) -> Result<EventualState, StorageError> {
+        let last_timestamp = self.state.last_timestamp;
         let vector = state.fences.last().map(|fence| fence.vector.clone());
         let vector = vector.unwrap_or_default();
         let is_sweeping = state.collections.is_some()
             && sweep::stored(self.view, &sweep::markers(namespace)).next().transpose()?.is_some();
-        let opened = EventualState {
+        Ok(EventualState {
             epoch: state.epoch,
             last_seal: state.last_seal(),
             truncated: vector.clone(),
@@ -112,9 +124,7 @@ impl Applier<'_> {
             log_bytes: 0,
             last_timestamp: local_state.last_timestamp.max(last_timestamp),
             ..local_state
-        };
-        self.local_states.insert(namespace, opened);
-        Ok(())
+        })
     }
 
     /// Takes a namespace's records over from the local eventual writer, which holds exactly the sealed writes.

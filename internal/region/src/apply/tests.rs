@@ -32,6 +32,7 @@ impl Region {
         let mut region =
             Region { engine: MemoryEngine::new(), state: RegionState::empty(descriptor) };
         region.run(command::Kind::InstallNamespace(raft::InstallNamespace {
+            shard: None,
             namespace_id: 1,
             mode: 1,
             first_epoch: 0,

@@ -203,6 +203,14 @@ impl<'a> EventualApplier<'a> {
         self.cell = Some(cell);
     }
 
+    /// The key to record with a request id. It is empty unless the namespace is a shard.
+    fn key_of_shard<'k>(&self, namespace: NamespaceId, key: &'k [u8]) -> &'k [u8] {
+        let is_shard = |cell: &SummaryCell| {
+            cell.with(|it| it.namespaces.get(&namespace).is_some_and(|it| it.shard.is_some()))
+        };
+        if self.cell.is_some_and(is_shard) { key } else { &[] }
+    }
+
     /// Also looks up request ids in the Raft log's table, for namespaces that have switched modes.
     pub fn use_log_ids(&mut self, log_ids: IdTable) {
         self.log_ids = Some(log_ids);
@@ -318,10 +326,11 @@ impl<'a> EventualApplier<'a> {
                 id: &id,
                 now: timestamp,
             };
+            let key = self.key_of_shard(namespace, &entry.key);
             self.ids.record_result(
                 &mut self.batch,
                 &mut self.fresh_ids,
-                identified,
+                (identified, key),
                 response_to(entry),
             );
         }

@@ -537,7 +537,7 @@ fn an_id_that_skips_its_row_is_still_found_in_the_raft_log() {
     };
     let first = Applied { version: write.now.0, epoch: 1, ..Applied::default() };
     let (mut log_ids, mut batch) = (IdTable::default(), WriteBatch::new());
-    log_ids.record_result(&mut batch, &mut FreshIds::default(), write, first.clone());
+    log_ids.record_result(&mut batch, &mut FreshIds::default(), (write, &[]), first.clone());
     replica.engine.write(&batch).unwrap();
     replica.batch(|applier| {
         applier.use_log_ids(log_ids);

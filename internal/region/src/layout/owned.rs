@@ -92,8 +92,15 @@ pub fn local(state: &RegionState, view: &dyn View) -> Result<Ranges, StorageErro
 pub(crate) fn all(state: &RegionState, view: &dyn View) -> Result<Ranges, StorageError> {
     let mut ranges = replicated(state, &BTreeSet::new());
     ranges.extend(local(state, view)?);
+    ranges.extend(staged(state));
     ranges.extend(Runs::of(state.namespaces.keys()).rows(Family::OriginLog, &region(state.home())));
     Ok(ranges)
+}
+
+/// The rows that a pending split has copied. They are in no snapshot.
+pub(crate) fn staged(state: &RegionState) -> Ranges {
+    let pending = state.namespaces.values().filter_map(|it| it.pending_split.as_ref());
+    pending.flat_map(crate::sharding::stage::ranges).collect()
 }
 
 /// Deletes bounded ranges.

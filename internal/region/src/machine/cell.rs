@@ -4,6 +4,7 @@ use crate::change::Change;
 use crate::history::History;
 use crate::history::ring::{Head, Ring};
 use crate::layout::owned::Runs;
+use crate::sharding::staging::Staging;
 use crate::state::{NamespaceState, Pause, RegionState, Summary};
 use parking_lot::{Mutex, RwLock};
 use rdb_proto::raft::RegionDescriptor;
@@ -20,6 +21,7 @@ pub struct SummaryCell {
     applied: watch::Sender<u64>,
     owner: tokio::sync::Mutex<()>,
     history: History,
+    staging: Staging,
     /// The changes of namespaces that were split off, until their children open.
     bequests: Mutex<BTreeMap<NamespaceId, Ring>>,
     /// Whether the state machine has been dropped.
@@ -43,6 +45,7 @@ impl SummaryCell {
             applied,
             owner: tokio::sync::Mutex::new(()),
             history,
+            staging: Staging::default(),
             bequests: Mutex::default(),
             has_stopped: watch::channel(false).0,
         }
@@ -64,6 +67,24 @@ impl SummaryCell {
         &self.history
     }
 
+    /// This replica's preparation of a split.
+    pub fn staging(&self) -> &Staging {
+        &self.staging
+    }
+
+    /// The end of a shard. It is empty if there is none. A reader must check it after reading.
+    pub fn end(&self, namespace: NamespaceId) -> bytes::Bytes {
+        self.with(|it| Some(it.namespaces.get(&namespace)?.shard.as_ref()?.end.clone()))
+            .unwrap_or_default()
+    }
+
+    /// Publishes a shard's new end, before the keys beyond it are deleted.
+    pub(super) fn narrow(&self, namespace: NamespaceId, state: &RegionState) {
+        if let Some(known) = self.summary.write().namespaces.get_mut(&namespace) {
+            known.shard = state.namespaces.get(&namespace).and_then(|it| it.shard.clone());
+        }
+    }
+
     /// Takes over the watch history that the parent on this store kept until the split. Call it before applying entries.
     pub fn inherit(&self, parent: &SummaryCell) {
         for namespace in self.with(|summary| Vec::from_iter(summary.namespaces.keys().copied())) {
@@ -78,6 +99,7 @@ impl SummaryCell {
 
     /// Ends all reads, eventual writes and watches, before the replica is deleted.
     pub async fn close(&self) {
+        let _staging = Staging::lock(self).await;
         let _owner = self.lock_owner().await;
         let namespaces = {
             let mut summary = self.summary.write();

@@ -7,6 +7,7 @@
 //! - A region always has a planned voter, unless it is still splitting.
 
 use super::members::{refused, store_id};
+use super::shards::{self, parent_region};
 use super::{MetaState, Rows, not_found, not_initialised};
 use crate::placement::{ALL, MAX_VOTERS_OF_ALL, Role, member, members, spread, voters};
 use prost::Message;
@@ -61,6 +62,8 @@ impl MetaState {
             Some(Change::RecordDeletion(removal)) => {
                 self.change_leaving(&mut rows, removal, |it| it.is_deleted = true);
             }
+            Some(Change::MakeSharded(name)) => self.make_sharded(&mut rows, name)?,
+            Some(Change::SplitShard(split)) => self.split_shard(&mut rows, split)?,
             None => return Err(Error::invalid("change", "it is empty")),
         }
         Ok(rows)
@@ -208,18 +211,20 @@ impl MetaState {
         self.check_replicas(set.replicas)?;
         let row = NamespaceRow { replicas: set.replicas, ..row };
         self.put_namespace(rows, row.clone());
-        self.dedicate(rows, &row);
+        for shard in Vec::from_iter(self.all_shards(&row).cloned()) {
+            self.dedicate(rows, &shard);
+        }
         Ok(())
     }
 
     /// Gives a namespace a region of its own, with its number of replicas. A shared region is split even if it holds
     /// nothing else: it must outlast the namespace, for the replicas that have yet to apply its earlier splits.
-    fn dedicate(&mut self, rows: &mut Rows, row: &NamespaceRow) {
+    pub(super) fn dedicate(&mut self, rows: &mut Rows, row: &NamespaceRow) {
         let own = self.plans.values().find(|plan| plan.namespace_id == row.id);
         let mut plan = match own.cloned() {
             Some(plan) => plan,
             None => {
-                let home_id = self.regions_of(row).first().map_or(0, |region| region.0);
+                let home_id = self.own_regions(row).first().map_or(0, |region| region.0);
                 let id = self.new_region_id(rows);
                 RegionPlan { id, home_id, is_splitting: true, ..RegionPlan::default() }
             }
@@ -237,7 +242,7 @@ impl MetaState {
 
     fn finish_split(&mut self, rows: &mut Rows, split: &raft::Split) {
         let plan = self.plans.get(&RegionId(split.child_id)).filter(|plan| plan.is_splitting);
-        let row = self.namespaces.get(&NamespaceId(split.namespace_id));
+        let row = self.row(NamespaceId(split.namespace_id));
         let (Some(mut plan), Some(row)) = (plan.cloned(), row.cloned()) else {
             return;
         };
@@ -247,11 +252,14 @@ impl MetaState {
             let role = if split.retired.contains(&store) { Role::Leaving } else { role };
             plan.members.push(planned(store, plan.generation + 1, role));
         }
-        if let Some(parent) = self.plans.get(&RegionId(plan.home_id)).cloned() {
+        if let Some(parent) = parent_region(&plan).and_then(|id| self.plans.get(&id)).cloned() {
             let min_index = parent.min_index.max(split.index);
             self.put_plan(rows, RegionPlan { min_index, ..parent });
         }
-        self.put_namespace(rows, NamespaceRow { region_id: plan.id, ..row });
+        match split.shard.clone() {
+            Some(shard) => self.finish_shard(rows, row, shard),
+            None => self.put_namespace(rows, NamespaceRow { region_id: plan.id, ..row }),
+        }
         self.put_plan(rows, RegionPlan { is_splitting: false, min_index: split.index, ..plan });
     }
 
@@ -328,6 +336,12 @@ impl MetaState {
             }
             for row in Vec::from_iter(self.namespaces_in(region).cloned()) {
                 let last_epoch = row.first_epoch + UNKNOWN_EPOCHS;
+                if shards::root_id(&row) == row.id {
+                    // The other regions of a sharded namespace go with the first.
+                    for shard in Vec::from_iter(self.all_shards(&row).skip(1).cloned()) {
+                        self.remove_shard(rows, &shard);
+                    }
+                }
                 self.delete_region_of(rows, row.id);
                 self.put_namespace(rows, NamespaceRow { last_epoch, ..row });
             }
@@ -374,7 +388,7 @@ impl MetaState {
         }
     }
 
-    fn new_region_id(&mut self, rows: &mut Rows) -> u64 {
+    pub(super) fn new_region_id(&mut self, rows: &mut Rows) -> u64 {
         let id = self.placement().map_or(0, |settings| settings.next_region_id);
         self.change_settings(rows, |settings| settings.next_region_id += 1);
         id

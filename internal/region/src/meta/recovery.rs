@@ -2,7 +2,10 @@
 //!
 //! Invariant: afterwards every namespace's region has a plan, and every plan lists only survivors.
 
+pub(crate) mod shards;
+
 use super::members::store_id;
+use super::shards::{MAX_SHARDS, root_id};
 use super::{MetaState, Rows, not_initialised};
 use crate::placement::{ALL, MAX_VOTERS_OF_ALL, Role, spread};
 use rdb_proto::raft::recover_cluster::{Held, Surviving};
@@ -28,13 +31,20 @@ impl MetaState {
             let used = surviving.chain(command.namespaces.iter().map(|held| held.region_id));
             settings.next_region_id = used.map(|id| id + 1).fold(settings.next_region_id, u64::max);
         }
+        if command.namespaces.iter().any(|held| held.shard.is_some()) {
+            // A shard remembers the ids of its children, which these tables may lack.
+            cluster.next_namespace_id += MAX_SHARDS as u32;
+            cluster.placement.iter_mut().for_each(|it| it.next_region_id += MAX_SHARDS as u64);
+        }
         cluster.cluster_id.clone_from(&command.cluster_id);
         self.put_cluster(&mut rows, cluster);
         if self.placement().is_some() {
+            self.recover_shards(&mut rows, command);
             for region in &command.regions {
                 self.plan_survivors(&mut rows, region)?;
             }
             self.replace_lost_regions(&mut rows, command);
+            self.dedicate_first_shards(&mut rows);
         }
         Ok(rows)
     }
@@ -71,13 +81,20 @@ impl MetaState {
     }
 
     fn adopt_namespace(&mut self, rows: &mut Rows, held: &Held) {
-        let known = self.namespaces.get(&NamespaceId(held.id));
+        // The settings of a shard are those of its namespace.
+        let id = held
+            .shard
+            .as_ref()
+            .map(|it| it.root_id)
+            .or(self.row(NamespaceId(held.id)).map(root_id))
+            .unwrap_or(held.id);
+        let known = self.namespaces.get(&NamespaceId(id));
         if known.is_some_and(|row| row.deleted && row.last_epoch != 0) {
             return;
         }
         let mut row = known.cloned().unwrap_or_else(|| NamespaceRow {
-            id: held.id,
-            name: format!("recovered-{}", held.id),
+            id,
+            name: format!("recovered-{id}"),
             replicas: self.plans.get(&RegionId(held.region_id)).map_or(ALL, |plan| plan.replicas),
             ..NamespaceRow::default()
         });
@@ -85,7 +102,9 @@ impl MetaState {
             (row.mode, row.target, row.deleted) = (held.mode, held.mode, held.dropped);
             (row.attempt, row.settled_attempt) = (held.attempt, held.attempt);
         }
-        row.region_id = held.region_id;
+        if id == held.id {
+            row.region_id = held.region_id;
+        }
         if known != Some(&row) {
             self.put_namespace(rows, row);
         }
@@ -95,7 +114,10 @@ impl MetaState {
     fn plan_survivors(&mut self, rows: &mut Rows, region: &Surviving) -> Result<(), Error> {
         let id = RegionId(region.id);
         let plan = self.plans.get(&id).cloned().unwrap_or_else(|| {
-            let only = self.namespaces_in(id).next().filter(|_| region.home_id != 0);
+            let only = self
+                .namespaces_in(id)
+                .next()
+                .filter(|row| region.home_id != 0 || root_id(row) != row.id);
             RegionPlan {
                 id: region.id,
                 home_id: region.home_id,
@@ -117,11 +139,12 @@ impl MetaState {
             ..PlannedReplica::default()
         };
         let members = stores.iter().map(replica).collect();
-        // The source may be behind the old `min_index`, and all its snapshots are new enough.
+        // The source may be behind the old `min_index`, and all its snapshots are new enough. A shard's parent may
+        // never apply its split.
         let (founders, min_index) = (Vec::new(), 0);
         self.put_plan(
             rows,
-            RegionPlan { members, founders, min_index, is_splitting: false, ..plan },
+            RegionPlan { members, founders, min_index, is_splitting: false, parent_id: 0, ..plan },
         );
         Ok(())
     }
@@ -131,7 +154,9 @@ impl MetaState {
         let surviving = BTreeSet::from_iter(command.regions.iter().map(|region| region.id));
         // A split that no survivor has begun stays planned.
         let planned = self.plans.values().filter(|plan| !plan.is_splitting).map(|plan| plan.id);
-        let named = command.namespaces.iter().map(|held| held.region_id).filter(|id| *id != 0);
+        let named = command.namespaces.iter().map(|held| held.region_id);
+        let shards = self.rows().filter(|row| row.shard.is_some()).map(|row| row.region_id);
+        let named = named.chain(shards).filter(|id| *id != 0);
         for lost in &BTreeSet::from_iter(planned.chain(named)) - &surviving {
             let namespaces = Vec::from_iter(self.namespaces_in(RegionId(lost)).cloned());
             let old = self.remove_plan(rows, lost);
@@ -149,7 +174,11 @@ impl MetaState {
                 self.put_plan(rows, plan);
             }
             for row in namespaces {
-                let (target, attempt, settled_attempt) = (row.mode, 0, 0);
+                let (target, attempt, settled_attempt) = match row.shard {
+                    // Its other regions have seen these attempts.
+                    Some(_) => (row.target, row.attempt, row.settled_attempt),
+                    None => (row.mode, 0, 0),
+                };
                 let row = NamespaceRow { region_id, target, attempt, settled_attempt, ..row };
                 self.put_namespace(rows, row);
             }

@@ -1,7 +1,7 @@
 //! Decides, on the meta region's leader, when a mode switch completes or is aborted.
 //!
 //! The decision is level-triggered. It depends only on the namespace's row, the regions' reports and how long this
-//! leader has seen the attempt, so any store can repeat it at any time and a new leader can take over. A new leader
+//! leader has seen no progress, so any store can repeat it at any time and a new leader can take over. A new leader
 //! restarts the timer, which at worst delays the abort of a stuck switch.
 //!
 //! # Invariants
@@ -15,6 +15,9 @@ use rdb_proto::raft::{NamespaceRow, SwitchProgress};
 use rdb_types::RegionId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// An abort gives the reasons of this many regions.
+const MAX_REASONS: usize = 3;
 
 /// The reconciler's next action for a namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,8 +35,8 @@ pub enum Next {
     Wait,
 }
 
-/// Decides the next action for a namespace. `seen_for` is how long this store has known the row's attempt as leader of
-/// the meta region.
+/// Decides the next action for a namespace. `seen_for` is how long this store, as leader of the meta region, has seen
+/// no region follow the row's attempt.
 pub fn next(
     row: &NamespaceRow,
     regions: &BTreeMap<RegionId, RegionView>,
@@ -57,8 +60,12 @@ pub fn next(
         .filter_map(|(_, region)| progress_of(region, row.attempt))
         .flat_map(|progress| progress.waiting_for.iter().copied())
         .collect();
-    let reasons: Vec<String> =
+    let mut reasons: Vec<String> =
         pending.map(|(id, region)| reason(*id, region, row.attempt)).collect();
+    if reasons.len() > MAX_REASONS + 1 {
+        let more = reasons.drain(MAX_REASONS..).count();
+        reasons.push(format!("and {more} more regions"));
+    }
     Next::GiveUp {
         why: format!(
             "it was not {} within {} ms: {}",

@@ -26,6 +26,8 @@ use std::time::Duration;
 
 /// Balancing starts when a store differs from the mean by more than this fraction.
 const TOLERANCE: f64 = 0.1;
+/// A store gives up this many surplus replicas at a time. Each takes a change of voters, and possibly a seal.
+const CONCURRENT_REMOVALS: usize = 4;
 /// A replica counts as its bytes plus this fraction of the region size, so that small regions are balanced by number.
 const REPLICA_OVERHEAD: f64 = 1.0 / 64.0;
 
@@ -112,7 +114,11 @@ struct Round<'a> {
     capacities: BTreeMap<StoreId, f64>,
     /// The stores that are fetching a copy, or will be.
     receiving: BTreeSet<StoreId>,
+    /// The number of replicas that each responding store is giving up.
+    surplus: BTreeMap<StoreId, usize>,
     changed: BTreeSet<u64>,
+    /// The regions that are being split by key. A move would copy twice as much, and delay the split.
+    parents: BTreeSet<u64>,
     actions: Vec<Action>,
 }
 
@@ -138,10 +144,21 @@ impl<'a> Round<'a> {
             dead,
             weights: BTreeMap::new(),
             receiving: BTreeSet::new(),
+            surplus: BTreeMap::new(),
             changed: BTreeSet::new(),
+            parents: tables
+                .plans
+                .values()
+                .filter(|it| it.is_splitting)
+                .map(|it| it.parent_id)
+                .collect(),
             actions: Vec::new(),
         };
         for plan in tables.plans.values().filter(|plan| plan.replicas != ALL) {
+            for (store, _) in members(plan).filter(|(_, it)| it.role() == Role::Leaving) {
+                let is_active = round.state(plan).is_some() && observed.responds(store);
+                *round.surplus.entry(store).or_default() += usize::from(is_active);
+            }
             for store in voters(plan) {
                 *round.weights.entry(store).or_default() += round.weight(plan);
                 // A region without a leader makes no progress, and must not hold up the others.
@@ -166,7 +183,7 @@ impl<'a> Round<'a> {
             Role::Voter => !self.targets.contains(&store),
             _ => self.observed.responds(store),
         };
-        (!members(plan).any(is_moving)).then_some(state)
+        (!members(plan).any(is_moving) && !self.parents.contains(&plan.id)).then_some(state)
     }
 
     fn bytes(&self, plan: &RegionPlan) -> u64 {
@@ -230,6 +247,7 @@ impl<'a> Round<'a> {
         }
         let cost = |store| (!self.targets.contains(&store), self.rank(store));
         let holders = &staying | &(&learners & &self.targets);
+        let is_surplus = staying == before && holders.len() > wanted;
         let mut after = match staying.len() > wanted || !learners.is_empty() {
             true => spread::fill(self.tables, BTreeSet::new(), &holders, wanted, cost),
             false => staying,
@@ -245,6 +263,13 @@ impl<'a> Round<'a> {
             may_stay && !is_gone
         });
         after.extend(Vec::from_iter(unreplaced.take(wanted.saturating_sub(after.len()))));
+        if is_surplus {
+            let freed = &holders - &after;
+            if freed.iter().any(|store| self.surplus.get(store) >= Some(&CONCURRENT_REMOVALS)) {
+                return;
+            }
+            freed.into_iter().for_each(|store| *self.surplus.entry(store).or_default() += 1);
+        }
         if !after.is_empty() && (after != before || !learners.is_empty()) {
             self.set_voters(plan, &after, self.cause(plan));
         }

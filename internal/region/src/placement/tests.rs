@@ -257,6 +257,7 @@ fn a_large_namespace_gets_a_region_that_is_deleted_with_it() {
         .unwrap();
     let (voters, learners) = (vec![1, 2, 3, 4, 5], vec![6]);
     let split = raft::Split {
+        shard: None,
         namespace_id: large.id,
         child_id: 3,
         index: 9,
@@ -341,4 +342,19 @@ fn a_store_deletes_a_replica_only_after_its_removal_and_returns_from_a_snapshot(
     cluster.change(Change::RecordRemoval(removal)).unwrap();
     cluster.change(Change::RecordDeletion(removal)).unwrap();
     assert_eq!(cluster.tables, before);
+}
+
+#[test]
+fn a_store_gives_up_only_a_few_surplus_replicas_at_a_time() {
+    let mut cluster = Cluster::new(3, 12);
+    for plan in cluster.tables.plans.values_mut().filter(|plan| plan.replicas == 3) {
+        plan.replicas = 1;
+    }
+    // Each of the twelve regions leaves two of the three stores.
+    let first = decide(&cluster.tables, &cluster.observed, LIMITS);
+    let changes = first.iter().filter(|it| matches!(it, Action::SetVoters(..))).count();
+    assert!((4..=6).contains(&changes), "{first:?}");
+    cluster.settle();
+    let mut plans = cluster.tables.plans.values().filter(|plan| plan.replicas == 1);
+    assert!(plans.clone().count() == 12 && plans.all(|plan| voters(plan).len() == 1));
 }

@@ -1,6 +1,7 @@
 //! Chooses the source of each region from the survivors' reports. No I/O.
 
 use crate::meta::MetaState;
+use crate::meta::recovery::shards::cover;
 use crate::placement;
 use rdb_proto::raft::recover_cluster::{self, Held};
 use rdb_proto::raft::survivor_report::Replica;
@@ -75,7 +76,7 @@ impl Candidate<'_> {
 pub struct Plan {
     /// The regions that survive, including the meta region.
     pub regions: BTreeMap<RegionId, Surviving>,
-    /// The namespaces that have no surviving replica.
+    /// The namespaces, and the key ranges of sharded ones, that have no surviving replica.
     pub lost: Vec<NamespaceRow>,
     /// The parent and the namespace of each region that was split off.
     splits: BTreeMap<RegionId, (RegionId, NamespaceId)>,
@@ -120,10 +121,12 @@ impl Plan {
                 for held in &replica.namespaces {
                     let child = child_of.get(&(RegionId(descriptor.id), NamespaceId(held.id)));
                     match child.filter(|_| !held.dropped) {
-                        Some(id) => {
-                            add(placement::descriptor(id.0, descriptor.id), true, vec![*held])
-                        }
-                        None => kept.push(*held),
+                        Some(id) => add(
+                            placement::descriptor(id.0, descriptor.id),
+                            true,
+                            vec![held.clone()],
+                        ),
+                        None => kept.push(held.clone()),
                     }
                 }
                 add(descriptor.clone(), false, kept);
@@ -139,12 +142,26 @@ impl Plan {
             let children = plan.splits.iter().filter(|(_, from)| from.1.0 == row.id);
             let regions = match children.map(|(child, _)| *child).next_back() {
                 Some(child) => vec![child],
-                None => tables.regions_of(row),
+                None => tables.own_regions(row),
             };
             let is_dropped = row.deleted || held.get(&row.id).is_some_and(|it| it.dropped);
             !is_dropped && !regions.iter().all(|region| plan.regions.contains_key(region))
         };
-        plan.lost = tables.namespaces.values().filter(is_lost).cloned().collect();
+        let mut lost = Vec::new();
+        for row in tables.namespaces.values() {
+            let is_own = |it: &&Held| it.id != row.id || !is_lost(&row);
+            let survivors = Vec::from_iter(held.values().filter(is_own).cloned());
+            match cover(row, &survivors) {
+                Some(shards) => {
+                    let gaps = shards.into_iter().filter(|(held, _)| held.is_none());
+                    lost.extend(
+                        gaps.map(|(_, range)| NamespaceRow { shard: Some(range), ..row.clone() }),
+                    );
+                }
+                None => lost.extend(is_lost(&row).then(|| row.clone())),
+            }
+        }
+        plan.lost = lost;
         plan
     }
 
@@ -170,7 +187,7 @@ impl Plan {
         let mut all: BTreeMap<u32, Held> = BTreeMap::new();
         for (id, region) in &self.regions {
             for held in &region.namespaces {
-                let known = all.entry(held.id).or_insert(*held);
+                let known = all.entry(held.id).or_insert_with(|| held.clone());
                 if !held.dropped && held.attempt >= known.attempt {
                     (known.mode, known.attempt) = (held.mode, held.attempt);
                 }
@@ -223,7 +240,13 @@ fn known_splits(
     let plans = tables.plans.values().filter(|plan| plan.home_id != 0 && !plan.is_splitting);
     let mut splits = Vec::from_iter(plans.map(|it| (it.id, it.home_id, it.namespace_id)));
     for (region, replica) in reports.iter().flat_map(replicas) {
-        splits.extend(replica.splits.iter().map(|it| (it.child_id, region.id, it.namespace_id)));
+        splits.extend(
+            replica
+                .splits
+                .iter()
+                .filter(|it| it.shard.is_none())
+                .map(|it| (it.child_id, region.id, it.namespace_id)),
+        );
         let own = replica.namespaces.first().filter(|_| region.home_id != 0);
         splits.extend(own.map(|held| (region.id, region.home_id, held.id)));
     }

@@ -152,6 +152,7 @@ fn unapplied_entries_count_until_a_seal_that_left_the_replica_out() {
     let mut apply = |kind| predict(&mut state, store(1), raft::Command { kind: Some(kind) });
     let mode = kv::Mode::Eventual.into();
     assert!(apply(Kind::InstallNamespace(raft::InstallNamespace {
+        shard: None,
         namespace_id: 5,
         mode,
         first_epoch: 0

@@ -22,6 +22,10 @@ pub enum Kind {
     WrongType,
     /// This store's replica does not serve the namespace, or no longer does. Another store or region may.
     Moved,
+    /// A shard has given the key to another by a split. The router follows it, so clients never see this.
+    OutOfRange,
+    /// An atomic operation in a sharded namespace has keys of several groups.
+    CrossGroup,
 }
 
 /// How a kind appears to clients and to other stores.
@@ -39,6 +43,13 @@ pub(super) struct Form {
 static FORMS: &[Form] = &[
     Form { kind: Kind::NotFound, marker: ("not_found", "true"), code: Code::NotFound, name: None },
     Form { kind: Kind::Moved, marker: ("moved", "true"), code: Code::Unavailable, name: None },
+    Form { kind: Kind::OutOfRange, marker: ("split", "true"), code: Code::Unavailable, name: None },
+    Form {
+        kind: Kind::CrossGroup,
+        marker: ("cross_group", "true"),
+        code: Code::InvalidArgument,
+        name: None,
+    },
     denial(Kind::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),
     denial(Kind::NoCredentials, Code::Unauthenticated, "UNAUTHENTICATED"),
     denial(Kind::PermissionDenied, Code::PermissionDenied, "PERMISSION_DENIED"),

@@ -210,6 +210,7 @@ impl Contents {
                 "bytes": summary.bytes.to_string(),
                 "conflicts": summary.conflicts.to_string(),
                 "replicas": summary.namespace.replicas,
+            "sharded": summary.namespace.sharded,
             })
         });
         json!({

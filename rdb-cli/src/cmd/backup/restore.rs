@@ -334,6 +334,13 @@ impl Job<'_> {
                 "flaredb: {name} had {wanted} replicas, and {why}; `flaredb ns update {name} --replicas {wanted}` changes that later"
             ));
         }
+        let sharded = namespace.sharded && max_replicas > 0;
+        if namespace.sharded && !sharded {
+            exit::note(&format!(
+                "flaredb: {0} was sharded, and gets one region, because this cluster has not enabled placement; `flaredb ns update {0} --sharded` changes that later",
+                run.name
+            ));
+        }
         let exists = convert::mode(run.target.mode).is_some();
         if !exists {
             let policies = convert::policies_to_wire(&policies);
@@ -342,6 +349,7 @@ impl Job<'_> {
                 mode: convert::mode_to_wire(Mode::Strong),
                 policies: Some(raft::Policies { atomics: atomics.to_string(), ..policies }),
                 replicas,
+                sharded,
             };
             client.create_namespace_from(request).await?;
         } else if !run.target.restoring {
@@ -359,6 +367,9 @@ impl Job<'_> {
         let replicas = replicas.filter(|_| exists && namespace.replicas.is_some());
         if let Some(replicas) = replicas.filter(|it| *it != run.target.replicas) {
             client.set_replicas(&run.name, replicas, false).await?;
+        }
+        if sharded && exists {
+            client.shard_namespace(&run.name, false).await?;
         }
         // The other settings change after the records, so that an abort until then leaves them alone. They
         // change before the conflicts, whose log they bound.

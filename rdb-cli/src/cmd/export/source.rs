@@ -22,6 +22,7 @@ pub(super) struct Source {
     reader: Reader,
     /// The number of parts of the current collection so far.
     parts: u64,
+    is_csv: bool,
 }
 
 enum Reader {
@@ -43,13 +44,14 @@ struct Scan {
 
 /// Fails for a collection, which CSV cannot hold.
 pub(super) fn require_string(entry: &KeyValue) -> Result<(), Error> {
-    match text::type_of(entry) {
-        None => Ok(()),
-        Some(name) => Err(Error::Io(format!(
-            "{} is a {name}, and CSV holds only strings: use --format jsonl, or a --prefix that leaves collections out",
-            text::cell(&entry.key)
-        ))),
-    }
+    text::type_of(entry).map_or(Ok(()), |name| Err(not_for_csv(&entry.key, name)))
+}
+
+fn not_for_csv(key: &[u8], type_name: &str) -> Error {
+    Error::Io(format!(
+        "{} is a {type_name}, and CSV holds only strings: use --format jsonl, or a --prefix that leaves collections out",
+        text::cell(key)
+    ))
 }
 
 impl Source {
@@ -60,7 +62,13 @@ impl Source {
         options: ScanOptions,
         is_csv: bool,
     ) -> Result<(Source, Option<Receipt>), Error> {
-        if !is_csv {
+        // A scan of a sharded namespace is not one point in time, and its export needs a quorum in every region.
+        let probe =
+            client.get(namespace, [&options.prefix[..], b"\0"].concat(), ReadOptions::stale());
+        let shard =
+            probe.await.ok().and_then(|it| it.receipt).filter(|it| it.shard_start.is_some());
+        let is_stale = options.read.consistency == ReadOptions::stale().consistency;
+        if shard.map_or(!is_csv, |it| it.mode() != Mode::Eventual && !is_stale) {
             match client.export(namespace, options.prefix.clone(), options.read.clone()).await {
                 Err(error) if error.code == Code::Unimplemented => {}
                 Err(error) => return Err(error.into()),
@@ -69,7 +77,7 @@ impl Source {
                     let receipt = first.receipt.clone();
                     if receipt.as_ref().is_none_or(|it| it.mode() != Mode::Eventual) {
                         let reader = Reader::Export(Box::new(pages), Some(first));
-                        return Ok((Source { reader, parts: 0 }, receipt));
+                        return Ok((Source { reader, parts: 0, is_csv }, receipt));
                     }
                 }
             }
@@ -79,7 +87,7 @@ impl Source {
         let first = pages.next().await.transpose()?.unwrap_or_default();
         let (namespace, entries) = (namespace.to_owned(), first.entries.into());
         let scan = Scan { client, namespace, read, is_csv, pages, entries, position: None };
-        Ok((Source { reader: Reader::Scan(Box::new(scan)), parts: 0 }, first.receipt))
+        Ok((Source { reader: Reader::Scan(Box::new(scan)), parts: 0, is_csv }, first.receipt))
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
@@ -100,6 +108,9 @@ impl Source {
             let key = text::cell(&key);
             return Err(Error::Io(format!("{key} has an unknown type: use a newer flaredb")));
         };
+        if self.is_csv && kind.is_collection() {
+            return Err(not_for_csv(&key, kind.as_str()));
+        }
         let number = self.parts + 1;
         self.parts = if more { number } else { 0 };
         let part = kind.is_collection().then_some(Part { kind, number, more, elements });

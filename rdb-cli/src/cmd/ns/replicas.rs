@@ -93,7 +93,7 @@ fn warn_if_partial(namespace: &raft::Namespace) {
     }
 }
 
-fn warn(warnings: &[String]) {
+pub(super) fn warn(warnings: &[String]) {
     for warning in warnings {
         exit::note(&format!("flaredb: warning: {warning}"));
     }

@@ -387,7 +387,7 @@ fn plan_rows(change: &ModeChange, plan: &Plan) -> Vec<Vec<String>> {
     rows.map(|(what, is)| vec![what.to_owned(), is]).collect()
 }
 
-fn usage_summary(usage: Option<&Usage>) -> String {
+pub(super) fn usage_summary(usage: Option<&Usage>) -> String {
     let Some(usage) = usage else {
         return "unknown: this store's release does not count operations".to_owned();
     };
@@ -396,7 +396,7 @@ fn usage_summary(usage: Option<&Usage>) -> String {
 }
 
 /// Lists the busiest token first.
-fn impact_row(impact: &Impact) -> Vec<String> {
+pub(super) fn impact_row(impact: &Impact) -> Vec<String> {
     let mut tokens: Vec<_> = impact.tokens.iter().collect();
     tokens.sort_by_key(|(_, count)| Reverse(**count));
     let mut lines: Vec<_> =

@@ -2,7 +2,9 @@
 
 use rdb_proto::kv;
 use rdb_proto::raft::backup_step::{Open, Report};
-use rdb_proto::raft::{MemberState, NamespaceRow, RegionPlan, RegionReport, StoreStatus};
+use rdb_proto::raft::{
+    MemberState, NamespaceReport, NamespaceRow, RegionPlan, RegionReport, StoreStatus,
+};
 use rdb_region::meta::MetaState;
 use rdb_region::placement::{ALL, member};
 use rdb_runtime::error::Error;
@@ -47,13 +49,18 @@ impl Plan {
         for (store, status) in statuses {
             for replica in status.iter().flat_map(|status| &status.regions) {
                 replicas.entry(RegionId(replica.region_id)).or_default().push((*store, replica));
-                let namespaces = replica.namespaces.iter();
+                // Each shard is read like a namespace.
+                let of_shard = |it: &NamespaceReport| NamespaceReport {
+                    namespace_id: it.shard_id.max(it.namespace_id),
+                    ..it.clone()
+                };
+                let namespaces = replica.namespaces.iter().map(of_shard);
                 held.extend(namespaces.clone().map(|it| (*store, it.namespace_id)));
                 for namespace in namespaces.filter(|it| it.mode() == kv::Mode::Eventual) {
                     reports.entry(namespace.namespace_id).or_default().push(Report {
                         store_id: store.get().into(),
                         region_id: replica.region_id,
-                        namespace: Some(namespace.clone()),
+                        namespace: Some(namespace),
                     });
                 }
             }
@@ -66,7 +73,7 @@ impl Plan {
         let is_reachable = |store: &StoreId| statuses.get(store).is_some_and(Result::is_ok);
         let mut plan = Plan::default();
         for row in rows {
-            let regions = tables.regions_of(row);
+            let regions = tables.own_regions(row);
             let holders = BTreeSet::from_iter(regions.iter().flat_map(|it| tables.holders(*it)));
             let source = match regions.first().filter(|_| tables.placement().is_some()) {
                 None => me,

@@ -18,14 +18,14 @@ use std::collections::VecDeque;
 /// Yields pages of records. Every namespace has at least one.
 pub(super) struct Reader {
     walks: VecDeque<Walk>,
+    is_export: bool,
     /// Those of the first walk, once it has begun.
     sweeps: Option<PendingSweeps>,
 }
 
 impl Reader {
-    pub(super) fn new(snapshots: Vec<Snapshot>) -> Reader {
-        let walks = snapshots.into_iter().map(|snapshot| Walk::new(snapshot, KeyRange::all()));
-        Reader { walks: walks.collect(), sweeps: None }
+    pub(super) fn new(walks: VecDeque<Walk>, is_export: bool) -> Reader {
+        Reader { walks, is_export, sweeps: None }
     }
 
     /// Blocks on disk I/O.
@@ -33,6 +33,17 @@ impl Reader {
         let Some(mut walk) = self.walks.pop_front() else {
             return Ok(None);
         };
+        if self.is_export {
+            let (page, has_more) = crate::api::kv::export_page(&mut walk)?;
+            if has_more {
+                self.walks.push_front(walk);
+            }
+            return Ok(Some(BackupReply {
+                export: Some(page),
+                is_last: !has_more,
+                ..BackupReply::default()
+            }));
+        }
         let sweeps = self.sweeps.take().map_or_else(|| walk.snapshot.pending_sweeps(), Ok)?;
         let mut block = Block { sweeps, records: Vec::new(), bytes: 0 };
         let is_last = !walk.fill(&mut block)?;

@@ -6,8 +6,10 @@
 //! - A session ends, and releases its view, [`IDLE_TIMEOUT`] after its last step.
 
 use super::records::Reader;
+use crate::api::walk::Walk;
 use crate::region::{Cut, Region, Snapshot, Waits};
 use crate::router::{PageTimeout, Pages, Router};
+use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use rdb_proto::kv;
@@ -15,6 +17,8 @@ use rdb_proto::raft::backup_reply::Pinned;
 use rdb_proto::raft::backup_step::{Open, Report, Step};
 use rdb_proto::raft::{BackupReply, BackupStep, NamespaceRow};
 use rdb_region::layout;
+use rdb_region::meta::shards;
+use rdb_region::sharding::overlap;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, StoreId};
@@ -87,6 +91,7 @@ struct Session {
     namespaces: Vec<(NamespaceRow, Vec<Region>)>,
     is_stale: bool,
     skips_restoring: bool,
+    export_prefix: Option<Bytes>,
     pinned: Option<(Cut, Pages<BackupReply>)>,
     pages_read: u64,
     /// Kept for a coordinator whose connection broke.
@@ -101,6 +106,7 @@ impl Session {
             namespaces: Vec::new(),
             is_stale: false,
             skips_restoring: false,
+            export_prefix: None,
             pinned: None,
             pages_read: 0,
             last_page: None,
@@ -127,6 +133,7 @@ impl Session {
 
     async fn open(&mut self, open: Open, deadline: Instant) -> Result<BackupReply, Error> {
         (self.is_stale, self.skips_restoring) = (open.stale, open.skips_restoring);
+        self.export_prefix = open.export_prefix;
         for row in open.namespaces {
             let regions = self.router.regions().holding(&row)?;
             self.namespaces.push((row, regions));
@@ -164,8 +171,10 @@ impl Session {
             !(self.skips_restoring && states.any(|state| state.is_restoring()))
         });
         let (mut all, mut waits) = (Vec::new(), Waits::until(deadline));
+        let wanted = KeyRange::prefix(self.export_prefix.as_deref().unwrap_or_default());
+        let keys_of = |row: &NamespaceRow| overlap(&wanted, &shards::range(row));
         for (row, regions) in &namespaces {
-            let keys = layout::global_range(NamespaceId(row.id), &KeyRange::all());
+            let keys = layout::global_range(NamespaceId(row.id), &keys_of(row));
             let mut parts = Vec::new();
             for region in regions {
                 parts.push(region.scan(row, region.part_of(&keys), &options, &mut waits).await?);
@@ -182,7 +191,11 @@ impl Session {
                 has_collections: snapshot.has_collections()?,
             });
         }
-        let mut reader = Reader::new(snapshots);
+        let walks = snapshots
+            .into_iter()
+            .zip(&namespaces)
+            .map(|(snapshot, (row, _))| Walk::new(snapshot, keys_of(row)));
+        let mut reader = Reader::new(walks.collect(), self.export_prefix.is_some());
         // This store's turn may come hours later. The end of the session ends the stream.
         let pages = self.router.stream(move || reader.next(), PageTimeout(Duration::MAX))?;
         self.pinned = Some((cut, pages));

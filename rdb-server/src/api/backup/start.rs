@@ -5,12 +5,16 @@ use super::views::Views;
 use crate::api::Api;
 use crate::api::namespaces::find_row;
 use crate::region::Cut;
+use crate::router::give_up;
+use bytes::Bytes;
 use rdb_proto::raft::backup_reply::Pinned;
 use rdb_proto::raft::backup_step::{Open, Step};
 use rdb_proto::raft::{BackupReply, NamespaceRow};
 use rdb_proto::{WIRE_MINOR_PLACEMENT, backup, kv};
-use rdb_region::meta::MetaState;
+use rdb_region::meta::{MetaState, shards};
+use rdb_region::sharding::overlap;
 use rdb_runtime::error::{Error, Kind};
+use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +31,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Started {
     pub(super) tables: Arc<MetaState>,
     pub(super) views: Views,
-    /// In the order of their ids, each with the store that supplies it.
+    /// In the order of their ids, each with the store that supplies it. A sharded one has a row for each shard, in key order.
     pub(super) namespaces: Vec<(NamespaceRow, StoreId, Pinned)>,
     /// The namespaces that are being restored.
     pub(super) skipped: Vec<String>,
@@ -55,17 +59,21 @@ impl From<Error> for Failure {
 
 impl From<(StoreId, Error)> for Failure {
     fn from((store, error): (StoreId, Error)) -> Failure {
-        match error.kind == Some(Kind::Moved) || error.reason == Reason::NamespaceNotFound {
-            true => Failure::Raced(error, Duration::ZERO),
+        match matches!(error.kind, Some(Kind::Moved | Kind::OutOfRange))
+            || error.reason == Reason::NamespaceNotFound
+        {
+            true => Failure::Raced(give_up(error), Duration::ZERO),
             false => Failure::At(store, error),
         }
     }
 }
 
 impl Api {
+    /// With `export_prefix`, the pages are those of an export.
     pub(super) async fn start_backup(
         &self,
         request: &backup::CreateRequest,
+        export_prefix: Option<&Bytes>,
         deadline: Instant,
     ) -> Result<Started, Error> {
         let (mut failures, now) = (Failures::new(), Instant::now());
@@ -74,7 +82,10 @@ impl Api {
             let began = Instant::now();
             let attempt = match request.stale {
                 true => self.attempt_stale(request, deadline).await,
-                false => self.attempt(&request.namespaces, &failures, open_by, deadline).await,
+                false => {
+                    self.attempt((&request.namespaces, export_prefix), &failures, open_by, deadline)
+                        .await
+                }
             };
             let took = began.elapsed();
             let (error, wait) = match attempt {
@@ -102,7 +113,7 @@ impl Api {
 
     async fn attempt(
         &self,
-        names: &[String],
+        (names, export_prefix): (&[String], Option<&Bytes>),
         failures: &Failures,
         open_by: Instant,
         deadline: Instant,
@@ -113,10 +124,13 @@ impl Api {
             // An unreachable store delays the statuses.
             tables = self.namespaces.tables();
         }
-        let rows = select(&tables, names)?;
+        let mut rows = select(&tables, names)?;
+        let keys = KeyRange::prefix(export_prefix.map_or(&[], |prefix| prefix));
+        rows.retain(|row| !overlap(&keys, &shards::range(row)).is_empty());
         let plan = Plan::new(self.store_id, &tables, &rows, &statuses, failures);
         // A region that was just created has no replica yet.
-        let plan = plan.map_err(|error| Failure::Raced(error, RETRY_INTERVAL * 5))?;
+        let mut plan = plan.map_err(|error| Failure::Raced(error, RETRY_INTERVAL * 5))?;
+        plan.sources.values_mut().for_each(|open| open.export_prefix = export_prefix.cloned());
         if !plan.unopened.is_empty() && Instant::now() < open_by {
             let text = "a replica of an eventual namespace is not open yet; try again";
             return Err(Failure::Raced(Error::new(Reason::NotReady, text), RETRY_INTERVAL * 5));
@@ -150,7 +164,7 @@ impl Api {
                 return Err(Failure::Raced(Error::new(Reason::NotReady, text), Duration::ZERO));
             }
         }
-        let started = Started::new(tables, views, rows, pins);
+        let started = Started::new(tables, views, rows, pins)?;
         Ok(Started { missed, spans_times: has_several && !can_hold, ..started })
     }
 
@@ -160,11 +174,13 @@ impl Api {
         deadline: Instant,
     ) -> Result<Started, Failure> {
         let (me, tables) = (self.store_id, self.namespaces.tables());
-        let (rows, absent): (Vec<_>, Vec<_>) =
-            select(&tables, &request.namespaces)?.into_iter().partition(|row| {
-                tables.placement().is_none() || self.regions.of_namespace(row).is_some()
-            });
-        let absent = Vec::from_iter(absent.into_iter().map(|row| row.name));
+        let mut rows = select(&tables, &request.namespaces)?;
+        let is_absent = |row: &&NamespaceRow| {
+            tables.placement().is_some() && self.regions.of_namespace(row).is_none()
+        };
+        let mut absent = Vec::from_iter(rows.iter().filter(is_absent).map(|row| row.name.clone()));
+        absent.dedup();
+        rows.retain(|row| !absent.contains(&row.name));
         let may_omit = request.accepts_absent && request.namespaces.is_empty() && !rows.is_empty();
         if let Some(first) = absent.first().filter(|_| !may_omit) {
             let text = format!(
@@ -179,7 +195,7 @@ impl Api {
         let views = self.open([(me, open)].into(), &request.namespaces, deadline).await?;
         let pins = views.step(|_| Step::Pin(true), deadline).await?;
         let missed = tables.stores.keys().copied().filter(|store| *store != me).collect();
-        Ok(Started { absent, missed, spans_times, ..Started::new(tables, views, rows, pins) })
+        Ok(Started { absent, missed, spans_times, ..Started::new(tables, views, rows, pins)? })
     }
 
     async fn open(
@@ -204,7 +220,7 @@ impl Started {
         views: Views,
         rows: Vec<NamespaceRow>,
         pins: BTreeMap<StoreId, BackupReply>,
-    ) -> Started {
+    ) -> Result<Started, Failure> {
         let mut pinned = BTreeMap::new();
         for (store, reply) in pins {
             pinned.extend(reply.pinned.into_iter().map(|it| (it.namespace_id, (store, it))));
@@ -216,17 +232,27 @@ impl Started {
                 None => skipped.push(row.name),
             }
         }
+        skipped.dedup();
+        if let Some((row, ..)) = namespaces.iter().find(|(row, ..)| skipped.contains(&row.name)) {
+            let text = format!(
+                "a restore of namespace {} is beginning or ending; try again, or run it again if it was interrupted",
+                row.name
+            );
+            return Err(Failure::Raced(Error::new(Reason::NotReady, text), RETRY_INTERVAL * 5));
+        }
         let (absent, missed) = Default::default();
-        Started { tables, views, namespaces, skipped, absent, missed, spans_times: false }
+        Ok(Started { tables, views, namespaces, skipped, absent, missed, spans_times: false })
     }
 }
 
-/// The named namespaces, or all if there are no names, in the order of their ids.
+/// The shards of the named namespaces, or of all if there are no names, in the order of their ids.
 fn select(tables: &MetaState, names: &[String]) -> Result<Vec<NamespaceRow>, Error> {
     tables.cluster.as_ref().ok_or_else(Error::joining)?;
-    if names.is_empty() {
-        return Ok(tables.namespaces.values().filter(|row| !row.deleted).cloned().collect());
+    let mut roots = BTreeMap::new();
+    for name in names {
+        let row = find_row(tables, name)?;
+        roots.insert(row.id, row);
     }
-    let rows = names.iter().map(|name| find_row(tables, name).map(|row| (row.id, row.clone())));
-    Ok(rows.collect::<Result<BTreeMap<_, _>, _>>()?.into_values().collect())
+    let all = tables.namespaces.values().filter(|row| names.is_empty() && !row.deleted);
+    Ok(all.chain(roots.into_values()).flat_map(|row| tables.shards_of(row)).cloned().collect())
 }

@@ -42,9 +42,9 @@ impl ConflictId {
         }
     }
 
-    /// Whether this is the row's id.
+    /// Whether this is the row's id, or was before a split moved it to another region.
     pub(super) fn identifies(&self, row: &MergedRow) -> bool {
-        *self == ConflictId::from_row(row)
+        *self == ConflictId { region: self.region, ..ConflictId::from_row(row) }
     }
 
     /// # Errors

@@ -388,6 +388,11 @@ impl Restore<'_> {
             ));
         }
         let region = self.logs.replica(region)?;
+        if rdb_region::sharding::check_key(&region.end(namespace), &user_key(&row.key)).is_err() {
+            return Ok(Some(
+                "a split has moved its key, so later writes are unknown here: to restore it anyway, leave out if_untouched",
+            ));
+        }
         let is_written = existing.is_some_and(|record| !record.tombstone);
         let why = match (Element::of_key(&row.key).is_some(), is_written) {
             (true, true) => "the element was written since",

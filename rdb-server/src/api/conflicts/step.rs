@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const START: &str = "start";
+pub(super) const START: &str = "start";
 /// A step ends with the batch that reaches this many rows, this duration, or a quarter of the timeout.
 const STEP_ROWS: u64 = 2048;
 const STEP_TIME: Duration = Duration::from_secs(2);
@@ -42,6 +42,11 @@ impl Step {
         let now = Instant::now();
         let duration = STEP_TIME.min(deadline.saturating_duration_since(now) / 4);
         Ok(Step { after, ends_at: Some(now + duration) })
+    }
+
+    /// Whether the caller uses steps, and this one has had its time.
+    pub(super) fn is_over(&self) -> bool {
+        self.ends_at.is_some_and(|at| at <= Instant::now())
     }
 
     /// Returns the next step's cursor if this step, having handled `rows` rows, should end with `last`.

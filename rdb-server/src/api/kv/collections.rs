@@ -7,11 +7,12 @@ mod elements;
 use super::validate::check_key;
 use super::{charge_read_ahead, inherit_session};
 use crate::api::backup::READER_TIMEOUT;
+use crate::api::operation::name_of;
 use crate::api::walk::{PAGE_BYTES, Page, Walk};
 use crate::api::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext, usage};
 use crate::config::LARGEST_KEY;
 use crate::region::Snapshot;
-use crate::router::{Pages, ScanSpec};
+use crate::router::{Pages, ScanSpec, give_up};
 use crate::telemetry::metrics::Timed;
 use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
@@ -49,9 +50,16 @@ impl Api {
             }
             self.spec_of(key, request.read.clone())?;
             self.check_rate(name)?;
-            let here = self.read_collection_here(&request, deadline);
-            let remote = || Request::ReadCollection(request.clone());
-            let page = self.router.read_anywhere(name, here, remote, deadline).await?;
+            let request = &request;
+            let read = |at: String| async move {
+                let here = self.read_collection_here(&at, request, deadline);
+                let remote = || Request::ReadCollection(request.clone());
+                self.router.read_anywhere(&at, here, remote, deadline).await
+            };
+            self.router
+                .learn_shards(request.read.as_ref().map_or(&[], |it| &it.session), deadline)
+                .await?;
+            let page = self.router.at_key((name, key), deadline, read).await?;
             context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
             Ok(page)
         };
@@ -67,12 +75,14 @@ impl Api {
 
     pub(in crate::api) async fn read_collection_here(
         &self,
+        at: &str,
         request: &ReadRequest,
         deadline: Instant,
     ) -> Result<ReadResponse, Error> {
         // A collection's rows are in the region of its key.
         let spec = self.spec_of(&request.key, request.read.clone())?;
-        let snapshot = self.router.snapshot_of(&request.namespace, &spec, deadline).await?;
+        let spec = ScanSpec { end: Some([&request.key[..], &[0]].concat().into()), ..spec };
+        let snapshot = self.router.snapshot_of(at, &spec, deadline).await?;
         let request = request.clone();
         let page = tasks::blocking(move || read_page(&snapshot, &request));
         let page = page.during(Phase::Execution).await;
@@ -91,13 +101,22 @@ impl Api {
         let open = async |deadline| {
             self.spec_of(prefix, request.read.clone())?;
             self.check_rate(name)?;
-            if let Some(pages) =
-                self.router.try_here(name, self.export_here(&request, deadline)).await
-            {
-                return pages;
+            if self.is_sharded(name) {
+                return Box::pin(self.export_shards(name_of(name), prefix, deadline)).await;
             }
-            let answer = self.router.forward_to(name, Request::Export(request.clone()), deadline);
-            Ok(Pages::remote(answer.await?, READER_TIMEOUT))
+            let pages = match self
+                .router
+                .try_here(name, self.export_here(name, &request, deadline))
+                .await
+            {
+                Some(pages) => pages,
+                None => {
+                    let answer =
+                        self.router.forward_to(name, Request::Export(request.clone()), deadline);
+                    answer.await.map(|answer| Pages::remote(answer, READER_TIMEOUT))
+                }
+            };
+            pages.map_err(give_up)
         };
         let opened = self.run_timed(context, Operation::Scan.on(name).prefix(prefix), open).await;
         timed.done(opened.as_ref().err().map(|failed| &failed.error));
@@ -116,19 +135,19 @@ impl Api {
 
     pub(in crate::api) async fn export_here(
         &self,
+        name: &str,
         request: &ExportRequest,
         deadline: Instant,
     ) -> Result<Pages<ExportResponse>, Error> {
-        let (name, prefix) = (&request.namespace, &request.prefix);
+        let prefix = &request.prefix;
         let spec = self.spec_of(prefix, request.read.clone())?;
         let snapshot = self.router.snapshot_at_one_time(name, &spec, deadline).await?;
-        let receipt = snapshot.receipt(prefix);
         let mut walk = Some(Walk::new(snapshot, KeyRange { start: spec.start, end: spec.end }));
         let next = move || {
             let Some(mut current) = walk.take() else { return Ok(None) };
-            let mut page = ExportPage::default();
-            walk = current.fill(&mut page)?.then_some(current);
-            Ok(Some(ExportResponse { parts: page.parts, receipt: Some(receipt.clone()) }))
+            let (page, has_more) = export_page(&mut current)?;
+            walk = has_more.then_some(current);
+            Ok(Some(page))
         };
         self.router.stream(next, READER_TIMEOUT)
     }
@@ -142,6 +161,13 @@ impl Api {
         let scan = kv::ScanRequest { prefix: prefix.clone(), read, ..Default::default() };
         self.validate_scan(scan, None)
     }
+}
+
+/// Reads the next page of an export, and whether more follow. Blocks on disk I/O.
+pub(in crate::api) fn export_page(walk: &mut Walk) -> Result<(ExportResponse, bool), Error> {
+    let mut page = ExportPage::default();
+    let has_more = walk.fill(&mut page)?;
+    Ok((ExportResponse { parts: page.parts, receipt: Some(walk.snapshot.receipt(&[])) }, has_more))
 }
 
 fn read_page(snapshot: &Snapshot, request: &ReadRequest) -> Result<ReadResponse, Error> {

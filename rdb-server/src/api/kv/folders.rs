@@ -7,17 +7,22 @@ use super::validate::check_len;
 use crate::api::walk::PAGE_BYTES;
 use crate::api::{Api, ApiError, ApiResult, Operation, RequestContext, usage};
 use crate::config::LARGEST_KEY;
+use crate::router::ScanSpec;
 use crate::telemetry::metrics::Timed;
 use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
 use prost::Message;
+use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{Folder, FolderPage, Request};
 use rdb_proto::{convert, kv};
+use rdb_region::meta::shards;
+use rdb_region::sharding::overlap;
 use rdb_region::txn::Records;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::Reason;
 use rdb_types::key::prefix_end;
+use std::ops::Bound;
 use tokio::time::Instant;
 
 /// A request for one page of a folder.
@@ -50,12 +55,7 @@ impl Api {
             check_len("after", after, LARGEST_KEY.as_bytes())?;
             self.spec_of(prefix, request.read.clone())?;
             self.check_rate(name)?;
-            let here = self.read_folder(request.clone(), deadline);
-            let remote = || {
-                let FolderRequest { prefix, separators, after, limit, read, .. } = request.clone();
-                Request::Folder(Folder { prefix, separators, after, limit: limit as u64, read })
-            };
-            let page = self.router.read_anywhere(name, here, remote, deadline).await?;
+            let page = self.read_folder_anywhere(&request, deadline).await?;
             context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
             Ok(page)
         };
@@ -69,31 +69,88 @@ impl Api {
         page
     }
 
-    pub(in crate::api) async fn serve_folder(
+    /// Fills a page from one shard after another.
+    async fn read_folder_anywhere(
         &self,
-        namespace: &str,
-        folder: Folder,
+        request: &FolderRequest,
         deadline: Instant,
     ) -> Result<FolderPage, Error> {
-        let Folder { prefix, separators, after, limit, read } = folder;
-        let (namespace, limit) = (namespace.to_owned(), limit as usize);
-        self.read_folder(
-            FolderRequest { namespace, prefix, separators, after, limit, read },
-            deadline,
-        )
-        .await
+        let FolderRequest { namespace, prefix, separators, mut after, limit, read, .. } =
+            request.clone();
+        let root = self
+            .router
+            .namespace_to_read(&namespace, &read.clone().unwrap_or_default(), deadline)
+            .await?;
+        let (mut page, mut from) = (FolderPage::default(), Bytes::new());
+        loop {
+            let keys = request
+                .range_after(after.as_ref())
+                .map(|it| overlap(&it, &KeyRange::from(from.clone())));
+            let Some(start) = keys
+                .filter(|it| !it.is_empty())
+                .map(|it| it.start)
+                .or_else(|| page.receipt.is_none().then(|| prefix.clone()))
+            else {
+                return Ok(page);
+            };
+            let limit = (limit - page.folders.len() - page.entries.len()) as u64;
+            let (prefix, separators, read) = (prefix.clone(), separators.clone(), read.clone());
+            let folder = &Folder {
+                prefix,
+                separators,
+                after: after.clone(),
+                limit,
+                read,
+                start: start.clone(),
+                end: None,
+            };
+            let read = |shard: NamespaceRow| async move {
+                let (at, folder) = (
+                    shards::address(&shard),
+                    Folder { end: shards::range(&shard).end, ..folder.clone() },
+                );
+                let here = self.serve_folder(&at, folder.clone(), deadline);
+                self.router
+                    .read_anywhere::<FolderPage>(&at, here, || Request::Folder(folder), deadline)
+                    .await
+            };
+            let (part, shard) =
+                self.router.at_shard((&root, Bound::Included(start)), deadline, read).await?;
+            let last =
+                part.folders.last().into_iter().chain(part.entries.last().map(|it| &it.key)).max();
+            after = last.cloned().or(after);
+            page.folders.extend(part.folders);
+            page.entries.extend(part.entries);
+            (page.receipt, page.resume_after) = (part.receipt, part.resume_after);
+            match shards::range(&shard).end.filter(|_| page.resume_after.is_none()) {
+                Some(end) => from = end,
+                None => return Ok(page),
+            }
+        }
     }
 
     /// Reads a page from this store's replica.
-    async fn read_folder(
+    pub(in crate::api) async fn serve_folder(
         &self,
-        request: FolderRequest,
+        at: &str,
+        folder: Folder,
         deadline: Instant,
     ) -> Result<FolderPage, Error> {
-        let spec = self.spec_of(&request.prefix, request.read.clone())?;
-        let snapshot = self.router.snapshot_of(&request.namespace, &spec, deadline).await?;
+        let Folder { prefix, separators, after, limit, read, start, end } = folder;
+        let spec = self.spec_of(&prefix, read.clone())?;
+        let within = overlap(&KeyRange { start, end }, &KeyRange::prefix(&prefix));
+        let spec = ScanSpec { start: within.start.clone(), end: within.end.clone(), ..spec };
+        let snapshot = self.router.snapshot_of(at, &spec, deadline).await?;
+        let request = FolderRequest {
+            namespace: String::new(),
+            prefix,
+            separators,
+            after,
+            limit: limit as usize,
+            read,
+        };
         let (receipt, mut unread) = (Some(snapshot.receipt(&request.prefix)), Some(request));
-        let read = move || unread.take().map(|it| it.read_page(&snapshot)).transpose();
+        let read = move || unread.take().map(|it| it.read_page(&snapshot, &within)).transpose();
         let mut pages = self.router.stream(read, spec.reader_timeout)?;
         let page = pages.next().during(Phase::Execution).await;
         let page = page.ok_or_else(|| Error::new(Reason::NotReady, "no response"))??;
@@ -122,9 +179,16 @@ impl FolderRequest {
     }
 
     /// Blocks on disk I/O.
-    fn read_page<R: Records>(&self, records: &R) -> Result<FolderPage, R::Error> {
+    fn read_page<R: Records>(
+        &self,
+        records: &R,
+        within: &KeyRange,
+    ) -> Result<FolderPage, R::Error> {
         let (mut page, mut bytes, mut last) = (FolderPage::default(), 0, self.after.clone());
         'seek: while let Some(range) = self.range_after(last.as_ref()) {
+            let Some(range) = Some(overlap(&range, within)).filter(|it| !it.is_empty()) else {
+                break;
+            };
             for found in records.scan(&range) {
                 let (key, record) = found?;
                 if page.folders.len() + page.entries.len() >= self.limit || bytes >= PAGE_BYTES {
@@ -197,7 +261,7 @@ mod tests {
             let mut request = FolderRequest { prefix, separators, limit, ..Default::default() };
             let mut listed = Vec::new();
             loop {
-                let page = request.read_page(&records).unwrap();
+                let page = request.read_page(&records, &KeyRange::all()).unwrap();
                 let mut names = page.folders;
                 names.extend(page.entries.into_iter().map(|entry| entry.key));
                 names.sort();

@@ -3,17 +3,21 @@
 //! A namespace that does not exist reads as empty.
 
 use super::validate::check_key;
+use crate::api::operation::name_of;
 use crate::api::{Api, Operation, Principal, RequestContext};
 use crate::config::LARGEST_KEY;
 use crate::region::KeyMark;
+use crate::router::give_up;
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
 use prost::Message;
+use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{Inspect, Keys, Marks, Replica, Request, inspect::Subject};
 use rdb_proto::raft::job::Watched;
 use rdb_redis::changes::Needs;
+use rdb_region::sharding::cross_group;
 use rdb_runtime::error::Error;
-use rdb_types::Reason;
+use rdb_types::{Reason, group};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,6 +32,22 @@ fn request_for(subject: Subject) -> Request {
 impl Api {
     /// Records the state of keys for `WATCH`.
     pub(crate) async fn mark(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        keys: &[Bytes],
+    ) -> Result<Vec<Option<KeyMark>>, Error> {
+        let first = keys.first().cloned().unwrap_or_default();
+        let other = keys.iter().find(|key| group::of(key) != group::of(&first));
+        if let Some(other) = other.filter(|_| self.is_sharded(namespace)) {
+            return Err(cross_group("WATCH", &first, other));
+        }
+        let deadline = context.deadline.unwrap_or_else(|| self.default_deadline());
+        let mark = |at: String| async move { self.mark_anywhere(context, &at, keys).await };
+        self.router.at_key((namespace, &first), deadline, mark).await
+    }
+
+    async fn mark_anywhere(
         self: &Arc<Self>,
         context: &RequestContext,
         namespace: &str,
@@ -81,7 +101,8 @@ impl Api {
         context: &RequestContext,
         namespace: &str,
     ) -> Result<u64, Error> {
-        Ok(self.inspect_anywhere(context, namespace, Subject::Count).await?.keys)
+        let replicas = self.inspect_shards(context, namespace, Subject::Count).await?;
+        Ok(replicas.iter().map(|(replica, _)| replica.keys).sum())
     }
 
     /// The number of keys in a replica, if the namespace exists and the caller may list them. It needs no quorum.
@@ -94,16 +115,44 @@ impl Api {
         let tables = self.namespaces.tables();
         let row =
             tables.namespace(namespace).filter(|_| caller.may(&Operation::Scan.on(namespace)))?;
-        if self.router.is_local(row) {
-            return Some(self.stored_size(row)[0]);
+        if row.shard.is_some() {
+            self.refresh_size(row).await;
+        }
+        if row.shard.is_some() || self.router.is_local(row) {
+            return Some(self.counted_size(row)[0]);
         }
         let deadline = Instant::now() + ESTIMATE_TIMEOUT;
         let answer = self.router.forward(row, request_for(Subject::Estimate), deadline).await;
         Some(answer.ok()?.only::<Replica>().await.ok()?.keys)
     }
 
+    /// Inspects a replica of each shard of a namespace, if it exists.
+    pub(in crate::api) async fn inspect_shards(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        subject: Subject,
+    ) -> Result<Vec<(Replica, NamespaceRow)>, Error> {
+        let row = || self.namespaces.tables().namespace(namespace).cloned();
+        let Some(root) = row().filter(|row| row.shard.is_some()) else {
+            let replica =
+                self.inspect_anywhere(context, namespace, subject).await.map_err(give_up)?;
+            return Ok(Vec::from_iter(row().map(|row| (replica, row))));
+        };
+        let (caller, deadline) = self.admit_retrying(context, namespace).await?;
+        if subject == Subject::Count {
+            self.access.check(context, &caller, &Operation::Scan.on(namespace))?;
+        }
+        self.check_rate(namespace)?;
+        let inspect = |shard| async move {
+            let answer = self.router.forward(&shard, request_for(subject), deadline).await?;
+            answer.only().await.map_err(Error::without_outcome)
+        };
+        self.router.at_each_shard(&root, deadline, inspect).await
+    }
+
     /// Inspects the replica that serves this store's clients.
-    pub(in crate::api) async fn inspect_anywhere(
+    async fn inspect_anywhere(
         self: &Arc<Self>,
         context: &RequestContext,
         namespace: &str,
@@ -150,7 +199,7 @@ impl Api {
         check: impl FnOnce(&Principal) -> Result<(), Error>,
         request: Request,
     ) -> Result<T, Error> {
-        let timed = Timed::start(&self.metrics, Operation::Get.name(), namespace);
+        let timed = Timed::start(&self.metrics, Operation::Get.name(), name_of(namespace));
         let asked = async {
             let (caller, deadline) = self.admit_retrying(context, namespace).await?;
             check(&caller)?;

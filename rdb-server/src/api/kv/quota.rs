@@ -4,6 +4,8 @@
 //! include those yet, so a put whose result depends on them waits for them. Replication never checks a quota, so puts
 //! through different stores can overshoot it.
 //!
+//! A sharded namespace is checked on the store that receives a request, against sizes that are up to a few seconds old.
+//!
 //! The elements of a collection count as bytes, and the collection as one key. A write of collections is offset by what it removes.
 //!
 //! Invariant: a size quota rejects only a put that would make the namespace larger.
@@ -33,6 +35,9 @@ const EXACT_CHECK_MARGIN: u64 = 32;
 /// The interval at which a put that waits for pending ones is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(2);
 
+/// The age at which the size of a sharded namespace is asked for again, and how long a write waits for that.
+const SIZE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A number of keys, and of bytes.
 type Size = [u64; 2];
 
@@ -54,6 +59,8 @@ struct Usage {
     /// The growth of all puts that were ever admitted, and of those that have finished.
     admitted: Size,
     finished: Size,
+    /// In a sharded namespace: the size that its regions last reported, `finished` before that, and when they were asked.
+    reported: Option<(Size, Size, Instant)>,
 }
 
 fn plus(one: Size, other: Size) -> Size {
@@ -116,7 +123,7 @@ impl Api {
         let mut errors: Vec<_> =
             (0..ids.len()).map(|at| (at >= admitted).then(|| rate_exceeded(row))).collect();
         let _reservation = match &group {
-            Group::Writes { ops, .. } if self.router.is_local(row) => {
+            Group::Writes { ops, .. } if row.shard.is_some() || self.router.is_local(row) => {
                 self.reserve(row, &ops[..admitted], &mut errors, deadline).await
             }
             _ => None,
@@ -140,6 +147,39 @@ impl Api {
         sizes.map(Size::from).fold([0; 2], plus)
     }
 
+    /// Asks the regions of a sharded namespace for their sizes, unless that was done lately.
+    pub(super) async fn refresh_size(&self, root: &NamespaceRow) {
+        let (now, finished) = {
+            let (now, mut usages) = (Instant::now(), self.quotas.0.lock());
+            let usage = usages.entry(root.id).or_default();
+            match &mut usage.reported {
+                Some((.., asked_at)) if now - *asked_at < SIZE_INTERVAL => return,
+                Some((.., asked_at)) => *asked_at = now,
+                None => {}
+            }
+            (now, usage.finished)
+        };
+        let described = tokio::time::timeout(SIZE_INTERVAL, self.describe_anywhere(root)).await;
+        let mut usages = self.quotas.0.lock();
+        let reported = &mut usages.entry(root.id).or_default().reported;
+        match described {
+            Ok(it) => *reported = Some(([it.keys, it.bytes], finished, now)),
+            Err(_) => drop(reported.get_or_insert(([0; 2], finished, Instant::now()))),
+        }
+    }
+
+    /// The size that counts against the quota. For a sharded namespace, it is the reported size and this store's puts since.
+    pub(super) fn counted_size(&self, root: &NamespaceRow) -> Size {
+        if root.shard.is_none() {
+            return self.stored_size(root);
+        }
+        let usages = self.quotas.0.lock();
+        let size = usages
+            .get(&root.id)
+            .and_then(|it| it.reported.map(|(size, then, _)| plus(size, minus(it.finished, then))));
+        size.unwrap_or_default()
+    }
+
     /// Reduces the growth of a write of collections by what it removes.
     async fn offset_growth(
         &self,
@@ -152,7 +192,10 @@ impl Api {
         if total == [0; 2] {
             return Ok(());
         }
-        let stored = self.router.snapshot(&row.name, KeyRange::all(), false, deadline).await?;
+        let stored = self
+            .router
+            .snapshot(&self.router.address_of(&row.name, &write.key), false, deadline)
+            .await?;
         let write = write.clone();
         let freed = tasks::blocking(move || freed_by(&write, &stored, total[1]))
             .during(Phase::Execution)
@@ -188,7 +231,10 @@ impl Api {
         }
         let collections = ops.iter().enumerate().filter(|(_, it)| it.0.kind() == Kind::Collections);
         let rows: Vec<_> = collections.map(|(at, (op, _))| (at, [0, row_bytes(op)])).collect();
-        let stored = || self.stored_size(row);
+        if row.shard.is_some() {
+            Box::pin(self.refresh_size(row)).await;
+        }
+        let stored = || self.counted_size(row);
         loop {
             let as_new = |(at, put): &(usize, PlannedPut)| {
                 (*at, [1, (put.key.len() + put.value_bytes) as u64])
@@ -232,9 +278,9 @@ impl Api {
             }
             growth.retain(|(at, _)| errors[*at].is_none());
             {
-                let mut usages = self.quotas.0.lock();
+                let (used, mut usages) = (stored(), self.quotas.0.lock());
                 let usage = usages.entry(row.id).or_default();
-                let (used, pending) = (stored(), minus(usage.admitted, finished));
+                let pending = minus(usage.admitted, finished);
                 let (size, rejected) = admit_in_order(&growth, plus(used, pending), limit);
                 // What was stored after the reads may be these very keys, so it must not decide a rejection either.
                 let lower_bound = [0, 1].map(|at| used[at].min(used_before[at]));

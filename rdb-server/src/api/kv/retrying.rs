@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_proto::kv::{self, batch_request::Op};
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
+use rdb_region::meta::shards::name_in;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Expiry, Reason, Record, collection};
 use std::collections::BTreeSet;
@@ -300,7 +301,12 @@ impl Api {
             if operations.clone().any(|it| it == kind) {
                 let of_kind = results.iter().zip(operations.clone()).filter(|(_, it)| *it == kind);
                 let errors = of_kind.map(|(result, _)| result.as_ref().err());
-                self.metrics.record_requests(kind.name(), namespace, [started.elapsed()], errors);
+                self.metrics.record_requests(
+                    kind.name(),
+                    name_in(namespace),
+                    [started.elapsed()],
+                    errors,
+                );
             }
         }
     }
@@ -314,7 +320,7 @@ impl Api {
         let mut backoff =
             Backoff::until(context.deadline.unwrap_or_else(|| self.default_deadline()));
         loop {
-            match self.admit(context, &Operation::UseNamespace.on(namespace)) {
+            match self.admit(context, &Operation::UseNamespace.on(name_in(namespace))) {
                 // A store that is leaving will not serve again.
                 Err(error) if backoff.may_retry(&error) && !self.namespaces.is_store_leaving() => {
                     backoff.wait_as(Phase::Admission).await

@@ -7,13 +7,16 @@ use crate::config::LARGEST_KEY;
 use crate::region::{self, KeyMark, is_moved};
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rdb_proto::kv::{Consistency, TxnResponse};
 use rdb_redis::changes::Needs;
+use rdb_region::meta::shards::{SEPARATOR, name_in};
+use rdb_region::sharding::{self, cross_group, crossing_range};
 use rdb_region::txn::{Entries, Records};
-use rdb_runtime::error::Error;
+use rdb_runtime::error::{Error, Kind};
 use rdb_storage::KeyRange;
 use rdb_types::collection::row_key;
-use rdb_types::{Atomics, Mode, Reason, Record};
+use rdb_types::{Atomics, Mode, Reason, Record, group};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -22,9 +25,20 @@ pub(crate) struct Snapshot {
     api: Arc<Api>,
     context: RequestContext,
     caller: Principal,
+    /// The namespace's name, or a shard's address.
     namespace: String,
     /// `None` if the namespace does not exist.
     records: Option<region::Snapshot>,
+    group: Mutex<Option<Group>>,
+}
+
+/// The key group that the running job should stay in.
+struct Group {
+    /// The job's first key, if it names one.
+    key: Option<Bytes>,
+    /// Whether leaving the group is an error, and whether the job has left it.
+    is_binding: bool,
+    is_left: bool,
 }
 
 impl Api {
@@ -36,7 +50,7 @@ impl Api {
         namespace: &str,
         needs_strong: bool,
     ) -> Result<Snapshot, Error> {
-        let timed = Timed::start(&self.metrics, Operation::Get.name(), namespace);
+        let timed = Timed::start(&self.metrics, Operation::Get.name(), name_in(namespace));
         let taken = async {
             let (caller, deadline) = self.admit_retrying(context, namespace).await?;
             if !context.is_forwarded {
@@ -44,8 +58,7 @@ impl Api {
             }
             let mut backoff = Backoff::until(deadline);
             let records = loop {
-                match self.router.snapshot(namespace, KeyRange::all(), needs_strong, deadline).await
-                {
+                match self.router.snapshot(namespace, needs_strong, deadline).await {
                     Ok(records) => break Some(records),
                     Err(error) if error.reason == Reason::NamespaceNotFound => break None,
                     Err(error) if backoff.may_retry(&error) && !is_moved(&error) => {
@@ -61,6 +74,7 @@ impl Api {
                 caller,
                 namespace: namespace.to_owned(),
                 records,
+                group: Mutex::default(),
             })
         };
         let taken = taken.await;
@@ -79,7 +93,7 @@ impl Api {
         deadline: Instant,
     ) -> Result<Snapshot, Error> {
         let consistency = if needs_barrier { Consistency::default() } else { Consistency::Stale };
-        let taken = self.router.snapshot_with(namespace, KeyRange::all(), consistency, deadline);
+        let taken = self.router.snapshot_with(namespace, consistency, deadline);
         let records = match taken.await {
             Err(error) if error.reason == Reason::NamespaceNotFound => None,
             taken => Some(taken?),
@@ -90,6 +104,7 @@ impl Api {
             caller: Principal::Unrestricted,
             namespace: namespace.to_owned(),
             records,
+            group: Mutex::default(),
         })
     }
 }
@@ -98,6 +113,43 @@ impl Snapshot {
     /// Makes the following accesses on behalf of `caller`.
     pub(in crate::api) fn set_caller(&mut self, caller: Principal) {
         self.caller = caller;
+    }
+
+    /// Whether this is a shard.
+    pub(in crate::api) fn is_sharded(&self) -> bool {
+        self.namespace.contains(SEPARATOR)
+            || self.records.as_ref().is_some_and(|it| !it.end().is_empty())
+    }
+
+    /// Calls `run`, and returns whether it has used a key outside the group of `key`. In a shard, that access fails.
+    pub(in crate::api) fn within_group<T>(
+        &self,
+        key: Option<Bytes>,
+        run: impl FnOnce() -> T,
+    ) -> (T, bool) {
+        *self.group.lock() = Some(Group { key, is_binding: self.is_sharded(), is_left: false });
+        (run(), self.group.lock().take().is_some_and(|group| group.is_left))
+    }
+
+    /// Checks that a key, or the keys with a prefix, are in the job's group and in this shard.
+    fn check_place(&self, key: &[u8], is_prefix: bool) -> Result<(), Error> {
+        if let Some(group) = &mut *self.group.lock() {
+            let is_inside = |first: &Bytes| {
+                group::of(first) == group::of(key) && (!is_prefix || key.contains(&b'}'))
+            };
+            group.is_left |= !group.key.as_ref().is_some_and(is_inside);
+            if group.is_left && group.is_binding {
+                let Some(first) = &group.key else {
+                    let text = "in a sharded namespace, a script or MULTI must stay in one key group: name one of its keys, as in KEYS[1]";
+                    return Err(Error::invalid("key", text).kind(Kind::CrossGroup));
+                };
+                let keys = crossing_range(first, &KeyRange::prefix(key)).filter(|_| is_prefix);
+                let (one, other) =
+                    keys.unwrap_or_else(|| (first.clone(), Bytes::copy_from_slice(key)));
+                return Err(cross_group("a script or MULTI", &one, &other));
+            }
+        }
+        self.records.as_ref().map_or(Ok(()), |records| sharding::check_key(records.end(), key))
     }
 
     /// Whether the namespace exists.
@@ -144,7 +196,7 @@ impl Snapshot {
         if self.offers(needs) {
             return Ok(());
         }
-        let error = Error::new(Reason::WrongMode, "").with("namespace", &self.namespace);
+        let error = Error::new(Reason::WrongMode, "").with("namespace", name_in(&self.namespace));
         Err(if needs == Needs::Strong { error.with("needs_strong", true) } else { error })
     }
 
@@ -162,6 +214,7 @@ impl Snapshot {
     ) -> Result<Option<&region::Snapshot>, Error> {
         let call = operation.on(&self.namespace).prefix(prefix);
         self.api.access.check(&self.context, &self.caller, &call)?;
+        self.check_place(prefix, operation == Operation::Scan)?;
         Ok(self.records.as_ref())
     }
 
@@ -233,14 +286,15 @@ impl Snapshot {
 
     pub(crate) fn channels(&self) -> Channels<'_> {
         let Snapshot { api, context, caller, namespace, .. } = self;
-        Channels { api, context, caller: caller.clone(), namespace }
+        Channels { api, context, caller: caller.clone(), namespace: name_in(namespace) }
     }
 
     /// Checks the grant, the sizes and the key of a put or delete without making it.
     pub(crate) fn check_write(&self, write: Write) -> Result<(), Error> {
         let op = self.api.checked_write(&self.context, &self.caller, &self.namespace, write)?;
+        self.check_place(&op.key, false)?;
         let checked = self.records.as_ref().map_or(Ok(()), |records| records.check_write(&op));
-        checked.map_err(|error| error.with("namespace", &self.namespace))
+        checked.map_err(|error| error.with("namespace", name_in(&self.namespace)))
     }
 
     /// Applies writes that were computed from this snapshot. They get `MODE_CHANGED` after a mode switch.

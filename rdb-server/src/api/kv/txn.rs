@@ -9,12 +9,15 @@ use crate::config::LARGEST_KEY;
 use crate::region::Written;
 use crate::telemetry::metrics::Timed;
 use crate::timeline::Timing;
+use crate::usage::Kind as UsageKind;
+use bytes::Bytes;
 use prost::Message;
 use rdb_proto::kv::compare::{Relation, Target};
 use rdb_proto::kv::txn_op::{self, Op};
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
 use rdb_proto::{WIRE_MINOR_COLLECTIONS, WIRE_MINOR_TRANSACTIONS};
+use rdb_region::sharding;
 use rdb_region::txn::{MAX_ITEMS, MAX_RESULT_BYTES};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, request_id};
@@ -33,14 +36,17 @@ impl Api {
         let result = match self.admit(context, &call) {
             Ok((caller, deadline)) => {
                 let (namespace, kind) = (request.namespace.clone(), usage::of_txn(&request));
+                let crossing = sharding::crossing(&request);
+                let kinds =
+                    kind.into_iter().chain(crossing.as_ref().map(|_| UsageKind::CrossGroup));
                 let first = first_call(&namespace, &request);
                 let mut timer = self.timer(context, &Call { operation: Operation::Txn, ..first });
                 let result = self
-                    .run_txn(context, &caller, request, deadline)
+                    .run_txn(context, &caller, (request, crossing), deadline)
                     .recorded(&mut timer.timeline)
                     .await;
                 timer.finish(result.as_ref().err());
-                result.inspect(|_| self.count_usage(&caller, &namespace, kind))
+                result.inspect(|_| self.count_usage(&caller, &namespace, kinds))
             }
             Err(error) => Err(error),
         };
@@ -52,10 +58,13 @@ impl Api {
         &self,
         context: &RequestContext,
         caller: &Principal,
-        mut request: TxnRequest,
+        (mut request, crossing): (TxnRequest, Option<(Bytes, Bytes)>),
         deadline: Instant,
     ) -> Result<TxnResponse, Error> {
         self.check_txn(context, caller, &request.namespace, &request)?;
+        if let Some((one, other)) = crossing.filter(|_| self.is_sharded(&request.namespace)) {
+            return Err(sharding::cross_group("a transaction", &one, &other));
+        }
         let admit = |bytes| match &context.account {
             Some(account) => account.admit(bytes).map_err(|it| it.outcome(Outcome::NotApplied)),
             None => Ok(()),

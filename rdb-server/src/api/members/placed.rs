@@ -85,7 +85,8 @@ impl View {
             let mut reports = status.iter().flat_map(|status| &status.regions);
             reports.any(|it| it.region_id == plan.id && it.applied_index >= plan.min_index)
         };
-        let children = self.tables.plans.values().filter(|it| it.home_id == plan.id);
+        let children =
+            self.tables.plans.values().filter(|it| it.parent_id.max(it.home_id) == plan.id);
         let holders = self.tables.holders(region);
         let mut shared = children.flat_map(|child| self.tables.holders(RegionId(child.id)));
         self.tables.is_unused(region)

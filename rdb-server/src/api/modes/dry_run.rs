@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Each store's status or error, with the response time.
-pub(super) type TimedStatuses = BTreeMap<StoreId, (Result<StoreStatus, String>, Duration)>;
+pub(crate) type TimedStatuses = BTreeMap<StoreId, (Result<StoreStatus, String>, Duration)>;
 
 /// Sequential rounds between the last eventual write and the first strong one: commit the seal's start, collect every
 /// replica's state, collect every promise, and commit the seal. Each costs a round trip to the slowest replica and a

@@ -1,4 +1,4 @@
-//! Sums the stores' counts of recent operations, and describes what a switch would do to each kind. Does no I/O.
+//! Sums the stores' counts of recent operations, and describes what a switch, or sharding, would do to each kind. Does no I/O.
 //!
 //! Invariant: the report names only the tokens that its caller may see.
 
@@ -22,6 +22,31 @@ pub(super) fn report(
     caller: &Principal,
     statuses: &TimedStatuses,
 ) -> Usage {
+    // These operations are also counted under their own kinds.
+    let is_extra = |kind| matches!(kind, Kind::CrossGroup | Kind::CrossGroupWatch);
+    sum(caller, statuses, |kind| match target.filter(|_| !is_extra(kind))? {
+        Mode::Strong => Some((NEEDS_QUORUM, "fail on a store that cannot reach a quorum")),
+        Mode::Eventual => Some(in_eventual(kind, atomics)),
+    })
+}
+
+/// Reports the operations that a sharded namespace would reject.
+pub(crate) fn of_sharding(caller: &Principal, statuses: &TimedStatuses) -> Usage {
+    sum(caller, statuses, |kind| match kind {
+        Kind::CrossGroup => {
+            Some((REJECTED, "rejected; give their keys the same prefix through the first }"))
+        }
+        Kind::CrossGroupWatch => Some((REJECTED, "rejected; resume them by session token")),
+        _ => None,
+    })
+}
+
+/// Sums the kinds for which `effect_on` gives an effect and its description.
+fn sum(
+    caller: &Principal,
+    statuses: &TimedStatuses,
+    effect_on: impl Fn(Kind) -> Option<(&'static str, &'static str)>,
+) -> Usage {
     // As in the list of Redis connections, other tokens are visible only with the grant monitor.
     let only_token = caller.token().filter(|_| !caller.may(&Operation::ClusterStatus.into()));
     let mut usage = Usage { tokens_hidden: only_token.is_some(), ..Usage::default() };
@@ -39,10 +64,10 @@ pub(super) fn report(
         };
         windows.push(counted.window_ms);
         usage.incomplete_stores.extend(counted.is_incomplete.then_some(store));
-        let Some(target) = target else { continue };
         for row in &counted.counts {
             let kind = row.kind();
-            let impact = impacts.entry(kind).or_insert_with(|| impact_on(kind, target, atomics));
+            let Some(effect) = effect_on(kind) else { continue };
+            let impact = impacts.entry(kind).or_insert_with(|| impact_on(kind, effect));
             impact.count = impact.count.saturating_add(row.count);
             if !row.token.is_empty() && only_token.is_none_or(|own| own.row.name == row.token) {
                 let sum = impact.tokens.entry(row.token.clone()).or_default();
@@ -58,11 +83,7 @@ pub(super) fn report(
     usage
 }
 
-fn impact_on(kind: Kind, target: Mode, atomics: Atomics) -> Impact {
-    let (effect, consequence) = match target {
-        Mode::Strong => (NEEDS_QUORUM, "fail on a store that cannot reach a quorum"),
-        Mode::Eventual => in_eventual(kind, atomics),
-    };
+fn impact_on(kind: Kind, (effect, consequence): (&str, &str)) -> Impact {
     Impact {
         kind: kind.as_str_name().to_ascii_lowercase(),
         operations: describe(kind).to_owned(),
@@ -87,6 +108,10 @@ fn describe(kind: Kind) -> &'static str {
         Kind::ElementWrite => "writes to hashes, sets and sorted sets",
         Kind::Read => "plain reads",
         Kind::Watch => "watches",
+        Kind::CrossGroup => {
+            "transactions, MULTI, scripts and atomic commands on several key groups"
+        }
+        Kind::CrossGroupWatch => "watches of several key groups from a revision",
         Kind::Unspecified => "operations that only a newer store knows",
     }
 }

@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const UNDO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for all replicas to catch up, so that each one's write pause is counted.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// A watcher gives up after twice `switch_timeout` (the switch and its undo) plus this.
+/// A watcher gives up when no region has switched for twice `switch_timeout` (the switch and its undo) plus this.
 const WATCH_GRACE: Duration = Duration::from_secs(30);
 /// Progress messages buffered for a slow reader.
 const CHANNEL_CAPACITY: usize = 16;
@@ -77,7 +77,7 @@ impl Switching {
         }
         let row = self.namespaces.set_target(set, deadline).await?;
         if !request.wait || !is_switching(&row) {
-            let others = match self.regions.of_namespace(&row) {
+            let others = match self.regions.of_namespace(&row).filter(|_| row.shard.is_none()) {
                 Some(_) => Vec::new(),
                 None => self.fetch_reports(&row).await,
             };
@@ -201,7 +201,9 @@ fn progress(row: &NamespaceRow, views: &BTreeMap<RegionId, RegionView>) -> ModeC
         reported().flat_map(|progress| progress.waiting_for.clone()).collect();
     waiting_for.sort_unstable();
     waiting_for.dedup();
-    let why: Vec<&str> = reported().map(why_of).filter(|why| !why.is_empty()).collect();
+    // Shards are many, and mostly wait for the same stores.
+    let why = reported().map(why_of).filter(|why| !why.is_empty());
+    let why: Vec<&str> = why.take(if row.shard.is_some() { 1 } else { usize::MAX }).collect();
     let step = match reported().next() {
         _ if !in_progress => "done",
         _ if is_rolling_back(row) => "undoing",
@@ -320,14 +322,13 @@ impl Watcher {
             let config = self.switching.regions.context().config.load();
             config.consistency.switch_timeout
         };
-        let until = Instant::now() + timeout * 2 + WATCH_GRACE;
         let sender = self.changes.clone();
         let ended = tokio::select! {
             biased;
             () = sender.closed() => return,
-            ended = tokio::time::timeout_at(until, self.watch(requested_row)) => ended,
+            ended = self.watch(requested_row, timeout * 2 + WATCH_GRACE) => ended,
         };
-        if ended.is_err() {
+        if ended.is_none() {
             let text =
                 "the switch is still in progress and continues; `flaredb ns modes` shows its state";
             let error = Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::Unknown);
@@ -336,7 +337,9 @@ impl Watcher {
         }
     }
 
-    async fn watch(&mut self, requested_row: NamespaceRow) {
+    /// Returns `None` if no region has switched for `timeout`.
+    async fn watch(&mut self, requested_row: NamespaceRow, timeout: Duration) -> Option<()> {
+        let (mut regions_done, mut progressed_at) = (0, Instant::now());
         let mut row = requested_row;
         let mut fetch_reports = self.switching.fetch_reports(&row);
         let mut next_fetch_at = Instant::now();
@@ -357,14 +360,25 @@ impl Watcher {
                     self.accept_missing.clone_from(&row.accept_missing);
                     self.report(progress(&row, &views)).await;
                 }
-                AttemptState::Done => return self.done(&row).await,
+                AttemptState::Done => {
+                    self.done(&row).await;
+                    break;
+                }
                 AttemptState::Aborted(end) => {
                     let since = *aborted_at.get_or_insert_with(Instant::now);
                     if !is_switching(&row) || since.elapsed() >= UNDO_TIMEOUT {
-                        return self.aborted(&row, &end, &views).await;
+                        self.aborted(&row, &end, &views).await;
+                        break;
                     }
                     self.report(progress(&row, &views)).await;
                 }
+            }
+            match self.last.as_ref().map_or(0, |change| change.regions_done) {
+                done if done != regions_done => {
+                    (regions_done, progressed_at) = (done, Instant::now())
+                }
+                _ if progressed_at.elapsed() >= timeout => return None,
+                _ => {}
             }
             tokio::select! {
                 biased;
@@ -376,6 +390,7 @@ impl Watcher {
                 () = self.switching.namespaces.changed(index, POLL_INTERVAL) => {}
             }
         }
+        Some(())
     }
 
     /// Sends the progress to the caller if it has changed.

@@ -99,7 +99,10 @@ impl Batch {
             failed(&error)
         } else if error.is_denial() {
             moved(Placement::Local, 0)
-        } else if error.is_transient() || self.claim.is_some() {
+        } else if error.is_transient()
+            || crate::router::is_out_of_range(&error)
+            || self.claim.is_some()
+        {
             failed(&error.outcome(Outcome::NotApplied))
         } else {
             moved(Placement::Alone, 0)

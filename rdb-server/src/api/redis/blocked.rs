@@ -188,16 +188,28 @@ impl Api {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let repeat = Job::parse(vec![blocked.repeat.take().unwrap_or_default().arguments])?;
         let mut keys = blocked.keys.clone();
-        let waiter = raft::Waiter {
-            id: 0,
-            namespace: client.namespace.clone(),
-            blocked: Some(blocked),
-            is_reader: !repeat.commands.iter().any(|(command, _)| command.writes),
+        let is_reader = !repeat.commands.iter().any(|(command, _)| command.writes);
+        let (name, key) = (client.namespace.clone(), repeat.first_key().unwrap_or_default());
+        let (client_id, mut at) = (client.id, self.router.address_of(&name, &key));
+        let register = |at: &str| {
+            let waiter = raft::Waiter {
+                id: 0,
+                namespace: at.to_owned(),
+                blocked: Some(blocked.clone()),
+                is_reader,
+            };
+            Registration::new(self, client_id, waiter)
         };
-        let registration = Registration::new(self, client.id, waiter)?;
-        let repeat = Job { may_block: true, waiter: registration.id, ..repeat };
+        let mut registration = register(&at)?;
+        let mut repeat = Job { may_block: true, waiter: registration.id, ..repeat };
         let mut may_outlast_type = repeat.commands.iter().all(|(it, _)| it.name != "xreadgroup");
         loop {
+            // A split has moved the keys. The waiter keeps its place, which is its time of arrival.
+            if at != self.router.address_of(&name, &key) {
+                at = self.router.address_of(&name, &key);
+                registration = register(&at)?;
+                repeat.waiter = registration.id;
+            }
             let timed_out = async {
                 match until {
                     Some(until) => sleep_until(until).await,

@@ -14,7 +14,7 @@ use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_redis::changes::Changes;
 use rdb_redis::reply::{Abort, Reply};
 use rdb_redis::storage::{Budget, MAX_BYTES};
-use rdb_runtime::error::Error;
+use rdb_runtime::error::{Error, Kind as ErrorKind};
 use rdb_types::Reason;
 use rdb_types::collection::{Header, Kind};
 use std::sync::Arc;
@@ -49,7 +49,14 @@ impl Evaluation {
         let (started, mut verdicts, mut result_bytes) = (Instant::now(), Vec::new(), 0);
         for work in works {
             let verdict = self.verdict(work).unwrap_or_else(|error| match self.is_alone {
-                _ if error.is_unknown() => Verdict::Final(failed(&error)),
+                _ if error.is_unknown()
+                    || matches!(
+                        error.kind,
+                        Some(ErrorKind::OutOfRange | ErrorKind::CrossGroup)
+                    ) =>
+                {
+                    Verdict::Final(failed(&error))
+                }
                 // Its store then starts with the reservation that a large script needs.
                 _ if error.metadata.contains_key(OVERSIZED) => {
                     Verdict::Final(moved(Placement::Local, MAX_BYTES))

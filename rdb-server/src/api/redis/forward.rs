@@ -10,6 +10,7 @@ use super::limits::{MAX_JOB_BYTES, SHARED_BYTES};
 use super::{Client, Done, Job};
 use crate::api::kv::Backoff;
 use crate::api::{Api, Operation};
+use crate::router::is_out_of_range;
 use crate::telemetry::metrics::Timed;
 use crate::timeline::{self, Phase};
 use bytes::Bytes;
@@ -35,6 +36,8 @@ pub(super) struct LeaderForm {
     job: raft::Job,
     /// The source of each script, by the position of its command.
     sources: Vec<(usize, Bytes)>,
+    /// Decides the shard.
+    key: Bytes,
 }
 
 /// Whether the command gives the same reply on any store.
@@ -72,7 +75,7 @@ impl LeaderForm {
             }
             commands.push(Arguments { arguments });
         }
-        let watched = job.watched.iter();
+        let (watched, key) = (job.watched.iter(), job.first_key().unwrap_or_default());
         let job = raft::Job {
             commands,
             watched: watched.map(|(key, mark)| Watched { key: key.clone(), mark: *mark }).collect(),
@@ -80,7 +83,7 @@ impl LeaderForm {
             waiter: job.waiter,
             ..raft::Job::default()
         };
-        Some(LeaderForm { job, sources })
+        Some(LeaderForm { job, sources, key })
     }
 
     fn attach_sources(&mut self) {
@@ -176,6 +179,7 @@ impl Api {
         form.job.caller = caller.to_wire();
         let mut backoff = Backoff::until(deadline);
         loop {
+            let namespace = &self.router.address_of(namespace, &form.key);
             form.place();
             let left = deadline.saturating_duration_since(Instant::now());
             form.job.timeout_ms = left.as_millis() as u64;
@@ -213,6 +217,11 @@ impl Api {
             // The namespace was deleted, so it reads as empty.
             if error.reason == Reason::NamespaceNotFound && !error.is_unknown() {
                 return Ok(None);
+            }
+            // The child knows the job's id, if an earlier attempt was applied.
+            if is_out_of_range(&error) {
+                self.router.follow_split(namespace, error, deadline).await?;
+                continue;
             }
             if is_eventual && error.is_unknown() {
                 return Err(error);

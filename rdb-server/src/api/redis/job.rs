@@ -29,6 +29,8 @@ pub(crate) struct Job {
     pub(crate) watched: Watched,
     /// Whether a conflict or a lack of memory may be an error, because the caller can run the commands one by one.
     pub(crate) is_optional: bool,
+    /// Whether it is a `MULTI`.
+    pub(crate) is_transaction: bool,
     /// Whether the caller waits if its only command blocks.
     pub(crate) may_block: bool,
     /// The blocked client whose turn this is, or 0.
@@ -50,6 +52,8 @@ pub(crate) struct Done {
     pub(super) has_written: bool,
     /// The highest level that its commands asked for.
     pub(crate) needs: Needs,
+    /// Whether it has used keys outside the group of its first. That is known only for a script or a command without keys.
+    pub(super) crosses_groups: bool,
 }
 
 /// The surroundings of one evaluation.
@@ -85,6 +89,17 @@ impl Job {
 
     /// Runs the job after those that made `changes`. After an error, the caller must roll them back.
     pub(super) fn evaluate(&self, setting: Setting, changes: &mut Changes) -> Result<Done, Error> {
+        let may_stray =
+            |(command, _): &(&Command, Args)| command.is_script() || command.keys[0] == 0;
+        if !self.commands.iter().any(may_stray) || self.only(&["randomkey"]).is_some() {
+            return self.run(setting, changes);
+        }
+        let (done, has_strayed) =
+            setting.snapshot.within_group(self.first_key(), || self.run(setting, changes));
+        done.map(|done| Done { crosses_groups: has_strayed && !self.is_optional, ..done })
+    }
+
+    fn run(&self, setting: Setting, changes: &mut Changes) -> Result<Done, Error> {
         let Setting { server, snapshot, budget, deadline } = setting;
         let is_overwritten = self.watched.keys().any(|key| changes.writes.contains_key(key));
         let channels = snapshot.channels();
@@ -121,6 +136,7 @@ impl Job {
             blocked: wait.map(|wait| blocked(wait, snapshot, changes)).transpose()?,
             has_written: changes.has_new_writes(),
             needs: changes.needs,
+            crosses_groups: false,
             published: std::mem::take(&mut changes.published),
         })
     }
@@ -157,6 +173,7 @@ impl Done {
             replies: self.replies.map(|it| packed::pack(&Reply::Array(it))).unwrap_or_default(),
             has_written: self.has_written,
             needs: self.needs as u32,
+            crosses_groups: self.crosses_groups,
             published: published
                 .map(|Message { is_shard, channel, payload }| Published {
                     is_shard,
@@ -179,6 +196,7 @@ impl Done {
             replies,
             has_written: result.has_written,
             needs: Needs::from_number(result.needs),
+            crosses_groups: result.crosses_groups,
             published: published
                 .map(|Published { is_shard, channel, payload }| Message {
                     is_shard,

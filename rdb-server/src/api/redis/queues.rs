@@ -44,8 +44,8 @@ pub(super) enum Found {
         elements: u64,
         version: u64,
     },
-    /// The namespace is not strong, so every command must be repeated for its error.
-    Eventual,
+    /// The namespace is not strong, or a split has moved the key. Every command must be repeated.
+    Elsewhere,
 }
 
 /// `J` is a job that waits for those of earlier turns.
@@ -237,9 +237,9 @@ impl<J> Queues<J> {
         for (wanted, waiters) in &line.waiters {
             let (matches, elements, version) = match found {
                 Found::Value { kind, elements, version } => (kind == *wanted, elements, version),
-                Found::Missing | Found::Eventual => (false, 0, 0),
+                Found::Missing | Found::Elsewhere => (false, 0, 0),
             };
-            let is_eventual = matches!(found, Found::Eventual);
+            let is_eventual = matches!(found, Found::Elsewhere);
             let is_pop = *wanted != ValueType::Stream;
             let candidates = match (is_pop && !is_eventual, matches) {
                 (true, true) => elements.min(MAX_TURNS) as usize,

@@ -52,19 +52,36 @@ impl Api {
         job: Job,
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
-        let job = Arc::new(job);
-        let here = || self.run_here(client, &job, sent_as.clone());
+        let (key, job, sent_as) = (job.first_key().unwrap_or_default(), &Arc::new(job), &sent_as);
+        let run = |at: String| async move {
+            if at == client.namespace {
+                return self.run_at_replica(client, job, sent_as).await;
+            }
+            Box::pin(self.run_at_replica(&Client { namespace: at, ..client.clone() }, job, sent_as))
+                .await
+        };
+        self.router.at_key((&client.namespace, &key), self.deadline_of(client), run).await
+    }
+
+    async fn run_at_replica(
+        self: &Arc<Self>,
+        client: &Client,
+        job: &Arc<Job>,
+        sent_as: &Option<Bytes>,
+    ) -> Result<Done, Error> {
+        let here = || self.run_here(client, job, sent_as.clone());
         if let Some(result) = self.router.try_here(&client.namespace, here()).await {
             return result;
         }
         let started = Instant::now();
-        match Box::pin(self.run_remotely(client, &job, sent_as.clone())).await {
+        match Box::pin(self.run_remotely(client, job, sent_as.clone())).await {
             // A deleted namespace reads as empty.
             Err(error) if error.reason == Reason::NamespaceNotFound && !error.is_unknown() => {
                 Box::pin(here()).await
             }
+            Err(error) if crate::router::is_out_of_range(&error) => Err(error),
             result => {
-                self.count_job(&client.namespace, started, &result);
+                self.count_job(crate::api::operation::name_of(&client.namespace), started, &result);
                 result
             }
         }
@@ -139,6 +156,7 @@ impl Api {
             commands: Vec::with_capacity(sent.commands.len()),
             watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
             is_optional: request.is_optional,
+            is_transaction: false,
             may_block: sent.may_block,
             waiter: sent.waiter,
             request_id: request.request_id,
@@ -153,7 +171,10 @@ impl Api {
         let timeout = Duration::from_millis(sent.timeout_ms).min(MAX_TIMEOUT);
         let mut context = RequestContext::forwarded(deadline.min(Instant::now() + timeout));
         context.principal = sent.caller.map(Principal::of);
-        let client = self.client_without_connection(&context, namespace);
+        let client = Client {
+            namespace: namespace.to_owned(),
+            ..self.client_without_connection(&context, namespace)
+        };
         let done =
             self.run_here(&client, &Arc::new(job), sent.is_resent.then_some(sent.id)).await?;
         Ok(done.into_wire())

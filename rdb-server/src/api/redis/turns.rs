@@ -47,8 +47,8 @@ struct Driven {
 /// The changes of a namespace.
 #[derive(Default)]
 struct Followed {
-    /// Its id, or 0 if it does not exist, and its first region.
-    source: (u32, Option<RegionId>),
+    /// Its id, or 0 if it does not exist, its first region and the end of its shard.
+    source: (u32, Option<(RegionId, Bytes)>),
     applied: Vec<watch::Receiver<u64>>,
     feeds: Vec<ChangedKeys>,
 }
@@ -171,7 +171,8 @@ impl Api {
         let tables = self.namespaces.tables();
         let row = tables.namespace(namespace);
         let regions = row.and_then(|row| self.regions.of_namespace(row)).unwrap_or_default();
-        let source = (row.map_or(0, |row| row.id), regions.first().map(Region::id));
+        let id = row.map_or(0, |row| row.id);
+        let source = (id, regions.first().map(|it| (it.id(), it.end(NamespaceId(id)))));
         let touch = |key: &[u8]| self.with_queues(namespace, |it| it.queues.touch(namespace, key));
         if followed.source == source && followed.feeds.iter_mut().all(|feed| feed.read(touch)) {
             return;
@@ -179,7 +180,7 @@ impl Api {
         *followed = Followed {
             source,
             applied: regions.iter().map(Region::subscribe).collect(),
-            feeds: regions.iter().filter_map(|it| it.changed_keys(NamespaceId(source.0))).collect(),
+            feeds: regions.iter().filter_map(|it| it.changed_keys(NamespaceId(id))).collect(),
         };
         self.with_queues(namespace, |it| it.queues.touch_all(namespace));
     }
@@ -188,10 +189,12 @@ impl Api {
         let snapshot = self.leader_snapshot(namespace, false, Instant::now() + POLL_TIME).await?;
         let read = move || {
             let state_of = |key: Bytes| {
-                let found = match snapshot.get(&key)? {
-                    _ if !snapshot.is_strong() => Found::Eventual,
-                    None => Found::Missing,
-                    Some(record) => Found::Value {
+                let found = match snapshot.get(&key) {
+                    Err(error) if !crate::router::is_out_of_range(&error) => return Err(error),
+                    Err(_) => Found::Elsewhere,
+                    _ if !snapshot.is_strong() => Found::Elsewhere,
+                    Ok(None) => Found::Missing,
+                    Ok(Some(record)) => Found::Value {
                         kind: ValueType::try_from(record.kind as i32).unwrap_or_default(),
                         elements: record.header().map_or(0, |header| header.count),
                         version: record.timestamp.0,

@@ -11,6 +11,7 @@ use rdb_proto::backup::{self, RestoreRequest, RestoreResponse, restore_request::
 use rdb_proto::events::Event;
 use rdb_proto::raft::{self, NamespaceRow, RestoreReply, WriteOp, command};
 use rdb_region::apply::restore;
+use rdb_region::meta::shards::root_id;
 use rdb_region::state::NamespaceState;
 use rdb_runtime::error::Error;
 use rdb_types::collection::{Kind, row_key};
@@ -41,7 +42,8 @@ impl Api {
         let run = RestoreStep { api: self, row, regions: self.regions.holding(row)?, id, deadline };
         let result = run.run(step).await;
         // What the step has read of a replica that gave the namespace up is void.
-        run.check_still_holds().and(result)
+        run.check_still_holds()?;
+        run.regions.iter().try_for_each(|region| region.check_range(row)).and(result)
     }
 }
 
@@ -118,7 +120,7 @@ impl RestoreStep<'_> {
     fn record(&self, kind: kind::Kind, what: &str) {
         let namespace = self.row.name.clone();
         let event = kind.event(format!("the restore of namespace {namespace} {what}"));
-        let id = format!("{:016x}-{}-{}", self.id, self.row.id, kind.name);
+        let id = format!("{:016x}-{}-{}", self.id, root_id(self.row), kind.name);
         self.api.store.context().events.record(Event { id, namespace, ..event });
     }
 
@@ -170,6 +172,7 @@ impl RestoreStep<'_> {
             self.by_region(conflicts, |conflict| (user_key(&conflict.key), &conflict.value[..]))?
         {
             self.check_loading(&region).await?;
+            region.check_range(self.row)?;
             let rows = conflicts.into_iter().map(|conflict| raft::ConflictRow {
                 key: conflict.key,
                 value: conflict.value,
@@ -224,7 +227,7 @@ impl RestoreStep<'_> {
         let statuses = self.api.stores.query(stores, &query).await;
         let regions = statuses.into_values().flatten().flat_map(|status| status.regions);
         let mut reports = regions.flat_map(|region| region.namespaces);
-        reports.any(|report| report.namespace_id == self.row.id && report.restoring)
+        reports.any(|report| report.namespace_id == root_id(self.row) && report.restoring)
     }
 
     /// The namespace's current state, if this restore may load data into it.

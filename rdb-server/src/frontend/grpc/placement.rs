@@ -6,7 +6,8 @@ use rdb_proto::placement::placement_server::Placement;
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
     MoveReplicaRequest, MoveReplicaResponse, SetPlacementPausedRequest, SetPlacementPausedResponse,
-    SetReplicasRequest, SetReplicasResponse,
+    SetReplicasRequest, SetReplicasResponse, ShardNamespaceRequest, ShardNamespaceResponse,
+    SplitNamespaceRequest, SplitNamespaceResponse,
 };
 use std::sync::Arc;
 use tonic::Request;
@@ -39,6 +40,22 @@ impl Placement for PlacementService {
     ) -> Reply<SetReplicasResponse> {
         let (context, request) = accept(request);
         reply(self.api.set_replicas(&context, &request).await)
+    }
+
+    async fn shard_namespace(
+        &self,
+        request: Request<ShardNamespaceRequest>,
+    ) -> Reply<ShardNamespaceResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.shard_namespace(&context, &request).await)
+    }
+
+    async fn split_namespace(
+        &self,
+        request: Request<SplitNamespaceRequest>,
+    ) -> Reply<SplitNamespaceResponse> {
+        let (context, request) = accept(request);
+        reply(self.api.split_namespace(&context, &request).await)
     }
 
     async fn list_regions(

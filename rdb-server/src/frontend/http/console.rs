@@ -50,6 +50,7 @@ const FILES: &[(&str, &str)] = embed![
     "parts/feed.js",
     "parts/form.js",
     "parts/key-editor.js",
+    "parts/key-ranges.js",
     "parts/list-card.js",
     "parts/new-namespace.js",
     "parts/placement.js",

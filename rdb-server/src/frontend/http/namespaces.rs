@@ -60,6 +60,7 @@ pub(super) async fn create(
         mode: new.mode.map_or(0, i32::from),
         policies: Some(new.policies.unwrap_or_default().0.to_wire()),
         replicas: new.replicas.map(|replicas| replicas.0),
+        sharded: new.sharded.unwrap_or(false),
     };
     let created = api.create_namespace(&call.context(), &message).await?;
     let location = HeaderValue::try_from(format!("/v1/namespaces/{}", created.name));

@@ -56,6 +56,7 @@ fn describe(error: &Error) -> String {
         _ if error.kind == Some(Kind::NoCredentials) => {
             "NOAUTH Authentication required. Send AUTH with a token's secret.".to_owned()
         }
+        _ if error.kind == Some(Kind::CrossGroup) => format!("CROSSSLOT {text}"),
         _ if error.kind == Some(Kind::WrongType) => {
             "WRONGTYPE Operation against a key holding the wrong kind of value".to_owned()
         }

@@ -290,6 +290,7 @@ async fn do_batch(
     let until_synced = hold.clone();
     let own_entries = Some(applied.own_entries)
         .filter(|entries| !entries.is_empty() && !shared.other_replicas().is_empty());
+    let changed = shared.core.cell.changed_by(&applied.batch);
     shared.core.committer.submit_inline(Submission {
         batch: applied.batch,
         defers_sync: responses.iter().all(|response| response.is_early(shared)),
@@ -337,6 +338,7 @@ async fn do_batch(
         }
         Err(_) => return Err("the committer has stopped".to_owned()),
     }
+    shared.core.cell.staging().record(changed);
     (writer_state.ids, writer_state.checkpoints) = (applied.ids, applied.checkpoints);
     let counters = &shared.core.counters;
     for (namespace, state) in &states {

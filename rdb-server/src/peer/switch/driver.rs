@@ -27,6 +27,7 @@ use rdb_types::{Digest, Epoch, Mode, NamespaceId, StoreId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -85,6 +86,8 @@ struct ActiveSwitch {
     next_backoff: Duration,
     /// The latency of the slowest response in a round.
     slowest: Duration,
+    /// A shard's turn to drain and seal.
+    turn: Option<OwnedSemaphorePermit>,
 }
 
 /// The result of a poll or a proposal.
@@ -173,7 +176,8 @@ impl Driver {
             }
             return;
         }
-        let desired_state = self.core.desired_state.all();
+        let held = peer.cell().with(|summary| Vec::from_iter(summary.namespaces.keys().copied()));
+        let desired_state = self.core.desired_state.of(held.into_iter());
         self.active.retain(|namespace, _| desired_state.contains_key(namespace));
         let mut fences = 0;
         for (namespace, desired) in desired_state {
@@ -212,6 +216,7 @@ impl Driver {
             backoff_until: now,
             next_backoff: ABORT_BACKOFF.0,
             slowest: Duration::ZERO,
+            turn: None,
         });
         if active.desired.attempt != desired.attempt {
             active.next_backoff = ABORT_BACKOFF.0;
@@ -220,6 +225,15 @@ impl Driver {
         let facts = committed.facts(namespace, &active.desired);
         let time_limit = self.core.config.load().consistency.seal_timeout;
         let mut effects = Vec::new();
+        if facts.state.shard.is_some() && facts.needs_drain() && now >= active.next_step_at {
+            // A shard that waits for a store must not hold up those that do not.
+            if active.turn.is_some() && active.machine.is_held_up() {
+                (active.turn, active.next_step_at) = (None, now + IDLE_INTERVAL);
+            } else if active.turn.is_none() {
+                active.turn = self.core.desired_state.take_turn();
+                active.next_step_at = if active.turn.is_some() { now } else { now + BUSY_INTERVAL };
+            }
+        }
         if now >= active.next_step_at {
             let since = committed.sealing_since;
             if since.is_some_and(|since| now.saturating_duration_since(since) >= time_limit) {
@@ -274,7 +288,7 @@ impl Driver {
                     let delay = match result {
                         Ok(()) if was_abort => {
                             let delay = active.next_backoff;
-                            active.backoff_until = Instant::now() + delay;
+                            (active.backoff_until, active.turn) = (Instant::now() + delay, None);
                             active.next_backoff = (delay * 2).min(ABORT_BACKOFF.1);
                             delay
                         }
@@ -352,7 +366,7 @@ fn propose(
     let message = match &step.step {
         Some(Step::SetEventual(_)) => "the namespace becomes eventual",
         Some(Step::BeginSeal(_)) => "the namespace is being sealed: writes are paused",
-        Some(Step::Seal(seal)) if seal.reopen => "fenced the namespace for a store that is leaving",
+        Some(Step::Seal(seal)) if seal.reopen => "fenced the namespace for a move or a split",
         Some(Step::Seal(_)) => "the namespace becomes strong",
         Some(Step::AbortSeal(_)) | None => "",
     };

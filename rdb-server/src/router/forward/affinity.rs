@@ -161,7 +161,9 @@ impl Affinities {
         if let Some(affinity) = by_namespace.get(&id) {
             return affinity.clone();
         }
-        by_namespace.retain(|id, _| tables.namespaces.get(id).is_none_or(|row| !row.deleted));
+        let next_id = tables.cluster.as_ref().map_or(0, |cluster| cluster.next_namespace_id);
+        by_namespace
+            .retain(|id, _| tables.row(*id).is_some_and(|row| !row.deleted) || id.0 >= next_id);
         let affinity = Affinity::new(self.initial);
         by_namespace.insert(id, affinity.clone());
         self.is_used.store(true, Ordering::Release);

@@ -11,7 +11,7 @@
 
 use crate::peer_manager::watches::Watches;
 use crate::region::{Region, RegionWatch, WatchSpec};
-use crate::router::Router;
+use crate::router::{Router, is_out_of_range};
 use futures::FutureExt;
 use futures::future::select_all;
 use rdb_proto::kv::{WatchResponse, watch_response};
@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// An idle watch sends a progress notification after this long.
-const PROGRESS: Duration = Duration::from_secs(2);
+pub(super) const PROGRESS: Duration = Duration::from_secs(2);
 
 pub(crate) struct LocalWatch {
     watches: Watches,
@@ -34,6 +34,7 @@ pub(crate) struct LocalWatch {
     first_region: usize,
     /// The time at which the next message is due.
     due: Instant,
+    has_sent: bool,
 }
 
 impl Router {
@@ -68,6 +69,7 @@ impl Router {
             regions,
             first_region: 0,
             due: Instant::now(),
+            has_sent: false,
         })
     }
 
@@ -96,13 +98,17 @@ impl LocalWatch {
     /// The next message. An error ends the watch.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
         loop {
-            let (events, any_has_more) = self.poll_regions()?;
+            let (events, any_has_more) = match self.poll_regions() {
+                // The watch continues in the children from the position of a message.
+                Err(error) if is_out_of_range(&error) && !self.has_sent => (Vec::new(), false),
+                polled => polled?,
+            };
             let now = Instant::now();
             if !events.is_empty() || now >= self.due {
                 if events.is_empty() {
                     self.regions.iter().try_for_each(RegionWatch::check_current)?;
                 }
-                self.due = now + PROGRESS;
+                (self.due, self.has_sent) = (now + PROGRESS, true);
                 return Ok(self.message(events));
             }
             if any_has_more {

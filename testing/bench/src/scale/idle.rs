@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The mean over the sleeping stores of the percentage of a core that they use, and of their resident MiB.
-async fn idle_cost(stores: &Stores, duration: Duration) -> Result<(f64, f64), Error> {
+pub(super) async fn cost(stores: &Stores, duration: Duration) -> Result<(f64, f64), Error> {
     stores.wait_asleep().await?;
     let pids = stores.pids();
     let cpu_seconds = || host::cpu_time(&pids).map_or(f64::NAN, |time| time.as_secs_f64());
@@ -25,7 +25,7 @@ pub(super) async fn measure(args: &Args) -> Result<(), Error> {
     let count = args.idle_replicas;
     for mode in [Mode::Strong, Mode::Eventual] {
         let mut stores = Stores::start(&args.server, REPLICAS as usize).await?;
-        let (empty_percent, empty_mib) = idle_cost(&stores, args.duration()).await?;
+        let (empty_percent, empty_mib) = cost(&stores, args.duration()).await?;
         for number in 0..count {
             // Only a split gives a store this many regions.
             let name = format!("idle-{number}");
@@ -34,7 +34,7 @@ pub(super) async fn measure(args: &Args) -> Result<(), Error> {
             stores.client.set_replicas(&name, REPLICAS, false).await?;
         }
         stores.wait_settled().await?;
-        let (percent, resident_mib) = idle_cost(&stores, args.duration()).await?;
+        let (percent, resident_mib) = cost(&stores, args.duration()).await?;
         println!(
             "{count} idle {mode} replicas: a store uses {percent:.1}% of a core ({empty_percent:.1}% without them), and {:.2} MiB for each (goals for 200: 10% and 1 MiB)",
             (resident_mib - empty_mib) / f64::from(count)

@@ -19,7 +19,7 @@ const AFTERMATH: Duration = Duration::from_secs(1);
 
 impl Stores {
     /// Writes one key at a time while `change` runs. Returns the milliseconds of the slowest write.
-    async fn slowest_write_ms(
+    pub(super) async fn slowest_write_ms(
         &self,
         namespace: &str,
         change: impl Future<Output = Result<(), Error>>,

@@ -20,7 +20,7 @@ use rdb_region::placement::{Role, members};
 use rdb_region::replicas;
 use rdb_runtime::store_keys;
 use rdb_storage::{Family, KeyRange, Op, View, WriteBatch};
-use rdb_types::{GlobalKey, NamespaceId, RegionId, StoreId, Timestamp};
+use rdb_types::{GlobalKey, NamespaceId, Record, RegionId, StoreId, Timestamp};
 use std::collections::BTreeSet;
 
 /// The first data region, which is the parent of most splits.
@@ -51,6 +51,27 @@ pub enum Bug {
     BackupHoldUnconfirmed,
     /// A sleeping replica takes no part in an election until a client's request wakes it.
     FollowerNeverWakes,
+    /// A split by key copies no request ids.
+    ShardWithoutRequestIds,
+    /// A split by key overlooks the newest write.
+    ShardLacksLateWrite,
+    /// A split by key leaves the child's keys in the parent too.
+    ParentKeepsMovedKeys,
+    /// A shard that was split off ignores session tokens.
+    ShardIgnoresToken,
+}
+
+impl Bug {
+    /// Whether it shows only in a run with sharded namespaces.
+    pub fn needs_shards(self) -> bool {
+        matches!(
+            self,
+            Bug::ShardWithoutRequestIds
+                | Bug::ShardLacksLateWrite
+                | Bug::ParentKeepsMovedKeys
+                | Bug::ShardIgnoresToken
+        )
+    }
 }
 
 pub(super) struct Planted {
@@ -117,6 +138,22 @@ impl Planted {
     }
 }
 
+/// The region of the shard that an operation creates by a split.
+fn new_shard(op: Op<'_>, disk: &dyn View) -> Option<RegionId> {
+    let (key, row) = replica_row(op).filter(|(_, row)| row.parent_id != 0)?;
+    disk.get(Family::Region, key).ok()?.is_none().then_some(RegionId(row.descriptor?.id))
+}
+
+/// The first namespace of a region whose state a batch writes.
+fn namespace_in(batch: &WriteBatch, region: RegionId) -> Option<NamespaceId> {
+    batch.ops().find_map(|op| match op {
+        Op::Put { family: Family::Region, key, .. } if key.starts_with(&region.0.to_be_bytes()) => {
+            layout::namespace_of(key)
+        }
+        _ => None,
+    })
+}
+
 /// Appends to `out` what the bug writes because of one operation of a batch.
 fn add_ops(
     bug: Bug,
@@ -128,18 +165,39 @@ fn add_ops(
     match bug {
         Bug::ChildWithoutRequestIds => {
             let child = replica_row(op)?.1.descriptor.filter(|it| it.home_id != 0)?;
-            let namespace = batch.ops().find_map(|op| match op {
-                Op::Put { family: Family::Region, key, .. }
-                    if key.starts_with(&child.id.to_be_bytes()) =>
-                {
-                    layout::namespace_of(key)
-                }
-                _ => None,
-            })?;
+            let namespace = namespace_in(batch, RegionId(child.id))?;
             for (key, _) in disk.scan(Family::RequestIds, &KeyRange::prefix(&[]), false).flatten() {
                 if key.get(16..20) == Some(&namespace.0.to_be_bytes()) {
                     out.delete(Family::RequestIds, key);
                 }
+            }
+        }
+        Bug::ShardWithoutRequestIds => {
+            let child = new_shard(op, disk)?;
+            for region in [child.0, child.0 | 1 << 63] {
+                out.delete_range(
+                    Family::RequestIds,
+                    region.to_be_bytes(),
+                    (region + 1).to_be_bytes(),
+                );
+            }
+        }
+        Bug::ShardLacksLateWrite => {
+            let namespace = namespace_in(batch, new_shard(op, disk)?)?;
+            let rows =
+                disk.scan(Family::Data, &KeyRange::prefix(&namespace.0.to_be_bytes()), false);
+            let (key, _) = rows
+                .flatten()
+                .max_by_key(|(_, it)| Record::decode(it.clone()).ok().map(|it| it.timestamp))?;
+            out.delete(Family::Data, key);
+        }
+        Bug::ParentKeepsMovedKeys => {
+            new_shard(op, disk)?;
+            let parent = namespace_in(batch, RegionId(replica_row(op)?.1.parent_id))?;
+            for (key, value) in
+                disk.scan(Family::Data, &KeyRange::prefix(&parent.0.to_be_bytes()), false).flatten()
+            {
+                out.put(Family::Data, key, value);
             }
         }
         Bug::ParentExpiresChildKeys if key == layout::region(PARENT) => {
@@ -199,11 +257,16 @@ impl Tap for Planted {
                 return Some(Ok(peer_response::Body::ReadIndex(reply)));
             }
             (Bug::RetryAtOtherReplica, Body::Forward(forward)) => forward.doubt_through_ms = 0,
-            (Bug::AncestorTokenIgnored, Body::Forward(forward)) => {
+            (
+                bug @ (Bug::AncestorTokenIgnored | Bug::ShardIgnoresToken),
+                Body::Forward(forward),
+            ) => {
                 let tables = self.operator.tables();
-                self.split_index(RegionId(
-                    tables.namespaces.get(&NamespaceId(forward.namespace_id))?.region_id,
-                ))?;
+                let plan = tables
+                    .plans
+                    .get(&RegionId(tables.row(NamespaceId(forward.namespace_id))?.region_id))?;
+                (if bug.needs_shards() { plan.parent_id } else { plan.home_id } != 0)
+                    .then_some(())?;
                 if let Some(forward::Request::Reads(it)) = &mut forward.request {
                     it.reads
                         .iter_mut()

@@ -2,6 +2,8 @@
 //!
 //! Episodes start at random times and overlap. One whose precondition fails ends early.
 
+mod shards;
+
 use super::faults::{Fault, Faults};
 use super::operator::Operator;
 use super::setup::{self, DEAD_AFTER_MS, FEED, QUIET, SNAPSHOT_AFTER, SWITCHED, ZONES};
@@ -58,6 +60,10 @@ impl Episodes {
                 self.pause(0..longest_pause_ms).await;
                 let rng = Xoshiro256PlusPlus::seed_from_u64(self.rng.random());
                 running.spawn(Episodes { rng, ..self.clone() }.one());
+                for _ in 0..if self.options.sharded { 2 } else { 0 } {
+                    let rng = Xoshiro256PlusPlus::seed_from_u64(self.rng.random());
+                    running.spawn(Episodes { rng, ..self.clone() }.one_of_shards());
+                }
             }
         };
         let _: Result<(), _> = timeout(time, start).await;

@@ -5,11 +5,11 @@
 
 use super::Counts;
 use super::setup::LEASES;
-use crate::client::{Client, Profile, Target, Workload};
+use crate::client::{CALL_TIMEOUT, Client, Profile, Target, Workload};
 use crate::clock::EPOCH_MS;
 use crate::invariants::answered_once;
 use crate::invariants::kept::{self, Write, WriteOutcome, Writes};
-use crate::workload::requests::{delete, get, number, number_of, put};
+use crate::workload::requests::{delete, get, number, number_of, put, scan, scan_of};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -24,6 +24,14 @@ use std::time::Duration;
 const SESSIONS: &str = "sessions read their writes";
 /// The prefix of the keys that are written once.
 pub(super) const ONCE: &str = "k";
+
+const IN_ORDER: &str = "scans are ordered and complete";
+pub(super) const SCANS: &str = "scans";
+
+/// Whether a key is one of this workload, whose values are unique across namespaces.
+pub(super) fn is_own(key: &[u8]) -> bool {
+    matches!(key, [b'k' | b'r' | b't', b'0'..=b'9', ..])
+}
 
 pub(super) const PROFILE: Profile = Profile {
     name: "keys client",
@@ -115,6 +123,7 @@ pub(super) struct Keys {
     namespace: &'static str,
     ledger: KeyLedger,
     earlier: Vec<Acknowledged>,
+    scans: bool,
 }
 
 impl Workload for Keys {
@@ -129,6 +138,7 @@ impl Workload for Keys {
                 let ttl_ms = client.rng.random_range(200..6_000);
                 self.put(client, "t", ttl_ms).await;
             }
+            (50..55, _) if self.scans => self.scan(client).await,
             _ => {
                 let Some(put) = self.put(client, ONCE, 0).await else { return };
                 if client.rng.random_bool(0.5) {
@@ -151,8 +161,8 @@ fn pick_request_id(client: &mut Client) -> Bytes {
 }
 
 impl Keys {
-    pub(super) fn new(namespace: &'static str, ledger: KeyLedger) -> Keys {
-        Keys { namespace, ledger, earlier: Vec::new() }
+    pub(super) fn new(namespace: &'static str, ledger: KeyLedger, scans: bool) -> Keys {
+        Keys { namespace, ledger, earlier: Vec::new(), scans }
     }
 
     fn begin(&self, client: &Client, key: &Bytes, value: Option<u64>, ttl_ms: u64) -> usize {
@@ -236,6 +246,42 @@ impl Keys {
         {
             let why = format!("{what} got version {}, after {}", again.version, first.version);
             client.env.findings.report(answered_once::NAME, why);
+        }
+    }
+
+    /// Only a namespace that is always strong must show all acknowledged writes.
+    async fn scan(&self, client: &mut Client) {
+        let (name, reverse, began_ms) =
+            (self.namespace, client.rng.random_bool(0.5), client.now_ms());
+        let (store, request) = (client.pick_store(), kv::ScanRequest { reverse, ..scan_of(name) });
+        // Each region has its own deadline.
+        let Ok(pages) = client.env.net.call(store, CALL_TIMEOUT * 2, scan(request)).await else {
+            return;
+        };
+        self.ledger.counts.add(SCANS);
+        let entries = Vec::from_iter(pages.iter().flat_map(|page| &page.entries));
+        if let Some(pair) = entries
+            .windows(2)
+            .find(|it| it[0].key == it[1].key || (it[0].key < it[1].key) == reverse)
+        {
+            let why = format!(
+                "a scan of {name} at store {store} gave {:?} after {:?}",
+                pair[1].key, pair[0].key
+            );
+            client.env.findings.report(IN_ORDER, why);
+        }
+        let found = BTreeSet::from_iter(entries.iter().map(|it| number_of(&it.value)));
+        if let Some(value) = self
+            .ledger
+            .acknowledged(name, ..began_ms)
+            .difference(&found)
+            .next()
+            .filter(|_| name == LEASES)
+        {
+            client.env.findings.report(
+                IN_ORDER,
+                format!("a scan of {name} at store {store} lacks key {ONCE}{value}"),
+            );
         }
     }
 

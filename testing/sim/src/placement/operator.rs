@@ -5,9 +5,10 @@ use crate::client_network::ClientNetwork;
 use crate::process::Process;
 use crate::trace::Trace;
 use crate::workload::requests::context;
+use bytes::Bytes;
 use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::convert::mode_to_wire;
-use rdb_proto::kv::PutRequest;
+use rdb_proto::kv::{DeleteRequest, PutRequest};
 use rdb_proto::raft::change_placement::Change;
 use rdb_proto::raft::{CreateNamespaceCommand, SetTarget};
 use rdb_region::meta::MetaState;
@@ -127,6 +128,21 @@ impl Operator {
         .await
     }
 
+    /// Deletes a key that nobody writes, which lengthens its region's log.
+    pub(super) async fn delete_key(&self, namespace: &str, key: Bytes) -> Done {
+        let delete =
+            DeleteRequest { namespace: namespace.to_owned(), key, ..DeleteRequest::default() };
+        self.send(self.newest(), ("delete a key", namespace), |it| async move {
+            it.api.delete(&context(), delete).await.map(drop).map_err(|failed| failed.error)
+        })
+        .await
+    }
+
+    pub(super) async fn cancel_switch(&self, name: &str) -> Done {
+        self.set_target(SetTarget { name: name.to_owned(), cancel: true, ..SetTarget::default() })
+            .await
+    }
+
     /// Switches a namespace to the other mode.
     pub(super) async fn switch(&self, name: &str, missing: Option<StoreId>) -> Done {
         let tables = self.tables();
@@ -142,6 +158,10 @@ impl Operator {
                 .collect(),
             cancel: false,
         };
+        self.set_target(set).await
+    }
+
+    async fn set_target(&self, set: SetTarget) -> Done {
         self.send(self.newest(), set.clone(), |it| async move {
             it.core.namespaces().set_target(set, deadline()).await.map(drop)
         })

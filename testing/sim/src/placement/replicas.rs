@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::raft::{Vote, append_reply, peer_request, peer_response};
 use rdb_region::meta::MetaState;
+use rdb_region::meta::shards::parent_region;
 use rdb_region::placement::{Role, members};
 use rdb_server::store::StoreCore;
 use rdb_storage::{Family, View};
@@ -18,6 +19,7 @@ const VOTES: &str = "votes outlast replicas";
 
 pub(super) const MOVES: &str = "moves";
 pub(super) const SPLITS: &str = "splits";
+pub(super) const KEY_SPLITS: &str = "splits by key";
 pub(super) const RETURNS: &str = "returns";
 
 #[derive(Default)]
@@ -88,8 +90,8 @@ impl Replicas {
         for (region, plan) in &tables.plans {
             let replicas = members(plan).filter(|(_, it)| it.role() >= Role::Leaving);
             leaving.extend(replicas.map(|(store, _)| (store, *region)));
-            if plan.home_id != 0 && !plan.is_splitting && children.insert(*region) {
-                self.counts.add(SPLITS);
+            if parent_region(plan).is_some() && !plan.is_splitting && children.insert(*region) {
+                self.counts.add(if plan.parent_id == 0 { SPLITS } else { KEY_SPLITS });
             }
         }
         let is_over = |(store, region): &(StoreId, RegionId)| {

@@ -37,6 +37,9 @@ pub(super) const KEYED: [(&str, u32); 7] = [
 ];
 /// Those of them that are watched.
 pub(super) const WATCHED: [&str; 2] = ["cart", "flags"];
+/// Those of them that are sharded if the options say so. The last ones become sharded only while they are in use.
+pub(super) const SHARDED: [&str; 5] = [FEED, "flags", LEASES, "mixed", "cart"];
+const SHARDED_AT_FIRST: usize = 3;
 /// The namespaces of [`super::chain`].
 pub(super) const CHAIN: [&str; 2] = ["first", "second"];
 
@@ -87,6 +90,11 @@ pub(super) async fn create(operator: Operator, options: Options) -> Result<(), S
     for (name, mode, replicas) in earlier.map(owned).into_iter().chain(idle).chain(later.map(owned))
     {
         while let Err(why) = operator.create(&name, mode, replicas).await {
+            retry(give_up, why).await?;
+        }
+    }
+    for name in SHARDED[..SHARDED_AT_FIRST].iter().filter(|_| options.sharded) {
+        while let Err(why) = operator.change(Change::MakeSharded((*name).to_owned())).await {
             retry(give_up, why).await?;
         }
     }

@@ -32,6 +32,9 @@ pub(super) enum Step {
     Dedicate,
     SplitOff,
     FinishSplit,
+    SplitShard,
+    PrepareSplit,
+    CommitSplit,
 }
 
 impl Step {
@@ -47,6 +50,15 @@ impl Step {
     ];
     pub(super) const OF_SPLIT: [Step; 4] =
         [Step::Dedicate, Step::SplitOff, Step::SplitOff, Step::FinishSplit];
+
+    pub(super) const OF_KEY_SPLIT: [Step; 6] = [
+        Step::SplitShard,
+        Step::PrepareSplit,
+        Step::CommitSplit,
+        Step::CommitSplit,
+        Step::Seal,
+        Step::FinishSplit,
+    ];
 
     fn is_in(self, body: &Body) -> bool {
         match body {
@@ -71,11 +83,16 @@ impl Step {
         Some(match Command::decode(command).ok()?.kind? {
             Kind::RetireStore(_) => Step::Retire,
             Kind::SplitOff(_) => Step::SplitOff,
+            Kind::PrepareSplit(_) => Step::PrepareSplit,
+            Kind::CommitSplit(_) => Step::CommitSplit,
             Kind::ChangePlacement(change) => match change.change? {
                 Change::SetVoters(_) => Step::SetVoters,
                 Change::RecordRemoval(_) => Step::RecordRemoval,
                 Change::RecordDeletion(_) => Step::RecordDeletion,
-                Change::Dedicate(_) | Change::SetReplicas(_) => Step::Dedicate,
+                Change::Dedicate(_) | Change::SetReplicas(_) | Change::MakeSharded(_) => {
+                    Step::Dedicate
+                }
+                Change::SplitShard(_) => Step::SplitShard,
                 Change::FinishSplit(_) => Step::FinishSplit,
                 Change::Enable(_) | Change::Pause(_) => return None,
             },

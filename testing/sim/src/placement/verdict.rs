@@ -132,10 +132,10 @@ impl World {
             self.findings.check(kept::NAME, store.unreplicated(left_out));
         }
         let tables = self.operator.tables();
-        for row in tables.namespaces.values() {
+        for row in tables.rows() {
             // Any one replica must list them all.
             let replica =
-                tables.regions_of(row).into_iter().find_map(|it| self.operator.leader(it));
+                tables.own_regions(row).into_iter().find_map(|it| self.operator.leader(it));
             let Some((store, peer)) = replica else { continue };
             let disk = self.stores[&store].disk.engine.as_ref();
             let listed = listing::listed(disk, peer.home(), NamespaceId(row.id), None).flatten();
@@ -243,7 +243,7 @@ fn check_settled(operator: &Operator) -> Result<(), String> {
             return Err(format!("store {store} still has region {}", peer.id()));
         }
     }
-    let mut rows = tables.namespaces.values();
+    let mut rows = tables.rows();
     if let Some(row) = rows
         .find(|it| if it.deleted { it.last_epoch == 0 } else { it.settled_attempt < it.attempt })
     {

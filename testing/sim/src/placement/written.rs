@@ -3,7 +3,7 @@
 //! A crash may lose an eventual write that only its origin has seen, so one counts once it reaches another store.
 
 use super::bugs::Planted;
-use super::{Counts, Options};
+use super::{Counts, Options, keys};
 use crate::invariants::{Findings, entries_fixed};
 use crate::store::EngineObserver;
 use bytes::Bytes;
@@ -110,6 +110,8 @@ impl Written {
             return;
         }
         let (namespace, key) = (write.0, write.1.clone());
+        // A split gives keys to another namespace id.
+        let write = if keys::is_own(&key) { (NamespaceId::META, write.1, write.2) } else { write };
         if let Some(first) = differs(&mut self.observations.lock().writes, write, at, durable) {
             let key = key.escape_ascii();
             let why = format!(

@@ -29,7 +29,8 @@ fn in_other(op: WriteOp) -> WriteOp {
 fn parent(stores: &[u64]) -> Region {
     let mut region = Region::new();
     set_members(&mut region, stores);
-    let install = raft::InstallNamespace { namespace_id: OTHER, mode: 1, first_epoch: 0 };
+    let install =
+        raft::InstallNamespace { shard: None, namespace_id: OTHER, mode: 1, first_epoch: 0 };
     region.run(command::Kind::InstallNamespace(install));
     region.write(0, first_write()).unwrap();
     region.write(0, in_other(with_id(put(b"k", b"other"), b"other id"))).unwrap();

@@ -557,6 +557,7 @@ fn dropping_a_namespace_removes_exactly_its_rows() {
     let mut replica = Replica::strong();
     let install = |namespace: NamespaceId| {
         command::Kind::InstallNamespace(raft::InstallNamespace {
+            shard: None,
             namespace_id: namespace.0,
             mode: 1,
             first_epoch: 0,
@@ -631,6 +632,7 @@ fn dropping_a_namespace_removes_exactly_its_rows() {
 fn a_reused_name_starts_at_the_given_epoch() {
     let mut region = Region::new();
     region.run(command::Kind::InstallNamespace(raft::InstallNamespace {
+        shard: None,
         namespace_id: 5,
         mode: 2,
         first_epoch: 9,

@@ -133,8 +133,9 @@ impl EventualApplier<'_> {
             self.append(global, current, entry)?;
         }
         if let Some(recorded) = recorded {
+            let key = self.key_of_shard(namespace, &op.key);
             let (batch, fresh_ids) = (&mut self.batch, &mut self.fresh_ids);
-            self.ids.record_result(batch, fresh_ids, recorded, applied.clone());
+            self.ids.record_result(batch, fresh_ids, (recorded, key), applied.clone());
         }
         Ok(Ok(applied))
     }

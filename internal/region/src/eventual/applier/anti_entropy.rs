@@ -102,7 +102,7 @@ impl EventualApplier<'_> {
                 now: Timestamp(response.timestamp),
             };
             let applied = response.applied.unwrap_or_default();
-            self.ids.record_result(&mut self.batch, &mut self.fresh_ids, write, applied);
+            self.ids.record_result(&mut self.batch, &mut self.fresh_ids, (write, &[]), applied);
         }
         if let Some(through_ms) = unknown_through_ms
             && let Some(state) = self.change(namespace)

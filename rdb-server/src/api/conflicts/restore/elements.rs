@@ -14,7 +14,6 @@ use rdb_proto::raft::{ConflictRow, WriteOp};
 use rdb_region::eventual::conflicts::restore_id;
 use rdb_region::txn::Records;
 use rdb_runtime::error::Error;
-use rdb_storage::KeyRange;
 use rdb_types::collection::Kind;
 use rdb_types::element::Element;
 use rdb_types::merge::MergeState;
@@ -34,7 +33,9 @@ impl Restore<'_> {
                 break;
             }
             let name = &logs.namespace.name;
-            let snapshot = router.snapshot(name, KeyRange::all(), false, self.deadline).await?;
+            let snapshot = router
+                .snapshot(&rdb_region::meta::shards::address(&logs.namespace), false, self.deadline)
+                .await?;
             let writes = self.plan(&snapshot, std::mem::take(&mut rows))?;
             drop(snapshot);
             if writes.is_empty() {

@@ -126,5 +126,5 @@ fn stream_wakes_all_that_saw_another_version_and_its_deletion_wakes_groups() {
 
 #[test]
 fn switch_to_eventual_wakes_everyone() {
-    assert_eq!(Leader::with_pops(false).offer(Found::Eventual), [10, 20, 30]);
+    assert_eq!(Leader::with_pops(false).offer(Found::Elsewhere), [10, 20, 30]);
 }

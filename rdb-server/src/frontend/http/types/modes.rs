@@ -156,7 +156,7 @@ impl From<raft::Plan> for Plan {
 
 /// The recent successful operations that a switch would affect, summed over the stores that answered.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Usage {
+pub struct Usage {
     /// The most severe first.
     impacts: Vec<Impact>,
     shortest_window_ms: Digits,

@@ -92,6 +92,8 @@ pub(crate) struct NewNamespace {
     pub(crate) policies: Option<Object<PoliciesChange>>,
     /// A number needs placement. Defaults to the cluster's default for the mode.
     pub(crate) replicas: Option<Replicas>,
+    /// Lets it split by key range, which needs placement. A transaction must then stay in one key group.
+    pub(crate) sharded: Option<bool>,
 }
 
 /// Changes to a namespace.
@@ -165,6 +167,8 @@ pub struct Namespace {
     bytes: Digits,
     regions: u32,
     replicas: Replicas,
+    /// Whether it can split by key range.
+    sharded: bool,
     /// A restore from a backup began and has not finished, so reads and writes are rejected.
     restoring: bool,
 }
@@ -193,6 +197,7 @@ impl From<raft::Namespace> for Namespace {
             bytes: it.bytes.into(),
             regions: it.regions,
             replicas: Replicas(it.replicas),
+            sharded: it.sharded,
             restoring: it.restoring,
         }
     }

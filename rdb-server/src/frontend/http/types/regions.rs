@@ -1,7 +1,9 @@
 //! JSON types for regions and numbers of replicas.
 
 use super::Digits;
+use crate::frontend::http::encoding::text_or_base64;
 use rdb_proto::placement::{ListRegionsResponse, RegionInfo};
+use rdb_proto::raft::Shard;
 use rdb_status::json::replicas_json;
 use rdb_status::regions::state_name;
 use rdb_types::StoreId;
@@ -71,6 +73,8 @@ pub struct RegionPlacement {
     id: Digits,
     keys: Digits,
     bytes: Digits,
+    /// The reads and writes that its replicas have answered. It falls when one restarts or moves.
+    requests: Digits,
     /// A store id; 0 if the region has no leader with a quorum.
     leader: u32,
     /// The stores that hold a replica.
@@ -90,6 +94,31 @@ pub struct RegionPlacement {
     pending: Vec<String>,
     /// The stores that an operator chose, and that balancing leaves alone.
     pinned: Vec<u32>,
+    /// Absent unless its namespace is sharded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    range: Option<KeyRange>,
+}
+
+/// The keys from `start` up to, but not including, `end`. An empty `end` means none. Bytes that are not valid UTF-8 are in
+/// `start_base64` and `end_base64` instead.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct KeyRange {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end_base64: Option<String>,
+}
+
+impl From<Shard> for KeyRange {
+    fn from(it: Shard) -> KeyRange {
+        let ((start, start_base64), (end, end_base64)) =
+            (text_or_base64(&it.start), text_or_base64(&it.end));
+        KeyRange { start, start_base64, end, end_base64 }
+    }
 }
 
 impl From<ListRegionsResponse> for RegionList {
@@ -111,6 +140,7 @@ impl From<RegionInfo> for RegionPlacement {
             id: it.id.into(),
             keys: it.keys.into(),
             bytes: it.bytes.into(),
+            requests: it.requests.into(),
             leader: it.leader,
             stores: it.stores,
             voters: it.voters,
@@ -121,6 +151,7 @@ impl From<RegionInfo> for RegionPlacement {
             removing: it.removing,
             pending: it.pending,
             pinned: it.pinned,
+            range: it.shard.map(KeyRange::from),
         }
     }
 }

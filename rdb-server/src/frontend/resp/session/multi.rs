@@ -107,7 +107,8 @@ impl Session {
                 "EXECABORT Transaction discarded because of previous errors.".to_owned(),
             ));
         };
-        let replies = atomic::run(self, Job { watched, ..Job::of(commands) }).await?;
+        let replies =
+            atomic::run(self, Job { watched, is_transaction: true, ..Job::of(commands) }).await?;
         let Some(mut committed) = replies.map(Vec::into_iter) else {
             return Ok(Reply::NilArray);
         };

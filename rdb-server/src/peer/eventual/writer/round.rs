@@ -15,6 +15,7 @@ use prost::Message;
 use rdb_proto::raft::{OriginEntry, OriginRun, StoredRecord, WriteOp, WriteResult, write_result};
 use rdb_region::eventual::{EventualApplier, Merged, conflicts};
 use rdb_region::layout::{covers, holds_txn};
+use rdb_region::sharding::check_write;
 use rdb_region::txn::spans_regions;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::StorageError;
@@ -179,16 +180,18 @@ impl Round<'_, '_> {
         let relaxed = self.shared.core.policies.of(namespace).durability == Durability::Relaxed;
         let retention_ms = self.retention_ms();
         let ttl_start_ms = self.shared.core.clock.ttl_start_ms();
-        let mut results = Vec::with_capacity(ops.len());
+        let (mut results, end) =
+            (Vec::with_capacity(ops.len()), self.shared.core.cell.end(namespace));
         for op in ops {
-            let outcome = match self.admit(op, namespace, served) {
-                Err(error) => Err(error),
-                Ok(_) if op.after_version >= timestamp.0 => Err(self.session_ahead_error(op)),
-                Ok(served) => {
-                    let now = (timestamp, ttl_start_ms);
-                    self.applier.accept(op, served.epoch, now, retention_ms)?
-                }
-            };
+            let outcome =
+                match check_write(&end, op).and_then(|()| self.admit(op, namespace, served)) {
+                    Err(error) => Err(error),
+                    Ok(_) if op.after_version >= timestamp.0 => Err(self.session_ahead_error(op)),
+                    Ok(served) => {
+                        let now = (timestamp, ttl_start_ms);
+                        self.applier.accept(op, served.epoch, now, retention_ms)?
+                    }
+                };
             (0..timestamps_of(op)).for_each(|_| timestamp = timestamp.next());
             results.push(WriteResult {
                 outcome: Some(match outcome {
@@ -298,7 +301,7 @@ impl Round<'_, '_> {
     fn switching_error(&self, namespace: NamespaceId) -> Error {
         let error = Error::new(
             Reason::ModeSwitching,
-            "the namespace is being switched to strong, or fenced because a store is leaving; retry shortly",
+            "the namespace is being switched to strong, or fenced for a move or a split; retry shortly",
         )
         .with("namespace", namespace)
         .with("region", self.shared.home)

@@ -1,0 +1,240 @@
+//! Keeps the session tokens and newest versions of one session.
+//!
+//! Invariant: a token drops a dependency only after a store has checked it.
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rdb_proto::kv::Receipt;
+use rdb_types::session::joined;
+use rdb_types::{SessionToken, WatchCursor, WatchToken};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// The keys that a read needs a token for.
+#[derive(Clone, Copy)]
+pub(crate) enum Scope<'a> {
+    Key(&'a [u8]),
+    /// From a key up to another, or to the end if that is empty.
+    Range(&'a [u8], &'a [u8]),
+    Region(u64),
+}
+
+/// The state of one session, per namespace.
+#[derive(Default)]
+pub(crate) struct SessionState(Mutex<BTreeMap<String, NamespaceSession>>);
+
+#[derive(Default)]
+struct NamespaceSession {
+    /// Session tokens by region id.
+    tokens: BTreeMap<u64, Bytes>,
+    /// The regions of a sharded namespace by their first keys. A key's writes are in the last one that starts at or before
+    /// it, or were there when it split.
+    shards: BTreeMap<Bytes, u64>,
+    /// The newest version that was read or written.
+    newest_version: u64,
+    /// The region that responded last, which will most likely serve the next request too.
+    last_region: u64,
+}
+
+impl NamespaceSession {
+    fn join(&mut self, region: u64, sent_token: &[u8], new: &Bytes) {
+        let token = self.tokens.entry(region).or_default();
+        *token = joined(token, &part_for(region, sent_token), &part_for(region, new));
+    }
+
+    fn token(&self, scope: Scope<'_>) -> Option<Bytes> {
+        let shard_of = |key| {
+            self.shards.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
+        };
+        let region = match scope {
+            Scope::Region(region) => region,
+            _ if self.shards.is_empty() => self.last_region,
+            Scope::Key(key) => *shard_of(key)?.1,
+            Scope::Range(start, end) => {
+                let later =
+                    self.shards.range::<[u8], _>((Bound::Excluded(start), Bound::Unbounded));
+                let shards = shard_of(start)
+                    .into_iter()
+                    .chain(later.take_while(|(first, _)| end.is_empty() || &first[..] < end));
+                let tokens =
+                    shards.filter_map(|(_, region)| SessionToken::decode(self.tokens.get(region)?));
+                return match &Vec::from_iter(tokens)[..] {
+                    [] => None,
+                    [token] => Some(token.encode()),
+                    tokens => Some(
+                        WatchToken(tokens.iter().cloned().map(WatchCursor::from).collect())
+                            .encode(),
+                    ),
+                };
+            }
+        };
+        self.tokens.get(&region).cloned()
+    }
+}
+
+/// A region's part of a token that may cover several.
+fn part_for(region: u64, token: &[u8]) -> Bytes {
+    let Some(WatchToken(cursors)) = WatchToken::decode(token) else {
+        return Bytes::copy_from_slice(token);
+    };
+    cursors
+        .iter()
+        .find(|it| it.seen.region().0 == region)
+        .map(|it| it.seen.encode())
+        .unwrap_or_default()
+}
+
+impl SessionState {
+    /// Merges the session token of a receipt. `sent_token` is the token that the request carried, or empty.
+    pub(crate) fn record_receipt(&self, namespace: &str, receipt: &Receipt, sent_token: &[u8]) {
+        if receipt.session.is_empty() {
+            return;
+        }
+        let mut namespaces = self.0.lock();
+        let cached = namespaces.entry(namespace.to_owned()).or_default();
+        match &receipt.shard_start {
+            Some(start) if cached.shards.get(start) != Some(&receipt.region_id) => {
+                // The first shard may have answered before the namespace was sharded.
+                if cached.shards.is_empty() && cached.last_region != 0 {
+                    cached.shards.insert(Bytes::new(), cached.last_region);
+                }
+                cached.shards.insert(Bytes::copy_from_slice(start), receipt.region_id);
+            }
+            _ => {}
+        }
+        cached.last_region = receipt.region_id;
+        cached.join(receipt.region_id, sent_token, &receipt.session);
+    }
+
+    /// Records a version that was read or written.
+    pub(crate) fn record_version(&self, namespace: &str, version: u64) {
+        if version > 0 {
+            let mut namespaces = self.0.lock();
+            let cached = namespaces.entry(namespace.to_owned()).or_default();
+            cached.newest_version = cached.newest_version.max(version);
+        }
+    }
+
+    /// The newest version that was read or written, or 0. The next write gets a newer version on any store.
+    pub(crate) fn newest_version(&self, namespace: &str) -> u64 {
+        self.0.lock().get(namespace).map_or(0, |cached| cached.newest_version)
+    }
+
+    /// Continues the session with the token `fresh`, after a write that `sent_token` depends on was quarantined.
+    pub(crate) fn replace_lost_token(&self, namespace: &str, sent_token: &[u8], fresh: &Bytes) {
+        if let Some(token) = SessionToken::decode(fresh) {
+            self.0.lock().entry(namespace.to_owned()).or_default().join(
+                token.region().0,
+                sent_token,
+                fresh,
+            );
+        }
+    }
+
+    /// The token for a read. Empty if there is none.
+    pub(crate) fn token(&self, namespace: &str, scope: Scope<'_>) -> Bytes {
+        self.0.lock().get(namespace).and_then(|cached| cached.token(scope)).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rdb_types::{Epoch, NamespaceId, RegionId, StoreId};
+
+    fn token(epoch: u64) -> SessionToken {
+        SessionToken::new(RegionId(2), NamespaceId(5), Epoch(epoch))
+    }
+
+    fn token_after_seal(seal: u64, parts: &[(u64, u64)]) -> SessionToken {
+        let store = |id| StoreId::new(id).unwrap();
+        let vector = parts.iter().map(|(id, at)| (store(*id), *at)).collect();
+        token(seal + 1).with_writes(Epoch(seal), &vector)
+    }
+
+    fn receipt_with(token: &SessionToken) -> Receipt {
+        Receipt { session: token.encode(), region_id: 2, ..Receipt::default() }
+    }
+
+    #[test]
+    fn session_merges_the_tokens_of_all_responses() {
+        let session = SessionState::default();
+        assert!(session.token("n", Scope::Key(b"k")).is_empty());
+        // Responses from two stores, each missing a write that the other has.
+        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(1, 9)])), b"");
+        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(1, 3), (2, 4)])), b"");
+        let merged = token_after_seal(0, &[(1, 9), (2, 4)]).encode();
+        assert_eq!(session.token("n", Scope::Key(b"k")), merged);
+        assert_eq!(session.token("n", Scope::Region(2)), merged);
+        assert!(session.token("n", Scope::Region(3)).is_empty());
+        assert!(session.token("other", Scope::Key(b"k")).is_empty());
+    }
+
+    #[test]
+    fn session_tracks_the_newest_version() {
+        let session = SessionState::default();
+        assert_eq!(session.newest_version("n"), 0);
+        for version in [7, 9, 0, 8] {
+            session.record_version("n", version);
+        }
+        assert_eq!((session.newest_version("n"), session.newest_version("other")), (9, 0));
+    }
+
+    #[test]
+    fn session_keeps_pre_switch_writes_until_a_store_checks_them() {
+        let session = SessionState::default();
+        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
+        // A later strong write keeps the dependency, because no store has checked the first write yet.
+        session.record_receipt("n", &receipt_with(&token(3).at_revision(1)), b"");
+        let sent_token = session.token("n", Scope::Key(b"k"));
+        assert!(SessionToken::decode(&sent_token).unwrap().writes(Epoch(0)).is_some());
+        session.record_receipt("n", &receipt_with(&token(3).at_revision(2)), &sent_token);
+        assert_eq!(session.token("n", Scope::Key(b"k")), token(3).at_revision(2).encode());
+    }
+
+    #[test]
+    fn session_keeps_other_dependencies_after_a_lost_write() {
+        let session = SessionState::default();
+        session.record_receipt("n", &receipt_with(&token_after_seal(0, &[(3, 7)])), b"");
+        session.record_receipt("n", &receipt_with(&token(3).at_revision(4)), b"");
+        let sent_token = session.token("n", Scope::Key(b"k"));
+        // Meanwhile, another call of the session gets a response.
+        session.record_receipt("n", &receipt_with(&token(3).at_revision(6)), b"");
+        session.replace_lost_token("n", &sent_token, &token(3).at_revision(4).encode());
+        assert_eq!(session.token("n", Scope::Key(b"k")), token(3).at_revision(6).encode());
+    }
+
+    #[test]
+    fn a_read_of_a_sharded_namespace_gets_the_tokens_of_its_keys() {
+        let session = SessionState::default();
+        let of = |region| {
+            SessionToken::new(RegionId(region), NamespaceId(region as u32), Epoch(1))
+                .at_revision(region)
+        };
+        // Region 2 answers before the namespace is sharded.
+        for (region, start) in [(2, None), (7, Some("m")), (8, Some("t"))] {
+            let (session_token, shard_start) = (of(region).encode(), start.map(Bytes::from));
+            session.record_receipt(
+                "n",
+                &Receipt {
+                    region_id: region,
+                    session: session_token,
+                    shard_start,
+                    ..Receipt::default()
+                },
+                &[],
+            );
+        }
+        let token = |scope| session.token("n", scope);
+        assert_eq!(
+            [b"a", b"m", b"z"].map(|key| token(Scope::Key(key))),
+            [2, 7, 8].map(|it| of(it).encode())
+        );
+        assert_eq!(token(Scope::Range(b"n", b"t")), of(7).encode());
+        let both = token(Scope::Range(b"n", b""));
+        assert_eq!(
+            [2, 7, 8].map(|it| part_for(it, &both)),
+            [Bytes::new(), of(7).encode(), of(8).encode()]
+        );
+    }
+}

@@ -1,0 +1,61 @@
+//! Exports a sharded namespace from the views of a backup, so that it shows one point in time.
+
+use super::READER_TIMEOUT;
+use super::start::Started;
+use crate::api::Api;
+use crate::router::Pages;
+use bytes::Bytes;
+use rdb_proto::backup::CreateRequest;
+use rdb_proto::collections::ExportResponse;
+use rdb_runtime::error::Error;
+use rdb_runtime::tasks;
+use rdb_types::{Reason, StoreId};
+use std::collections::BTreeMap;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+
+type Sender = mpsc::Sender<Result<ExportResponse, Error>>;
+
+impl Api {
+    pub(in crate::api) async fn export_shards(
+        &self,
+        name: &str,
+        prefix: &Bytes,
+        deadline: Instant,
+    ) -> Result<Pages<ExportResponse>, Error> {
+        let request =
+            CreateRequest { namespaces: vec![name.to_owned()], ..CreateRequest::default() };
+        let started = self.start_backup(&request, Some(prefix), deadline).await?;
+        let (sender, pages) = mpsc::channel(1);
+        tasks::spawn(async move {
+            let sent = tokio::select! {
+                biased;
+                sent = send_all(&started, &sender) => sent,
+                never = started.views.keep_alive() => match never {},
+            };
+            drop(started);
+            if let Err(error) = sent {
+                // This fails only if the reader is gone.
+                let _ = sender.send(Err(error)).await;
+            }
+        });
+        Ok(Pages::of(ReceiverStream::new(pages)))
+    }
+}
+
+async fn send_all(started: &Started, sender: &Sender) -> Result<(), Error> {
+    let mut pages_read = BTreeMap::<StoreId, u64>::new();
+    for (_, source, _) in &started.namespaces {
+        let (number, mut is_last) = (pages_read.entry(*source).or_default(), false);
+        while !is_last {
+            *number += 1;
+            let page = started.views.read(*source, *number).await?;
+            is_last = page.is_last;
+            let sent =
+                sender.send_timeout(Ok(page.export.unwrap_or_default()), READER_TIMEOUT.0).await;
+            sent.map_err(|_| Error::new(Reason::Overloaded, "this export was read too slowly"))?;
+        }
+    }
+    Ok(())
+}

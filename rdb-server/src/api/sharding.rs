@@ -1,0 +1,143 @@
+//! Makes a namespace sharded, and splits it at a key. The regions' leaders carry a split out in the background.
+
+use super::modes::impact;
+use super::namespaces::{explicit_name, find_row};
+use super::placement::settings;
+use super::{Api, ApiResult, Operation, RequestContext};
+use bytes::Bytes;
+use rdb_proto::placement::{
+    ShardNamespaceRequest, ShardNamespaceResponse, SplitNamespaceRequest, SplitNamespaceResponse,
+};
+use rdb_proto::raft::NamespaceRow;
+use rdb_proto::raft::change_placement::{Change, SplitShard};
+use rdb_region::meta::{MetaState, shards};
+use rdb_runtime::disk_space::Level;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Reason, group};
+use std::ops::Bound;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest time that one call waits for a split.
+const SPLIT_WAIT: Duration = Duration::from_secs(1);
+/// What changes for callers, and cannot be counted.
+const WARNINGS: [&str; 3] = [
+    "a session token covers one region: sessions across regions need an rdb-client newer than 0.2.0, or one token for each key group",
+    "a scan has one snapshot for each region, and revisions are comparable only within a key group",
+    "a sharded namespace cannot be converted back",
+];
+
+impl Api {
+    /// Lets a namespace split by key, and reports the recent operations that it then rejects.
+    pub(crate) async fn shard_namespace(
+        &self,
+        context: &RequestContext,
+        request: &ShardNamespaceRequest,
+    ) -> ApiResult<ShardNamespaceResponse> {
+        let (name, operation) = (&request.namespace, Operation::ShardNamespace);
+        let work = |deadline| async move {
+            explicit_name(name)?;
+            let caller = self.access.authenticate(context, operation)?;
+            let tables = self.confirmed_tables(deadline).await?;
+            let row = find_row(&tables, name).map_err(|it| it.outcome(Outcome::NotApplied))?;
+            if row.shard.is_some() {
+                return Ok(ShardNamespaceResponse { was_sharded: true, ..Default::default() });
+            }
+            settings(&tables)?;
+            let statuses = self.stores.timed_statuses(&tables, Some(row.id)).await;
+            let commit_deadline = (!request.dry_run).then_some(deadline);
+            self.change_map(&tables, Change::MakeSharded(name.clone()), commit_deadline).await?;
+            Ok(ShardNamespaceResponse {
+                was_sharded: false,
+                usage: Some(impact::of_sharding(&caller, &statuses)),
+                warnings: WARNINGS.map(str::to_owned).to_vec(),
+            })
+        };
+        self.run(context, operation.on(name).audited_if(!request.dry_run), work).await
+    }
+
+    /// Starts a split at a key's group unless a shard begins there, and waits briefly for its end.
+    pub(crate) async fn split_namespace(
+        &self,
+        context: &RequestContext,
+        request: &SplitNamespaceRequest,
+    ) -> ApiResult<SplitNamespaceResponse> {
+        let (name, start) = (&request.namespace, &request.key.slice_ref(group::of(&request.key)));
+        let work = |deadline: Instant| async move {
+            explicit_name(name)?;
+            self.check_split_key(start)?;
+            let until =
+                Instant::now() + SPLIT_WAIT.min(deadline.duration_since(Instant::now()) / 2);
+            self.confirmed_tables(deadline).await?;
+            loop {
+                let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
+                let root = find_row(&tables, name).map_err(|it| it.outcome(Outcome::NotApplied))?;
+                let shard = shard_from(&tables, root, start);
+                let is_finished = shard.is_some_and(|row| !shards::is_pending(row));
+                if is_finished || Instant::now() >= until {
+                    return Ok(SplitNamespaceResponse {
+                        start: start.clone(),
+                        region_id: shard.map_or(0, |row| row.region_id),
+                        is_finished,
+                        obstacles: if is_finished {
+                            Vec::new()
+                        } else {
+                            self.split_obstacles(&tables, root, start)
+                        },
+                    });
+                }
+                if shard.is_none() {
+                    let split = Change::SplitShard(SplitShard {
+                        namespace_id: root.id,
+                        key: start.clone(),
+                    });
+                    // An earlier split of these keys has to finish first.
+                    match self.change_map(&tables, split, Some(deadline)).await {
+                        Err(error) if error.reason != Reason::NotReady => return Err(error),
+                        _ => {}
+                    }
+                }
+                self.namespaces.changed(index, until.duration_since(Instant::now())).await;
+            }
+        };
+        let tables = self.namespaces.tables();
+        let is_new =
+            tables.namespace(name).is_none_or(|root| shard_from(&tables, root, start).is_none());
+        self.run(context, Operation::SplitNamespace.on(name).audited_if(is_new), work).await
+    }
+
+    fn check_split_key(&self, key: &[u8]) -> Result<(), Error> {
+        let limit = self.regions.context().config.load().limits.max_key.as_bytes();
+        match key.len() as u64 {
+            0 => Err(Error::invalid("key", "the key is empty, so nothing comes before it")),
+            bytes if bytes > limit => {
+                Err(Error::invalid("key", format!("the key is longer than {limit} bytes")))
+            }
+            _ => Ok(()),
+        }
+        .map_err(|error| error.outcome(Outcome::NotApplied))
+    }
+
+    /// Every replica of the region with the key must copy the new region's keys.
+    fn split_obstacles(&self, tables: &MetaState, root: &NamespaceRow, key: &Bytes) -> Vec<String> {
+        let parent = tables
+            .last_shard(root.id, Bound::Included(key.clone()), |row| !shards::is_pending(row));
+        let region = self.regions.region_of(parent.unwrap_or(root));
+        let obstacle = |store| match self.regions.context().disk_levels.of(store) {
+            _ if self.regions.is_silent(store) => Some(format!("store {store} does not respond")),
+            Level::Normal => None,
+            _ => Some(format!("store {store} is short of disk space")),
+        };
+        tables.holders(region).into_iter().filter_map(obstacle).collect()
+    }
+}
+
+/// The shard that begins at `start`.
+fn shard_from<'t>(
+    tables: &'t MetaState,
+    root: &NamespaceRow,
+    start: &Bytes,
+) -> Option<&'t NamespaceRow> {
+    let last = tables.last_shard(root.id, Bound::Included(start.clone()), |_| true);
+    last.filter(|row| shards::start(row) == start)
+}

@@ -1,0 +1,253 @@
+//! Finds the shard of a key, and follows splits that the local map does not show yet.
+//!
+//! A request that names a sharded namespace is divided among its shards. One that has a shard's [`address`] goes only there,
+//! and gets `Kind::OutOfRange` for keys that the shard has given up.
+//!
+//! Invariant: a request goes to a pending shard only after its parent, or a session token, has shown that it exists.
+
+use super::Router;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use rdb_proto::raft::NamespaceRow;
+use rdb_region::meta::shards::{self, SEPARATOR, address, is_pending};
+use rdb_region::session::{self, Token};
+use rdb_region::sharding::end_in;
+use rdb_runtime::error::{Error, Kind};
+use rdb_storage::KeyRange;
+use rdb_types::{NamespaceId, NamespaceName, Reason};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a request that the map cannot place waits for it, before it tries the same shard again.
+const MAP_WAIT: Duration = Duration::from_millis(20);
+/// The longest wait for the metadata that a session has seen.
+const SESSION_WAIT: Duration = Duration::from_secs(2);
+
+/// Whether a request for `name` must be divided among the shards of its row.
+pub(crate) fn is_divided(name: &str, row: &NamespaceRow) -> bool {
+    row.shard.is_some() && !name.contains(SEPARATOR)
+}
+
+pub(crate) fn is_out_of_range(error: &Error) -> bool {
+    error.kind == Some(Kind::OutOfRange)
+}
+
+/// Turns `Kind::OutOfRange` into an error after which a client tries again.
+pub(crate) fn give_up(error: Error) -> Error {
+    match is_out_of_range(&error) {
+        true => Error { outcome: error.outcome, ..Error::new(Reason::NotReady, error.message) },
+        false => error,
+    }
+}
+
+impl Router {
+    /// The last shard that starts within `bound`, with the end that this store knows of.
+    pub(super) fn last_shard(&self, root: &NamespaceRow, bound: Bound<Bytes>) -> NamespaceRow {
+        let tables = self.namespaces.tables();
+        let exists = |row: &NamespaceRow| !is_pending(row) || self.born.lock().contains(&row.id);
+        let mut row =
+            tables.last_shard(shards::root_id(root), bound, exists).unwrap_or(root).clone();
+        let child = tables.pending_child(&row).filter(|child| exists(child));
+        if let Some((shard, child)) = row.shard.as_mut().zip(child) {
+            shard.end = shards::start(child);
+        }
+        row
+    }
+
+    /// The shard that holds a key. A namespace that is not sharded is its own.
+    pub(crate) fn shard_of(&self, root: &NamespaceRow, key: &Bytes) -> NamespaceRow {
+        self.last_shard(root, Bound::Included(key.clone()))
+    }
+
+    /// The shards that hold a range, in key order.
+    pub(crate) fn shards_in(&self, root: &NamespaceRow, keys: &KeyRange) -> Vec<NamespaceRow> {
+        let next = |shard: &NamespaceRow| {
+            let start = shards::range(shard).end.filter(|end| keys.contains(end))?;
+            Some(self.shard_of(root, &start)).filter(|next| next.id != shard.id)
+        };
+        std::iter::successors(Some(self.shard_of(root, &keys.start)), next).collect()
+    }
+
+    /// The address of the shard that holds a key, or `name` itself if it names no sharded namespace.
+    pub(crate) fn address_of(&self, name: &str, key: &Bytes) -> String {
+        let tables = self.namespaces.tables();
+        let root = tables.namespace(if name.is_empty() { NamespaceName::DEFAULT } else { name });
+        let root = root.filter(|row| is_divided(name, row));
+        root.map_or_else(|| name.to_owned(), |root| address(&self.shard_of(root, key)))
+    }
+
+    /// Learns of a split from the error of the shard at an address. Unless this fails, route the request again.
+    pub(crate) async fn follow_split(
+        &self,
+        at: &str,
+        error: Error,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let Some(end) = end_in(&error) else { return Err(error) };
+        if error.is_unknown() || Instant::now() + MAP_WAIT >= deadline {
+            return Err(give_up(error));
+        }
+        let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
+        let Some(parent) = tables.namespace(at) else { return Err(give_up(error)) };
+        let child = tables.pending_child(parent).filter(|child| shards::start(child) >= end);
+        child.inspect(|child| self.record_birth(child));
+        let known_end = child.map(shards::start).or(shards::range(parent).end);
+        if known_end.is_none_or(|known| known > end) {
+            self.namespaces.changed(index, MAP_WAIT).await;
+        }
+        Ok(())
+    }
+
+    fn record_birth(&self, shard: &NamespaceRow) {
+        let (tables, mut born) = (self.namespaces.tables(), self.born.lock());
+        // A request that still has the older map must find the shards that the newer one has finished.
+        if born.len() > shards::MAX_SHARDS {
+            born.retain(|id| tables.row(NamespaceId(*id)).is_some_and(is_pending));
+        }
+        born.insert(shard.id);
+    }
+
+    /// Waits until this store knows the shards that a session has seen. Their parents' replicas here may be older.
+    pub(crate) async fn learn_shards(
+        &self,
+        session: &[u8],
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        if session.is_empty() || self.namespaces.tables().placement().is_none() {
+            return Ok(());
+        }
+        // The region rejects a malformed token.
+        let ids = match session::decode(session) {
+            Ok(Some(Token::Session(token))) => vec![token.namespace()],
+            Ok(Some(Token::Watch(token))) => token.0.iter().map(|it| it.seen.namespace()).collect(),
+            _ => return Ok(()),
+        };
+        let mut tables = self.namespaces.tables();
+        let next_id = tables.cluster.as_ref().map_or(0, |it| it.next_namespace_id);
+        if ids.iter().any(|id| id.0 >= next_id) {
+            let refreshed =
+                self.namespaces.refresh(deadline.min(Instant::now() + SESSION_WAIT)).await;
+            let text = "this store does not know the region of the session token yet; ask another one or try again";
+            tables = refreshed.map_err(|_| Error::new(Reason::StaleReplica, text))?;
+        }
+        ids.iter()
+            .filter_map(|id| tables.row(*id))
+            .filter(|it| is_pending(it))
+            .for_each(|it| self.record_birth(it));
+        Ok(())
+    }
+
+    /// Calls `run` with the address of a key's shard, and again if the key has moved on.
+    pub(crate) async fn at_key<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        (name, key): (&str, &Bytes),
+        deadline: Instant,
+        run: impl Fn(String) -> F,
+    ) -> Result<T, Error> {
+        loop {
+            let at = self.address_of(name, key);
+            match run(at.clone()).await {
+                Err(error) if !name.contains(SEPARATOR) => {
+                    self.follow_split(&at, error, deadline).await?
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Like [`Router::at_key`], for a request that needs the shard's range. Also returns the shard.
+    pub(crate) async fn at_shard<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        (root, bound): (&NamespaceRow, Bound<Bytes>),
+        deadline: Instant,
+        run: impl Fn(NamespaceRow) -> F,
+    ) -> Result<(T, NamespaceRow), Error> {
+        loop {
+            let shard = self.last_shard(root, bound.clone());
+            match run(shard.clone()).await {
+                Ok(result) => return Ok((result, shard)),
+                Err(error) => self.follow_split(&address(&shard), error, deadline).await?,
+            }
+        }
+    }
+
+    /// Calls `run` for every shard in key order. It must fail with `Kind::OutOfRange` if the shard ends before its row says.
+    pub(crate) async fn at_each_shard<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        root: &NamespaceRow,
+        deadline: Instant,
+        run: impl Fn(NamespaceRow) -> F,
+    ) -> Result<Vec<(T, NamespaceRow)>, Error> {
+        let (mut results, mut next) = (Vec::new(), Some(Bytes::new()));
+        while let Some(start) = next {
+            let (result, shard) =
+                self.at_shard((root, Bound::Included(start)), deadline, &run).await?;
+            next = shards::range(&shard).end;
+            results.push((result, shard));
+        }
+        Ok(results)
+    }
+
+    /// Divides items among their keys' shards, of which `concurrency` run at a time. Returns a result for each item, in order.
+    /// The items of one key stay in order.
+    pub(crate) async fn divide<I: Clone, T, F: Future<Output = Vec<Result<T, Error>>>>(
+        &self,
+        root: &NamespaceRow,
+        items: Vec<(Bytes, I)>,
+        (concurrency, deadline): (usize, Instant),
+        run: impl Fn(NamespaceRow, Vec<I>) -> F,
+    ) -> Vec<Result<T, Error>> {
+        let (mut pending, mut results) = (Vec::from_iter(0..items.len()), BTreeMap::new());
+        while !pending.is_empty() {
+            let mut groups = BTreeMap::<Bytes, (NamespaceRow, Vec<usize>)>::new();
+            for at in pending.drain(..) {
+                let key = &items[at].0;
+                let known = groups.range_mut(..=key.clone()).next_back().map(|(_, group)| group);
+                match known.filter(|(shard, _)| shards::range(shard).contains(key)) {
+                    Some((_, positions)) => positions.push(at),
+                    None => {
+                        let shard = self.shard_of(root, key);
+                        groups
+                            .entry(shards::start(&shard))
+                            .or_insert((shard, Vec::new()))
+                            .1
+                            .push(at);
+                    }
+                }
+            }
+            let mut calls = Vec::new();
+            for (shard, positions) in groups.into_values() {
+                let at = address(&shard);
+                let call = run(shard, positions.iter().map(|at| items[*at].1.clone()).collect());
+                calls.push(async move {
+                    let results = call.await;
+                    let moved = results.iter().filter_map(|it| it.as_ref().err());
+                    let follows = match moved
+                        .filter(|it| is_out_of_range(it))
+                        .min_by_key(|it| it.is_unknown())
+                        .cloned()
+                    {
+                        Some(error) => self.follow_split(&at, error, deadline).await.is_ok(),
+                        None => false,
+                    };
+                    (positions, results, follows)
+                });
+            }
+            let mut calls = stream::iter(calls).buffered(concurrency);
+            while let Some((positions, answers, follows)) = calls.next().await {
+                for (at, answer) in positions.into_iter().zip(answers) {
+                    match answer {
+                        Err(error) if follows && is_out_of_range(&error) && !error.is_unknown() => {
+                            pending.push(at)
+                        }
+                        answer => drop(results.insert(at, answer.map_err(give_up))),
+                    }
+                }
+            }
+            pending.sort_unstable();
+        }
+        results.into_values().collect()
+    }
+}

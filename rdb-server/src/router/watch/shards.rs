@@ -1,0 +1,329 @@
+//! Merges the watches of a namespace's shards, and follows their splits.
+//!
+//! A token has a cursor for some shards. Each stands for the keys up to the start of the next, so it covers the children that
+//! its shard has had since.
+//!
+//! Invariant: a child is watched from its first change, and only after its parent has delivered all changes before the split.
+
+use super::ShardWatch;
+use super::local::PROGRESS;
+use crate::region::WatchSpec;
+use crate::router::{Router, give_up, is_out_of_range};
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::{BoxFuture, join_all, ready};
+use futures::stream::FuturesUnordered;
+use rdb_proto::kv::WatchResponse;
+use rdb_proto::raft::NamespaceRow;
+use rdb_region::meta::MetaState;
+use rdb_region::meta::shards::{self, address, is_pending};
+use rdb_region::session::{self, Token};
+use rdb_region::sharding::{crossing_range, end_in, overlap};
+use rdb_runtime::error::Error;
+use rdb_storage::KeyRange;
+use rdb_types::{NamespaceId, Reason, SessionToken, WatchCursor, WatchToken};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// A shard, with the range that the watch takes it to hold, and the position of the last message.
+type Followed = (NamespaceRow, Option<WatchCursor>);
+/// A shard's start, and its watch.
+type Opened = (Bytes, Result<ShardWatch, Error>);
+/// A shard's start, and its watch with the next message.
+type Received = (Bytes, Result<(ShardWatch, WatchResponse), Error>);
+
+pub(super) struct ShardedWatch {
+    router: Router,
+    root: NamespaceRow,
+    spec: WatchSpec,
+    /// By their starts.
+    shards: BTreeMap<Bytes, Followed>,
+    receiving: FuturesUnordered<BoxFuture<'static, Received>>,
+    /// The first message, until it is sent.
+    first: Option<WatchResponse>,
+    /// The last message that was sent, without its events.
+    last: WatchResponse,
+    progress_due: Instant,
+}
+
+impl ShardedWatch {
+    pub(super) async fn open(
+        router: Router,
+        root: NamespaceRow,
+        spec: WatchSpec,
+        deadline: Instant,
+    ) -> Result<ShardedWatch, Error> {
+        let (shards, receiving) = Default::default();
+        let mut watch = ShardedWatch {
+            router,
+            root,
+            spec,
+            shards,
+            receiving,
+            first: None,
+            last: WatchResponse::default(),
+            progress_due: deadline,
+        };
+        loop {
+            (watch.shards, watch.receiving) = Default::default();
+            let tables = watch.router.namespaces.tables();
+            let starts = watch.starts(&tables)?.into_iter();
+            // A position that is too old in any shard must fail at once, or the caller would resume from it forever.
+            for (start, opened) in join_all(starts.filter_map(|it| watch.begin(it, deadline))).await
+            {
+                match opened {
+                    Err(error) if !is_out_of_range(&error) => return Err(error),
+                    opened => watch.receive_from(ready((start, opened))),
+                }
+            }
+            match watch.first_message().await {
+                Ok(first) => return Ok(ShardedWatch { first: Some(first), ..watch }),
+                Err((at, error)) => watch.router.follow_split(&at, error, deadline).await?,
+            }
+        }
+    }
+
+    /// Waits until every shard has a position. Only a watch without a token needs a message of each for that.
+    async fn first_message(&mut self) -> Result<WatchResponse, (String, Error)> {
+        let mut first = WatchResponse::default();
+        let opening = std::mem::take(&mut self.receiving);
+        let is_resumed = !self.spec.session.is_empty();
+        let mut opening = opening.take(if is_resumed { 1 } else { usize::MAX });
+        while let Some((start, received)) = opening.next().await {
+            let at = address(&self.shards[&start].0);
+            let message = self.accept(start, received.map_err(|error| (at, error))?);
+            first = WatchResponse { events: [first.events, message.events].concat(), ..message };
+        }
+        self.receiving.extend(opening.into_inner());
+        Ok(self.complete(first))
+    }
+
+    /// The shards and positions with which the watch begins.
+    fn starts(&self, tables: &MetaState) -> Result<Vec<Followed>, Error> {
+        let keys = self.spec.range();
+        let cursors = match session::decode(&self.spec.session)? {
+            None if self.spec.from_revision > 0 => {
+                return Ok(vec![(self.shard_at_revision(tables)?, None)]);
+            }
+            None => {
+                return Ok(self
+                    .router
+                    .shards_in(&self.root, &keys)
+                    .into_iter()
+                    .map(|it| (it, None))
+                    .collect());
+            }
+            Some(_) if self.spec.from_revision > 0 => {
+                return Err(Error::invalid(
+                    "from_revision",
+                    "give a revision or a session token to resume from, not both",
+                ));
+            }
+            Some(Token::Watch(token)) => token.0,
+            Some(Token::Session(token)) => {
+                // It says nothing about the shards that had left its own before.
+                let left_before = |row: &&NamespaceRow| {
+                    let parent = row.shard.as_ref().and_then(|shard| shard.ancestors.first());
+                    parent.is_some_and(|it| {
+                        it.id == token.namespace().0
+                            && (it.epoch, it.revision) < (token.epoch().0, token.revision())
+                    })
+                };
+                if tables
+                    .shards_of(&self.root)
+                    .filter(left_before)
+                    .any(|it| !overlap(&keys, &shards::range(it)).is_empty())
+                {
+                    return Err(not_covered());
+                }
+                vec![token.into()]
+            }
+        };
+        let mut starts = Vec::new();
+        for cursor in cursors {
+            let row = tables
+                .row(cursor.seen.namespace())
+                .filter(|it| shards::root_id(it) == self.root.id);
+            let row = row.ok_or_else(|| {
+                Error::invalid("session", "this token belongs to another namespace")
+            })?;
+            starts.push((row.clone(), Some(cursor)));
+        }
+        let starts = adjoin(starts, None);
+        match starts.first().is_some_and(|(first, _)| shards::start(first) <= keys.start) {
+            true => Ok(starts),
+            false => Err(not_covered()),
+        }
+    }
+
+    /// The shard that held the watched group at the first revision.
+    fn shard_at_revision(&self, tables: &MetaState) -> Result<NamespaceRow, Error> {
+        let keys = self.spec.range();
+        if crossing_range(&keys.start, &keys).is_some() {
+            let text = "in a sharded namespace, only a watch within one key group can start at a revision: resume from the session token of a watch message";
+            return Err(Error::invalid("from_revision", text));
+        }
+        let shard = self.router.shard_of(&self.root, &keys.start);
+        let ancestors = shard.shard.iter().flat_map(|it| &it.ancestors);
+        let holder = ancestors.take_while(|it| self.spec.from_revision <= it.revision).last();
+        Ok(with_end(
+            holder.and_then(|it| tables.row(NamespaceId(it.id))).unwrap_or(&shard).clone(),
+            None,
+        ))
+    }
+
+    fn follow(&mut self, followed: Followed, deadline: Instant) {
+        if let Some(opening) = self.begin(followed, deadline) {
+            self.receive_from(opening);
+        }
+    }
+
+    fn receive_from(&mut self, opening: impl Future<Output = Opened> + Send + 'static) {
+        self.receiving.push(Box::pin(async move {
+            let (start, opened) = opening.await;
+            (start, async { receive(opened?).await }.await)
+        }));
+    }
+
+    /// Starts to watch a shard, if it has watched keys.
+    fn begin(
+        &mut self,
+        (row, cursor): Followed,
+        deadline: Instant,
+    ) -> Option<impl Future<Output = Opened> + use<>> {
+        let start = shards::start(&row);
+        if overlap(&self.spec.range(), &shards::range(&row)).is_empty() {
+            self.shards.remove(&start);
+            return None;
+        }
+        let mut spec = self.spec.clone();
+        if let Some(cursor) = &cursor {
+            let has_position = *cursor != cursor.seen.clone().into();
+            spec.session = if has_position {
+                WatchToken(vec![cursor.clone()]).encode()
+            } else {
+                cursor.seen.encode()
+            };
+            spec.from_revision = 0;
+        }
+        let opened = ShardWatch::open(self.router.clone(), row.clone(), spec, deadline);
+        self.shards.insert(start.clone(), (row, cursor));
+        Some(async move { (start, opened.await) })
+    }
+
+    /// Advances a shard past a message, and waits for its next.
+    fn accept(
+        &mut self,
+        start: Bytes,
+        (watch, message): (ShardWatch, WatchResponse),
+    ) -> WatchResponse {
+        if let Some((_, cursor)) = self.shards.get_mut(&start) {
+            *cursor = WatchToken::decode(&message.session).and_then(|mut token| token.0.pop());
+        }
+        self.receiving.push(Box::pin(async move { (start, receive(watch).await) }));
+        message
+    }
+
+    /// Gives a shard's message the position of the whole watch.
+    fn complete(&mut self, message: WatchResponse) -> WatchResponse {
+        self.progress_due = Instant::now() + PROGRESS / 2;
+        let (cursors, keys) =
+            (self.shards.values().filter_map(|(_, cursor)| cursor.clone()), self.spec.range());
+        let revision =
+            if crossing_range(&keys.start, &keys).is_none() { message.revision } else { 0 };
+        let session = WatchToken(cursors.collect()).encode();
+        self.last = WatchResponse { events: Vec::new(), session, revision, ..message };
+        WatchResponse { events: message.events, ..self.last.clone() }
+    }
+
+    pub(super) async fn next(&mut self) -> Result<WatchResponse, Error> {
+        if let Some(first) = self.first.take() {
+            return Ok(first);
+        }
+        while let Some((start, received)) = self.receiving.next().await {
+            let (followed, deadline) =
+                (self.shards[&start].clone(), self.router.default_deadline());
+            match received {
+                Ok(received) => {
+                    let message = self.accept(start, received);
+                    if !message.events.is_empty() || Instant::now() >= self.progress_due {
+                        return Ok(self.complete(message));
+                    }
+                }
+                // Otherwise a switch would end the watch once for each shard.
+                Err(error) if error.reason == Reason::ModeChanged => {
+                    self.follow(followed, deadline)
+                }
+                Err(error) => {
+                    for followed in self.after_split(followed, error, deadline).await? {
+                        self.follow(followed, deadline);
+                    }
+                    // The caller gets the children's cursors before any of them can fail.
+                    return Ok(self.complete(self.last.clone()));
+                }
+            }
+        }
+        Err(not_covered())
+    }
+
+    /// Divides a shard's range among the shard and its children, if `error` says that it was split.
+    async fn after_split(
+        &mut self,
+        parent: Followed,
+        error: Error,
+        deadline: Instant,
+    ) -> Result<Vec<Followed>, Error> {
+        let Some(end) = end_in(&error) else { return Err(error) };
+        let (namespaces, lost) =
+            (&self.router.namespaces, KeyRange { start: end, ..shards::range(&parent.0) });
+        let tables = loop {
+            let (index, tables) = (namespaces.applied_index(), namespaces.tables());
+            if tables
+                .all_shards(&self.root)
+                .any(|it| shards::start(it) == lost.start && !is_pending(it))
+            {
+                break tables;
+            }
+            if Instant::now() >= deadline {
+                return Err(give_up(error));
+            }
+            namespaces.changed(index, deadline - Instant::now()).await;
+        };
+        let child = |row: &NamespaceRow| {
+            let shard = row.shard.as_ref().filter(|it| lost.contains(&it.start))?;
+            shard.ancestors.first().filter(|it| it.id == parent.0.id)?;
+            Some((row.clone(), Some(SessionToken::decode(&shard.first_token)?.into())))
+        };
+        let mut all = Vec::from_iter(tables.shards_of(&self.root).filter_map(child));
+        if all.first().is_none_or(|(first, _)| shards::start(first) != lost.start) {
+            return Err(not_covered());
+        }
+        all.push(parent);
+        Ok(adjoin(all, lost.end))
+    }
+}
+
+async fn receive(mut watch: ShardWatch) -> Result<(ShardWatch, WatchResponse), Error> {
+    watch.next().await.map(|message| (watch, message))
+}
+
+/// Sorts shards, and extends each to the start of the next, or to `end`.
+fn adjoin(mut all: Vec<Followed>, mut end: Option<Bytes>) -> Vec<Followed> {
+    all.sort_by_key(|(row, _)| shards::start(row));
+    all.dedup_by_key(|(row, _)| row.id);
+    for (row, _) in all.iter_mut().rev() {
+        *row = with_end(std::mem::take(row), end);
+        end = Some(shards::start(row));
+    }
+    all
+}
+
+fn with_end(mut row: NamespaceRow, end: Option<Bytes>) -> NamespaceRow {
+    row.shard.get_or_insert_default().end = end.unwrap_or_default();
+    row
+}
+
+fn not_covered() -> Error {
+    let text = "this token does not cover all regions that hold keys of this watch: resume from the token of a watch or a scan of the same keys";
+    Error::invalid("session", text)
+}
