@@ -4,6 +4,7 @@ use super::{Api, ApiResult, Operation, RequestContext, placement, replication};
 use crate::stores::Query;
 use rdb_proto::convert;
 use rdb_proto::raft::{self, NamespaceRow};
+use rdb_region::members::stores_to_wire;
 use rdb_region::meta::modes::is_switching;
 use rdb_region::meta::{self, MetaState};
 use rdb_region::modes;
@@ -168,7 +169,15 @@ impl Api {
             let query = Query::default().of(regions.iter().copied());
             let statuses = self.stores.query(holders(&tables, &row), &query).await;
             let age = |store| self.stores.contact_age(store);
-            Ok(replication::region_statuses(&row, &regions, &statuses, age))
+            let mut all = replication::region_statuses(&row, &regions, &statuses, age);
+            // Each shard has its own stores.
+            for region in all.iter_mut().filter(|_| row.shard.is_some()) {
+                let holders = stores_to_wire(
+                    &tables.holders(RegionId(region.region_id)).into_iter().collect(),
+                );
+                region.replicas.retain(|replica| holders.contains(&replica.store_id));
+            }
+            Ok(all)
         };
         self.run(context, Operation::ReplicationStatus.on(name), work).await
     }

@@ -167,6 +167,20 @@ async fn every_protocol_works_across_regions_and_through_splits() {
         assert_eq!(select(addr, name).await.run("HSET h f v").await, ":1");
         split(&admin, name, "h").await;
         check_redis(addr, name).await;
+        let (last, from) =
+            regions(&admin, name, 5).await.pop().map(|it| (it.id, it.stores)).unwrap();
+        let from = *from.iter().find(|id| **id % 3 == 1).unwrap();
+        admin.move_replica(last, from, 5 - from).await.unwrap();
+        eventually(SETTLE, "each region lists only its own replicas", async || {
+            let all = admin.replication_status(name).await.unwrap();
+            let replicas = Vec::from_iter(all.iter().flat_map(|it| &it.replicas));
+            let moved = replicas.iter().filter(|it| it.store_id == 5 - from).count();
+            ensure(
+                (moved, replicas.len()) == (1, 15) && replicas.iter().all(|it| it.reachable),
+                moved,
+            )
+        })
+        .await;
         let listed = regions(&admin, name, 5).await;
         let ranges = listed.iter().map(|it| (it.shard.clone().unwrap().start, it.keys));
         assert_eq!(

@@ -217,3 +217,19 @@ fn a_search_resumes_from_its_state_file() {
     assert!(resume_from(&file).is_err());
     std::fs::remove_file(&file).unwrap();
 }
+
+/// In both seeds, a resumed watch met `COMPACTED` only after its first message, and so resumed forever.
+#[test]
+fn seeds_with_shards_pass() {
+    for seed in [51, 71] {
+        let options = placement::Options {
+            stores: 6,
+            fault_s: 8,
+            sharded: true,
+            ..placement::Options::new(seed)
+        };
+        let report = placement::run(&options).unwrap();
+        assert!(report.violations.is_empty(), "seed {seed}: {:#?}", report.violations);
+        assert!(report.counts["splits by key"] > 0);
+    }
+}
