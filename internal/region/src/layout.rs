@@ -14,7 +14,7 @@
 //! ([`crate::removals`]).
 //!
 //! Like `data`, all kinds are grouped by namespace, so a mode switch transfers ownership without rewriting them.
-//! So does a split: only the `region` family uses a region's own id, and the others use its [home](crate::placement::home).
+//! So does a split: only the `region` family uses a region's own id, and the others use its [`home`].
 
 pub mod eventual;
 pub mod owned;

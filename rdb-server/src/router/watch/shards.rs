@@ -232,7 +232,7 @@ impl ShardedWatch {
         let revision =
             if crossing_range(&keys.start, &keys).is_none() { message.revision } else { 0 };
         let session = WatchToken(cursors.collect()).encode();
-        self.last = WatchResponse { events: Vec::new(), session, revision, ..message };
+        self.last = WatchResponse { events: Vec::new(), session, revision };
         WatchResponse { events: message.events, ..self.last.clone() }
     }
 
