@@ -1,7 +1,7 @@
 //! Applies Raft log entries to a region: a function from (state, entry) to (rows, response).
 //!
-//! Implements the rules for strong writes: request ids, epochs, compare-and-swap, revisions, timestamps in log
-//! order, and expiry. Rows are collected in a [`WriteBatch`] that the caller writes atomically.
+//! Dispatches each command, expires records, and keeps the digest and counts. The submodules have the rules of the commands.
+//! Rows are collected in a [`WriteBatch`] that the caller writes atomically.
 //!
 //! # Invariants
 //!
@@ -16,24 +16,20 @@ use crate::eventual::conflicts::ConflictChanges;
 use crate::expiring;
 use crate::layout;
 use crate::meta;
-use crate::request_ids::{FreshIds, IdentifiedWrite, Known, fingerprint};
-use crate::sharding::{self, stage::Totals};
+use crate::request_ids::FreshIds;
+use crate::sharding::stage::Totals;
 use crate::state::{NamespaceState, RegionState};
 use crate::sweep::{self, Sweep};
 use bytes::Bytes;
 use foldhash::HashMap;
 use rdb_proto::convert;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
-use rdb_proto::raft::write_op::Kind;
-use rdb_proto::raft::write_result::Applied;
-use rdb_proto::raft::{
-    self, CommandOutcome, WriteOp, WriteResult, command, command_outcome, write_result,
-};
+use rdb_proto::raft::{self, CommandOutcome, command, command_outcome};
 use rdb_raft::{LogId, Membership, StoredMembership};
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, StorageError, View, WriteBatch};
 use rdb_types::collection::Kind as RecordKind;
-use rdb_types::{GlobalKey, NamespaceId, Reason, Record, RequestId, StoreId, Timestamp};
+use rdb_types::{GlobalKey, NamespaceId, Reason, Record, StoreId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -41,8 +37,6 @@ use std::sync::Arc;
 pub(crate) const EXPIRED_PER_TICK: usize = 1000;
 /// The most value bytes that one tick removes. The last record may exceed it.
 const EXPIRED_BYTES_PER_TICK: usize = 8 << 20;
-/// The approximate size of a record's row, excluding its key and value.
-const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Applies entries in order to a state and a view, and collects their changes in a batch.
 pub struct Applier<'a> {
@@ -257,203 +251,6 @@ impl<'a> Applier<'a> {
         };
         self.state.take_checkpoints(before);
         Ok(CommandOutcome { outcome: Some(answer) })
-    }
-
-    fn writes(
-        &mut self,
-        writes: &raft::WriteBatch,
-    ) -> Result<raft::WriteForwardReply, StorageError> {
-        let mut reserved = Timestamp(writes.timestamp);
-        let retention_ms = writes.request_id_retention_ms;
-        let region = self.state.home();
-        let now = reserved.at_least_after(self.state.last_timestamp);
-        let RegionState { descriptor, namespaces, splits, ids, .. } = &mut *self.state;
-        let owned = || split::id_runs(descriptor, namespaces, splits);
-        ids.rotate_generation(&mut self.batch, (region, owned), now, retention_ms);
-        self.vacant = self.vacant_range(&writes.ops);
-        let row_bytes = |op: &WriteOp| op.key.len() + op.value.len() + ROW_OVERHEAD_BYTES;
-        let count = writes.ops.len();
-        self.batch.reserve(count, writes.ops.iter().map(row_bytes).sum());
-        self.fresh.reserve(count);
-        self.changes.reserve(count);
-        let mut results = Vec::with_capacity(writes.ops.len());
-        for op in &writes.ops {
-            let timestamp = reserved.at_least_after(self.state.last_timestamp);
-            reserved = reserved.next();
-            // The region's time after this batch if no further write takes effect. A record expired at this time is
-            // also expired for later reads.
-            let time = self.state.last_timestamp.max(Timestamp(writes.timestamp));
-            let outcome = match self.write(op, (timestamp, time), retention_ms)? {
-                Ok(applied) => write_result::Outcome::Applied(applied),
-                Err(error) => write_result::Outcome::Error(error.to_wire()),
-            };
-            results.push(WriteResult { outcome: Some(outcome) });
-        }
-        self.vacant = None;
-        // Time advances even if no write took effect.
-        self.state.last_timestamp = self.state.last_timestamp.max(Timestamp(writes.timestamp));
-        Ok(raft::WriteForwardReply { results })
-    }
-
-    fn write(
-        &mut self,
-        op: &WriteOp,
-        (timestamp, time): (Timestamp, Timestamp),
-        retention_ms: u64,
-    ) -> Result<Result<Applied, Error>, StorageError> {
-        let global = GlobalKey::new(NamespaceId(op.namespace_id), &op.key);
-        let region = self.state.home();
-        let id = RequestId::new(op.request_id.clone());
-        if self.state.splits.contains_key(&global.namespace()) {
-            // The child has the request ids, so only it knows whether an earlier attempt was applied.
-            let is_repeatable = id.is_some() || !op.jobs.is_empty();
-            let outcome = if is_repeatable { Outcome::Unknown } else { Outcome::NotApplied };
-            return Ok(Err(Error::moved(region).outcome(outcome)));
-        }
-        let identified = id.as_ref().map(|id| IdentifiedWrite {
-            region,
-            namespace: NamespaceId(op.namespace_id),
-            fingerprint: fingerprint(op),
-            id,
-            now: timestamp,
-        });
-        if let Some(identified) = identified {
-            match self.state.ids.look_up(self.view, &self.fresh_ids, identified, retention_ms)? {
-                Ok(Known::New) => {}
-                Ok(Known::AlreadyApplied(applied)) => {
-                    let reserved = self.reserve_result(applied.txn.len());
-                    return Ok(reserved
-                        .map(|()| applied)
-                        .map_err(|error| error.outcome(Outcome::Unknown)));
-                }
-                Err(error) => return Ok(Err(error)),
-            }
-        }
-        // Check this after the request id, so that a retry of an applied write succeeds whatever the namespace's state
-        // is now.
-        if let Err(error) = self.admit(op, &global) {
-            return Ok(Err(error.outcome(Outcome::NotApplied)));
-        }
-        let applied = match Kind::try_from(op.kind).map_err(|_| unknown_to_this_build("write"))? {
-            Kind::Txn | Kind::Collections if !op.jobs.is_empty() => {
-                self.txn_of_jobs(op, (timestamp, time))?
-            }
-            Kind::Txn | Kind::Collections => self.txn(op, (timestamp, time))?,
-            Kind::Put if op.restored_kind != 0 => {
-                self.restore_collection(op, &global, (timestamp, time))?
-            }
-            _ => Ok(self.write_key(op, global, (timestamp, time))?),
-        };
-        if let (Some(identified), Ok(applied)) = (identified, &applied) {
-            let is_sharded = || {
-                self.state
-                    .namespaces
-                    .get(&identified.namespace)
-                    .is_some_and(|it| it.shard.is_some())
-            };
-            let key: &[u8] = if op.jobs.is_empty() && is_sharded() { &op.key } else { &[] };
-            let ids = &mut self.state.ids;
-            ids.record_result(
-                &mut self.batch,
-                &mut self.fresh_ids,
-                (identified, key),
-                applied.clone(),
-            );
-        }
-        Ok(applied)
-    }
-
-    fn write_key(
-        &mut self,
-        op: &WriteOp,
-        global: GlobalKey,
-        (timestamp, time): (Timestamp, Timestamp),
-    ) -> Result<Applied, StorageError> {
-        let (kind, epoch) = (op.kind(), op.epoch);
-        let stored = self.record(&global)?;
-        let current = stored.as_ref().filter(|record| !record.is_expired(time));
-        let existed = current.is_some();
-        let current_version = current.map_or(0, |record| record.timestamp.0);
-        let create_revision = current.map(|record| record.create_revision);
-        let compares = matches!(kind, Kind::CasPut | Kind::CasDelete);
-        let mut applied = Applied { epoch, existed, ..Applied::default() };
-        if compares && current_version != op.expected_version {
-            // A failed comparison changes nothing, but is remembered so that a retry gets the same result.
-            applied.version = current_version;
-            applied.revision = self.state.revision;
-        } else if matches!(kind, Kind::Put | Kind::CasPut) {
-            self.state.revision += 1;
-            self.state.last_timestamp = timestamp;
-            let revision = self.state.revision;
-            let expires_at_ms = match u64::try_from(op.ttl_ms) {
-                Ok(ttl_ms) if ttl_ms > 0 => timestamp.unix_ms().saturating_add(ttl_ms),
-                _ => op.expires_at_ms,
-            };
-            let record = Record {
-                tombstone: false,
-                kind: RecordKind::String,
-                timestamp,
-                origin_sequence: 0,
-                epoch: rdb_types::Epoch(epoch),
-                revision,
-                create_revision: create_revision.unwrap_or(revision),
-                expires_at_ms,
-                value: op.value.clone(),
-                merge_state: Bytes::new(),
-            };
-            self.changed(ChangeKind::Put, &global, &record);
-            self.replace_whole(&global, stored, Some(record))?;
-            applied = Applied { version: timestamp.0, revision, swapped: compares, ..applied };
-        } else {
-            if existed {
-                self.state.revision += 1;
-                self.state.last_timestamp = timestamp;
-                applied.version = timestamp.0;
-                let deletion = Record { tombstone: true, timestamp, ..Record::default() };
-                self.changed(ChangeKind::Delete, &global, &deletion);
-            } else if let Some(expired) = &stored {
-                // The record expired, but no tick has removed it yet.
-                self.changed(ChangeKind::Expire, &global, expired);
-            }
-            self.replace_whole(&global, stored, None)?;
-            applied = Applied { revision: self.state.revision, swapped: compares, ..applied };
-        }
-        Ok(applied)
-    }
-
-    /// Checks that the write belongs to this region, mode and epoch.
-    fn admit(&self, op: &WriteOp, global: &GlobalKey) -> Result<(), Error> {
-        let namespace = NamespaceId(op.namespace_id);
-        let region = self.state.home();
-        if !layout::covers(&self.state.descriptor, global.as_bytes())
-            || namespace == NamespaceId::META
-        {
-            return Err(Error::new(
-                Reason::NotReady,
-                format!("region {region} does not hold this key; try again"),
-            )
-            .with("region", region));
-        }
-        let Some(state) = self.state.namespaces.get(&namespace) else {
-            return Err(self.missing_namespace_error(namespace));
-        };
-        sharding::check_write(state.end(), op)?;
-        restore::admit(state, op.restore_id)?;
-        if state.epoch.0 != op.epoch || state.mode != rdb_types::Mode::Strong {
-            return Err(Error::new(
-                Reason::ModeChanged,
-                "the namespace was switched while this write was in flight; retry it",
-            )
-            .with("namespace", namespace)
-            .with("region", region)
-            .with("epoch", state.epoch)
-            .with("state", state.mode));
-        }
-        let is_plain = !op.is_txn() && op.restored_kind == 0;
-        if state.collections.is_some() && is_plain && layout::is_row(global.as_bytes()) {
-            return Err(collections::reserved_key());
-        }
-        Ok(())
     }
 
     /// The error for a namespace that the region does not hold.
@@ -750,6 +547,8 @@ pub mod restore;
 mod jobs;
 
 mod txn;
+
+mod writes;
 
 #[cfg(test)]
 mod tests;

@@ -1,8 +1,8 @@
 //! The meta region's tables (namespaces, stores, tokens, region map) and the commands that change them.
 //!
-//! Mode commands are in [`modes`], membership commands in [`members`], and token commands in [`auth`]. The map of regions has its own module too.
-//! The rows are ordinary records of namespace 0, so snapshots, digests and reads
-//! need no special cases.
+//! Mode commands are in [`modes`], membership commands in [`members`], and token commands in [`auth`]. Namespaces and the map of
+//! regions have their own modules too. The rows are ordinary records of namespace 0, so snapshots, digests and reads need
+//! no special cases.
 //!
 //! # Invariants
 //!
@@ -13,9 +13,12 @@
 pub mod auth;
 pub mod members;
 pub mod modes;
+mod namespaces;
 pub mod placement;
 pub(crate) mod recovery;
 pub mod shards;
+
+pub use namespaces::updated_policies;
 
 use bytes::Bytes;
 use prost::Message;
@@ -227,173 +230,6 @@ impl MetaState {
         rows
     }
 
-    /// Creates a namespace. If it exists, a first write (`from_default`) gets the existing one, and an explicit request
-    /// fails unless its settings match. A request that does not name the atomics policy matches either value.
-    pub fn create_namespace(
-        &mut self,
-        command: &raft::CreateNamespaceCommand,
-    ) -> Result<(raft::NamespaceRow, Rows), Error> {
-        let Some(cluster) = self.cluster.clone() else {
-            return Err(not_initialised());
-        };
-        let name = NamespaceName::parse(&command.name).map_err(|error| {
-            Error::invalid("namespace", error.to_string()).outcome(Outcome::NotApplied)
-        })?;
-        let known = self.by_name.get(name.as_str()).and_then(|id| self.namespaces.get(id));
-        let mode = match convert::mode(command.mode) {
-            Some(mode) => mode,
-            None => convert::mode(cluster.default_mode).unwrap_or_default(),
-        };
-        let atomics = convert::atomics(command.policies.as_ref());
-        let names_atomics = command.policies.as_ref().is_some_and(|it| !it.atomics.is_empty());
-        match known {
-            Some(row) if !row.deleted => {
-                if command.from_default
-                    || row.mode == convert::mode_to_wire(mode)
-                        && same_policies(row.policies.as_ref(), command.policies.as_ref())
-                        && (!names_atomics || row.atomics() == atomics)
-                        && command.replicas.is_none_or(|replicas| replicas == row.replicas)
-                        && (!command.sharded || row.shard.is_some())
-                {
-                    return Ok((row.clone(), Rows::new()));
-                }
-                return Err(Error::new(
-                    Reason::AlreadyExists,
-                    format!("namespace {name} already exists with other settings; describe it to see them"),
-                )
-                .with("namespace", &name)
-                .outcome(Outcome::NotApplied));
-            }
-            Some(_) if command.from_default => return Err(not_found(name.as_str())),
-            Some(row) if row.last_epoch == 0 => {
-                return Err(Error::new(
-                    Reason::NotReady,
-                    format!("namespace {name} was deleted, but some regions have not dropped it yet; try again"),
-                )
-                .with("namespace", &name)
-                .outcome(Outcome::NotApplied));
-            }
-            _ => {}
-        }
-        let first_epoch = known.map_or(0, |deleted| deleted.last_epoch + 1);
-        // Otherwise its admin could escape the quota by recreating it.
-        let (quota, mut rows) = (known.and_then(|deleted| deleted.quota), Rows::new());
-        let (replicas, region_id) = self.place(&mut rows, command, mode)?;
-        let cluster = self.cluster.clone().unwrap_or(cluster);
-        let row = raft::NamespaceRow {
-            id: cluster.next_namespace_id,
-            replicas,
-            region_id,
-            name: name.as_str().to_owned(),
-            mode: convert::mode_to_wire(mode),
-            target: convert::mode_to_wire(mode),
-            policies: command.policies.clone().map(|policies| raft::Policies {
-                atomics: convert::atomics_to_row(atomics),
-                ..policies
-            }),
-            from_default: convert::mode(command.mode).is_none(),
-            first_epoch,
-            quota,
-            ..raft::NamespaceRow::default()
-        };
-        self.put_namespace(&mut rows, row.clone());
-        self.put_cluster(
-            &mut rows,
-            raft::ClusterRow { next_namespace_id: cluster.next_namespace_id + 1, ..cluster },
-        );
-        if command.sharded {
-            self.placement().ok_or_else(placement::not_enabled)?;
-            self.make_sharded(&mut rows, &row.name)?;
-        }
-        Ok((self.namespaces[&NamespaceId(row.id)].clone(), rows))
-    }
-
-    /// The mode that every member's configuration declares for a name, with the policies if those agree too.
-    pub fn declared_by_all(&self, name: &str) -> Option<(i32, Option<raft::Policies>)> {
-        let declaration_in =
-            |row: &'_ raft::StoreRow| row.declared.iter().find(|it| it.name == name).cloned();
-        let all: Vec<_> = self.stores.values().map(declaration_in).collect::<Option<_>>()?;
-        let first = all.first()?;
-        let policies = first.policies.clone();
-        let policies = policies.filter(|_| all.iter().all(|it| it.policies == first.policies));
-        let agree = all.iter().all(|it| it.mode == first.mode);
-        agree.then_some((first.mode, policies))
-    }
-
-    /// Changes the selected policies of a namespace.
-    pub fn update_namespace(
-        &mut self,
-        command: &raft::UpdateNamespaceCommand,
-    ) -> Result<(raft::NamespaceRow, Rows), Error> {
-        let known = self.namespace(&command.name).cloned();
-        let known = known.ok_or_else(|| not_found(&command.name))?;
-        let policies = Some(updated_policies(&known, command)?);
-        if same_policies(known.policies.as_ref(), policies.as_ref())
-            && known.atomics() == convert::atomics(policies.as_ref())
-        {
-            return Ok((known, Rows::new()));
-        }
-        let row = raft::NamespaceRow { policies, ..known };
-        let mut rows = Rows::new();
-        self.put_namespace(&mut rows, row.clone());
-        Ok((row, rows))
-    }
-
-    /// Changes the given limits of a namespace.
-    pub(crate) fn set_quota(&mut self, command: &raft::SetQuota) -> Result<Rows, Error> {
-        let known = self.namespace(&command.namespace).cloned();
-        let mut row = known.ok_or_else(|| not_found(&command.namespace))?;
-        let old = row.quota.unwrap_or_default();
-        let quota = raft::Quota {
-            max_bytes: command.max_bytes.unwrap_or(old.max_bytes),
-            max_keys: command.max_keys.unwrap_or(old.max_keys),
-            max_rate: command.max_rate.unwrap_or(old.max_rate),
-        };
-        row.quota = (quota != raft::Quota::default()).then_some(quota);
-        let mut rows = Rows::new();
-        self.put_namespace(&mut rows, row);
-        Ok(rows)
-    }
-
-    /// Deletes a namespace. Its name stops resolving, and the regions then drop its data.
-    pub fn delete_namespace(
-        &mut self,
-        command: &raft::DeleteNamespaceCommand,
-    ) -> Result<(raft::NamespaceRow, Rows), Error> {
-        let known = self.namespace(&command.name).cloned();
-        let known = known.ok_or_else(|| not_found(&command.name))?;
-        if known.name == NamespaceName::DEFAULT {
-            return Err(Error::invalid(
-                "name",
-                "namespace \"default\" serves requests that name no namespace: it cannot be deleted"
-                    .to_owned(),
-            )
-            .outcome(Outcome::NotApplied));
-        }
-        if modes::is_switching(&known) {
-            let mut error = modes::in_progress(&known);
-            error.message.push_str("; then delete it");
-            return Err(error);
-        }
-        let row = raft::NamespaceRow { deleted: true, votes: Vec::new(), ..known };
-        let mut rows = Rows::new();
-        self.put_namespace(&mut rows, row.clone());
-        Ok((row, rows))
-    }
-
-    /// The mode that a namespace would get from its first write.
-    pub fn mode_of_new(&self, name: &str) -> rdb_types::Mode {
-        let declared = self.declared_by_all(name).map(|(mode, _)| mode);
-        let mode = declared.or(self.cluster.as_ref().map(|cluster| cluster.default_mode));
-        mode.and_then(convert::mode).unwrap_or_default()
-    }
-
-    /// The rules that a namespace would get from its first write.
-    pub fn rules_of_new(&self, name: &str) -> WriteRules {
-        let policies = self.declared_by_all(name).and_then(|(_, policies)| policies);
-        WriteRules { mode: self.mode_of_new(name), atomics: convert::atomics(policies.as_ref()) }
-    }
-
     /// Checks that every store supports [`Atomics::Local`]. An older one would drop the field from its rows.
     pub fn require_local_atomics(&self) -> Result<(), Error> {
         self.cluster.as_ref().ok_or_else(not_initialised)?;
@@ -430,29 +266,6 @@ impl MetaState {
             self.put_cluster(&mut rows, cluster);
         }
         rows
-    }
-
-    /// Records that all regions have dropped a deleted namespace, so that its name can be reused.
-    pub(crate) fn settle_deletion(
-        &mut self,
-        settle: &raft::SettleDeletion,
-    ) -> Result<(raft::NamespaceRow, Rows), Error> {
-        let known = self.row(NamespaceId(settle.namespace_id));
-        let Some(known) = known.filter(|row| row.deleted).cloned() else {
-            let why = format!("namespace {} is not deleted", settle.namespace_id);
-            return Err(Error::invalid("namespace_id", why).outcome(Outcome::NotApplied));
-        };
-        if known.last_epoch != 0 {
-            return Ok((known, Rows::new()));
-        }
-        let (mut rows, mut last_epoch) = (Rows::new(), settle.last_epoch.max(1));
-        if shards::root_id(&known) == known.id {
-            last_epoch = last_epoch.max(self.remove_shards(&mut rows, &known)?);
-            self.delete_region_of(&mut rows, known.id);
-        }
-        let row = raft::NamespaceRow { last_epoch, ..known };
-        self.put_namespace(&mut rows, row.clone());
-        Ok((row, rows))
     }
 
     /// Records a store's address and declared namespaces. Its UUID never changes, so another data directory under the
@@ -496,32 +309,6 @@ impl MetaState {
             self.count_votes(&mut rows, id, &before.declared, &command.declared);
         }
         Ok(rows)
-    }
-}
-
-/// The policies of a namespace after an update.
-///
-/// # Errors
-/// The update selects a policy that does not exist.
-pub fn updated_policies(
-    row: &raft::NamespaceRow,
-    update: &raft::UpdateNamespaceCommand,
-) -> Result<raft::Policies, Error> {
-    let old = row.policies.clone().unwrap_or_default();
-    let new = update.policies.clone().unwrap_or_default();
-    convert::merge_policies(old, &new, &update.only).map_err(|name| {
-        let text = format!(
-            "{name:?} is not a policy: use durability, max_lag_ms, ttl_ms, conflict_log_bytes or atomics"
-        );
-        Error::invalid("only", text).outcome(Outcome::NotApplied)
-    })
-}
-
-/// Whether two sets of policies are equivalent, apart from atomics. `None` means the defaults.
-fn same_policies(a: Option<&raft::Policies>, b: Option<&raft::Policies>) -> bool {
-    match (convert::policies(a), convert::policies(b)) {
-        (Ok(a), Ok(b)) => a == b,
-        _ => false,
     }
 }
 

@@ -2,6 +2,10 @@
 
 use super::*;
 use proptest::prelude::*;
+use rdb_proto::raft::WriteOp;
+use rdb_proto::raft::write_op::Kind;
+use rdb_proto::raft::write_result::{self, Applied};
+use rdb_runtime::error::Outcome;
 use rdb_storage::{Engine, KeyRange, MemoryEngine};
 use rdb_types::{Digest, Epoch, Mode, StoreId};
 

@@ -115,7 +115,7 @@ struct Round<'a> {
     /// The stores that are fetching a copy, or will be.
     receiving: BTreeSet<StoreId>,
     /// The number of replicas that each responding store is giving up.
-    surplus: BTreeMap<StoreId, usize>,
+    leaving: BTreeMap<StoreId, usize>,
     changed: BTreeSet<u64>,
     /// The regions that are being split by key. A move would copy twice as much, and delay the split.
     parents: BTreeSet<u64>,
@@ -144,7 +144,7 @@ impl<'a> Round<'a> {
             dead,
             weights: BTreeMap::new(),
             receiving: BTreeSet::new(),
-            surplus: BTreeMap::new(),
+            leaving: BTreeMap::new(),
             changed: BTreeSet::new(),
             parents: tables
                 .plans
@@ -157,7 +157,7 @@ impl<'a> Round<'a> {
         for plan in tables.plans.values().filter(|plan| plan.replicas != ALL) {
             for (store, _) in members(plan).filter(|(_, it)| it.role() == Role::Leaving) {
                 let is_active = round.state(plan).is_some() && observed.responds(store);
-                *round.surplus.entry(store).or_default() += usize::from(is_active);
+                *round.leaving.entry(store).or_default() += usize::from(is_active);
             }
             for store in voters(plan) {
                 *round.weights.entry(store).or_default() += round.weight(plan);
@@ -265,10 +265,10 @@ impl<'a> Round<'a> {
         after.extend(Vec::from_iter(unreplaced.take(wanted.saturating_sub(after.len()))));
         if is_surplus {
             let freed = &holders - &after;
-            if freed.iter().any(|store| self.surplus.get(store) >= Some(&CONCURRENT_REMOVALS)) {
+            if freed.iter().any(|store| self.leaving.get(store) >= Some(&CONCURRENT_REMOVALS)) {
                 return;
             }
-            freed.into_iter().for_each(|store| *self.surplus.entry(store).or_default() += 1);
+            freed.into_iter().for_each(|store| *self.leaving.entry(store).or_default() += 1);
         }
         if !after.is_empty() && (after != before || !learners.is_empty()) {
             self.set_voters(plan, &after, self.cause(plan));
