@@ -23,10 +23,12 @@ pub(crate) struct ModeCache(RwLock<BTreeMap<String, Namespace>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Namespace {
+    /// 0 if no store has reported it.
+    id: u32,
     /// The mode in the latest response whose epoch was not outdated.
     mode: Option<Mode>,
     regions: BTreeMap<u64, Region>,
-    /// The regions of a sharded namespace by their first keys, except the one that starts with the empty key.
+    /// The regions of a sharded namespace by their first keys.
     shards: BTreeMap<Bytes, u64>,
 }
 
@@ -37,34 +39,80 @@ struct Region {
     mode: Option<Mode>,
 }
 
-impl ModeCache {
-    /// Records the mode and epoch of a receipt.
-    pub(crate) fn record_receipt(&self, namespace: &str, receipt: &Receipt) {
-        let mode = convert::mode(receipt.mode);
-        self.record_epoch(namespace, receipt.region_id, receipt.epoch, mode);
-        if let Some(start) = receipt.shard_start.as_ref().filter(|start| !start.is_empty())
-            && self.shard_of(namespace, start) != Some(receipt.region_id)
-            && let Some(cached) = self.0.write().get_mut(namespace)
-        {
-            cached.shards.insert(Bytes::copy_from_slice(start), receipt.region_id);
-        }
+/// The shard that probably holds a key. It may have been split since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Shard {
+    pub(crate) region: u64,
+    pub(crate) is_first: bool,
+}
+
+/// Records the namespace id of a receipt. Returns whether it replaces another.
+pub(crate) fn is_recreated(id: &mut u32, receipt: &Receipt) -> bool {
+    let new = receipt.namespace_id;
+    new != 0 && ![0, new].contains(&std::mem::replace(id, new))
+}
+
+impl Namespace {
+    /// Whether a receipt would change nothing.
+    fn knows(&self, receipt: &Receipt) -> bool {
+        let (epoch, mode) = (receipt.epoch, convert::mode(receipt.mode));
+        let is_current = |known: &Region| {
+            known.epoch > epoch || (*known == Region { epoch, mode } && self.mode == mode)
+        };
+        let has_shard = |start| self.shards.get::<Bytes>(start) == Some(&receipt.region_id);
+        [0, self.id].contains(&receipt.namespace_id)
+            && self.regions.get(&receipt.region_id).is_some_and(is_current)
+            && receipt.shard_start.as_ref().is_none_or(has_shard)
     }
 
-    /// Replaces the shards of a namespace that is in use.
+    fn record_epoch(&mut self, region: u64, epoch: u64, mode: Option<Mode>) {
+        let known = self.regions.entry(region).or_default();
+        // Responses can arrive out of order. The mode of the higher epoch wins.
+        if epoch < known.epoch {
+            return;
+        }
+        known.mode = match epoch > known.epoch {
+            true => mode,
+            false => mode.or(known.mode),
+        };
+        known.epoch = epoch;
+        self.mode = mode.or(self.mode);
+    }
+}
+
+impl ModeCache {
+    /// Records the mode, epoch and shard of a receipt.
+    pub(crate) fn record_receipt(&self, namespace: &str, receipt: &Receipt) {
+        if self.0.read().get(namespace).is_some_and(|cached| cached.knows(receipt)) {
+            return;
+        }
+        self.update(namespace, |cached| {
+            if is_recreated(&mut cached.id, receipt) {
+                *cached = Namespace { id: cached.id, ..Namespace::default() };
+            }
+            cached.record_epoch(receipt.region_id, receipt.epoch, convert::mode(receipt.mode));
+            if let Some(start) = &receipt.shard_start {
+                cached.shards.insert(Bytes::copy_from_slice(start), receipt.region_id);
+            }
+        });
+    }
+
+    /// Replaces all but the first shard of a namespace that is in use.
     pub(crate) fn record_shards(&self, namespace: &str, shards: BTreeMap<Bytes, u64>) {
         if let Some(cached) = self.0.write().get_mut(namespace) {
-            cached.shards = shards;
+            cached.shards.retain(|start, _| start.is_empty());
+            cached.shards.extend(shards);
         }
     }
 
-    /// The region that probably holds a key, unless that is the first of the namespace.
-    pub(crate) fn shard_of(&self, namespace: &str, key: &[u8]) -> Option<u64> {
+    /// The last known shard that starts at or before a key.
+    pub(crate) fn shard_of(&self, namespace: &str, key: &[u8]) -> Option<Shard> {
         let namespaces = self.0.read();
-        let mut before = namespaces
-            .get(namespace)?
-            .shards
-            .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
-        before.next_back().map(|(_, region)| *region)
+        let shards = &namespaces.get(namespace)?.shards;
+        let mut before = shards.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        before
+            .next_back()
+            .map(|(start, region)| Shard { region: *region, is_first: start.is_empty() })
     }
 
     /// The epoch of one region, if it is known.
@@ -74,10 +122,7 @@ impl ModeCache {
 
     /// Records the mode and epoch that a rejection reports, if any.
     pub(crate) fn record_rejection(&self, namespace: &str, rejection: &Failure) {
-        let number = |key| rejection.metadata.get(key)?.parse::<u64>().ok();
-        let (Some(region), Some(epoch)) = (number("region"), number("epoch")) else {
-            return;
-        };
+        let Some((region, epoch)) = rejection.region_and_epoch() else { return };
         match rejection.reason {
             Some(Reason::ModeChanged | Reason::ModeSwitching) => {
                 let mode = match rejection.metadata.get("state").map(String::as_str) {
@@ -85,11 +130,11 @@ impl ModeCache {
                     Some(state) => state.parse().ok(),
                     None => None,
                 };
-                self.record_epoch(namespace, region, epoch, mode);
+                self.update(namespace, |cached| cached.record_epoch(region, epoch, mode));
             }
             // The region is new to the cache, so the request carried another region's epoch.
-            Some(Reason::StaleReplica) if !self.has_region(namespace, region) => {
-                self.record_epoch(namespace, region, epoch, None);
+            Some(Reason::StaleReplica) if self.epoch_of(namespace, region).is_none() => {
+                self.update(namespace, |cached| cached.record_epoch(region, epoch, None));
             }
             // The store confirmed with its leader that no higher epoch exists. The cluster was restored from older data, or
             // is a different cluster.
@@ -100,38 +145,12 @@ impl ModeCache {
         }
     }
 
-    fn record_epoch(&self, namespace: &str, region: u64, epoch: u64, mode: Option<Mode>) {
-        let is_up_to_date = |cached: &Namespace| {
-            let known = cached.regions.get(&region);
-            known.is_some_and(|known| {
-                known.epoch > epoch || (*known == Region { epoch, mode } && cached.mode == mode)
-            })
-        };
-        if self.0.read().get(namespace).is_some_and(is_up_to_date) {
-            return;
-        }
+    fn update(&self, namespace: &str, change: impl FnOnce(&mut Namespace)) {
         let mut namespaces = self.0.write();
         if namespaces.len() >= MAX_NAMESPACES && !namespaces.contains_key(namespace) {
             namespaces.clear();
         }
-        let cached = namespaces.entry(namespace.to_owned()).or_default();
-        let known = cached.regions.entry(region).or_default();
-        // Responses can arrive out of order. The mode of the higher epoch wins.
-        if epoch < known.epoch {
-            return;
-        }
-        known.mode = match epoch > known.epoch {
-            true => mode,
-            false => mode.or(known.mode),
-        };
-        known.epoch = epoch;
-        cached.mode = mode.or(cached.mode);
-    }
-
-    fn has_region(&self, namespace: &str, region: u64) -> bool {
-        let namespaces = self.0.read();
-        let cached = namespaces.get(namespace);
-        cached.is_some_and(|cached| cached.regions.contains_key(&region))
+        change(namespaces.entry(namespace.to_owned()).or_default());
     }
 
     /// Whether the namespace is known to be eventual, so that every replica accepts writes.
@@ -154,6 +173,16 @@ impl ModeCache {
         regions.any(|region| region.mode == Some(Mode::Eventual))
     }
 
+    /// Like [`ModeCache::may_be_eventual`], for the keys of one shard's region. Other shards may not have responded since
+    /// a switch, so only the latest of their responses counts.
+    pub(crate) fn may_be_eventual_in(&self, namespace: &str, shard: Option<u64>) -> bool {
+        let own = shard.and_then(|region| self.0.read().get(namespace)?.regions.get(&region)?.mode);
+        match own {
+            Some(mode) => mode == Mode::Eventual || self.is_eventual(namespace),
+            None => self.may_be_eventual(namespace),
+        }
+    }
+
     /// The lowest known epoch, which is safe to send whichever region serves the request. 0 if none is known.
     pub(crate) fn seen_epoch(&self, namespace: &str) -> u64 {
         let namespaces = self.0.read();
@@ -164,8 +193,8 @@ impl ModeCache {
 
     /// Like [`ModeCache::seen_epoch`], for a transaction or a compare-and-swap. An eventual region rejects those if the
     /// epoch is below its own, so this never reports the epoch of a region that the client has not seen lately.
-    pub(crate) fn seen_epoch_of_atomic(&self, namespace: &str) -> u64 {
-        match self.may_be_eventual(namespace) {
+    pub(crate) fn seen_epoch_of_atomic(&self, namespace: &str, shard: Option<u64>) -> u64 {
+        match self.may_be_eventual_in(namespace, shard) {
             true => self.common_epoch(namespace),
             false => self.seen_epoch(namespace),
         }
@@ -260,5 +289,23 @@ mod tests {
         cache.record_rejection("n", &ahead);
         assert!(cache.may_be_eventual("n"));
         assert_eq!(cache.seen_epoch("n"), 5);
+    }
+
+    #[test]
+    fn a_recreated_namespace_starts_afresh() {
+        let cache = ModeCache::default();
+        let shard_start = Some("m".into());
+        cache.record_receipt(
+            "n",
+            &Receipt { namespace_id: 3, shard_start, ..receipt(Mode::Eventual, 7, 2) },
+        );
+        // An older store reports no id.
+        cache.record_receipt("n", &receipt(Mode::Eventual, 7, 4));
+        assert_eq!(cache.shard_of("n", b"z"), Some(Shard { region: 7, is_first: false }));
+        cache.record_receipt("n", &Receipt { namespace_id: 5, ..receipt(Mode::Strong, 8, 5) });
+        assert_eq!(
+            (cache.shard_of("n", b"z"), cache.may_be_eventual("n"), cache.seen_epoch("n")),
+            (None, false, 5)
+        );
     }
 }

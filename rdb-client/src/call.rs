@@ -5,6 +5,7 @@
 //! The loop, connection setup and unary calls return boxed futures from non-`async` functions.
 //! Otherwise every crate that awaits them would compile the HTTP/2 stack again.
 
+use crate::cache::Shard;
 use crate::client::Client;
 use crate::credentials::TokenFile;
 use crate::endpoints::Endpoints;
@@ -37,8 +38,8 @@ pub(crate) struct Call<'a> {
     pub(crate) operation: &'static str,
     /// Empty if the call does not concern a single namespace.
     pub(crate) namespace: &'a str,
-    /// In a sharded namespace, the region that probably holds the call's key.
-    pub(crate) shard: Option<u64>,
+    /// In a sharded namespace, the shard of the call's key.
+    pub(crate) shard: Option<Shard>,
     pub(crate) idempotency: Idempotency,
     pub(crate) request_id: Option<Bytes>,
     /// An earlier call may have been sent under the same id.
@@ -60,6 +61,8 @@ pub(crate) struct AttemptParams {
     /// An earlier attempt may have been applied, and the namespace is not known to be eventual. This attempt may
     /// therefore go to any store, which is safe only in a strong namespace.
     pub(crate) is_blind_retry: bool,
+    /// In a sharded namespace, the region that probably holds the call's key.
+    pub(crate) shard: Option<u64>,
 }
 
 /// Runs one attempt against a store, until a deadline. The closure stores the response itself.
@@ -150,9 +153,11 @@ impl Client {
         let mut policy = options.retry.clone();
         policy.max_attempts = policy.max_attempts.filter(|_| !call.until_deadline);
         let (mut state, token_file) = (CallState::default(), self.cluster_pin().token_file());
+        state.shard = call.shard.map(|it| it.region);
         // Each shard of a strong namespace has its own leader.
-        let shard = call.shard.filter(|_| !self.cache().is_eventual(call.namespace));
-        let shard = shard.map(|region| shard_route(call.namespace, region));
+        let shard =
+            call.shard.filter(|it| !it.is_first && !self.cache().is_eventual(call.namespace));
+        let shard = shard.map(|it| shard_route(call.namespace, it.region));
         let route = shard.as_deref().unwrap_or(call.namespace);
         loop {
             let began = Instant::now();
@@ -164,6 +169,7 @@ impl Client {
             let params = AttemptParams {
                 only_epoch: state.only_epoch,
                 is_blind_retry: state.is_blind_retry,
+                shard: state.shard,
             };
             state.tried.push(position);
             let attempt = attempt(node.clone(), deadline, params);
@@ -192,6 +198,11 @@ impl Client {
                 "attempt failed"
             );
             self.cache().record_rejection(call.namespace, &failure);
+            // The key may have moved to a child, which has its own mode and epoch.
+            if let Some((shard, (region, _))) = state.shard.as_mut().zip(failure.region_and_epoch())
+            {
+                *shard = region;
+            }
             if failure.may_be_applied {
                 state.maybe_applied_at(position, &node);
                 // The mode determines where the write may be retried.
@@ -201,7 +212,7 @@ impl Client {
             }
             let eventual =
                 self.cache().is_eventual(call.namespace) || failure.reports_eventual_mode();
-            state.eventual = self.cache().may_be_eventual(call.namespace);
+            state.eventual = self.cache().may_be_eventual_in(call.namespace, state.shard);
             let retry_target = match call.idempotency {
                 Idempotency::Identified | Idempotency::Anonymous if state.eventual => {
                     state.retry_target(position)
@@ -265,7 +276,7 @@ impl Client {
             }
             // Computed before the sleep. A mode that other calls learn during the backoff does not make a retry
             // elsewhere safe.
-            state.only_epoch = self.only_epoch(&call, &state);
+            state.only_epoch = self.only_epoch(call.namespace, &state);
             state.is_blind_retry = !state.maybe_applied.is_empty() && !state.eventual;
             if !wait.is_zero() {
                 sleep(wait).await;
@@ -331,12 +342,15 @@ impl Client {
         }
     }
 
-    fn only_epoch(&self, call: &Call<'_>, state: &CallState) -> u64 {
-        let namespace = call.namespace;
-        let own = call.shard.and_then(|region| self.cache().epoch_of(namespace, region));
-        match state.maybe_applied.is_empty() || self.cache().may_be_eventual(namespace) {
-            true => 0,
-            false => own.unwrap_or_else(|| self.cache().common_epoch(namespace)),
+    fn only_epoch(&self, namespace: &str, state: &CallState) -> u64 {
+        let cache = self.cache();
+        match state.shard {
+            _ if state.maybe_applied.is_empty() || state.eventual => 0,
+            // Shards have different epochs. A wrong guess is rejected with the right one.
+            Some(region) => {
+                cache.epoch_of(namespace, region).unwrap_or_else(|| cache.seen_epoch(namespace))
+            }
+            None => cache.common_epoch(namespace),
         }
     }
 }
@@ -350,9 +364,10 @@ struct CallState {
     /// See [`AttemptParams`].
     only_epoch: u64,
     is_blind_retry: bool,
+    shard: Option<u64>,
     /// The endpoints at which an attempt may have been applied.
     maybe_applied: Vec<(usize, Arc<Node>)>,
-    /// The namespace is known to be eventual in at least one region.
+    /// The namespace is known to be eventual in a region that the call may use.
     eventual: bool,
     /// The endpoint that the next attempt must use, if any.
     required_endpoint: Option<(usize, Arc<Node>)>,

@@ -37,6 +37,12 @@ pub(crate) struct Oversized {
 }
 
 impl Failure {
+    /// The region that rejected a request, and its epoch, if the error gives both.
+    pub(crate) fn region_and_epoch(&self) -> Option<(u64, u64)> {
+        let number = |key| self.metadata.get(key)?.parse().ok();
+        number("region").zip(number("epoch"))
+    }
+
     fn local(kind: ErrorKind, code: Code, message: String, may_be_applied: bool) -> Failure {
         Failure {
             kind,

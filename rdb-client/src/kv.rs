@@ -254,7 +254,7 @@ impl Client {
                 if params.is_blind_retry && matches!(op, Op::CompareAndSwap(_)) {
                     Box::pin(self.learn_mode_from(&node, namespace, deadline)).await?;
                     self.set_epoch(namespace, &mut op, params);
-                    if self.cache().may_be_eventual(namespace) {
+                    if self.cache().may_be_eventual_in(namespace, params.shard) {
                         return Err(Failure::unsafe_retry(node.address()));
                     }
                 }
@@ -297,7 +297,7 @@ impl Client {
                 &mut delete.seen_epoch
             }
             Op::CompareAndSwap(swap) => {
-                swap.seen_epoch = cache.seen_epoch_of_atomic(namespace);
+                swap.seen_epoch = cache.seen_epoch_of_atomic(namespace, params.shard);
                 return;
             }
         };

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a token drops a dependency only after a store has checked it.
 
+use crate::cache::is_recreated;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::Receipt;
@@ -25,6 +26,8 @@ pub(crate) struct SessionState(Mutex<BTreeMap<String, NamespaceSession>>);
 
 #[derive(Default)]
 struct NamespaceSession {
+    /// The namespace that `tokens` and `shards` describe, or 0 if no store has reported it.
+    id: u32,
     /// Session tokens by region id.
     tokens: BTreeMap<u64, Bytes>,
     /// The regions of a sharded namespace by their first keys. A key's writes are in the last one that starts at or before
@@ -92,6 +95,9 @@ impl SessionState {
         }
         let mut namespaces = self.0.lock();
         let cached = namespaces.entry(namespace.to_owned()).or_default();
+        if is_recreated(&mut cached.id, receipt) {
+            (cached.tokens, cached.shards, cached.last_region) = Default::default();
+        }
         match &receipt.shard_start {
             Some(start) if cached.shards.get(start) != Some(&receipt.region_id) => {
                 // The first shard may have answered before the namespace was sharded.
@@ -236,5 +242,22 @@ mod tests {
             [2, 7, 8].map(|it| part_for(it, &both)),
             [Bytes::new(), of(7).encode(), of(8).encode()]
         );
+    }
+
+    #[test]
+    fn a_recreated_namespace_does_not_use_the_old_shards() {
+        for shard_start in [None, Some(Bytes::new())] {
+            let session = SessionState::default();
+            let old = Receipt {
+                namespace_id: 3,
+                region_id: 7,
+                shard_start: Some("m".into()),
+                ..receipt_with(&token(1))
+            };
+            let new = Receipt { namespace_id: 5, shard_start, ..receipt_with(&token(2)) };
+            session.record_receipt("n", &old, b"");
+            session.record_receipt("n", &new, b"");
+            assert_eq!(session.token("n", Scope::Key(b"z")), new.session);
+        }
     }
 }

@@ -280,3 +280,24 @@ async fn session_lost_is_reported_once() {
         ]
     );
 }
+
+/// The shard from `m` on last responded before a switch to strong. The first shard has since given `k` to region 2.
+#[tokio::test(start_paused = true)]
+async fn uncertain_write_is_retried_in_the_mode_and_epoch_of_its_own_shard() {
+    let (net, client) = Net::with(&STORES, options(None));
+    for (start, region_id, mode, epoch) in [("m", 8, Mode::Eventual, 2), ("", 7, Mode::Strong, 6)] {
+        let (mode, shard_start) = (mode as i32, Some(start.into()));
+        net.state().receipt =
+            Some(Receipt { region_id, mode, epoch, shard_start, ..Receipt::default() });
+        client.get("n", format!("{start}a"), ReadOptions::default()).await.unwrap();
+    }
+    all_at(&net, STRONG_AGAIN);
+    net.script("a", [Act::ApplyAndDisconnect]);
+    put(&client).await.unwrap();
+    assert_applied_once(&net);
+    let only_epochs = net.seen().into_iter().filter_map(|seen| match seen.op {
+        Op::Put(put) => Some(put.only_epoch),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(only_epochs), [0, 6, 4]);
+}

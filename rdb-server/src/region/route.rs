@@ -10,6 +10,7 @@ use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op};
 use rdb_region::apply::restore;
+use rdb_region::meta::shards;
 use rdb_region::session::SessionToken;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Atomics, Epoch, Mode, NamespaceId, Reason, Timestamp, VersionVector};
@@ -37,6 +38,8 @@ pub(super) struct Route {
     pub(super) sealing: bool,
     /// The first key, if the namespace is sharded.
     pub(super) shard_start: Option<bytes::Bytes>,
+    /// The id that all shards of the namespace share.
+    pub(super) root_id: u32,
 }
 
 impl Route {
@@ -65,6 +68,7 @@ impl Route {
             session: token.encode(),
             hidden_version: 0,
             shard_start: self.shard_start.clone(),
+            namespace_id: self.root_id,
             serving_region_id: if self.peer.id() == self.peer.home() {
                 0
             } else {
@@ -115,7 +119,7 @@ pub(super) fn resolve_route(
         .outcome(Outcome::NotApplied));
     }
     let shard_start = row.shard.as_ref().map(|shard| shard.start.clone());
-    Ok(Route { peer, mode, epoch: epoch.0, sealing, shard_start })
+    Ok(Route { peer, mode, epoch: epoch.0, sealing, shard_start, root_id: shards::root_id(row) })
 }
 
 /// Like [`resolve_route`], but asks the leader if the caller has seen an epoch that the region has not reached. `confirmed`
