@@ -120,6 +120,16 @@ impl Shared {
         self.connect(ClientOptions { batch: true, ..self.options(self.endpoints.clone()) })
     }
 
+    /// Like [`Shared::bulk_client`], but retries until the timeout, so that a long job survives an election.
+    pub(crate) fn waiting_client(&self) -> Result<Client, Error> {
+        self.connect(ClientOptions {
+            batch: true,
+            wait_for_ready: true,
+            retry: RetryPolicy::default(),
+            ..self.options(self.endpoints.clone())
+        })
+    }
+
     /// Like [`Shared::bulk_client`], but finds leaders and nearby replicas as an application's client does.
     pub(crate) fn routing_client(&self) -> Result<Client, Error> {
         self.connect(ClientOptions {

@@ -1,8 +1,9 @@
 //! Exports from and imports into real stores.
 
-use super::real_stores::{client, endpoints, json, put_all, records, start};
+use super::real_stores::{TIMEOUT, client, endpoints, json, put_all, records, start};
 use super::{run, run_with_input};
 use flate2::read::GzEncoder;
+use rdb_testkit::wait::{ensure, eventually};
 use std::io::Read;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -129,4 +130,29 @@ async fn the_exports_of_etcd_and_consul_are_decoded() {
         assert_eq!((ran.code, ran.err.matches(note).count()), (0, 1), "{}", ran.err);
         assert_eq!(records(&client, namespace).await, [("a/b".into(), "x".into(), 0)]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_outlasts_a_restart() {
+    let mut cluster = start(1, &[]).await;
+    let (client, at) = (client(&cluster), endpoints(&cluster));
+    let rows = String::from_iter((0..10_000).map(|number| format!("k{number:05},v\n")));
+    let import = tokio::task::spawn_blocking(move || {
+        run_with_input(
+            &at,
+            &["import", "-", "--timeout", "1m"],
+            format!("key,value\n{rows}").as_bytes(),
+        )
+    });
+    eventually(TIMEOUT, "the import has begun", async || {
+        let first = client.get("default", "k00000", Default::default()).await.unwrap();
+        ensure(first.found, "no key yet")
+    })
+    .await
+    .unwrap();
+    cluster.kill(0);
+    cluster.restart(0).await.unwrap();
+    let imported = import.await.unwrap();
+    assert_eq!(imported.code, 0, "{}", imported.err);
+    assert_eq!(records(&client, "default").await.len(), 10_000);
 }

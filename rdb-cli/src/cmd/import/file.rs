@@ -93,6 +93,8 @@ impl FileImport {
             collections::check_target(&client, &shared.namespace, counts.needs_strong).await?;
         }
         if !self.dry_run {
+            // A cluster that was down from the start is reported at once.
+            let client = if limits.is_some() { shared.waiting_client()? } else { client };
             // The session orders two writes of one key, even in an eventual namespace.
             let (client, namespace) = (client.session(), &shared.namespace);
             let max_bytes = limits.as_ref().map_or(u64::MAX, |it| it.max_request_bytes);

@@ -91,7 +91,7 @@ pub(super) async fn run(
     survey.notes.iter().chain(&notes).for_each(|text| note(text));
 
     let sink = Sink {
-        client: (!dry_run).then_some(client),
+        client: (!dry_run).then(|| shared.waiting_client()).transpose()?,
         namespace: namespace.clone(),
         max_request_bytes: target.limits.max_request_bytes,
     };
