@@ -116,6 +116,22 @@ pub(crate) fn reassign(from: Phase, to: Phase) {
     divide(from, Phases::default(), to);
 }
 
+/// Awaits a set of futures that polls only those that were woken. A poll that reaches no label keeps the previous one.
+pub(crate) async fn keeping_label<F: Future>(work: F) -> F::Output {
+    let (mut work, mut last) = (std::pin::pin!(work), None);
+    std::future::poll_fn(|context| {
+        let polled = work.as_mut().poll(context);
+        if polled.is_pending() {
+            let _ = CURRENT.try_with(|current| {
+                last = current.suspended_by.get().or(last);
+                current.suspended_by.set(last);
+            });
+        }
+        polled
+    })
+    .await
+}
+
 /// The phases of one request so far.
 pub(crate) struct Timeline {
     started: Instant,
@@ -322,6 +338,16 @@ mod tests {
         };
         let expected = [("queue", 5), ("disk", 20), ("switch", 3), ("retry", 7), ("other", 1)];
         assert_eq!(phases_of(work).await, expected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_buffered_stream_keeps_its_label() {
+        use futures::{StreamExt, stream};
+        let work = || {
+            stream::iter([5, 9].map(|it| sleep(ms(it)).during(Phase::Forward))).buffered(2).count()
+        };
+        assert_eq!(phases_of(keeping_label(work())).await, [("forward", 9)]);
+        assert_ne!(phases_of(work()).await, [("forward", 9)]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@ use super::metadata::store_list;
 use rdb_proto::events::Event;
 use rdb_proto::raft::RegionPlan;
 use rdb_region::meta::MetaState;
+use rdb_region::meta::shards::parent_region;
 use rdb_region::placement::{ALL, Role, member, members, voters};
 use rdb_status::text;
 use rdb_types::NamespaceId;
@@ -31,7 +32,8 @@ pub(super) fn changes(before: &MetaState, after: &MetaState) -> Vec<Event> {
         _ => None,
     });
     let about = |plan: &RegionPlan, (kind, message): (Kind, String)| {
-        let row = after.namespaces.get(&NamespaceId(plan.namespace_id));
+        let id = NamespaceId(plan.namespace_id);
+        let row = after.row(id).or_else(|| before.row(id));
         let namespace = row.map(|row| row.name.clone()).unwrap_or_default();
         Event { region_id: plan.id, namespace, ..kind.event(message) }
     };
@@ -53,12 +55,14 @@ fn plan_changes(
     old: Option<&RegionPlan>,
     plan: &RegionPlan,
 ) -> Vec<(Kind, String)> {
-    let (id, parent, now) = (plan.id, plan.home_id, voters(plan));
+    let (id, parent, now) = (plan.id, parent_region(plan).map_or(0, |it| it.0), voters(plan));
+    let part = if plan.parent_id == 0 { "" } else { "a key range of " };
     let name = tables.row(NamespaceId(plan.namespace_id)).map_or("", |row| &row.name);
     let old = match old {
         None if plan.is_splitting => {
-            let message =
-                format!("namespace {name} is being split off region {parent}, as region {id}");
+            let message = format!(
+                "{part}namespace {name} is being split off region {parent}, as region {id}"
+            );
             return vec![(kind::REGION_SPLITTING, message)];
         }
         None => {
@@ -70,7 +74,7 @@ fn plan_changes(
         Some(old) if old.is_splitting && !plan.is_splitting => {
             return vec![(
                 kind::REGION_SPLIT,
-                format!("namespace {name} now has its own region {id}"),
+                format!("{part}namespace {name} now has its own region {id}"),
             )];
         }
         Some(old) => old,
@@ -101,7 +105,7 @@ fn plan_changes(
 mod tests {
     use super::*;
     use rdb_proto::raft::change_placement::{
-        Change, Enable, FinishSplit, Removal, SetReplicas, SetVoters,
+        Change, Enable, FinishSplit, Removal, SetReplicas, SetVoters, SplitShard,
     };
     use rdb_proto::raft::{BootstrapConfig, ChangePlacement, Member, RegionDescriptor, Split};
     use rdb_types::RegionId;
@@ -150,5 +154,13 @@ mod tests {
             "region.moved: region 3 has left store 1"
         );
         assert_eq!(step(tables, Change::RecordDeletion(removal)), "");
+
+        step(tables, Change::MakeSharded("default".into()));
+        let before = tables.clone();
+        assert_eq!(
+            step(tables, Change::SplitShard(SplitShard { namespace_id: 1, key: "m".into() })),
+            "region.splitting: a key range of namespace default is being split off region 3, as region 4"
+        );
+        assert_eq!(changes(&before, tables)[0].namespace, "default");
     }
 }

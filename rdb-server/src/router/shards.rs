@@ -6,6 +6,7 @@
 //! Invariant: a request goes to a pending shard only after its parent, or a session token, has shown that it exists.
 
 use super::Router;
+use crate::timeline::keeping_label;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use rdb_proto::raft::NamespaceRow;
@@ -235,8 +236,8 @@ impl Router {
                     (positions, results, follows)
                 });
             }
-            let mut calls = stream::iter(calls).buffered(concurrency);
-            while let Some((positions, answers, follows)) = calls.next().await {
+            let calls = stream::iter(calls).buffered(concurrency).collect::<Vec<_>>();
+            for (positions, answers, follows) in keeping_label(calls).await {
                 for (at, answer) in positions.into_iter().zip(answers) {
                     match answer {
                         Err(error) if follows && is_out_of_range(&error) && !error.is_unknown() => {

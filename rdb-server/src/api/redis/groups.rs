@@ -3,6 +3,7 @@
 use super::local::too_contended;
 use super::{Client, Done, Job};
 use crate::api::Api;
+use crate::timeline::keeping_label;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use rand::seq::SliceRandom;
@@ -88,7 +89,7 @@ impl Api {
             Vec::from_iter(args[1..].iter().map(|key| self.run_in_shard(client, job_of(key))));
         let (mut runs, mut all) = (stream::iter(runs).buffered(CONCURRENT_KEYS), Done::default());
         let (mut count, mut values, mut bytes) = (0, Vec::new(), 0);
-        while let Some(done) = runs.next().await {
+        while let Some(done) = keeping_label(runs.next()).await {
             let done =
                 done.map_err(
                     |error| if command.writes { error.outcome(Outcome::Unknown) } else { error },
