@@ -7,12 +7,12 @@ use crate::support::calls::{Plain, refused, text};
 use crate::support::load::{Workload, WorkloadOptions};
 use crate::support::{http, resp};
 use futures::TryStreamExt;
-use rdb_client::{PutOptions, ReadOptions, ScanOptions};
+use rdb_client::{PutOptions, ReadOptions, ScanOptions, WatchOptions};
 use rdb_proto::convert::mode_to_wire;
 use rdb_proto::kv::{self, TxnOp, TxnRequest};
 use rdb_proto::raft::{CreateNamespaceRequest, ModeChange, SetQuota, UpdateNamespaceModeRequest};
 use rdb_testkit::wait::ensure;
-use rdb_types::{Atomics, Mode};
+use rdb_types::{Atomics, Mode, Reason};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tonic::Code;
@@ -44,7 +44,7 @@ pub(super) async fn regions(client: &Client, namespace: &str, least: usize) -> V
     .await
 }
 
-async fn switch(client: &Client, namespace: &str, mode: Mode) -> ModeChange {
+pub(super) async fn switch(client: &Client, namespace: &str, mode: Mode) -> ModeChange {
     let (namespace, mode) = (namespace.to_owned(), mode_to_wire(mode));
     let request = UpdateNamespaceModeRequest { namespace, mode, wait: true, ..Default::default() };
     let (mut changes, mut last) =
@@ -111,6 +111,8 @@ async fn check_redis(addr: SocketAddr, namespace: &str) {
             ("DEL b {b}2 {b}3 missing", ":3"),
         ])
         .await;
+    let error = redis.run("EVAL return(redis.call('dbsize')) 1 n").await;
+    assert!(error.contains("send that command by itself"), "{error}");
     let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
     while found.is_empty() || cursor != "0" {
         let reply = redis.run(&format!("SCAN {cursor} COUNT 2")).await;
@@ -332,4 +334,38 @@ async fn sessions_conflicts_exports_and_backups_span_regions() {
         }
     };
     while_counting([(&stores[0], "cart", "a"), (&stores[1], "cart", "z")], snapshots).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_merges_its_regions_and_explains_a_compacted_one() {
+    let (mut cluster, client) = start(1, &[], true).await;
+    create(&client, "shop", Mode::Strong, 1).await;
+    let keys = ["a", "b", "c", "d"];
+    for key in &keys[1..] {
+        split(&client, "shop", key).await;
+    }
+    let plain = Plain::on(&cluster, 0).await.namespace("shop");
+    let session = watch(&plain, "").await.message().await.unwrap().unwrap().session;
+    for key in keys {
+        put(&client, "shop", key, "v").await;
+    }
+    let resume =
+        || client.watch("shop", WatchOptions { session: session.clone(), ..Default::default() });
+    let (mut messages, mut seen, mut largest) = (resume(), Vec::new(), 0);
+    while seen.len() < keys.len() {
+        let events = messages.try_next().await.unwrap().unwrap().events;
+        largest = largest.max(events.len());
+        seen.extend(events.into_iter().map(|it| it.kv.unwrap().key));
+    }
+    seen.sort();
+    assert!(seen == keys && largest > 1, "{seen:?} in messages of up to {largest}");
+    drop(messages);
+
+    // The history is in memory.
+    cluster.stop(0).await;
+    cluster.restart(0).await;
+    let error = resume().try_next().await.unwrap_err();
+    assert_eq!(error.reason, Some(Reason::Compacted), "{error}");
+    assert!(error.message.contains("start the watch first"), "{error}");
+    assert!(!error.metadata.contains_key("oldest_session"), "{error:?}");
 }

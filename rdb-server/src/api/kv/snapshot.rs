@@ -139,6 +139,10 @@ impl Snapshot {
             };
             group.is_left |= !group.key.as_ref().is_some_and(is_inside);
             if group.is_left && group.is_binding {
+                if is_prefix && key.is_empty() {
+                    let text = "in a sharded namespace, a script or MULTI must stay in one key group, but a command such as DBSIZE, FLUSHDB or KEYS * uses all keys: send that command by itself";
+                    return Err(Error::invalid("key", text).kind(Kind::CrossGroup));
+                }
                 let Some(first) = &group.key else {
                     let text = "in a sharded namespace, a script or MULTI must stay in one key group: name one of its keys, as in KEYS[1]";
                     return Err(Error::invalid("key", text).kind(Kind::CrossGroup));

@@ -10,9 +10,10 @@ use super::local::PROGRESS;
 use crate::region::WatchSpec;
 use crate::router::{Router, give_up, is_out_of_range};
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::future::{BoxFuture, join_all, ready};
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use prost::Message;
 use rdb_proto::kv::WatchResponse;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::MetaState;
@@ -24,6 +25,10 @@ use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, SessionToken, WatchCursor, WatchToken};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
+
+/// The messages of several shards are merged up to this size.
+const MERGED_BYTES: usize = 256 << 10;
+const PAGED_SCANS: &str = "A scan that ends at its limit covers only the regions that it has read: to list in pages, start the watch first";
 
 /// A shard, with the range that the watch takes it to hold, and the position of the last message.
 type Followed = (NamespaceRow, Option<WatchCursor>);
@@ -72,13 +77,15 @@ impl ShardedWatch {
             for (start, opened) in join_all(starts.filter_map(|it| watch.begin(it, deadline))).await
             {
                 match opened {
-                    Err(error) if !is_out_of_range(&error) => return Err(error),
+                    Err(error) if !is_out_of_range(&error) => return Err(watch.explain(error)),
                     opened => watch.receive_from(ready((start, opened))),
                 }
             }
             match watch.first_message().await {
                 Ok(first) => return Ok(ShardedWatch { first: Some(first), ..watch }),
-                Err((at, error)) => watch.router.follow_split(&at, error, deadline).await?,
+                Err((at, error)) => {
+                    watch.router.follow_split(&at, watch.explain(error), deadline).await?
+                }
             }
         }
     }
@@ -224,6 +231,23 @@ impl ShardedWatch {
         message
     }
 
+    /// Appends the events that other shards have ready, because every message carries the cursors of all shards.
+    fn append_ready(&mut self, message: &mut WatchResponse) {
+        let mut bytes = message.encoded_len();
+        for _ in 1..self.shards.len() {
+            let Some(Some((start, received))) = self.receiving.next().now_or_never() else {
+                return;
+            };
+            bytes += received.as_ref().map_or(0, |(_, next)| next.encoded_len());
+            match received {
+                Ok(received) if bytes <= MERGED_BYTES => {
+                    message.events.extend(self.accept(start, received).events);
+                }
+                later => return self.receiving.push(Box::pin(ready((start, later)))),
+            }
+        }
+    }
+
     /// Gives a shard's message the position of the whole watch.
     fn complete(&mut self, message: WatchResponse) -> WatchResponse {
         self.progress_due = Instant::now() + PROGRESS / 2;
@@ -245,7 +269,8 @@ impl ShardedWatch {
                 (self.shards[&start].clone(), self.router.default_deadline());
             match received {
                 Ok(received) => {
-                    let message = self.accept(start, received);
+                    let mut message = self.accept(start, received);
+                    self.append_ready(&mut message);
                     if !message.events.is_empty() || Instant::now() >= self.progress_due {
                         return Ok(self.complete(message));
                     }
@@ -266,6 +291,16 @@ impl ShardedWatch {
         Err(not_covered())
     }
 
+    /// Adapts one shard's `COMPACTED` to a watch of several key groups, which cannot resume from that shard's oldest position.
+    fn explain(&self, mut error: Error) -> Error {
+        let keys = self.spec.range();
+        if error.reason == Reason::Compacted && crossing_range(&keys.start, &keys).is_some() {
+            error.metadata.retain(|name, _| !name.starts_with("oldest_"));
+            error.message = format!("{}. {PAGED_SCANS}", error.message);
+        }
+        error
+    }
+
     /// Divides a shard's range among the shard and its children, if `error` says that it was split.
     async fn after_split(
         &mut self,
@@ -273,7 +308,7 @@ impl ShardedWatch {
         error: Error,
         deadline: Instant,
     ) -> Result<Vec<Followed>, Error> {
-        let Some(end) = end_in(&error) else { return Err(error) };
+        let Some(end) = end_in(&error) else { return Err(self.explain(error)) };
         let (namespaces, lost) =
             (&self.router.namespaces, KeyRange { start: end, ..shards::range(&parent.0) });
         let tables = loop {
@@ -324,6 +359,8 @@ fn with_end(mut row: NamespaceRow, end: Option<Bytes>) -> NamespaceRow {
 }
 
 fn not_covered() -> Error {
-    let text = "this token does not cover all regions that hold keys of this watch: resume from the token of a watch or a scan of the same keys";
+    let text = format!(
+        "this token does not cover all regions that hold keys of this watch: resume from the token of a watch or a scan of the same keys. {PAGED_SCANS}"
+    );
     Error::invalid("session", text)
 }
