@@ -16,6 +16,8 @@ mod growth;
 mod moves;
 #[path = "test_placement/recovery.rs"]
 mod recovery;
+#[path = "test_placement/shard_switches.rs"]
+mod shard_switches;
 #[path = "test_placement/shards.rs"]
 mod shards;
 #[path = "test_placement/sleep.rs"]

@@ -44,9 +44,9 @@ impl DesiredState {
         });
     }
 
-    /// A turn to seal a shard, if one is free.
-    pub(super) fn take_turn(&self) -> Option<OwnedSemaphorePermit> {
-        self.1.clone().try_acquire_owned().ok()
+    /// Waits for a turn to seal a shard. Turns are given in the order of arrival.
+    pub(super) async fn take_turn(&self) -> Option<OwnedSemaphorePermit> {
+        self.1.clone().acquire_owned().await.ok()
     }
 
     /// The desired modes of those of these namespaces that exist.

@@ -78,7 +78,8 @@ impl SetMode {
 
     fn interruption_note(&self, is_accepted: bool) -> String {
         let state = if is_accepted { "continues" } else { "may have started" };
-        let progress = "`flaredb ns modes` shows its progress";
+        let progress =
+            "the same command shows its progress again, `flaredb ns modes` shows its state";
         match self.cancel {
             true => format!("flaredb: interrupted, but the cancellation {state}: {progress}"),
             false => format!(

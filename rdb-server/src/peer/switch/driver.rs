@@ -88,10 +88,16 @@ struct ActiveSwitch {
     slowest: Duration,
     /// A shard's turn to drain and seal.
     turn: Option<OwnedSemaphorePermit>,
+    /// The shard waits for its turn, and may sleep until then.
+    is_queued: bool,
 }
 
-/// The result of a poll or a proposal.
+/// The result of a poll, a proposal or the wait for a turn.
 enum Completion {
+    Turn {
+        namespace: NamespaceId,
+        turn: Option<OwnedSemaphorePermit>,
+    },
     Answer {
         namespace: NamespaceId,
         from: StoreId,
@@ -112,7 +118,8 @@ pub async fn run(core: DriverCore) {
     let Some(mut pacer) = core.peer.upgrade().map(|peer| peer.raft.sleep().pacer()) else { return };
     let mut driver = Driver { core, active: BTreeMap::new(), in_flight: FuturesUnordered::new() };
     loop {
-        let delay = if driver.active.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+        let is_idle = driver.active.values().all(|active| active.is_queued);
+        let delay = if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL };
         tokio::select! {
             biased;
             () = driver.core.stop.cancelled() => return,
@@ -196,7 +203,6 @@ impl Driver {
             if is_fence && is_new && fences > CONCURRENT_FENCES {
                 continue;
             }
-            peer.wake();
             self.step(peer, namespace, desired, &committed);
         }
     }
@@ -217,6 +223,7 @@ impl Driver {
             next_backoff: ABORT_BACKOFF.0,
             slowest: Duration::ZERO,
             turn: None,
+            is_queued: false,
         });
         if active.desired.attempt != desired.attempt {
             active.next_backoff = ABORT_BACKOFF.0;
@@ -225,16 +232,19 @@ impl Driver {
         let facts = committed.facts(namespace, &active.desired);
         let time_limit = self.core.config.load().consistency.seal_timeout;
         let mut effects = Vec::new();
-        if facts.state.shard.is_some() && facts.needs_drain() && now >= active.next_step_at {
-            // A shard that waits for a store must not hold up those that do not.
-            if active.turn.is_some() && active.machine.is_held_up() {
-                (active.turn, active.next_step_at) = (None, now + IDLE_INTERVAL);
-            } else if active.turn.is_none() {
-                active.turn = self.core.desired_state.take_turn();
-                active.next_step_at = if active.turn.is_some() { now } else { now + BUSY_INTERVAL };
-            }
+        let is_due = now >= active.next_step_at;
+        let needs_turn =
+            facts.state.shard.is_some() && facts.needs_drain() && active.turn.is_none();
+        let was_queued = std::mem::replace(&mut active.is_queued, needs_turn && is_due);
+        if !active.is_queued {
+            peer.wake();
+        } else if !was_queued {
+            let turns = self.core.desired_state.clone();
+            self.in_flight.push(Box::pin(async move {
+                Completion::Turn { namespace, turn: turns.take_turn().await }
+            }));
         }
-        if now >= active.next_step_at {
+        if is_due && !needs_turn {
             let since = committed.sealing_since;
             if since.is_some_and(|since| now.saturating_duration_since(since) >= time_limit) {
                 effects = active.machine.on_seal_timeout(facts);
@@ -257,6 +267,11 @@ impl Driver {
 
     fn on_completion(&mut self, peer: &Arc<Peer>, completion: Completion) {
         match completion {
+            Completion::Turn { namespace, turn } => {
+                if let Some(active) = self.active.get_mut(&namespace).filter(|it| it.is_queued) {
+                    (active.turn, active.is_queued) = (turn, false);
+                }
+            }
             Completion::Answer { namespace, from, round, took, answer } => {
                 let (Some(committed), Some(active)) =
                     (committed_state(peer, namespace), self.active.get_mut(&namespace))
@@ -270,6 +285,10 @@ impl Driver {
                 }
                 let facts = committed.facts(namespace, &active.desired);
                 let effects = active.machine.on_response(facts, from, round, answer);
+                // A shard that waits for a store must not hold up those that do not.
+                if active.turn.is_some() && facts.needs_drain() && active.machine.is_held_up() {
+                    (active.turn, active.next_step_at) = (None, Instant::now() + IDLE_INTERVAL);
+                }
                 self.publish(namespace, &committed);
                 self.perform(peer, namespace, effects);
             }
