@@ -201,7 +201,7 @@ impl Client {
             // The key may have moved to a child, which has its own mode and epoch.
             if let Some((shard, (region, _))) = state.shard.as_mut().zip(failure.region_and_epoch())
             {
-                *shard = region;
+                (*shard, state.is_shard_confirmed) = (region, true);
             }
             if failure.may_be_applied {
                 state.maybe_applied_at(position, &node);
@@ -342,14 +342,25 @@ impl Client {
         }
     }
 
+    /// The `seen_epoch` of a transaction or a compare-and-swap.
+    pub(crate) fn seen_epoch_of_atomic(&self, namespace: &str, params: AttemptParams) -> u64 {
+        match params.shard {
+            // Any shard that has become eventual rejects the first epoch, even a child that this client does not know.
+            Some(_) if params.is_blind_retry => 1,
+            shard => self.cache().seen_epoch_of_atomic(namespace, shard),
+        }
+    }
+
     fn only_epoch(&self, namespace: &str, state: &CallState) -> u64 {
         let cache = self.cache();
         match state.shard {
             _ if state.maybe_applied.is_empty() || state.eventual => 0,
-            // Shards have different epochs. A wrong guess is rejected with the right one.
-            Some(region) => {
-                cache.epoch_of(namespace, region).unwrap_or_else(|| cache.seen_epoch(namespace))
-            }
+            // An unknown child may be eventual in the epoch in which its parent is strong. No shard has the highest
+            // epoch, so the key's shard rejects that one and names itself.
+            Some(region) => cache
+                .epoch_of(namespace, region)
+                .filter(|_| state.is_shard_confirmed)
+                .unwrap_or(u64::MAX),
             None => cache.common_epoch(namespace),
         }
     }
@@ -365,6 +376,8 @@ struct CallState {
     only_epoch: u64,
     is_blind_retry: bool,
     shard: Option<u64>,
+    /// A rejection of this call has named `shard`.
+    is_shard_confirmed: bool,
     /// The endpoints at which an attempt may have been applied.
     maybe_applied: Vec<(usize, Arc<Node>)>,
     /// The namespace is known to be eventual in a region that the call may use.

@@ -297,7 +297,7 @@ impl Client {
                 &mut delete.seen_epoch
             }
             Op::CompareAndSwap(swap) => {
-                swap.seen_epoch = cache.seen_epoch_of_atomic(namespace, params.shard);
+                swap.seen_epoch = self.seen_epoch_of_atomic(namespace, params);
                 return;
             }
         };

@@ -63,7 +63,7 @@ impl Client {
             self.with_usable_id(Call { expects_prompt_response: true, ..call }, |call| {
                 let request_id = call.request_id.clone().unwrap_or_default();
                 self.run(call, move |node, deadline, params| {
-                    let seen_epoch = self.cache().seen_epoch_of_atomic(namespace, params.shard);
+                    let seen_epoch = self.seen_epoch_of_atomic(namespace, params);
                     // With an epoch of the strong period, an eventual namespace answers `MODE_CHANGED` instead.
                     let is_unguarded = params.is_blind_retry
                         && (seen_epoch == 0 || self.cache().mode(namespace) != Some(Mode::Strong));

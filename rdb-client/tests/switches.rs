@@ -299,5 +299,18 @@ async fn uncertain_write_is_retried_in_the_mode_and_epoch_of_its_own_shard() {
         Op::Put(put) => Some(put.only_epoch),
         _ => None,
     });
-    assert_eq!(Vec::from_iter(only_epochs), [0, 6, 4]);
+    assert_eq!(Vec::from_iter(only_epochs), [0, u64::MAX, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn uncertain_write_is_not_reapplied_in_an_unknown_eventual_child() {
+    let (net, client) = Net::with(&STORES, options(None));
+    let (mode, epoch, shard_start) = (Mode::Strong as i32, EVENTUAL.epoch, Some(Bytes::new()));
+    net.state().receipt =
+        Some(Receipt { region_id: 7, mode, epoch, shard_start, ..Receipt::default() });
+    client.get("n", "a", ReadOptions::default()).await.unwrap();
+    all_at(&net, EVENTUAL);
+    net.script("a", [Act::ApplyAndReportUnknown]);
+    put(&client).await.unwrap();
+    assert_applied_once(&net);
 }
