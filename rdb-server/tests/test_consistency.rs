@@ -28,6 +28,8 @@ mod deletion;
 mod eventual;
 #[path = "test_consistency/identity.rs"]
 mod identity;
+#[path = "test_consistency/journal.rs"]
+mod journal;
 #[path = "test_consistency/modes.rs"]
 mod modes;
 #[path = "test_consistency/partitions.rs"]

@@ -72,6 +72,7 @@ pub struct WriteBatch {
     buffer: Vec<u8>,
     /// By family. Boxed, because batches are passed by value.
     replaced_bytes: Option<Box<[u64; Family::ALL.len()]>>,
+    needs_watermark: bool,
 }
 
 impl WriteBatch {
@@ -151,6 +152,16 @@ impl WriteBatch {
         sums.map_or(0, |sums| sums[family.index()])
     }
 
+    /// Makes the sync of this batch include [`Engine::raise_watermark`](crate::Engine::raise_watermark), which doubles its
+    /// cost. For rare writes that must never be lost unnoticed, such as a vote.
+    pub fn require_watermark(&mut self) {
+        self.needs_watermark = true;
+    }
+
+    pub(crate) fn needs_watermark(&self) -> bool {
+        self.needs_watermark
+    }
+
     /// The number of operations.
     pub fn len(&self) -> usize {
         self.headers.len()
@@ -174,6 +185,7 @@ impl WriteBatch {
         } else {
             self.headers.append(&mut other.headers);
             self.buffer.append(&mut other.buffer);
+            self.needs_watermark |= std::mem::take(&mut other.needs_watermark);
             if let Some(sums) = other.replaced_bytes.take() {
                 for family in Family::ALL {
                     self.note_replaced(family, sums[family.index()]);

@@ -4,7 +4,8 @@
 //! pays for no handoff. Batches that arrive during a sync share the next one. The other thread
 //! writes them early if a submitter is waiting to read them.
 //!
-//! A third thread runs the engine's maintenance, so that it starts and ends with the writes.
+//! Two more threads run the engine's maintenance and raise its sync watermark, so that both start
+//! and end with the writes. A maintenance pass can take minutes.
 //!
 //! # Invariants
 //!
@@ -33,6 +34,9 @@ use crate::{
 
 /// The pause between two maintenance passes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The interval at which the sync watermark is raised.
+const WATERMARK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The minimum interval between syncs that no client waits for.
 const DEFERRED_SYNC_INTERVAL: Duration = Duration::from_millis(5);
@@ -131,8 +135,12 @@ pub(crate) fn start(
         spawn("committer", move || guarded(&shared, engine.as_ref(), &on_fatal))
     });
     let mut threads: Vec<_> = committers.collect();
-    let shared = shared.clone();
-    threads.push(spawn("maintenance", move || maintain(&shared, engine.as_ref())));
+    let mut start_periodic = |name, interval, step: Step| {
+        let (shared, engine) = (shared.clone(), engine.clone());
+        threads.push(spawn(name, move || repeat(&shared, engine.as_ref(), interval, step)));
+    };
+    start_periodic("maintenance", MAINTENANCE_INTERVAL, |engine, stop| engine.maintain(stop));
+    start_periodic("watermark", WATERMARK_INTERVAL, |engine, _| engine.raise_watermark());
     threads
 }
 
@@ -144,19 +152,22 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
     }
 }
 
-/// Calls [`Engine::maintain`] periodically until the queue closes.
-fn maintain(shared: &Shared, engine: &dyn Engine) {
+/// Background work on an engine. It ends early once its second argument returns true.
+type Step = fn(&dyn Engine, &dyn Fn() -> bool) -> Result<(), StorageError>;
+
+/// Calls `step` periodically until the queue closes.
+fn repeat(shared: &Shared, engine: &dyn Engine, interval: Duration, step: Step) {
     let is_closed = || shared.work_state.lock().queue.is_closed();
     loop {
         let mut work_state = shared.work_state.lock();
         let is_open = |state: &mut WorkState| !state.queue.is_closed();
-        shared.closing.wait_while_for(&mut work_state, is_open, MAINTENANCE_INTERVAL);
+        shared.closing.wait_while_for(&mut work_state, is_open, interval);
         drop(work_state);
         if is_closed() {
             return;
         }
         // The engine counts a failure as a background error, and the next write reports it.
-        let _ = engine.maintain(&is_closed);
+        let _ = step(engine, &is_closed);
     }
 }
 
@@ -230,6 +241,9 @@ fn run(shared: &Shared, engine: &dyn Engine, on_fatal: &OnFatal) {
             Task::End => {
                 // The other thread may be waiting for this one to finish.
                 shared.waiting.notify_all();
+                drop(work_state);
+                // A failure loses no write.
+                let _ = engine.raise_watermark();
                 return;
             }
         }

@@ -103,6 +103,15 @@ pub trait Engine: View + 'static {
     /// succeeds.
     fn sync(&self) -> Result<(), StorageError>;
 
+    /// Records outside the write-ahead log how much of it is synced, if the engine can. Opening then fails if any of that is
+    /// missing, instead of taking the loss for a torn write.
+    ///
+    /// # Errors
+    /// As [`Engine::sync`].
+    fn raise_watermark(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Takes a snapshot of the current state. The snapshot keeps the engine open.
     fn snapshot(&self) -> Arc<dyn View>;
 

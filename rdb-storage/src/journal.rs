@@ -9,6 +9,7 @@
 //! | `format` | records |
 //! | `files` | segment files |
 //! | `log`, `recovery` | writing and reading segments |
+//! | `watermark` | the synced position, stored outside the segments |
 //! | `rows`, `tables` | the log rows in memory, and reads that merge them with the base |
 //! | `packed_ids` | request ids that share a row of the base |
 //! | `writer` | the write path and its limits |
@@ -24,6 +25,7 @@
 //!   a batch's data and lose its log rows.
 //! - A segment is removed only if the *flushed* position has spilled all of its records.
 //! - Recovery replays log operations after `spilled`, and all others after `applied`.
+//! - A journal that ends below its watermark does not open.
 //! - Maintenance never waits long for the writer. A write can stall until maintenance has freed disk space.
 
 mod files;
@@ -38,6 +40,7 @@ mod tables;
 mod tests;
 #[cfg(test)]
 mod tests_on_rocks;
+mod watermark;
 mod writer;
 
 use std::{
@@ -224,11 +227,8 @@ impl JournalEngine {
 
     fn recover(&self, start: Position) -> Result<(), StorageError> {
         let (files, tables) = (&*self.files, &self.tables);
-        // After a kill, the end of the journal may be only in the page cache, and the base may flush what is replayed.
-        files.sync_names()?;
-        if let Some(last) = files.list()?.last() {
-            files.open(*last)?.sync()?;
-        }
+        // This comes first, because the base may flush what is replayed.
+        recovery::make_durable(files)?;
         tables.note_emptied(tables.find_emptied());
         let mut position = start;
         let segments = recovery::replay(files, start, &mut |number, batch| {
@@ -249,6 +249,7 @@ impl JournalEngine {
             Ok(())
         })?;
         let log = Log::open(Arc::clone(&self.files), self.options, &segments)?;
+        log.raise_watermark()?;
         *self.writer.lock() = Some(self.attach(log, position.spilled));
         Ok(())
     }
@@ -379,6 +380,10 @@ impl Engine for JournalEngine {
             Some(log) => log.sync(),
             None => self.tables.base.sync(),
         }
+    }
+
+    fn raise_watermark(&self) -> Result<(), StorageError> {
+        self.log.get().map_or(Ok(()), |log| log.raise_watermark())
     }
 
     fn start_journal(&self) -> Result<(), StorageError> {

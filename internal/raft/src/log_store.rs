@@ -346,6 +346,7 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         let mut batch = WriteBatch::new();
         let key = keys::state(self.shared.region, keys::VOTE);
         batch.put(Family::RaftState, key, wire::vote_to_wire(vote).encode_to_vec());
+        batch.require_watermark();
         self.write_synced(batch).await?;
         self.shared.contents.lock().vote = Some(*vote);
         Ok(())

@@ -67,6 +67,7 @@ pub fn begin_after(batch: &mut WriteBatch, region: RegionId, me: StoreId, last: 
 pub fn put_vote(batch: &mut WriteBatch, region: RegionId, me: StoreId, term: u64) {
     let vote = wire::vote_to_wire(&Vote::new(term, me.get().into()));
     batch.put(Family::RaftState, keys::state(region, keys::VOTE), vote.encode_to_vec());
+    batch.require_watermark();
 }
 
 /// Deletes a log. A store that may get another replica of the region must keep its vote.

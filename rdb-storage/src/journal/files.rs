@@ -4,7 +4,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read},
+    io::{self, Read, Write},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -20,15 +20,23 @@ use crate::StorageError;
 const SUFFIX: &str = ".journal";
 /// A segment that is still being allocated.
 const NEW_FILE: &str = "JOURNAL.new";
+/// Names the file of the [watermark](super::watermark) in place of a segment. Records are numbered from 1.
+pub(super) const WATERMARK: u64 = 0;
+const WATERMARK_FILE: &str = "SYNCED";
+/// The watermark can be written while a segment is allocated, so it has its own temporary file.
+const NEW_WATERMARK_FILE: &str = "SYNCED.new";
 
-/// The segments of one journal. Only `create`, `rename` and `write_at` return [`StorageError::NoSpace`].
+/// The segments of one journal. Only `create`, `replace`, `rename` and `write_at` return [`StorageError::NoSpace`].
 pub(crate) trait Files: Send + Sync {
     /// The segments, in ascending order.
     fn list(&self) -> Result<Vec<u64>, StorageError>;
+    fn exists(&self, segment: u64) -> Result<bool, StorageError>;
     fn read(&self, segment: u64) -> Result<Vec<u8>, StorageError>;
     fn open(&self, segment: u64) -> Result<Arc<dyn SegmentFile>, StorageError>;
     /// Atomically creates or replaces a segment with `bytes` allocated zeros.
     fn create(&self, segment: u64, bytes: usize) -> Result<(), StorageError>;
+    /// Like [`Files::create`], with these contents.
+    fn replace(&self, segment: u64, contents: &[u8]) -> Result<(), StorageError>;
     fn rename(&self, from: u64, to: u64) -> Result<(), StorageError>;
     fn remove(&self, segment: u64) -> Result<(), StorageError>;
     /// Makes earlier creations, renames and removals durable.
@@ -48,7 +56,29 @@ pub(crate) struct Directory(pub(crate) PathBuf);
 
 impl Directory {
     fn path(&self, segment: u64) -> PathBuf {
-        self.0.join(format!("{segment:020}{SUFFIX}"))
+        match segment {
+            WATERMARK => self.0.join(WATERMARK_FILE),
+            _ => self.0.join(format!("{segment:020}{SUFFIX}")),
+        }
+    }
+
+    /// Fills and syncs a temporary file, and renames it to `segment`.
+    fn install(
+        &self,
+        segment: u64,
+        fill: impl FnOnce(&mut File) -> io::Result<()>,
+    ) -> Result<(), StorageError> {
+        let new = self.0.join(if segment == WATERMARK { NEW_WATERMARK_FILE } else { NEW_FILE });
+        let installed = File::create(&new).and_then(|mut file| {
+            fill(&mut file)?;
+            file.sync_all()?;
+            fs::rename(&new, self.path(segment))
+        });
+        installed.map_err(|error| {
+            // A file that remains only takes space, until the next attempt replaces it.
+            let _ = fs::remove_file(&new);
+            StorageError::from_io("extending the journal", &new, &error)
+        })
     }
 }
 
@@ -57,15 +87,13 @@ fn fatal(doing: &'static str, path: &Path, error: &io::Error) -> StorageError {
     StorageError::Io { doing, detail: format!("{}: {error}", path.display()).into() }
 }
 
-fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
-    let mut file = File::create(path)?;
-    match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-        Ok(()) => {}
-        Err(Errno::NOSPC) => return Err(Errno::NOSPC.into()),
+fn allocate(file: &mut File, bytes: u64) -> io::Result<()> {
+    match fallocate(&*file, FallocateFlags::empty(), 0, bytes) {
+        Ok(()) => Ok(()),
+        Err(Errno::NOSPC) => Err(Errno::NOSPC.into()),
         // Some file systems cannot preallocate.
-        Err(_) => _ = io::copy(&mut io::repeat(0).take(bytes), &mut file)?,
+        Err(_) => io::copy(&mut io::repeat(0).take(bytes), file).map(drop),
     }
-    file.sync_all()
 }
 
 impl Files for Directory {
@@ -79,6 +107,11 @@ impl Files for Directory {
         }
         segments.sort_unstable();
         Ok(segments)
+    }
+
+    fn exists(&self, segment: u64) -> Result<bool, StorageError> {
+        let path = self.path(segment);
+        path.try_exists().map_err(|error| fatal("reading the journal", &path, &error))
     }
 
     fn read(&self, segment: u64) -> Result<Vec<u8>, StorageError> {
@@ -95,14 +128,11 @@ impl Files for Directory {
     }
 
     fn create(&self, segment: u64, bytes: usize) -> Result<(), StorageError> {
-        let new = self.0.join(NEW_FILE);
-        let created =
-            allocate(&new, bytes as u64).and_then(|()| fs::rename(&new, self.path(segment)));
-        created.map_err(|error| {
-            // A file that remains only takes space, until the next attempt replaces it.
-            let _ = fs::remove_file(&new);
-            StorageError::from_io("extending the journal", &new, &error)
-        })
+        self.install(segment, |file| allocate(file, bytes as u64))
+    }
+
+    fn replace(&self, segment: u64, contents: &[u8]) -> Result<(), StorageError> {
+        self.install(segment, |file| file.write_all(contents))
     }
 
     fn rename(&self, from: u64, to: u64) -> Result<(), StorageError> {

@@ -122,6 +122,8 @@ pub(super) struct Record {
     pub(super) header: Header,
     /// Space for the header, the payload and the padding.
     pub(super) bytes: Vec<u8>,
+    /// See [`WriteBatch::require_watermark`].
+    pub(super) needs_watermark: bool,
 }
 
 impl Record {
@@ -162,7 +164,7 @@ impl Record {
             ..Header::bare(Kind::Batch, 0, 0)
         };
         bytes.resize(header.record_bytes(), 0);
-        Some(Record { header, bytes })
+        Some(Record { header, bytes, needs_watermark: batch.needs_watermark() })
     }
 }
 

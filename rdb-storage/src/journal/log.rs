@@ -18,6 +18,7 @@ use super::{
     files::{Files, SegmentFile},
     format::{HEADER_BYTES, Header, Kind, Location, Record},
     recovery::Recovered,
+    watermark::Watermark,
 };
 use crate::StorageError;
 
@@ -44,6 +45,8 @@ struct State {
     next: u64,
     /// `synced < next`.
     synced: u64,
+    /// Whether the next sync must raise the watermark.
+    needs_watermark: bool,
     failure: Option<StorageError>,
 }
 
@@ -71,6 +74,8 @@ pub(super) struct Log {
     state: Mutex<State>,
     /// Serializes syncs, because the kernel reports a write error to only one of them. Locked before `state`.
     syncing: Mutex<()>,
+    /// Locked after `syncing`, and before `state`.
+    watermark: Mutex<Watermark>,
 }
 
 impl Log {
@@ -114,9 +119,11 @@ impl Log {
             capacity: 0,
             next: last.next,
             synced: last.next.saturating_sub(1),
+            needs_watermark: false,
             failure: None,
         };
-        Ok(Log { files, options, state: Mutex::new(state), syncing: Mutex::new(()) })
+        let (syncing, watermark) = Default::default();
+        Ok(Log { files, options, state: Mutex::new(state), syncing, watermark })
     }
 
     /// The number of the last record, or 0.
@@ -172,6 +179,7 @@ impl Log {
         }
         state.end.offset += record.bytes.len();
         state.next += 1;
+        state.needs_watermark |= record.needs_watermark;
         Ok(header.number)
     }
 
@@ -190,19 +198,34 @@ impl Log {
     /// Makes all appended records durable.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         let _syncing = self.syncing.lock();
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         state.check()?;
         let (file, last) = (Arc::clone(&state.file), state.next - 1);
         if last == state.synced {
             return Ok(());
         }
+        let needs_watermark = std::mem::take(&mut state.needs_watermark);
         drop(state);
         file.sync().map_err(|error| self.fail(error))?;
         let mut state = self.state.lock();
         state.synced = last;
         // Without the mark, corruption in the records just synced would pass for a torn tail. Nothing else depends on it.
         let _ = state.write_bare(Kind::End);
-        Ok(())
+        drop(state);
+        if needs_watermark { self.raise_watermark() } else { Ok(()) }
+    }
+
+    /// Raises the watermark to the last synced record.
+    pub(super) fn raise_watermark(&self) -> Result<(), StorageError> {
+        let mut watermark = self.watermark.lock();
+        let state = self.state.lock();
+        let synced = state.check().map(|()| state.synced)?;
+        drop(state);
+        match watermark.raise(&*self.files, synced, self.options.salt) {
+            // A store with a full disk must still vote, so that deletes can commit. The next call tries again.
+            Err(error) if error.is_no_space() => Ok(()),
+            raised => raised.map_err(|error| self.fail(error)),
+        }
     }
 
     /// Syncs for a flush of the base, which goes ahead whatever happens here. A failure is kept, and fails the next write.

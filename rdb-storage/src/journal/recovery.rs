@@ -1,15 +1,17 @@
-//! Reads a journal and distinguishes a torn tail from corruption. Changes no file.
+//! Reads a journal and distinguishes a torn tail from corruption. Changes the contents of no file.
 //!
 //! A power loss may keep any subset of the unsynced sectors, so valid records after an invalid one prove nothing by
 //! themselves. Every header names the last record that was durable when it was written. An invalid record is corrupt if a
-//! later header, a later segment or the base engine shows that it had been synced. Otherwise the journal ends there.
+//! later header, a later segment, the base engine or the [`watermark`] shows that it had been synced. Otherwise the journal
+//! ends there.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Position,
-    files::Files,
+    files::{Files, WATERMARK},
     format::{self, ALIGNMENT, HEADER_BYTES, Header, Kind, Location},
+    watermark,
 };
 use crate::{StorageError, WriteBatch};
 
@@ -27,12 +29,34 @@ pub(super) struct Recovered {
 /// Receives a batch and its record number.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(u64, &WriteBatch) -> Result<(), StorageError>;
 
+/// Makes the journal durable as it reads now.
+///
+/// After a kill, its end may be only in the page cache. After a failed sync, the kernel also takes those pages for clean, and
+/// another sync would succeed without writing them. The last segment is therefore written again.
+pub(super) fn make_durable(files: &dyn Files) -> Result<(), StorageError> {
+    if let Some(&last) = files.list()?.last() {
+        let contents = files.read(last)?;
+        match files.replace(last, &contents) {
+            // A store must start on a full disk.
+            Err(error) if error.is_no_space() => {
+                let file = files.open(last)?;
+                file.write_at(0, &contents)?;
+                file.sync()?;
+            }
+            replaced => replaced?,
+        }
+    }
+    files.sync_names()
+}
+
 /// Visits the batches after `position.spilled` in order. Returns the segments that are still needed, at least one.
 pub(super) fn replay(
     files: &dyn Files,
     position: Position,
     visit: Visit<'_>,
 ) -> Result<Vec<Recovered>, StorageError> {
+    // Read first, because the store may be running.
+    let synced = watermark::read(files, position.salt)?.max(position.applied);
     let (names, wanted) = (files.list()?, position.spilled.saturating_add(1));
     let Some(start) = names.iter().rposition(|first| *first <= wanted) else {
         let detail = format!("the journal segment with record {wanted} is missing");
@@ -41,7 +65,7 @@ pub(super) fn replay(
     let mut segments = Vec::new();
     for (index, &first) in names.iter().enumerate().skip(start) {
         let successor = names.get(index + 1).copied();
-        segments.push(replay_segment(files, first, successor, position, visit)?);
+        segments.push(replay_segment(files, first, successor, position, synced, visit)?);
     }
     Ok(segments)
 }
@@ -51,6 +75,7 @@ fn replay_segment(
     first: u64,
     successor: Option<u64>,
     position: Position,
+    synced: u64,
     visit: Visit<'_>,
 ) -> Result<Recovered, StorageError> {
     let bytes = files.read(first)?;
@@ -82,7 +107,7 @@ fn replay_segment(
     let is_sealed = header_at(end).is_some_and(|header| header.kind == Kind::Seal);
     let was_synced = || {
         let mut later = (end..bytes.len()).step_by(ALIGNMENT).filter_map(header_at);
-        next <= position.applied || later.any(|header| header.synced >= next)
+        next <= synced || later.any(|header| header.synced >= next)
     };
     let is_incomplete = match successor {
         Some(successor) => successor != next,
@@ -106,7 +131,7 @@ fn replay_segment(
 
 /// Checks the files of an engine that has no position. A crash during the switch leaves at most an empty first segment.
 pub(super) fn check_unstarted(files: &dyn Files) -> Result<(), StorageError> {
-    for segment in files.list()? {
+    for segment in files.list()?.into_iter().chain(files.exists(WATERMARK)?.then_some(WATERMARK)) {
         if segment != 1 || files.read(segment)?.iter().any(|byte| *byte != 0) {
             let detail = "the database is older than its journal";
             return Err(StorageError::corruption(files.describe(segment), detail));

@@ -4,7 +4,10 @@
 
 mod crash_point;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -12,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 pub use self::crash_point::{CrashPoint, Image, copy_of};
 use super::{
     Base, FlushHook, JournalEngine, JournalOptions, Position,
-    files::{Files, SegmentFile},
+    files::{Files, SegmentFile, WATERMARK},
     format::HEADER_BYTES,
     tables::LOGS,
 };
@@ -53,6 +56,8 @@ pub(super) enum Bug {
     FlushAheadOfJournal,
     /// The names of new segments are not synced.
     NamesNotSynced,
+    /// Recovery only syncs the last segment, and does not write it again.
+    TrustsPageCache,
 }
 
 #[derive(Clone)]
@@ -88,6 +93,8 @@ pub(super) struct State {
     pub(super) flushes_eagerly: bool,
     #[cfg(test)]
     pub(super) bug: Option<Bug>,
+    /// The inodes and offsets of bytes whose sync has failed. No later sync covers them, unless they are written again.
+    failed_bytes: BTreeSet<(usize, usize)>,
     last_append: Option<CrashPoint>,
     reused_segments: u64,
     spilled_rows: u64,
@@ -166,6 +173,19 @@ impl Disk {
         (state.steps_left, state.files_are_full, state.base_is_full) = (None, false, false);
     }
 
+    /// Ends the process with a failed sync. The unsynced bytes stay in the page cache, marked clean.
+    #[cfg(test)]
+    pub(super) fn fail_sync(&self) {
+        self.kill();
+        let state = &mut *self.state();
+        for (inode, Inode { current, durable }) in state.inodes.iter().enumerate() {
+            if current != durable {
+                let unsynced = (0..current.len()).filter(|at| current[*at] != durable[*at]);
+                state.failed_bytes.extend(unsynced.map(|at| (inode, at)));
+            }
+        }
+    }
+
     /// Keeps a random subset of the unsynced sectors, and a prefix of the unsynced changes of names.
     #[cfg(test)]
     pub(super) fn lose_power(&self, rng: &mut Rng) {
@@ -196,7 +216,11 @@ impl Disk {
 
 impl Files for Disk {
     fn list(&self) -> Result<Vec<u64>, StorageError> {
-        Ok(self.state().names.keys().copied().collect())
+        Ok(self.state().names.keys().copied().filter(|name| *name != WATERMARK).collect())
+    }
+
+    fn exists(&self, segment: u64) -> Result<bool, StorageError> {
+        Ok(self.state().names.contains_key(&segment))
     }
 
     fn read(&self, segment: u64) -> Result<Vec<u8>, StorageError> {
@@ -210,12 +234,23 @@ impl Files for Disk {
     }
 
     fn create(&self, segment: u64, bytes: usize) -> Result<(), StorageError> {
+        self.replace(segment, &vec![0; bytes])
+    }
+
+    fn replace(&self, segment: u64, contents: &[u8]) -> Result<(), StorageError> {
+        #[cfg(test)]
+        if self.state().bug == Some(Bug::TrustsPageCache)
+            && self.exists(segment)?
+            && self.read(segment)? == contents
+        {
+            return self.open(segment)?.sync();
+        }
         let mut state = self.step()?;
         if state.files_are_full {
             return Err(no_space());
         }
         let inode = state.inodes.len();
-        state.inodes.push(Inode::synced(vec![0; bytes]));
+        state.inodes.push(Inode::synced(contents.to_vec()));
         state.change_names().insert(segment, inode);
         Ok(())
     }
@@ -264,6 +299,8 @@ impl SegmentFile for OpenFile {
         }
         let current = Arc::make_mut(&mut state.inodes[self.inode].current);
         current[offset..][..bytes.len()].copy_from_slice(bytes);
+        let written = (self.inode, offset)..(self.inode, offset + bytes.len());
+        state.failed_bytes.retain(|byte| !written.contains(byte));
         Ok(())
     }
 
@@ -276,8 +313,12 @@ impl SegmentFile for OpenFile {
             Arc::make_mut(durable)[..end].copy_from_slice(&current[..end]);
             return Ok(());
         }
-        let Inode { current, durable } = &mut state.inodes[self.inode];
-        *durable = Arc::clone(current);
+        let State { inodes, failed_bytes, .. } = &mut *state;
+        let Inode { current, durable } = &mut inodes[self.inode];
+        let before = std::mem::replace(durable, Arc::clone(current));
+        for &(_, at) in failed_bytes.range((self.inode, 0)..(self.inode + 1, 0)) {
+            Arc::make_mut(durable)[at] = before[at];
+        }
         Ok(())
     }
 }

@@ -71,6 +71,7 @@ fn work(
             0 | 1 => engine.start_journal(),
             2 | 3 => engine.maintain(&|| false),
             4 => engine.reclaim(&|| false),
+            12 | 13 => engine.raise_watermark(),
             5..12 => engine.sync().map(|()| *allowed = vec![everything(&model)]),
             _ => {
                 let (batch, before) = (random_batch(rng), everything(&model));
@@ -116,6 +117,7 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     let mut allowed = vec![everything(&MemoryEngine::new())];
     for round in 0..8 {
         disk.state().steps_left = [Some(rng.below(8)), Some(rng.below(300)), None][rng.below(3)];
+        disk.state().files_are_full = rng.below(4) == 0;
         let outcome = match open(&disk) {
             Ok(engine) if allowed.contains(&everything(&engine)) => {
                 allowed = vec![everything(&engine)];
@@ -129,6 +131,7 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<(), String> {
                 return Err(format!("round {round}: {error}"));
             }
             _ if rng.below(3) == 0 => disk.kill(),
+            _ if rng.below(3) == 0 => disk.fail_sync(),
             _ => disk.lose_power(&mut rng),
         }
     }
@@ -150,6 +153,7 @@ fn planted_bugs_are_found() {
         Bug::EarlyTruncation,
         Bug::FlushAheadOfJournal,
         Bug::NamesNotSynced,
+        Bug::TrustsPageCache,
     ] {
         assert!((0..200).any(|seed| simulate(seed, Some(bug)).is_err()), "{bug:?}");
     }
@@ -207,6 +211,53 @@ fn a_flipped_bit_is_rejected_or_harmless() {
         }
     }
     assert!(rejected > 300, "{rejected}");
+}
+
+/// Zeros over the last records and their end mark once passed for a torn write.
+#[test]
+fn a_journal_that_ends_below_its_watermark_is_rejected() {
+    for occasion in ["timer", "vote", "shutdown", "start"] {
+        // In the first record, and in the last.
+        for kept in [0, 100] {
+            let disk = Disk::default();
+            let engine = Arc::new(started(&disk));
+            for number in 0..3 {
+                let (mut group, mut batch) = (WriteBatch::new(), WriteBatch::new());
+                group.put(Family::Data, [number], "");
+                batch.put(Family::RaftState, [number], "");
+                if occasion == "vote" {
+                    batch.require_watermark();
+                }
+                group.append(&mut batch);
+                engine.write(&group).and_then(|()| engine.sync()).unwrap();
+            }
+            match occasion {
+                "timer" => engine.raise_watermark().unwrap(),
+                "shutdown" => crate::Committer::start(engine, Box::new(|_| ())).shutdown(),
+                "start" => {
+                    disk.kill();
+                    open(&disk).unwrap();
+                }
+                _ => {}
+            }
+            disk.lose_power(&mut Rng::new(1));
+            disk.open(1).unwrap().write_at(kept, &[0; 512]).unwrap();
+            assert!(open(&disk).is_err_and(|error| error.is_corruption()), "{occasion}, {kept}");
+        }
+    }
+}
+
+#[test]
+fn a_watermark_survives_one_torn_slot_but_not_two() {
+    let disk = Disk::default();
+    let mut watermark = watermark::Watermark::default();
+    assert_eq!(watermark::read(&disk, 38).unwrap(), 0);
+    (1..=3).for_each(|number| watermark.raise(&disk, number, 38).unwrap());
+    for (expected, torn_at) in [(3, 4096), (2, 0)] {
+        assert_eq!(watermark::read(&disk, 38).unwrap(), expected);
+        disk.open(files::WATERMARK).unwrap().write_at(torn_at, &[9]).unwrap();
+    }
+    assert!(watermark::read(&disk, 38).unwrap_err().is_corruption());
 }
 
 /// Calls `run` 300 times, or for `FUZZ_SECONDS` under `make fuzz`.
@@ -301,7 +352,7 @@ fn maintenance_frees_segments_behind_a_stalled_write() {
     disk.flush_all(true).unwrap();
     engine.maintain(&|| false).unwrap();
     engine.reclaim(&|| false).unwrap();
-    assert_eq!(disk.state().names.len(), 1);
+    assert_eq!(disk.list().unwrap().len(), 1);
 }
 
 #[test]

@@ -223,6 +223,7 @@ impl Engine for ProcessEngine {
             0 => open.engine.reclaim(&|| false),
             1..5 => open.disk.flush(),
             5..13 => open.engine.maintain(&|| false),
+            13..25 => open.engine.raise_watermark(),
             _ => Ok(()),
         });
         Ok(())

@@ -17,7 +17,7 @@ pub struct CrashPoint {
 /// What a crash leaves of a disk that has a journal.
 #[derive(Clone)]
 pub struct Image {
-    /// The contents of each segment.
+    /// The contents of each segment, and at 0 those of the watermark.
     pub segments: BTreeMap<u64, Vec<u8>>,
     /// The last record that the base claims to hold.
     pub applied: u64,
