@@ -12,6 +12,8 @@
 //! - Committed entries are never truncated. A leader can contradict one only if a store has lost
 //!   acknowledged data, for example by restoring an old copy of its disk. openraft does not check
 //!   for this, so the log stops before the loss can spread.
+//! - Such a loss can also give a term two leaders, and two entries the same id. Only the leaders'
+//!   votes and the entries' contents show that.
 
 use crate::log_disk::{Stored, next_index};
 use crate::log_retention::EntrySizes;
@@ -38,8 +40,8 @@ pub(crate) struct LogContents {
     /// Counts truncations and purges, so that a concurrent disk read can detect them.
     truncations: u64,
     failed: Option<StorageError>,
-    /// The committed log id at the time when a leader contradicted a committed entry.
-    contradicted: Option<LogId>,
+    /// The commit index at the time when a leader contradicted this log.
+    contradicted: Option<u64>,
 }
 
 /// The split of a read between disk and memory.
@@ -86,9 +88,25 @@ impl LogContents {
         self.committed.filter(|_| std::mem::take(&mut self.commit_unwritten))
     }
 
-    /// The last committed entry, if a leader has contradicted the committed log.
-    pub(crate) fn contradicted(&self) -> Option<LogId> {
+    /// The commit index, if a leader has contradicted this log.
+    pub(crate) fn contradicted(&self) -> Option<u64> {
         self.contradicted
+    }
+
+    /// Records that a leader has another history.
+    pub(crate) fn contradict(&mut self) {
+        self.contradicted = Some(self.committed.map_or(0, |id| id.index));
+    }
+
+    /// Whether this replica has left the term of a leader.
+    pub(crate) fn is_stale(&self, term: u64) -> bool {
+        self.vote.is_some_and(|vote| vote.leader_id.term > term)
+    }
+
+    /// Whether this replica has followed or been another leader of the same term.
+    pub(crate) fn has_other_leader(&self, term: u64, node: u64) -> bool {
+        let leader = self.vote.filter(|vote| vote.committed).map(|vote| vote.leader_id);
+        leader.is_some_and(|leader| leader.term == term && leader.voted_for != node)
     }
 
     /// Plans a read of the existing entries in `start..end`.
@@ -117,24 +135,14 @@ impl LogContents {
         self.tail.limit(now_bytes, limit_bytes);
     }
 
-    /// Checks log ids from the leader of `term` against the committed log, and returns whether they are consistent.
-    /// A leader holds every entry committed in earlier terms, and terms never decrease along a log.
-    pub(crate) fn agrees(&mut self, term: u64, ids: impl IntoIterator<Item = LogId>) -> bool {
-        let voted = self.vote.map_or(0, |vote| vote.leader_id.term);
-        let Some(committed) = self.committed.filter(|_| term >= voted) else {
-            return true; // nothing is committed, or the leader is stale
-        };
-        let conflicts = |id: LogId| {
+    /// Whether a log id from a current leader is inconsistent with the committed log. A leader holds every entry committed
+    /// in earlier terms, and terms never decrease along a log.
+    pub(crate) fn conflicts_with(&self, id: LogId) -> bool {
+        self.committed.is_some_and(|committed| {
             let is_later_term = id.leader_id.term > committed.leader_id.term;
-            let committed_here = (id.index == committed.index).then_some(committed);
-            id.index <= committed.index
-                && (is_later_term
-                    || committed_here.is_some_and(|committed_here| committed_here != id))
-        };
-        if ids.into_iter().any(conflicts) {
-            self.contradicted = Some(committed);
-        }
-        self.contradicted.is_none()
+            (id.index < committed.index && is_later_term)
+                || (id.index == committed.index && id != committed)
+        })
     }
 
     /// Returns the sequence number of a new write. Fails if an earlier write has failed.
@@ -172,7 +180,7 @@ impl LogContents {
         if let Some(committed) = self.committed
             && next_index(last) <= committed.index
         {
-            self.contradicted = Some(committed);
+            self.contradict();
             return Err(io::Error::other(format!(
                 "cannot remove entry {}: the log is committed here up to entry {}",
                 next_index(last),

@@ -114,13 +114,45 @@ impl RaftLogStore {
         last.map_or(0, |last| last.index)
     }
 
-    /// Checks a leader's append against the committed log before it is accepted. See [`RaftLogStore::contradicted`].
+    /// Checks a leader's append against this log before it is accepted. See [`RaftLogStore::contradicted`].
     pub fn agrees(&self, append: &raft::AppendRequest) -> bool {
-        let term = append.vote.as_ref().map_or(0, |vote| vote.term);
-        let entries = append.entries.iter().filter_map(|entry| entry.log_id.as_ref());
-        let ids = append.prev.iter().chain(entries);
-        let ids = ids.map(|id| log_id(id.term, id.index));
-        self.shared.contents.lock().agrees(term, ids)
+        let leader = append.vote.unwrap_or_default();
+        let id_of = |id: Option<raft::LogId>| id.map(|id| log_id(id.term, id.index));
+        let entries = append.entries.iter().filter_map(|it| Some((id_of(it.log_id)?, it)));
+        let contents = self.shared.contents.lock();
+        if !leader.committed || contents.is_stale(leader.term) {
+            return true; // it will be rejected
+        }
+        let mut ids = id_of(append.prev).into_iter().chain(entries.clone().map(|(id, _)| id));
+        let conflicts = contents.contradicted().is_some()
+            || contents.has_other_leader(leader.term, leader.node)
+            || ids.any(|id| contents.conflicts_with(id));
+        let end = log_disk::next_index(contents.last);
+        drop(contents);
+        let resent = entries.take_while(|(id, _)| id.index < end);
+        let prev = id_of(append.prev).zip(append.prev_checksum);
+        let mut checksums = resent.map(|(id, entry)| (id, wire::checksum(entry))).chain(prev);
+        let differs = |(id, theirs)| self.checksum(id).is_some_and(|ours| ours != theirs);
+        if conflicts || checksums.any(differs) {
+            self.shared.contents.lock().contradict();
+            return false;
+        }
+        true
+    }
+
+    /// The checksum of the entry with this id, if the log holds it and can read it.
+    pub fn checksum(&self, id: LogId) -> Option<u64> {
+        let Shared { engine, region, contents, .. } = &*self.shared;
+        let (start, end) = (id.index, id.index.checked_add(1)?);
+        let ReadPlan { on_disk, in_memory, .. } = contents.lock().plan_read(start, end, 0);
+        let entries = match on_disk.is_empty() {
+            true => in_memory,
+            false => {
+                log_disk::read(&**engine, *region, start, end, &mut ReadBudget::new(0)).ok()?
+            }
+        };
+        let entry = entries.first().filter(|entry| entry.log_id == id)?;
+        Some(wire::checksum(&wire::entry_to_wire(entry)))
     }
 
     /// Returns an error message if a leader has contradicted a committed entry. The replica and that leader then have
@@ -133,7 +165,7 @@ impl RaftLogStore {
              copy of its data directory. This store is stopping without changing its data. Keep \
              all data directories as they are: this one holds acknowledged writes that the leader \
              does not have",
-            self.shared.region, committed.index
+            self.shared.region, committed
         ))
     }
 

@@ -18,7 +18,9 @@ mod snapshot_sender;
 use crate::settings::ElectionTimers;
 use crate::sleep::Sleep;
 use crate::transport::{Lane, SharedTransport, TransportError};
-use crate::{RaftSettings, Snapshot, SnapshotData, TypeConfig, Vote, WireError, runtime, wire};
+use crate::{
+    RaftLogStore, RaftSettings, Snapshot, SnapshotData, TypeConfig, Vote, WireError, runtime, wire,
+};
 use append_stream::{AppendStream, Timeouts};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -33,8 +35,9 @@ use openraft::raft::{
 };
 use parking_lot::Mutex;
 use piggyback::Piggyback;
-use rdb_proto::raft::{peer_request, peer_response};
+use rdb_proto::raft::{AppendRequest, peer_request, peer_response};
 use rdb_types::{RegionId, StoreId};
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
@@ -147,6 +150,7 @@ impl NetworkSettings {
 #[derive(Clone)]
 pub struct RegionNetwork {
     outbound: Arc<Outbound>,
+    log: Option<RaftLogStore>,
 }
 
 /// The state that all of a replica's senders share.
@@ -173,7 +177,12 @@ impl RegionNetwork {
     ) -> RegionNetwork {
         let sleep = Arc::new(Sleep::new(settings.election));
         let outbound = Outbound { region, transport, quorum, settings, on_corruption, sleep };
-        RegionNetwork { outbound: Arc::new(outbound) }
+        RegionNetwork { outbound: Arc::new(outbound), log: None }
+    }
+
+    /// Makes the first append of each stream carry the checksum of the entry before it. Later appends continue from there.
+    pub(crate) fn with_checksums_of(self, log: RaftLogStore) -> RegionNetwork {
+        RegionNetwork { log: Some(log), ..self }
     }
 
     /// The sleep state of the replica.
@@ -188,12 +197,13 @@ impl RegionNetwork {
         heartbeat: &AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<StreamAppendResult<TypeConfig>, RpcError>> {
-        self.outbound.append(to, Lane::Control, heartbeat, timeout)
+        self.outbound.append(to, Lane::Control, heartbeat, None, timeout)
     }
 
     fn client(&self, target: u64, heartbeats: Option<Heartbeats>) -> PeerClient {
         PeerClient {
             outbound: self.outbound.clone(),
+            log: self.log.clone(),
             target,
             heartbeats: heartbeats.map(Mutex::new),
         }
@@ -215,6 +225,7 @@ impl RaftNetworkFactory<TypeConfig> for RegionNetwork {
 /// Sends to one other replica.
 pub struct PeerClient {
     outbound: Arc<Outbound>,
+    log: Option<RaftLogStore>,
     target: u64,
     /// Set if this client sends heartbeats. The mutex only makes the client `Sync`.
     heartbeats: Option<Mutex<Heartbeats>>,
@@ -262,10 +273,12 @@ impl Outbound {
         to: StoreId,
         lane: Lane,
         request: &AppendEntriesRequest<TypeConfig>,
+        prev_checksum: Option<u64>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<StreamAppendResult<TypeConfig>, RpcError>> {
         let (prev, last) = (request.prev_log_id, wire::last_of(request));
-        let message = wire::append_to_wire(request, &self.quorum);
+        let message =
+            AppendRequest { prev_checksum, ..wire::append_to_wire(request, &self.quorum) };
         let response = self.call(to, lane, peer_request::Body::Append(message), timeout);
         let decode = move |response| match response {
             Ok(peer_response::Body::Append(reply)) => {
@@ -290,7 +303,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let to = self.store()?;
         let last = wire::last_of(&request);
         let timeout = self.outbound.settings.append_timeout;
-        Ok(match self.outbound.append(to, Lane::Append, &request, timeout).await? {
+        Ok(match self.outbound.append(to, Lane::Append, &request, None, timeout).await? {
             Ok(matching) if matching == last => AppendEntriesResponse::Success,
             Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
             Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
@@ -323,7 +336,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let (timeout, window) =
                 (outbound.settings.append_timeout, outbound.settings.append_window);
             let window_timeout = timeout * window as u32;
-            let send = move |request| outbound.append(to, Lane::Append, &request, window_timeout);
+            let log = Cell::new(self.log.as_ref());
+            let send = move |request: AppendEntriesRequest<TypeConfig>| {
+                let checksum = log.take().and_then(|log| log.checksum(request.prev_log_id?));
+                outbound.append(to, Lane::Append, &request, checksum, window_timeout)
+            };
             AppendStream::new(Piggyback::new(input), window, Some(Timeouts::new(to, timeout)), send)
                 .boxed()
         });

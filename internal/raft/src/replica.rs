@@ -72,6 +72,7 @@ impl<M: StateMachine> Replica<M> {
         let config = raft_config(&format!("region {region}"), settings)
             .map_err(|error| Error::new(Reason::InvalidArgument, error.to_string()))?;
         let sleep = network.sleep().clone();
+        let network = network.with_checksums_of(log.clone());
         let raft = RaftOf::new(me.get().into(), config, network, log, Adapter(machine))
             .await
             .map_err(cannot(region, "start"))?;

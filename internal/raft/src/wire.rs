@@ -165,6 +165,14 @@ pub fn entry_to_wire(entry: &Entry) -> raft::Entry {
     raft::Entry { log_id: Some(log_id_to_wire(&entry.log_id)), payload }
 }
 
+/// The checksum of an entry's command. Members are left out, because each founder writes the first entry by itself.
+pub(crate) fn checksum(entry: &raft::Entry) -> u64 {
+    match &entry.payload {
+        Some(Payload::Command(command)) => xxhash_rust::xxh3::xxh3_64(command),
+        Some(Payload::Membership(_)) | None => 0,
+    }
+}
+
 /// Decodes an entry.
 ///
 /// # Errors
@@ -191,6 +199,7 @@ pub(crate) fn append_to_wire(
         committed: request.leader_commit.as_ref().map(log_id_to_wire),
         quorum_age_ms: view.quorum_age_ms(),
         accepting_data: view.accepting_data(),
+        prev_checksum: None,
     }
 }
 

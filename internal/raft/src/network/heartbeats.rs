@@ -66,7 +66,7 @@ impl Heartbeats {
         let own_number = self.latest;
         let quorum_age = Duration::from_millis(outbound.quorum.quorum_age_ms());
         if !is_silent(timers, quorum_age.min(now - self.elected_at)) {
-            let response = outbound.append(to, Lane::Control, heartbeat, timeout);
+            let response = outbound.append(to, Lane::Control, heartbeat, None, timeout);
             let response = response.map(move |response| (own_number, now, response));
             self.in_flight.push(response.boxed());
         }

@@ -480,13 +480,41 @@ async fn a_leader_whose_log_contradicts_what_is_committed_is_noticed() {
         let sent = Some(wire::log_id_to_wire(&log_id(term, index)));
         let vote = Some(wire::vote_to_wire(&Vote::new_committed(leader, 3)));
         let as_prev = rdb_proto::raft::AppendRequest { vote, prev: sent, ..Default::default() };
-        let entry = rdb_proto::raft::Entry { log_id: sent, ..Default::default() };
+        let entry = wire::entry_to_wire(&entry(term, index));
         let as_entry =
             rdb_proto::raft::AppendRequest { vote, entries: vec![entry], ..Default::default() };
         assert_eq!(bench.log.contradicted(), None);
         assert_eq!(bench.log.agrees(&as_prev), agrees, "{what}");
         assert_eq!(bench.log.contradicted().is_none(), agrees, "{what}");
         assert_eq!(bench.log.agrees(&as_entry), agrees, "{what}");
+    }
+}
+
+/// A store that lost its vote elected a second leader of one term. The two logs had the same ids, so nothing stopped.
+#[tokio::test]
+async fn a_second_history_with_the_same_log_ids_is_noticed() {
+    use rdb_proto::raft::{AppendRequest, entry::Payload};
+    let from = |term, node| AppendRequest {
+        vote: Some(wire::vote_to_wire(&Vote::new_committed(term, node))),
+        prev: Some(wire::log_id_to_wire(&log_id(2, 3))),
+        ..Default::default()
+    };
+    for (evidence, is_cached) in (0..3).flat_map(|it| [(it, true), (it, false)]) {
+        let mut bench = Bench::new();
+        bench.save_vote(Vote::new_committed(2, 1)).await;
+        drop(bench.append(2, 0..6).await);
+        bench.run_disk();
+        let log = if is_cached { bench.log } else { Bench::over(bench.engine).log };
+        let (prev_checksum, entries) =
+            (log.checksum(log_id(2, 3)), vec![wire::entry_to_wire(&entry(2, 4))]);
+        let mut append = AppendRequest { prev_checksum, entries, ..from(3, 2) };
+        assert!(log.agrees(&append) && log.agrees(&from(2, 1)));
+        match evidence {
+            0 => append = from(2, 2),
+            1 => append.prev_checksum = prev_checksum.map(|checksum| !checksum),
+            _ => append.entries[0].payload = Some(Payload::Command("another".into())),
+        }
+        assert!(!log.agrees(&append) && log.contradicted().is_some(), "{append:?}");
     }
 }
 
