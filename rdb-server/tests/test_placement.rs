@@ -12,6 +12,8 @@ mod backups;
 mod forwarding;
 #[path = "test_placement/growth.rs"]
 mod growth;
+#[path = "test_placement/left_out.rs"]
+mod left_out;
 #[path = "test_placement/moves.rs"]
 mod moves;
 #[path = "test_placement/recovery.rs"]

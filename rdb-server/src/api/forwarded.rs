@@ -12,7 +12,7 @@ pub(super) use cursors::Cursors;
 
 use super::backup::READER_TIMEOUT;
 use super::{Api, MAX_TIMEOUT, RequestContext};
-use crate::region::{Read, Receipts, Region, is_about_replica, is_moved};
+use crate::region::{Read, Receipts, Region, Waits, is_about_replica, is_moved};
 use crate::router::{PageTimeout, Pages, ScanSpec};
 use bytes::Bytes;
 use cursors::Cursor;
@@ -51,18 +51,23 @@ impl Api {
             _ => return Err(unknown_request()),
         };
         let row = self.forwarded_row(&forward, deadline).await?;
+        let min_epoch = forward.min_epoch;
         let mut reply = match self.answer(from, &row, forward, deadline).await {
             Ok(cursor) => self.first_piece(from, cursor).await,
             Err(error) => ForwardReply { error: Some(error.to_wire()), ..ForwardReply::default() },
         };
-        if let Ok(region) = self.regions.serving(&row) {
-            reply.mode = region.mode(NamespaceId(row.id)).map_or(0, convert::mode_to_wire);
+        if let Ok(region) = self.regions.serving(&row)
+            && !region.is_outdated(&row, min_epoch)
+        {
+            if let Some((mode, epoch)) = region.mode_and_epoch(NamespaceId(row.id)) {
+                (reply.mode, reply.epoch) = (convert::mode_to_wire(mode), epoch.0);
+            }
             reply.leader = region.leader().map_or(0, |leader| leader.get().into());
         }
         Ok(peer_response::Body::Forward(reply))
     }
 
-    /// Finds the namespace, with the policies that its sender has seen, and with the sender's idea of a shard's end.
+    /// Finds the namespace, with the policies and switches that its sender has seen, and with the sender's idea of a shard's end.
     async fn forwarded_row(
         &self,
         forward: &Forward,
@@ -70,9 +75,9 @@ impl Api {
     ) -> Result<NamespaceRow, Error> {
         let id = NamespaceId(forward.namespace_id);
         let differs = |row: &NamespaceRow| row.encode_to_vec() != forward.row;
-        if self.namespaces.applied_index() < forward.metadata_index
-            && self.namespaces.tables().row(id).is_none_or(differs)
-        {
+        let is_behind = self.namespaces.applied_index() < forward.metadata_index
+            && self.namespaces.tables().row(id).is_none_or(differs);
+        if is_behind {
             // An eventual namespace serves without a quorum.
             let _ = self.namespaces.refresh(deadline.min(Instant::now() + METADATA_TIMEOUT)).await;
         }
@@ -87,9 +92,14 @@ impl Api {
             Some(row) if row.deleted => Err(rdb_region::meta::not_found(&row.name)),
             Some(row) => {
                 let mut row = row.clone();
-                if let Some(shard) = &mut row.shard {
-                    let sent = NamespaceRow::decode(&forward.row[..]).ok().and_then(|it| it.shard);
-                    shard.end = sent.unwrap_or_default().end;
+                if is_behind || row.shard.is_some() {
+                    let sent = NamespaceRow::decode(&forward.row[..]).unwrap_or_default();
+                    if let Some(shard) = &mut row.shard {
+                        shard.end = sent.shard.unwrap_or_default().end;
+                    }
+                    if sent.settled_attempt > row.settled_attempt {
+                        (row.mode, row.settled_attempt) = (sent.mode, sent.settled_attempt);
+                    }
                 }
                 Ok(row)
             }
@@ -111,6 +121,7 @@ impl Api {
             return Ok(Cursor::only(Replica { session, ..Replica::default() }));
         }
         let region = self.regions.serving(row)?;
+        region.await_known_epoch(row, forward.min_epoch, &Waits::until(deadline)).await?;
         // A replica that has yet to apply a switch to eventual would neither catch up nor check a retry.
         let follows_other = match request {
             Request::CatchUp(_) => true,

@@ -30,9 +30,12 @@ impl Region {
         self.peer.quorum().is_leader()
     }
 
-    /// Whether a namespace is strong here, or will be once it is installed.
+    /// Whether a namespace is strong here, or will be once this replica has installed it or caught up with its row.
     pub(crate) fn is_strong(&self, row: &NamespaceRow) -> bool {
-        self.mode(NamespaceId(row.id)).or(convert::mode(row.mode)) == Some(Mode::Strong)
+        let is_listed_strong = convert::mode(row.mode) == Some(Mode::Strong);
+        self.mode(NamespaceId(row.id)).map_or(is_listed_strong, |mode| {
+            mode == Mode::Strong || (is_listed_strong && self.is_outdated(row, 0))
+        })
     }
 
     /// Sends a request to the leader once, or passes it to `here` if this replica leads. An error has an outcome.

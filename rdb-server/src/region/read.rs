@@ -98,6 +98,7 @@ impl Region {
         options: &kv::ReadOptions,
         waits: &mut Waits,
     ) -> Result<(Route, ReadBarrier), Error> {
+        self.await_known_epoch(row, 0, waits).await.map_err(Error::without_outcome)?;
         wait_for_epoch(&self.peer, NamespaceId(row.id), options.seen_epoch, waits.epoch_deadline)
             .await;
         let resolved =
@@ -267,11 +268,11 @@ pub(crate) struct Waits {
     /// The barrier result of each region, filled on first use.
     barriers: BTreeMap<u64, Result<u64, Error>>,
     /// The deadline for this replica to learn of a mode change.
-    epoch_deadline: Instant,
+    pub(super) epoch_deadline: Instant,
     /// The deadline for catching up with sessions, set on first use.
     catch_up: Option<Instant>,
     /// The deadline for a seal to end.
-    hold_limit: Instant,
+    pub(super) hold_limit: Instant,
     deadline: Instant,
 }
 

@@ -75,6 +75,11 @@ impl Region {
         self.peer.namespace(namespace).map(|(mode, _)| mode)
     }
 
+    /// The mode and epoch of a namespace, if it is installed.
+    pub(crate) fn mode_and_epoch(&self, namespace: NamespaceId) -> Option<(Mode, Epoch)> {
+        self.peer.namespace(namespace)
+    }
+
     /// The last epoch of a namespace, if the region has dropped it.
     pub(crate) fn dropped_in(&self, namespace: NamespaceId) -> Option<Epoch> {
         self.peer.cell().with(|summary| summary.dropped.get(&namespace).copied())

@@ -160,6 +160,8 @@ impl Region {
         let (peer, namespace) = (self.peer.clone(), NamespaceId(row.id));
         let token = session::decode_in(peer.cluster(), &spec.session)?;
         let from = begin(&token, spec.from_revision, peer.home(), namespace)?;
+        let waits = super::Waits::until(deadline);
+        self.await_known_epoch(row, 0, &waits).await.map_err(Error::without_outcome)?;
         // Subscribe before reading the history, so that no change is missed.
         let history_changes = peer.cell().history().subscribe();
         let is_from_now = matches!(from, From::Now);

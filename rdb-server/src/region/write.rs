@@ -5,12 +5,12 @@
 //! Invariant: the operations of one call are applied in order. Each attempt submits them under one mode and epoch, so a
 //! switch that rejects one of them also rejects those after it.
 
-use super::pause::{Hold, hold, hold_limit, is_interrupted};
+use super::pause::{Hold, hold, is_interrupted};
 use super::route::{
     Route, await_route, capture_visibility, check_mode_and_epoch, not_installed, resolve_route,
     wait_for_epoch,
 };
-use super::{Region, is_moved};
+use super::{Region, Waits, is_moved};
 use crate::peer::strong::result_of;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
@@ -77,7 +77,8 @@ impl Region {
         let default_ttl_ms = row.policies.as_ref().map_or(0, |policies| policies.ttl_ms);
         let mut results_by_position: Vec<Option<Result<Written, Error>>> =
             ops.iter().map(|_| None).collect();
-        let limit = hold_limit(Instant::now(), deadline);
+        let waits = Waits::until(deadline);
+        let outdated = self.await_known_epoch(row, 0, &waits).await.err();
         let (mut pending, mut next_route) = (Pending::with_capacity(ops.len()), None);
         let mut checked_epochs = BTreeMap::new();
         for (position, (mut op, seen_epoch)) in ops.into_iter().enumerate() {
@@ -88,6 +89,9 @@ impl Region {
             }
             let rejection = match checked_epochs.entry(seen_epoch) {
                 Entry::Occupied(checked) => checked.into_mut(),
+                Entry::Vacant(unchecked) if outdated.is_some() => {
+                    unchecked.insert(outdated.clone())
+                }
                 Entry::Vacant(unchecked) => {
                     wait_for_epoch(&self.peer, id, seen_epoch, deadline).await;
                     let resolved = await_route(self.peer.clone(), row, seen_epoch, deadline).await;
@@ -116,7 +120,7 @@ impl Region {
             // A lagging replica must not accept the writes in an eventual period that the leader has already ended.
             let results = results_by_position.iter().flatten();
             let min_epoch = results.filter_map(|it| changed_to(it.as_ref())).max().unwrap_or(0);
-            match await_next_route(&route, row, &pending, min_epoch, limit).await {
+            match await_next_route(&route, row, &pending, min_epoch, waits.hold_limit).await {
                 Ok(route) => next_route = route,
                 Err(error) => {
                     for (position, _) in &pending {

@@ -89,8 +89,12 @@ impl Router {
         if row.region_id == 0 && !self.affinities.is_used() {
             return true;
         }
-        let region = self.regions.serving(row);
-        region.is_ok_and(|it| it.is_strong(row) || self.affinities.state(row).store == self.me)
+        let state = self.affinities.state(row);
+        self.regions.serving(row).is_ok_and(|it| {
+            // Only a forwarded request carries the epoch. The replica checks the row itself.
+            let is_outdated = state.epoch > 0 && it.is_outdated(row, state.epoch);
+            !is_outdated && (it.is_strong(row) || state.store == self.me)
+        })
     }
 
     /// Whether this store's replica must check that it has seen these writes before it accepts them.
@@ -102,12 +106,15 @@ impl Router {
         doubt_ms > 0 && ops.iter().any(|(op, _)| id_time_ms(op).is_some_and(|ms| ms <= doubt_ms))
     }
 
-    /// Whether a namespace is strong, by this store's replica, or else by the last reply or the metadata.
+    /// Whether a namespace is strong, by this store's replica if it is up to date, or else by the last reply or the metadata.
     pub(crate) fn is_strong(&self, row: &NamespaceRow) -> bool {
-        if let Some(region) = self.regions.of_namespace(row).as_deref().and_then(<[_]>::first) {
+        let state = self.affinities.state(row);
+        if let Some(region) = self.regions.of_namespace(row).as_deref().and_then(<[_]>::first)
+            && !region.is_outdated(row, state.epoch)
+        {
             return region.is_strong(row);
         }
-        let replied = self.affinities.state(row).mode.filter(|(mode, _)| *mode == row.mode);
+        let replied = state.mode.filter(|(attempt, _)| *attempt == row.settled_attempt);
         replied.map_or(row.mode() == kv::Mode::Strong, |(_, is_strong)| is_strong)
     }
 
@@ -347,6 +354,7 @@ impl Router {
             row: row.encode_to_vec().into(),
             metadata_index: self.namespaces.applied_index(),
             doubt_through_ms,
+            min_epoch: affinity.state.lock().epoch,
             request: Some(request),
         });
         let timeout = deadline.saturating_duration_since(Instant::now());
@@ -355,7 +363,12 @@ impl Router {
         let reply = answer::reply_of(response.await?)?;
         let is_strong = reply.mode() == kv::Mode::Strong;
         if reply.mode() != kv::Mode::Unspecified {
-            affinity.state.lock().mode = Some((row.mode, is_strong));
+            let state = &mut *affinity.state.lock();
+            // Release 0.3.0 reports no epoch.
+            if reply.epoch == 0 || reply.epoch >= state.epoch {
+                state.mode = Some((row.settled_attempt, is_strong));
+            }
+            state.epoch = state.epoch.max(reply.epoch);
         }
         if let Some(error) = reply.error {
             return Err(TransportError::Refused(Error::from_wire(error)));

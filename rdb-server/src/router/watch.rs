@@ -20,7 +20,7 @@ use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::Request;
 use rdb_region::history::ring::Keys;
 use rdb_runtime::error::Error;
-use rdb_types::Reason;
+use rdb_types::{NamespaceId, Reason};
 use shards::ShardedWatch;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
@@ -171,6 +171,29 @@ impl ShardWatch {
     }
 
     async fn next(&mut self) -> Result<WatchResponse, Error> {
+        loop {
+            let message = self.next_of_replica().await?;
+            // A replica that has missed a switch would report progress for ever. Opening a watch checks for that.
+            let Some(row) = message.events.is_empty().then(|| self.switched_row()).flatten() else {
+                return Ok(message);
+            };
+            let spec =
+                WatchSpec { session: message.session, from_revision: 0, ..self.spec.clone() };
+            self.spec = spec.clone();
+            let deadline = self.router.default_deadline();
+            *self = Box::pin(ShardWatch::open(self.router.clone(), row, spec, deadline)).await?;
+        }
+    }
+
+    /// The namespace's row, if a switch has ended since this watch was opened.
+    fn switched_row(&self) -> Option<NamespaceRow> {
+        let tables = self.router.namespaces.tables();
+        let row = tables.row(NamespaceId(self.row.id))?;
+        (row.settled_attempt > self.row.settled_attempt)
+            .then(|| NamespaceRow { shard: self.row.shard.clone(), ..row.clone() })
+    }
+
+    async fn next_of_replica(&mut self) -> Result<WatchResponse, Error> {
         loop {
             match &mut self.replica {
                 Replica::Local(local) => match local.next().await {

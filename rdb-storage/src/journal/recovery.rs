@@ -40,8 +40,11 @@ pub(super) fn make_durable(files: &dyn Files) -> Result<(), StorageError> {
             // A store must start on a full disk.
             Err(error) if error.is_no_space() => {
                 let file = files.open(last)?;
-                file.write_at(0, &contents)?;
-                file.sync()?;
+                match file.write_at(0, &contents) {
+                    Err(error) if !error.is_no_space() => return Err(error),
+                    // A copy-on-write file system needs space even for that.
+                    _ => file.sync()?,
+                }
             }
             replaced => replaced?,
         }

@@ -42,8 +42,10 @@ pub(super) struct Affinity {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct State {
     pub(super) store: StoreId,
-    /// The mode in the namespace's row at the last reply, and whether that reply was from a strong replica.
-    pub(super) mode: Option<(i32, bool)>,
+    /// The `settled_attempt` of the namespace's row at the last reply, and whether that reply was from a strong replica.
+    pub(super) mode: Option<(u64, bool)>,
+    /// The highest epoch in a reply.
+    pub(super) epoch: u64,
     /// The newest write that `store` may lack.
     pub(super) doubt_ms: u64,
     /// The newest write that any replica may have applied.
@@ -90,7 +92,7 @@ impl Affinity {
 impl State {
     fn new(store: StoreId, started_ms: u64) -> State {
         let (sent_ms, unanswered_ms) = (started_ms, started_ms);
-        State { store, mode: None, doubt_ms: 0, sent_ms, unanswered_ms, stored_ms: 0 }
+        State { store, mode: None, epoch: 0, doubt_ms: 0, sent_ms, unanswered_ms, stored_ms: 0 }
     }
 
     /// Changes the replica. With `is_complete`, the new one has everything that the old one has applied.
