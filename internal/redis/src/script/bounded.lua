@@ -7,6 +7,8 @@ local collectgarbage, string, table, unpack = collectgarbage, string, table, unp
 
 -- The most elements that fit in the memory limit. The length of a sparse table can be far greater.
 local MAX_LENGTH = 2 ^ 21
+-- Lua's libraries compute indexes in a C int. The sum or difference of two indexes up to this fits in one.
+local MAX_INDEX = 2 ^ 29
 -- Each call of gsub in progress takes 8 KiB of the thread's stack.
 local MAX_NESTED_GSUBS = 32
 local nested_gsubs = 0
@@ -68,8 +70,14 @@ local function position(value, limit)
   return value
 end
 
+-- The length is the default of several indexes, so it needs the same check. Lua's own function rejects other types.
+local function length(list)
+  return type(list) == "table" and #list or 0
+end
+
 function _G.unpack(list, first, last)
-  return unpack(list, first and position(first, 2 ^ 24), last and position(last, 2 ^ 24))
+  position(last or length(list), 2 ^ 24)
+  return unpack(list, position(first, 2 ^ 24), last)
 end
 
 local concat, insert, remove, sort = table.concat, table.insert, table.remove, table.sort
@@ -83,6 +91,8 @@ end
 function table.insert(list, ...)
   if select("#", ...) > 1 then
     before_shift(list, (...))
+  elseif length(list) > MAX_INDEX then
+    error("position out of range", 2)
   end
   return insert(list, ...)
 end
@@ -95,6 +105,9 @@ function table.remove(list, from)
 end
 
 function table.concat(...)
+  local list, _, first, last = ...
+  position(first, MAX_INDEX)
+  position(last or length(list), MAX_INDEX)
   check()
   return concat(...)
 end
@@ -104,6 +117,7 @@ local function less(a, b)
 end
 
 function table.sort(list, before)
+  position(length(list), MAX_INDEX)
   return sort(list, before and function(a, b) return before(a, b) end or less)
 end
 

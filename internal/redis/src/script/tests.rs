@@ -197,6 +197,43 @@ fn excessive_input_is_an_error() {
     }
 }
 
+/// The table of advisories in `docs/security.md` relies on this.
+#[test]
+fn loaders_environments_and_finalizers_are_out_of_reach() {
+    let names =
+        "load loadstring loadfile dofile require getfenv setfenv newproxy package io os debug";
+    for name in names.split(' ') {
+        assert!(eval(&format!("return {name}")).contains("nonexistent global"), "{name}");
+    }
+}
+
+/// CVE-2025-46817. Only explicit indexes were checked, and the length of a sparse table can be near the largest C int.
+#[test]
+fn a_default_index_is_checked_like_an_explicit_one() {
+    // Lua finds a length by doubling an index from the end of the array part, and then bisecting.
+    let (array, end) = ("1, ".repeat(30), 31_u32 << 26);
+    let doubled = (0..26).map(|shift| 31 << shift);
+    let bisected = std::iter::successors(Some(end / 2), |at| Some((at + end) / 2)).take(32);
+    let sparse = String::from_iter(doubled.chain(bisected).map(|at| format!("[{at}] = 1, ")));
+    let longest = format!("local t = {{{array}{sparse}}} assert(#t == {end} - 1, #t)");
+    for call in [
+        "unpack(t)",
+        "unpack(t, 0)",
+        "unpack(t, -2^24, nil)",
+        "unpack({}, -2^31, 1)",
+        "unpack({}, 0, 2^31 - 1)",
+        "unpack({}, 0/0, 1)",
+        "table.insert(t, 1)",
+        "table.sort(t, function() error('sorting') end)",
+        "table.concat(t)",
+        "table.concat({}, '', -2^31, 1)",
+    ] {
+        let reply = eval(&format!("{longest}; {call}"));
+        assert!(reply.contains("out of range"), "{call}: {reply}");
+    }
+    assert_eq!(eval("return select('#', unpack({1, 2, 3}, -1))"), "Ok(Integer(5))");
+}
+
 #[test]
 fn calls_with_as_many_arguments_as_lua_allows_do_not_panic() {
     let script = "local t, passed = {}, 0
