@@ -32,10 +32,11 @@ use crate::client_buffers::SMALL_BYTES;
 use bytes::Bytes;
 use link::Link;
 use mailbox::Frame;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rdb_raft::contacts::Contacts;
 use rdb_redis::changes::Message;
 use rdb_redis::pubsub::{Kind, encode};
+use rdb_runtime::tasks::in_place;
 use rdb_types::StoreId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -96,33 +97,46 @@ impl Hub {
         }
     }
 
+    /// Locks the state. A worker does not wait long for it, because its holder may be matching many patterns.
+    fn lock(&self) -> MutexGuard<'_, State> {
+        let state = self.state.try_lock_for(Duration::from_millis(2));
+        state.unwrap_or_else(|| in_place(true, || self.state.lock()))
+    }
+
+    /// Calls `publish`, which handles these messages, off the workers if they must be matched against many patterns.
+    pub(crate) fn matching<T>(&self, messages: &[Message], publish: impl FnOnce() -> T) -> T {
+        let is_costly =
+            self.lock().table.is_costly(messages.iter().map(|it| it.channel.len()).sum());
+        in_place(is_costly, publish)
+    }
+
     /// Counts a connection that gets its first subscription, or loses its last.
     pub(crate) fn count_subscriber(&self, change: i64) {
-        let subscribers = &mut self.state.lock().stats.subscribers;
+        let subscribers = &mut self.lock().stats.subscribers;
         *subscribers = subscribers.saturating_add_signed(change);
     }
 
     pub(crate) fn subscribe(&self, topic: &Topic, mailbox: &Arc<Mailbox>) {
-        let State { table, links, .. } = &mut *self.state.lock();
+        let State { table, links, .. } = &mut *self.lock();
         table.subscribe(topic, mailbox.id, mailbox.clone());
         links.values_mut().for_each(|link| link.mark_changed(topic));
     }
 
     pub(crate) fn unsubscribe(&self, topic: &Topic, mailbox: &Mailbox) {
-        let State { table, links, .. } = &mut *self.state.lock();
+        let State { table, links, .. } = &mut *self.lock();
         table.unsubscribe(topic, mailbox.id);
         links.values_mut().for_each(|link| link.mark_changed(topic));
     }
 
     /// Waits until the reachable stores know of the changes to the subscriptions so far.
     pub(crate) async fn announce(&self) {
-        let version = self.state.lock().table.version();
+        let version = self.lock().table.version();
         let is_pending = |store, link: &Link| {
             link.acknowledged_version < version
                 && (link.is_healthy(Instant::now()) || self.has_returned(store, link))
         };
         let _ = timeout(ANNOUNCE_TIMEOUT, self.wait_while(is_pending)).await; // the rest is waived below
-        for link in self.state.lock().links.values_mut() {
+        for link in self.lock().links.values_mut() {
             if link.acknowledged_version < version {
                 link.waived_version = link.waived_version.max(version);
             }
@@ -131,7 +145,7 @@ impl Hub {
 
     /// Delivers a message to this store's subscribers and queues it for the other stores. Returns the number of receivers.
     pub(crate) fn publish(&self, namespace: &str, message: &Message) -> u64 {
-        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        let (state, now) = (&mut *self.lock(), Instant::now());
         state.stats.published += 1;
         let (mut receivers, mut stores) = (0, Vec::new());
         for (_, subscribers) in state.table.matching(namespace, message) {
@@ -153,29 +167,29 @@ impl Hub {
 
     /// The number of receivers that a message would have.
     pub(crate) fn receivers(&self, namespace: &str, message: &Message) -> u64 {
-        let State { table, links, .. } = &*self.state.lock();
+        let State { table, links, .. } = &*self.lock();
         table.matching(namespace, message).map(|(_, it)| self.count(links, it)).sum()
     }
 
     pub(crate) fn subscribers(&self, topic: &Topic) -> u64 {
-        let State { table, links, .. } = &*self.state.lock();
+        let State { table, links, .. } = &*self.lock();
         table.get(topic).map_or(0, |subscribers| self.count(links, subscribers))
     }
 
     /// The channels or patterns that have subscribers on a reachable store.
     pub(crate) fn names(&self, namespace: &str, kind: Kind) -> Vec<Bytes> {
-        let State { table, links, .. } = &*self.state.lock();
+        let State { table, links, .. } = &*self.lock();
         let active = table.of_kind(namespace, kind).filter(|(_, it)| self.count(links, it) > 0);
         active.map(|(name, _)| name.clone()).collect()
     }
 
     /// The numbers of channels, patterns and shard channels that have subscribers on this store.
     pub(crate) fn local_topics(&self) -> [usize; 3] {
-        self.state.lock().table.local_topic_counts()
+        self.lock().table.local_topic_counts()
     }
 
     pub(crate) fn stats(&self) -> Stats {
-        self.state.lock().stats
+        self.lock().stats
     }
 
     fn count<S>(&self, links: &BTreeMap<StoreId, Link>, subscribers: &Subscribers<S>) -> u64 {
@@ -193,7 +207,7 @@ impl Hub {
     async fn wait_while(&self, is_pending: impl Fn(StoreId, &Link) -> bool) {
         loop {
             let progressed = self.progressed.notified();
-            if !self.state.lock().links.iter().any(|(store, link)| is_pending(*store, link)) {
+            if !self.lock().links.iter().any(|(store, link)| is_pending(*store, link)) {
                 return;
             }
             let _ = timeout(POLL_INTERVAL, progressed).await; // either way, check again

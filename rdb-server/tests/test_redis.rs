@@ -13,6 +13,8 @@ mod blocking;
 mod clients;
 #[path = "test_redis/combining.rs"]
 mod combining;
+#[path = "test_redis/costly.rs"]
+mod costly;
 #[path = "test_redis/differential.rs"]
 mod differential;
 #[path = "test_redis/jobs.rs"]

@@ -6,7 +6,13 @@ use bytes::Bytes;
 /// Matching takes time in proportion to this times the key's length.
 const MAX_PATTERN_BYTES: usize = 1024;
 
+/// Whether matching patterns of this total length against texts of this total length may take a millisecond.
+pub fn is_costly(pattern_bytes: usize, text_bytes: usize) -> bool {
+    pattern_bytes.saturating_mul(text_bytes) > 1 << 19
+}
+
 /// A pattern of bounded length.
+#[derive(Clone)]
 pub struct Glob(Bytes);
 
 impl Glob {
@@ -21,6 +27,11 @@ impl Glob {
     /// The literal prefix of every match.
     pub fn prefix(&self) -> Bytes {
         self.0.slice(..self.0.iter().take_while(|byte| !b"*?[\\".contains(byte)).count())
+    }
+
+    /// See [`is_costly`].
+    pub fn is_costly(&self, text_bytes: usize) -> bool {
+        is_costly(self.0.len(), text_bytes)
     }
 
     /// Whether the pattern matches all of `text`.

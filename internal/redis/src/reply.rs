@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 /// A value of at least this size is sent from its own buffer.
 const SHARED_BYTES: usize = 16 << 10;
+/// See [`Reply::are_large`].
+const MANY_ELEMENTS: usize = 4096;
 
 /// A reply, independent of the protocol version.
 #[derive(Clone, Debug, PartialEq)]
@@ -181,6 +183,24 @@ impl Reply {
         Reply::Map(
             fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect(),
         )
+    }
+
+    /// Whether these replies have so many elements that encoding them takes long. This check does not.
+    pub fn are_large(replies: &[Reply]) -> bool {
+        replies.iter().try_fold(MANY_ELEMENTS, Reply::count_down).is_none()
+    }
+
+    fn count_down(left: usize, reply: &Reply) -> Option<usize> {
+        let left = left.checked_sub(1)?;
+        match reply {
+            Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => {
+                items.iter().try_fold(left, Reply::count_down)
+            }
+            Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::NestedMap(pairs) => {
+                pairs.iter().flat_map(|(a, b)| [a, b]).try_fold(left, Reply::count_down)
+            }
+            _ => Some(left),
+        }
     }
 
     /// The approximate size in memory.

@@ -33,6 +33,13 @@ pub(crate) fn sha1_hex(bytes: &[u8]) -> String {
 }
 
 impl Scripts {
+    /// The digest of a script, if it is cached.
+    pub fn digest_of(&self, source: &[u8]) -> Option<String> {
+        let hash = xxh3_64(source);
+        let known = self.cache.lock().digests.get(&hash).cloned();
+        known.filter(|it| self.find(it.as_bytes()).is_some_and(|it| it == source))
+    }
+
     /// Caches a script, and returns its digest. A new script must pass `check`, which gets its digest and source.
     pub(crate) fn load(
         &self,
@@ -42,11 +49,7 @@ impl Scripts {
         if source.len() > MAX_SCRIPT_BYTES {
             return err(format_args!("a script may have {MAX_SCRIPT_BYTES} bytes"));
         }
-        let hash = xxh3_64(source);
-        let known = self.cache.lock().digests.get(&hash).cloned();
-        if let Some(digest) =
-            known.filter(|it| self.find(it.as_bytes()).is_some_and(|it| it == source))
-        {
+        if let Some(digest) = self.digest_of(source) {
             return Ok(digest);
         }
         let digest = sha1_hex(source);
@@ -55,7 +58,7 @@ impl Scripts {
         if !cache.sources.contains_key(&digest) {
             // A slice of the request would keep its whole buffer alive.
             cache.sources.insert(digest.clone(), Bytes::copy_from_slice(source));
-            cache.digests.insert(hash, digest.clone());
+            cache.digests.insert(xxh3_64(source), digest.clone());
             cache.order.push_back(digest.clone());
             cache.bytes += source.len() + ENTRY_BYTES;
         }

@@ -28,6 +28,7 @@ use rdb_raft::{
     StateMachine, StoredMembership,
 };
 use rdb_runtime::prefetch::{self, Readers, prefetch};
+use rdb_runtime::tasks::in_place;
 use rdb_storage::{Committer, Durability, Engine, StorageError, WriteBatch};
 use rdb_types::{GlobalKey, Mode, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
@@ -314,15 +315,18 @@ impl Decoded {
         dropped || self.switch_step().is_some()
     }
 
-    /// The keys that its single-key writes read. A restore mostly reads none.
-    fn keys(&self) -> impl Iterator<Item = GlobalKey> {
-        let ops = match self {
+    fn writes(&self) -> &[raft::WriteOp] {
+        match self {
             Decoded::Command(raft::Command { kind: Some(command::Kind::Writes(writes)) }) => {
                 &writes.ops[..]
             }
             _ => &[],
-        };
-        let ops = ops.iter().filter(|op| op.restore_id == 0);
+        }
+    }
+
+    /// The keys that its single-key writes read. A restore mostly reads none.
+    fn keys(&self) -> impl Iterator<Item = GlobalKey> {
+        let ops = self.writes().iter().filter(|op| op.restore_id == 0);
         ops.map(|op| GlobalKey::new(NamespaceId(op.namespace_id), &op.key))
     }
 
@@ -421,8 +425,9 @@ impl StateMachine for RegionMachine {
                                 kind: Some(command::Kind::SplitOff(_))
                             })
                         );
-                    let outcome =
-                        Self::apply_one(&mut applier, decoded).map_err(io::Error::other)?;
+                    let is_costly = crate::txn::is_costly(decoded.writes());
+                    let outcome = in_place(is_costly, || Self::apply_one(&mut applier, decoded));
+                    let outcome = outcome.map_err(io::Error::other)?;
                     if let (Some(before), Some(after)) = (&before, applier.tables())
                         && !Arc::ptr_eq(before, after)
                         && let Some(observer) = &self.meta_observer

@@ -31,6 +31,15 @@ pub const MAX_RESULT_BYTES: usize = 4 << 20;
 const MAX_WRITTEN_BYTES: usize = 16 << 20;
 /// Maximum bytes of keys and values that the compares and operations read.
 const MAX_READ_BYTES: usize = 64 << 20;
+/// Transactions of more than this size may have thousands of operations or rows, and are not applied on an async worker.
+pub const COSTLY_BYTES: usize = 128 << 10;
+
+/// Whether the transactions among these writes exceed [`COSTLY_BYTES`].
+pub fn is_costly(writes: &[rdb_proto::raft::WriteOp]) -> bool {
+    use rdb_proto::raft::write_op::Kind::{Collections, Txn};
+    let txns = writes.iter().filter(|op| matches!(op.kind(), Txn | Collections));
+    txns.map(prost::Message::encoded_len).sum::<usize>() > COSTLY_BYTES
+}
 
 /// New records by key. `None` deletes the key.
 pub type Writes = BTreeMap<Bytes, Option<Record>>;

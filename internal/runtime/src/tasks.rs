@@ -7,18 +7,26 @@
 //! With a fixed seed and [`Blocking::Inline`], tasks depend only on their input events. Many stores
 //! can then run reproducibly on one thread.
 //!
+//! Raft shares the runtime's workers with requests, so work whose cost a client chooses must leave
+//! them: through [`costly`], or through [`in_place`] where it cannot wait.
+//!
 //! Futures are boxed first. Some are kilobytes in size and would otherwise be copied at each call
 //! into the runtime, whose code would also be monomorphized for each of them.
 
+use crate::error::Error;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
+use rdb_types::Reason;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::{Instant, timeout_at};
 
 /// A source of random numbers.
 pub type Random = Xoshiro256PlusPlus;
@@ -194,6 +202,40 @@ pub async fn blocking<T: Send + 'static>(
     }
 }
 
+/// Runs a request's CPU-heavy work on the blocking pool. A process runs two for each core at a time, because some wait for
+/// the disk.
+///
+/// # Errors
+/// The work could not start by `start_by`, or panicked.
+pub async fn costly<T: Send + 'static>(
+    start_by: Instant,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    static THREADS: LazyLock<Semaphore> = LazyLock::new(|| {
+        Semaphore::new(2 * std::thread::available_parallelism().map_or(1, usize::from))
+    });
+    if current().is_some_and(|tasks| tasks.0.blocking == Blocking::Inline) {
+        return Ok(work());
+    }
+    let permit = timeout_at(start_by, THREADS.acquire()).await.map_err(|_| {
+        let text = "the request timed out behind other large requests; send fewer at a time";
+        Error::new(Reason::DeadlineExceeded, text)
+    })?;
+    // The work outlives a caller that gives up, and so must its permit.
+    let done = blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    done.await.map_err(|error| Error::new(Reason::Refused, format!("the request failed: {error}")))
+}
+
+/// Calls `work` on this thread. If it `is_costly`, another thread first takes over this worker's other tasks.
+pub fn in_place<T>(is_costly: bool, work: impl FnOnce() -> T) -> T {
+    let has_workers =
+        || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if is_costly && has_workers() { tokio::task::block_in_place(work) } else { work() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -220,6 +262,22 @@ mod tests {
         let tasks = Tasks::new(1, Blocking::Inline);
         tasks.spawn(pending::<()>());
         assert_eq!(tasks.count(), 0);
+    }
+
+    #[tokio::test]
+    async fn costly_work_is_bounded_even_if_its_callers_give_up() {
+        use futures::FutureExt;
+        let threads = 2 * std::thread::available_parallelism().unwrap().get();
+        let barrier = Arc::new(std::sync::Barrier::new(threads + 1));
+        let later = Instant::now() + std::time::Duration::from_secs(60);
+        for barrier in vec![barrier.clone(); threads] {
+            let call = tokio::task::unconstrained(costly(later, move || barrier.wait()));
+            assert!(call.now_or_never().is_none());
+        }
+        let late = costly(Instant::now(), || ()).await;
+        barrier.wait();
+        assert_eq!(late.unwrap_err().reason, Reason::DeadlineExceeded);
+        assert_eq!(costly(later, || 7).await, Ok(7));
     }
 
     #[tokio::test]

@@ -53,11 +53,12 @@ impl Api {
     ///
     /// The client's own store must call it, so that all of a connection's messages pass through the same queues.
     pub(crate) async fn send_published(&self, namespace: &str, messages: &[Message]) {
-        for message in messages {
-            self.hub().publish(namespace, message);
-        }
         if !messages.is_empty() {
-            self.hub().wait_for_capacity().await;
+            let hub = self.hub();
+            hub.matching(messages, || {
+                messages.iter().for_each(|it| _ = hub.publish(namespace, it))
+            });
+            hub.wait_for_capacity().await;
         }
     }
 }

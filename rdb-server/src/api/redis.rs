@@ -58,7 +58,7 @@ use rdb_proto::raft::{self, RunJobs, RunJobsReply, SyncWaiters, peer_request, pe
 use rdb_redis::reply::Reply;
 use rdb_redis::script_cache::Scripts;
 use rdb_redis::storage::Server;
-use rdb_redis::table;
+use rdb_redis::{script, table};
 use rdb_region::modes::data_regions;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
@@ -71,6 +71,8 @@ use tokio_util::sync::CancellationToken;
 
 /// The most scripts and large transactions that run concurrently, outside batches.
 const THREADS: usize = 8;
+/// A longer script is not compiled on a worker. Lua takes quadratic time for some expressions.
+pub(crate) const INLINE_SCRIPT_BYTES: usize = 4 << 10;
 
 /// The state of all jobs and blocked clients on a store.
 pub(super) struct Jobs {
@@ -112,6 +114,17 @@ pub(crate) struct Client {
     pub(crate) id: i64,
     pub(crate) server: Arc<dyn Server + Send + Sync>,
     pub(crate) reservation: Arc<Reservation>,
+}
+
+impl Client {
+    /// Compiles and caches a script, and returns its digest. Running an invalid one gives its error.
+    fn load_script(&self, source: &Bytes) -> Option<String> {
+        let scripts = self.server.scripts();
+        let load = || script::load(scripts, source).ok();
+        scripts
+            .digest_of(source)
+            .or_else(|| tasks::in_place(source.len() > INLINE_SCRIPT_BYTES, load))
+    }
 }
 
 /// The store, as a job without a connection sees it.

@@ -8,6 +8,7 @@ use rdb_raft::transport::{Lane, SharedTransport, TransportError};
 use rdb_redis::changes::Message;
 use rdb_redis::pubsub::Kind;
 use rdb_runtime::tasks;
+use rdb_runtime::tasks::in_place;
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,12 +35,12 @@ impl Hub {
             let others = others();
             for (store, sender) in senders.extract_if(.., |store, _| !others.contains(store)) {
                 sender.abort();
-                let state = &mut *self.state.lock();
+                let state = &mut *self.lock();
                 state.links.remove(&store);
                 state.table.clear_remote(store);
             }
             for store in others {
-                self.state.lock().links.entry(store).or_default();
+                self.lock().links.entry(store).or_default();
                 let send =
                     || tasks::spawn(self.clone().send(store, transport.clone(), incarnation));
                 senders.entry(store).or_insert_with(send);
@@ -69,7 +70,7 @@ impl Hub {
                 Ok(_) | Err(TransportError::Refused(_)) => Response::Rejected,
             };
             let dropped = self.with_link(store, |link| link.finish(response, Instant::now()));
-            self.state.lock().stats.dropped += dropped.unwrap_or(0);
+            self.lock().stats.dropped += dropped.unwrap_or(0);
             self.progressed.notify_waiters();
             if !matches!(response, Response::Acknowledged { .. }) {
                 self.back_off(store).await;
@@ -87,17 +88,17 @@ impl Hub {
     }
 
     fn with_link<T>(&self, store: StoreId, use_it: impl FnOnce(&mut Link) -> T) -> Option<T> {
-        self.state.lock().links.get_mut(&store).map(use_it)
+        self.lock().links.get_mut(&store).map(use_it)
     }
 
     fn next_request(&self, store: StoreId) -> Option<Relay> {
-        let State { table, links, .. } = &mut *self.state.lock();
+        let State { table, links, .. } = &mut *self.lock();
         links.get_mut(&store)?.next_request(table, Instant::now())
     }
 
     /// Applies another store's request.
     pub(crate) fn receive(&self, from: StoreId, request: Relay) -> RelayReply {
-        let state = &mut *self.state.lock();
+        let state = &mut *self.lock();
         let link = state.links.entry(from).or_insert_with(|| {
             self.link_added.notify_one();
             Link::default()
@@ -120,15 +121,18 @@ impl Hub {
             let topic = Topic { kind, namespace: count.namespace, name };
             state.table.set_remote(from, &topic, count.subscribers);
         }
-        for sent in request.messages {
-            let relay::Message { namespace, is_shard, channel, payload, known_version } = sent;
-            // A subscription that the publisher's store learned of afterwards is newer than the message.
-            let version = match known_version {
-                0 => u64::MAX,
-                known => known.max(waived_version),
-            };
-            self.deliver(state, &namespace, &Message { is_shard, channel, payload }, version);
-        }
+        let channel_bytes = request.messages.iter().map(|it| it.channel.len()).sum();
+        in_place(state.table.is_costly(channel_bytes), || {
+            for sent in request.messages {
+                let relay::Message { namespace, is_shard, channel, payload, known_version } = sent;
+                // A subscription that the publisher's store learned of afterwards is newer than the message.
+                let version = match known_version {
+                    0 => u64::MAX,
+                    known => known.max(waived_version),
+                };
+                self.deliver(state, &namespace, &Message { is_shard, channel, payload }, version);
+            }
+        });
         RelayReply { wants_reset: !has_copy }
     }
 }

@@ -48,11 +48,18 @@ pub(super) struct Table<S> {
     /// Starts at 1, and grows with each change to the local subscriptions.
     version: u64,
     local_topic_counts: [usize; 3],
+    /// The total length of the patterns.
+    pattern_bytes: usize,
 }
 
 impl<S> Default for Table<S> {
     fn default() -> Table<S> {
-        Table { topics: Default::default(), version: 1, local_topic_counts: [0; 3] }
+        Table {
+            topics: Default::default(),
+            version: 1,
+            local_topic_counts: [0; 3],
+            pattern_bytes: 0,
+        }
     }
 }
 
@@ -84,10 +91,13 @@ impl<S> Table<S> {
     }
 
     pub(super) fn clear_remote(&mut self, store: StoreId) {
-        for namespaces in &mut self.topics {
+        for (kind, namespaces) in KINDS.into_iter().zip(&mut self.topics) {
             namespaces.retain(|_, names| {
-                names.retain(|_, subscribers| {
+                names.retain(|name, subscribers| {
                     subscribers.remote.remove(&store);
+                    if kind == Kind::Pattern && subscribers.is_empty() {
+                        self.pattern_bytes -= name.len();
+                    }
                     !subscribers.is_empty()
                 });
                 !names.is_empty()
@@ -102,7 +112,12 @@ impl<S> Table<S> {
         let subscribers = names.entry(topic.name.clone()).or_insert_with(none);
         let count = &mut self.local_topic_counts[topic.kind as usize];
         *count -= usize::from(!subscribers.local.is_empty());
+        let pattern_bytes = |it: &Subscribers<S>| {
+            if topic.kind == Kind::Pattern && !it.is_empty() { topic.name.len() } else { 0 }
+        };
+        self.pattern_bytes -= pattern_bytes(subscribers);
         change(subscribers);
+        self.pattern_bytes += pattern_bytes(subscribers);
         *count += usize::from(!subscribers.local.is_empty());
         if subscribers.is_empty() {
             names.remove(&topic.name);
@@ -122,6 +137,11 @@ impl<S> Table<S> {
         kind: Kind,
     ) -> impl Iterator<Item = (&Bytes, &Subscribers<S>)> {
         self.topics[kind as usize].get(namespace).into_iter().flatten()
+    }
+
+    /// Whether matching channels of this total length may take long.
+    pub(super) fn is_costly(&self, channel_bytes: usize) -> bool {
+        rdb_redis::glob::is_costly(self.pattern_bytes, channel_bytes)
     }
 
     /// The subscribers of a message's channel, then those of each pattern that matches it.

@@ -1,5 +1,6 @@
 //! A range of a namespace at one moment, for reading several keys and evaluating read-only transactions.
 
+use super::ReadBudget;
 use super::scan::{Part, take_view};
 use super::write::check_reserved;
 use crate::peer::corruption::ReadKind;
@@ -27,6 +28,13 @@ pub(crate) struct Snapshot {
     view: Arc<dyn View>,
     /// In key order, and never empty.
     parts: Vec<Part>,
+    budget: ReadBudget,
+}
+
+impl AsRef<ReadBudget> for Snapshot {
+    fn as_ref(&self) -> &ReadBudget {
+        &self.budget
+    }
 }
 
 /// The state of a key on this replica, from which later changes can be detected.
@@ -36,13 +44,18 @@ impl Snapshot {
     /// Takes a snapshot of `parts`, which are in key order.
     pub(crate) fn take(namespace: NamespaceId, mut parts: Vec<Part>) -> Result<Snapshot, Error> {
         let view = take_view(parts.iter_mut())?;
-        Ok(Snapshot { namespace, view, parts })
+        Ok(Snapshot { namespace, view, parts, budget: ReadBudget::default() })
     }
 
     /// Takes one snapshot of several namespaces.
     pub(crate) fn take_all(mut all: Vec<(NamespaceId, Vec<Part>)>) -> Result<Vec<Snapshot>, Error> {
         let view = take_view(all.iter_mut().flat_map(|(_, parts)| parts))?;
-        let snapshot = |(namespace, parts)| Snapshot { namespace, view: view.clone(), parts };
+        let snapshot = |(namespace, parts)| Snapshot {
+            namespace,
+            view: view.clone(),
+            parts,
+            budget: ReadBudget::default(),
+        };
         Ok(all.into_iter().map(snapshot).collect())
     }
 
@@ -133,11 +146,16 @@ impl Snapshot {
     /// A live record, which may be the row of a collection.
     pub(crate) fn get_stored(&self, key: &[u8]) -> Result<Option<Record>, Error> {
         let (global, part) = self.part(key);
-        let stored = self.view.get(Family::Data, global.as_bytes());
-        match part.peer.corruption().check(ReadKind::Record, stored)? {
+        match self.read_row(part, &global)? {
             Some(stored) => part.decode_live(ReadKind::Record, stored),
             None => Ok(None),
         }
+    }
+
+    fn read_row(&self, part: &Part, key: &GlobalKey) -> Result<Option<Bytes>, Error> {
+        let stored = self.view.get(Family::Data, key.as_bytes());
+        let stored = part.peer.corruption().check(ReadKind::Record, stored)?;
+        self.budget.spend(stored.as_ref().map_or(0, Bytes::len)).map(|()| stored)
     }
 
     /// The live records of a range, including the rows of collections.
@@ -146,10 +164,18 @@ impl Snapshot {
     }
 
     fn scan_global(&self, range: &KeyRange, is_reverse: bool) -> Entries<'_, Error> {
-        let rows = self.view.scan(Family::Data, range, is_reverse);
+        if let Err(error) = self.budget.spend(0) {
+            return Box::new(std::iter::once(Err(error)));
+        }
+        // A caller that skips rows would skip the error too.
+        let rows = self
+            .view
+            .scan(Family::Data, range, is_reverse)
+            .take_while(|_| !self.budget.is_exceeded());
         Box::new(rows.filter_map(|row| {
             let entry = self.parts[0].peer.corruption().check(ReadKind::Scan, row).and_then(
                 |(key, value)| {
+                    self.budget.spend(key.len() + value.len())?;
                     let key =
                         GlobalKey::from_bytes(key).map_or_else(Bytes::new, |key| key.user_key());
                     Ok(self
@@ -180,8 +206,7 @@ impl Snapshot {
         let (revision, version) = if self.is_strong() {
             (part.revision, self.get(key)?.map_or(0, |record| record.timestamp.0))
         } else {
-            let stored = self.view.get(Family::Data, global.as_bytes());
-            let stored = part.peer.corruption().check(ReadKind::Record, stored)?;
+            let stored = self.read_row(part, &global)?;
             let record = stored.map(|stored| part.decode(ReadKind::Record, stored)).transpose()?;
             let tag = |it: Record| (it.change_tag() << 1) | u64::from(part.is_live(&it));
             (part.peer.eventual().state(self.namespace).last_timestamp.0, record.map_or(0, tag))
@@ -217,7 +242,8 @@ impl Snapshot {
                 {
                     return Ok(true);
                 }
-                Ok(batch) if batch.more => {}
+                // A batch examines many changes, and costs about as much as a large row.
+                Ok(batch) if batch.more => self.budget.spend(4 << 10)?,
                 Ok(_) => return Ok(false),
                 Err(_) => return Ok(true),
             }

@@ -6,7 +6,9 @@
 //! Invariant: in a strong namespace, a snapshot that is not stale holds every write that was acknowledged before it was requested.
 
 use super::{Router, ScanSpec};
-use crate::region::{Snapshot, Waits, local_atomics_hint, needs_strong_text};
+use crate::region::{
+    Snapshot, Waits, evaluate_within_budget, local_atomics_hint, needs_strong_text,
+};
 use rdb_proto::kv;
 use rdb_proto::raft::forward::Request;
 use rdb_runtime::error::{Error, Kind, Outcome};
@@ -110,6 +112,7 @@ impl Router {
             }
             error.outcome(Outcome::NotApplied)
         })?;
-        snapshot.evaluate(request)
+        let request = request.clone();
+        evaluate_within_budget(snapshot, deadline, move |it| it.evaluate(&request)).await?.1
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! # Invariants
 //!
-//! - No read waits for a file while it is a worker of a multi-threaded runtime.
+//! - No read waits for a file, and no scan runs long, while it is a worker of a multi-threaded runtime.
 //! - Results are copies, so a value never pins a cache block.
 //! - A snapshot keeps its database open and is released before the database closes.
 
@@ -33,6 +33,10 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// A step of a scan that skips more tombstones and old versions than this continues off the runtime, as after a cache miss.
 const MAX_SKIPPED_ON_RUNTIME: u64 = 4096;
+
+/// A scan also continues off the runtime after this many rows or bytes, even if they are cached.
+const MAX_ROWS_ON_RUNTIME: usize = 1024;
+const MAX_BYTES_ON_RUNTIME: usize = 4 << 20;
 
 /// A scan that skips this many tombstones in a row reports them for compaction.
 const TOMBSTONE_RUN: u64 = 32;
@@ -167,6 +171,7 @@ impl Database {
             last: None,
             ahead: VecDeque::new(),
             returned: 0,
+            cached_bytes: 0,
         })
     }
 }
@@ -205,6 +210,8 @@ struct RocksScan<'a> {
     last: Option<Bytes>,
     ahead: VecDeque<Row>,
     returned: usize,
+    /// The size of the values that were read in [`Phase::Cached`].
+    cached_bytes: usize,
 }
 
 impl<'a> RocksScan<'a> {
@@ -265,6 +272,10 @@ impl<'a> RocksScan<'a> {
                 }
             }
         }
+        if let Some((key, value)) = row.as_ref().filter(|_| self.phase == Phase::Cached) {
+            self.last = Some(key.clone());
+            self.cached_bytes += value.len();
+        }
         if skipped > 0 {
             self.report_tombstones(skipped, row.as_ref().map(|(key, _)| key));
         }
@@ -302,14 +313,16 @@ impl Iterator for RocksScan<'_> {
 
     fn next(&mut self) -> Option<Row> {
         self.returned += 1;
-        if matches!(self.phase, Phase::Cached | Phase::Direct)
+        let is_long =
+            self.returned > MAX_ROWS_ON_RUNTIME || self.cached_bytes > MAX_BYTES_ON_RUNTIME;
+        if (self.phase == Phase::Direct || (self.phase == Phase::Cached && !is_long))
             && let Some(row) = self.advance().transpose()
         {
-            self.last = row.as_ref().ok().map(|(key, _)| key.clone());
             return Some(row);
         }
-        if self.phase == Phase::Blocking && self.ahead.is_empty() {
-            self.database.blocking_reads.fetch_add(1, Ordering::Relaxed);
+        if self.phase != Phase::Done && self.ahead.is_empty() {
+            let has_missed = self.phase == Phase::Blocking;
+            self.database.blocking_reads.fetch_add(has_missed.into(), Ordering::Relaxed);
             block_in_place(|| self.read_ahead());
         }
         self.ahead.pop_front()

@@ -4,9 +4,9 @@
 
 use super::validate::check_key;
 use crate::api::operation::name_of;
-use crate::api::{Api, Operation, Principal, RequestContext};
+use crate::api::{Api, Operation, Principal, RequestContext, Snapshot};
 use crate::config::LARGEST_KEY;
-use crate::region::KeyMark;
+use crate::region::{KeyMark, evaluate_within_budget};
 use crate::router::give_up;
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
@@ -80,7 +80,10 @@ impl Api {
             snapshot = self.snapshot(context, namespace, true).await?;
             snapshot.require(Needs::Atomics)?;
         }
-        keys.iter().map(|key| snapshot.mark(key)).collect()
+        let (keys, deadline) =
+            (keys.to_vec(), context.deadline.unwrap_or_else(|| self.default_deadline()));
+        let mark = move |snapshot: &Snapshot| keys.iter().map(|key| snapshot.mark(key)).collect();
+        evaluate_within_budget(snapshot, deadline, mark).await?.1
     }
 
     pub(in crate::api) async fn serve_marks(

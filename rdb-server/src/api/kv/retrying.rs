@@ -20,8 +20,10 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_proto::kv::{self, batch_request::Op};
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
+use rdb_redis::glob::Glob;
 use rdb_region::meta::shards::name_in;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
 use rdb_types::{Expiry, Reason, Record, collection};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -396,12 +398,12 @@ impl Api {
         results.into_iter().map(|(_, result)| result).collect()
     }
 
-    /// Lists the keys of a scan that `keep` accepts, with their types. After each page, `reserve` gets their size so far.
+    /// Lists the keys of a scan that match `pattern`, with their types. After each page, `reserve` gets their size so far.
     pub(crate) async fn list_keys(
         &self,
         context: &RequestContext,
         request: kv::ScanRequest,
-        keep: impl Fn(&[u8]) -> bool,
+        pattern: Option<&Glob>,
         reserve: impl Fn(usize) -> Result<(), Error>,
     ) -> Result<Vec<(Bytes, collection::Kind)>, Error> {
         let request = kv::ScanRequest { keys_only: true, ..request };
@@ -419,7 +421,18 @@ impl Api {
         while let Some(page) =
             pages.try_next().during(Phase::Execution).await.map_err(|failed| failed.error)?
         {
-            for entry in page.entries.into_iter().filter(|entry| keep(&entry.key)) {
+            let mut entries = page.entries;
+            if let Some(pattern) = pattern.cloned() {
+                let is_costly = pattern.is_costly(entries.iter().map(|it| it.key.len()).sum());
+                let filter =
+                    move || entries.into_iter().filter(|it| pattern.matches(&it.key)).collect();
+                entries = if is_costly {
+                    tasks::costly(self.default_deadline(), filter).await?
+                } else {
+                    filter()
+                };
+            }
+            for entry in entries {
                 bytes += entry.key.len() + size_of::<Bytes>();
                 keys.push((
                     entry.key,

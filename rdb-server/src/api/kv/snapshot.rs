@@ -4,7 +4,7 @@ use super::retrying::{Backoff, Write};
 use super::validate::check_key;
 use crate::api::{Api, Channels, Operation, Principal, RequestContext};
 use crate::config::LARGEST_KEY;
-use crate::region::{self, KeyMark, is_moved};
+use crate::region::{self, KeyMark, ReadBudget, is_moved};
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -30,6 +30,14 @@ pub(crate) struct Snapshot {
     /// `None` if the namespace does not exist.
     records: Option<region::Snapshot>,
     group: Mutex<Option<Group>>,
+    /// Stands in for the budget of `records`.
+    absent_budget: ReadBudget,
+}
+
+impl AsRef<ReadBudget> for Snapshot {
+    fn as_ref(&self) -> &ReadBudget {
+        self.records.as_ref().map_or(&self.absent_budget, AsRef::as_ref)
+    }
 }
 
 /// The key group that the running job should stay in.
@@ -75,6 +83,7 @@ impl Api {
                 namespace: namespace.to_owned(),
                 records,
                 group: Mutex::default(),
+                absent_budget: ReadBudget::default(),
             })
         };
         let taken = taken.await;
@@ -105,6 +114,7 @@ impl Api {
             namespace: namespace.to_owned(),
             records,
             group: Mutex::default(),
+            absent_budget: ReadBudget::default(),
         })
     }
 }

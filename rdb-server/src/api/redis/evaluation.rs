@@ -3,7 +3,7 @@
 use super::executor::{Work, failed, moved};
 use super::job::{self, Setting, too_late};
 use super::limits::{JOB_TIME, MAX_JOB_BYTES, is_full, placement_for};
-use super::storage::to_abort;
+use super::storage::{JobBudget, to_abort};
 use super::{Done, Host, Reservation};
 use crate::api::Snapshot;
 use bytes::Bytes;
@@ -120,7 +120,10 @@ impl Evaluation {
         let setting = Setting {
             server: &self.host,
             snapshot: &self.snapshot,
-            budget: &TimeBudget { memory: &self.reservation, until },
+            budget: &TimeBudget {
+                memory: JobBudget(&self.reservation, self.snapshot.as_ref()),
+                until,
+            },
             deadline: work.deadline,
         };
         work.job.evaluate(setting, &mut self.changes).inspect_err(|_| self.changes.roll_back())
@@ -165,7 +168,7 @@ impl Evaluation {
 
 /// Stops a command that is slow for a batch when it next accounts for memory, and a script whose reply cannot travel.
 struct TimeBudget<'a> {
-    memory: &'a Reservation,
+    memory: JobBudget<'a>,
     until: Option<Instant>,
 }
 
@@ -182,7 +185,7 @@ impl Budget for TimeBudget<'_> {
     }
 
     fn demand(&self, bytes: usize) -> Abort {
-        Budget::demand(self.memory, bytes)
+        self.memory.demand(bytes)
     }
 
     fn check_reply(&self, bytes: usize) -> Result<(), Abort> {

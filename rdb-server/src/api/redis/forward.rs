@@ -20,7 +20,6 @@ use rdb_proto::raft::job::{Placement, Watched};
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, Arguments};
 use rdb_redis::command::{Command, Handler};
-use rdb_redis::script;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Atomics, Reason};
 use std::sync::Arc;
@@ -70,7 +69,7 @@ impl LeaderForm {
                 sources.push((at, client.server.scripts().find(&args[1])?));
             } else if command.is_script() {
                 arguments[0] = command.name.replace("eval", "evalsha").into();
-                arguments[1] = script::load(client.server.scripts(), &args[1]).ok()?.into();
+                arguments[1] = client.load_script(&args[1])?.into();
                 sources.push((at, args[1].clone()));
             }
             commands.push(Arguments { arguments });

@@ -14,12 +14,15 @@ use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_redis::storage::{Budget, Server};
 use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks::in_place;
 use rdb_types::Reason;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 /// Differs from every version. It stands for that of a write that is not committed yet.
 const UNCOMMITTED: u64 = u64::MAX;
+/// Longer replies from another store are not decoded on a worker.
+const INLINE_PACKED_BYTES: usize = 256 << 10;
 
 pub(crate) type Watched = BTreeMap<Bytes, Option<KeyMark>>;
 
@@ -169,8 +172,10 @@ impl Done {
 
     pub(super) fn into_wire(self) -> JobResult {
         let published = self.published.into_iter();
+        let pack =
+            |all: Vec<Reply>| in_place(Reply::are_large(&all), || packed::pack(&Reply::Array(all)));
         JobResult {
-            replies: self.replies.map(|it| packed::pack(&Reply::Array(it))).unwrap_or_default(),
+            replies: self.replies.map(pack).unwrap_or_default(),
             has_written: self.has_written,
             needs: self.needs as u32,
             crosses_groups: self.crosses_groups,
@@ -186,7 +191,8 @@ impl Done {
     }
 
     pub(super) fn from_wire(result: JobResult) -> Result<Done, Error> {
-        let replies = match packed::unpack(result.replies.clone()) {
+        let is_large = result.replies.len() > INLINE_PACKED_BYTES;
+        let replies = match in_place(is_large, || packed::unpack(result.replies.clone())) {
             Some(Reply::Array(replies)) => Some(replies),
             None if result.replies.is_empty() => None,
             _ => return Err(super::unexpected()),

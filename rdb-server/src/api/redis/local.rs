@@ -5,10 +5,11 @@
 //! Invariant: a job is run again only if its commit was certainly not applied.
 
 use super::job::{self, Setting};
-use super::storage::{Form, writes_of};
+use super::storage::{Form, JobBudget, writes_of};
 use super::{Client, Done, Job};
 use crate::api::kv::no_op;
 use crate::api::{Api, MAX_TIMEOUT, Snapshot, Write};
+use crate::region::evaluate_within_budget;
 use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
 use rand::RngExt;
@@ -32,6 +33,8 @@ const LOCKS: usize = 4096;
 const BACKOFF_STEP: Duration = Duration::from_millis(2);
 /// A job with more arguments than this runs on a blocking thread.
 const INLINE_ARGUMENTS: usize = 256;
+/// So does a scan of a collection with a longer pattern. Matching can take its length times that of the members.
+const INLINE_PATTERN_BYTES: usize = 16;
 /// The metadata key that marks [`too_contended`].
 const CONTENDED: &str = "contended";
 
@@ -68,11 +71,16 @@ impl KeyLocks {
 }
 
 impl Job {
+    /// Whether it can be slow without reading much.
     fn may_be_slow(&self) -> bool {
         let arguments: usize = self.commands.iter().map(|(_, args)| args.len()).sum();
-        let has_unknown_keys = |command: &Command| command.keys[0] == 0;
-        arguments + self.watched.len() > INLINE_ARGUMENTS
-            || self.commands.iter().any(|(command, _)| has_unknown_keys(command))
+        let computes = |(command, args): &(&Command, Args)| match command.name {
+            "hscan" | "sscan" | "zscan" => {
+                args.iter().skip(3).any(|it| it.len() > INLINE_PATTERN_BYTES)
+            }
+            name => name == "lcs" || command.keys[0] == 0,
+        };
+        arguments + self.watched.len() > INLINE_ARGUMENTS || self.commands.iter().any(computes)
     }
 }
 
@@ -194,15 +202,19 @@ impl Api {
     ) -> Result<(Snapshot, Result<(Done, Changes), Error>), Error> {
         let (server, reservation) = (client.server.clone(), client.reservation.clone());
         let (may_be_slow, job) = (job.may_be_slow(), job.clone());
-        let work = move || {
-            let (server, budget, mut changes) = (&*server, &*reservation, Changes::default());
-            let setting = Setting { server, snapshot: &snapshot, budget, deadline };
-            let evaluated = job.evaluate(setting, &mut changes).map(|done| (done, changes));
-            (snapshot, evaluated)
+        let evaluate = move |snapshot: &Snapshot| {
+            let (budget, mut changes) =
+                (&JobBudget(&reservation, snapshot.as_ref()), Changes::default());
+            let setting = Setting { server: &*server, snapshot, budget, deadline };
+            job.evaluate(setting, &mut changes).map(|done| (done, changes))
         };
         if !may_be_slow {
-            return Ok(work());
+            return evaluate_within_budget(snapshot, deadline, evaluate).await;
         }
+        let work = move || {
+            let evaluated = evaluate(&snapshot);
+            (snapshot, evaluated)
+        };
         let _permit = timeout_at(deadline, self.jobs.threads.acquire())
             .during(Phase::Queue)
             .await

@@ -17,7 +17,6 @@ use rdb_redis::command::Command;
 use rdb_redis::commands::keys::across;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
-use rdb_redis::script;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::sync::Arc;
@@ -38,8 +37,7 @@ fn portable_arguments(client: &Client, command: &Command, args: &Args) -> Argume
             (arguments[0], arguments[1]) = (command.name.replace("evalsha", "eval").into(), source);
         }
     } else if command.is_script() {
-        // Running it gives the error.
-        let _ = script::load(scripts, &args[1]);
+        client.load_script(&args[1]);
     }
     Arguments { arguments }
 }

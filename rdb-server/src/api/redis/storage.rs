@@ -2,6 +2,7 @@
 
 use super::reservation::Reservation;
 use crate::api::{Channels, Snapshot, Write};
+use crate::region::ReadBudget;
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
@@ -86,17 +87,20 @@ impl pubsub::Channels for Channels<'_> {
     }
 }
 
-impl Budget for Reservation {
+/// A job's reservation, which also counts against the read budget of its snapshot.
+pub(super) struct JobBudget<'a>(pub(super) &'a Reservation, pub(super) &'a ReadBudget);
+
+impl Budget for JobBudget<'_> {
     fn reserved_bytes(&self) -> usize {
-        self.bytes()
+        self.0.bytes()
     }
 
     fn reserve(&self, bytes: usize) -> Result<(), Abort> {
-        self.cover(bytes).map_err(to_abort)
+        self.1.check_held(bytes).and_then(|()| self.0.cover(bytes)).map_err(to_abort)
     }
 
     fn demand(&self, bytes: usize) -> Abort {
-        to_abort(self.demand(bytes))
+        to_abort(self.0.demand(bytes))
     }
 }
 

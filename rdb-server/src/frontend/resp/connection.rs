@@ -26,6 +26,8 @@ use tokio_util::sync::CancellationToken;
 
 const MAX_OUTPUT_BYTES: usize = 64 << 20;
 const MAX_ANONYMOUS_OUTPUT_BYTES: usize = 16 << 10;
+/// A pipeline lets other tasks run after this long.
+const TIME_SLICE: Duration = Duration::from_micros(500);
 /// Commands are parsed ahead up to this size, so that they can be batched.
 const READ_AHEAD_BYTES: usize = 256 << 10;
 const READ_BYTES: usize = 16 << 10;
@@ -61,7 +63,7 @@ pub(super) async fn serve(
         invalid: None,
     };
     let (mut has_input, mut must_log_in) = (true, true);
-    let mut blocked = None;
+    let (mut blocked, mut yielded_at) = (None, Instant::now());
     loop {
         if sender.is_flushed && has_input {
             connection.session.refill();
@@ -108,6 +110,10 @@ pub(super) async fn serve(
                 return Ok(());
             }
             // A long pipeline of commands that never wait must not hold the thread.
+            if !connection.commands.is_empty() && yielded_at.elapsed() > TIME_SLICE {
+                tokio::task::yield_now().await;
+                yielded_at = Instant::now();
+            }
             tokio::task::coop::consume_budget().await;
             continue;
         }

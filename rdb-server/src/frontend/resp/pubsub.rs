@@ -14,6 +14,7 @@ use rdb_redis::glob::Glob;
 use rdb_redis::parse::Args;
 use rdb_redis::pubsub::{self, Kind, message_of};
 use rdb_redis::reply::Reply;
+use rdb_runtime::tasks;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -61,7 +62,7 @@ impl Session {
             let receivers = receivers.and_then(|it| it.publish(message));
             receivers.map_or_else(|error| Failure::Api(error).into(), Reply::from)
         });
-        let replies = replies.collect();
+        let replies = api.hub().matching(&messages, || replies.collect());
         if !commands.is_empty() {
             tokio::task::yield_now().await;
         }
@@ -72,7 +73,10 @@ impl Session {
     pub(super) async fn run_pubsub(&mut self, name: &str, args: &[Bytes]) -> Outcome {
         let (api, context) = (self.shared.api.clone(), self.context());
         if name == "pubsub" {
-            return Ok(pubsub::inspect(&api.channels(&context, &self.namespace)?, args)?);
+            let channels = api.channels(&context, &self.namespace)?;
+            // The other subcommands visit every channel.
+            let is_costly = !args.get(1).is_some_and(|it| it.eq_ignore_ascii_case(b"numsub"));
+            return Ok(tasks::in_place(is_costly, || pubsub::inspect(&channels, args))?);
         }
         let kind = match name {
             "psubscribe" | "punsubscribe" => Kind::Pattern,

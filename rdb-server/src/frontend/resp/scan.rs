@@ -10,6 +10,7 @@ use rdb_proto::kv::ScanRequest;
 use rdb_redis::commands::keyspace::{Scan, check_flush_options, unknown_cursor};
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::Reply;
+use rdb_runtime::tasks;
 use rdb_types::collection::Kind;
 use rdb_types::key::prefix_end;
 use std::collections::BTreeMap;
@@ -108,7 +109,7 @@ impl Session {
             "keys" => {
                 let pattern = Glob::new(&args[1])?;
                 let request = range(&self.namespace, &pattern.prefix(), Bytes::new(), 0);
-                let keys = self.list_keys(request, |key| pattern.matches(key));
+                let keys = self.list_keys(request, Some(&pattern));
                 Ok(Reply::bulks(keys.await?.into_iter().map(|(key, _)| key)))
             }
             "dbsize" => {
@@ -125,13 +126,13 @@ impl Session {
     async fn list_keys(
         &self,
         request: ScanRequest,
-        keep: impl Fn(&[u8]) -> bool,
+        pattern: Option<&Glob>,
     ) -> Outcome<Vec<(Bytes, Kind)>> {
         let (api, context) = (&self.shared.api, self.context());
         let deadline = api.default_deadline();
         loop {
             let cover = |bytes| self.reservation.cover(bytes);
-            match api.list_keys(&context, request.clone(), &keep, cover).await {
+            match api.list_keys(&context, request.clone(), pattern, cover).await {
                 Ok(keys) => return Ok(keys),
                 Err(error) => self.reservation.recover(error, deadline).await?,
             }
@@ -147,7 +148,7 @@ impl Session {
         count: u32,
     ) -> Outcome<(Vec<(Bytes, Kind)>, Option<Bytes>)> {
         let request = range(namespace, prefix, from, count + 1);
-        let mut keys = self.list_keys(request, |_| true).await?;
+        let mut keys = self.list_keys(request, None).await?;
         let next = if keys.len() > count as usize { keys.pop() } else { None };
         Ok((keys, next.map(|(key, _)| key)))
     }
@@ -160,9 +161,16 @@ impl Session {
         };
         let (keys, next) =
             self.page(&self.namespace, &scan.pattern.prefix(), from, scan.count).await?;
-        let keys = keys.into_iter().filter(|(_, kind)| scan.kind.is_none_or(|it| it == *kind));
-        let keys = keys.map(|(key, _)| key);
-        Ok(scan.reply(next.map_or(0, |key| cursors.save(scan.cursor, &self.namespace, &key)), keys))
+        let cursor = next.map_or(0, |key| cursors.save(scan.cursor, &self.namespace, &key));
+        let is_costly = scan.pattern.is_costly(keys.iter().map(|(key, _)| key.len()).sum());
+        let reply = move || {
+            let keys = keys.into_iter().filter(|(_, kind)| scan.kind.is_none_or(|it| it == *kind));
+            scan.reply(cursor, keys.map(|(key, _)| key))
+        };
+        match is_costly {
+            true => Ok(tasks::costly(self.shared.api.default_deadline(), reply).await?),
+            false => Ok(reply()),
+        }
     }
 
     /// Empties the namespaces that have a database number.

@@ -4,13 +4,14 @@ use super::clients::parse_name;
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
 use super::{databases, info};
-use crate::api::redis::is_blocking;
+use crate::api::redis::{INLINE_SCRIPT_BYTES, is_blocking};
 use bytes::Bytes;
 use rdb_redis::args::word;
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::{Reply, quoted, syntax_error, unknown_subcommand};
 use rdb_redis::{pubsub, script, table};
+use rdb_runtime::tasks;
 use rdb_types::counter::parse_integer;
 
 /// The most names in one `COMMAND INFO`. A description is a hundred times larger than a name.
@@ -26,6 +27,11 @@ pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Ou
         "flushall" => session.flush_all(args).await,
         "hello" => hello(session, args),
         "info" => Ok(info::run(session, args).await),
+        "script" if args.iter().any(|arg| arg.len() > INLINE_SCRIPT_BYTES) => {
+            let (shared, args) = (session.shared.clone(), args.to_vec());
+            let deadline = shared.api.default_deadline();
+            Ok(tasks::costly(deadline, move || script::manage(&shared.scripts, &args)).await??)
+        }
         "script" => Ok(script::manage(&session.shared.scripts, args)?),
         "select" => session.select(&args[1]).await,
         "slowlog" => session.slow_log(args).await,

@@ -18,6 +18,7 @@ use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Args, Invalid};
 use rdb_redis::reply::Reply;
 use rdb_redis::{pubsub, table};
+use rdb_runtime::tasks;
 use rdb_tls::Origin;
 use rdb_types::NamespaceName;
 use std::collections::{BTreeSet, VecDeque};
@@ -154,7 +155,9 @@ impl Session {
         if let Reply::Error(text) = &reply {
             self.error_code = self.error_code.or(Some(self.shared.stats.count_error(text)));
         }
-        reply.encode(self.is_resp3, &mut self.output);
+        let is_large = Reply::are_large(std::slice::from_ref(&reply));
+        // Dropping it takes as long as encoding it.
+        tasks::in_place(is_large, move || reply.encode(self.is_resp3, &mut self.output));
     }
 
     /// Ends the connection after invalid input.

@@ -16,8 +16,10 @@ use rdb_proto::raft::{OriginEntry, OriginRun, StoredRecord, WriteOp, WriteResult
 use rdb_region::eventual::{EventualApplier, Merged, conflicts};
 use rdb_region::layout::{covers, holds_txn};
 use rdb_region::sharding::check_write;
+use rdb_region::txn;
 use rdb_region::txn::spans_regions;
 use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks::in_place;
 use rdb_storage::StorageError;
 use rdb_types::{
     Durability, Epoch, GlobalKey, NamespaceId, Reason, Record, StoreId, Timestamp, VersionVector,
@@ -65,11 +67,15 @@ impl Round<'_, '_> {
     /// Applies as much of a job as is allowed. The inner `Err` goes to the requester.
     pub(super) fn apply(&mut self, job: &Job) -> Result<Result<JobOutcome, Error>, StorageError> {
         match job {
-            Job::Writes { ops, .. } => self.writes(ops),
+            Job::Writes { ops, .. } => in_place(txn::is_costly(ops), || self.writes(ops)),
             Job::Finalize { namespace, keys, through_ms, .. } => {
                 self.finalize(*namespace, keys, *through_ms)
             }
-            Job::Push { from, runs, .. } => self.push(*from, runs),
+            Job::Push { from, runs, .. } => {
+                let mut entries = runs.iter().flat_map(|run| &run.entries);
+                let is_costly = entries.any(|it| it.len() > txn::COSTLY_BYTES);
+                in_place(is_costly, || self.push(*from, runs))
+            }
             Job::SyncedRange { namespace, epoch, piece, .. } => {
                 let served = self.enter_open(*namespace);
                 if served.is_none_or(|served| served.epoch != *epoch) {
