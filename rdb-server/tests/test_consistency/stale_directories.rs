@@ -4,7 +4,7 @@
 //! also vote twice in one term.
 
 use crate::support::calls::{LONG_TIMEOUT, Plain, text};
-use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
+use crate::support::cluster::{Cluster, DATA, META, SLOW_ELECTIONS};
 use crate::support::wait::eventually;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -118,11 +118,13 @@ async fn a_store_whose_leader_contradicts_what_it_applied_stops_and_says_so() {
 /// Two histories of one term have the same log ids. A replica of the shorter one once followed the longer, and kept its data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_whose_leader_has_other_entries_of_the_same_term_stops() {
-    // Only transfers may start a term.
+    // An election that the test did not cause would give the histories different terms.
     let mut cluster = Cluster::start(3, &SLOW_ELECTIONS).await;
-    cluster.move_leader(DATA, 1).await;
-    put_all(&cluster, 1, "before").await;
-    cluster.wait_caught_up(DATA).await.unwrap();
+    for region in [META, DATA] {
+        cluster.move_leader(region, 1).await;
+        put_all(&cluster, 1, "before").await;
+        cluster.wait_caught_up(region).await.unwrap();
+    }
     cluster.kill(2);
     cluster.pause(1);
     let copied = copy_of(&cluster, 1);
@@ -133,11 +135,10 @@ async fn a_store_whose_leader_has_other_entries_of_the_same_term_stops() {
 
     cluster.node_mut(1).set_data_dir(copied);
     cluster.restart_all(&[1, 2]).await;
-    cluster.move_leader(DATA, 2).await;
     for what in ["other", "more"] {
         put_all(&cluster, 2, what).await;
     }
-    cluster.move_leader(DATA, 1).await;
+    cluster.move_leader(DATA, cluster.other_than(&[0, cluster.leader_of(DATA).await])).await;
 
     cluster.launch(0);
     assert_eq!(cluster.node_mut(0).wait_exit(EXIT_TIMEOUT).await.unwrap().code(), Some(1));
