@@ -111,7 +111,7 @@ interface RegionPlacement {
   unavailable: number[];
   pending: string[];
   requests: string;
-  range?: { start?: string; start_base64?: string; end?: string; end_base64?: string };
+  range?: { start?: string; start_base64?: string; start_hidden?: boolean; end?: string; end_base64?: string; end_hidden?: boolean; position?: number };
 }
 
 interface NamespaceStatus {

@@ -31,6 +31,7 @@ mod access;
 mod admin;
 mod audit;
 mod backup;
+mod bounds;
 mod conflicts;
 mod connections;
 mod context;

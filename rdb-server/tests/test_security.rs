@@ -7,6 +7,8 @@
 )]
 #![allow(clippy::print_stdout, reason = "a skipped check says so")]
 
+#[path = "test_security/bounds.rs"]
+mod bounds;
 #[path = "test_security/browsers.rs"]
 mod browsers;
 #[path = "test_security/diagnostics.rs"]

@@ -4,7 +4,7 @@ use crate::view::{Region, name, newest, plan, reports};
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::placement::{RegionInfo, RegionState};
 use rdb_proto::raft::planned_replica::Role;
-use rdb_proto::raft::{MemberState, PlannedReplica, RegionPlan, RegionReport};
+use rdb_proto::raft::{MemberState, NamespaceRow, PlannedReplica, RegionPlan, RegionReport};
 use rdb_types::RegionId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,12 @@ pub fn list(answer: &ClusterStatusResponse) -> Vec<RegionInfo> {
     }
     let first = answer.regions.iter().map(|region| region.id);
     let ids: BTreeSet<u64> = first.chain(answer.plans.iter().map(|plan| plan.id)).collect();
+    let root_id = |row: &NamespaceRow| row.shard.as_ref().map(|it| it.root_id);
+    let later = answer.shards.chunk_by(|one, next| root_id(one) == root_id(next));
+    let positions: BTreeMap<u64, u32> =
+        later.flat_map(|rows| rows.iter().map(|row| row.region_id).zip(1..)).collect();
     let info = |id| RegionInfo {
+        shard_position: positions.get(&id).copied().unwrap_or(0),
         namespaces: names.remove(&id).unwrap_or_default(),
         shard: plan(answer, id).and_then(|it| shards.get(&it.namespace_id)).map(|it| (*it).clone()),
         ..describe(answer, id)

@@ -1,11 +1,14 @@
 //! An operator's use of placement, on real stores: enabling, replicas, moves, an outage, and the rejections.
 
+use super::fixtures::Store;
 use super::real_stores::{TIMEOUT, client, json, prepare, put_all};
 use super::run;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::TryStreamExt;
 use rdb_client::WatchOptions;
 use rdb_proto::kv::{TxnOp, TxnRequest};
+use rdb_proto::placement::{ListRegionsResponse, RegionInfo};
+use rdb_proto::raft::Shard;
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::wait::{ensure, eventually};
 use serde_json::{Value, json};
@@ -214,4 +217,20 @@ async fn lose_a_region(cluster: &mut Cluster) {
     cluster.wait_ready(store as usize - 1).await.unwrap();
     let rejection = format!("store {lost} is the only voter of region");
     cli.expect(&format!("member remove {lost} --accept-missing --yes"), 1, &rejection);
+}
+
+#[test]
+fn hidden_bounds_are_marked_and_listed_in_key_order() {
+    let store = Store::start();
+    store.net.on("ListRegions", |()| {
+        let regions = [(3, 0), (4, 2), (5, 1)].map(|(id, shard_position)| {
+            let (is_start_hidden, is_end_hidden) = (shard_position > 0, shard_position < 2);
+            let shard = Some(Shard { is_start_hidden, is_end_hidden, ..Shard::default() });
+            RegionInfo { id, shard, shard_position, ..RegionInfo::default() }
+        });
+        Ok(ListRegionsResponse { regions: regions.into(), placement: None })
+    });
+    let ran = run(&store.address, &["region", "list", "-n", "big", "-o", "table"]);
+    let ranges = Vec::from_iter(ran.out().split(' ').filter(|word| word.starts_with('[')));
+    assert_eq!(ranges, ["[..<hidden>)", "[<hidden>..<hidden>)", "[<hidden>..)"], "{}", ran.err);
 }

@@ -8,23 +8,14 @@ import { listCard } from "./list-card.js";
 import { stateBadge } from "./placement.js";
 import { poll } from "./widgets.js";
 
-/** @typedef {RegionPlacement & { start: Uint8Array, title: string, load: number }} KeyRange */
+/** @typedef {RegionPlacement & { title: string, load: number }} KeyRange */
 
 const KEY_CHARACTERS = 24;
 
-/**
- * @param {Uint8Array} one
- * @param {Uint8Array} other
- */
-function compare(one, other) {
-  const at = one.findIndex((byte, index) => byte !== other[index]);
-  return at < 0 ? one.length - other.length : one[at] - (other[at] ?? -1);
-}
-
 /** @param {RegionPlacement["range"]} range */
-export function rangeTitle({ start, start_base64, end, end_base64 } = {}) {
+export function rangeTitle({ start, start_base64, start_hidden, end, end_base64, end_hidden } = {}) {
   const [from, to] = [bytesOf(start, start_base64), bytesOf(end, end_base64)].map((key) => shortLabel(key, KEY_CHARACTERS));
-  return `${from || "first key"} – ${to || "last key"}`;
+  return `${start_hidden ? "hidden key" : from || "first key"} – ${end_hidden ? "hidden key" : to || "last key"}`;
 }
 
 /**
@@ -58,9 +49,9 @@ export function keyRanges(namespace) {
     const ranges = regions.filter(({ range }) => range).map((region) => {
       const answered = Number(region.requests) - (before.requests.get(region.id) ?? Infinity);
       const load = (Math.max(answered, 0) * 1000) / (now.atMs - before.atMs);
-      return { ...region, start: bytesOf(region.range?.start, region.range?.start_base64), title: rangeTitle(region.range), load };
+      return { ...region, title: rangeTitle(region.range), load };
     });
-    ranges.sort((one, other) => compare(one.start, other.start));
+    ranges.sort((one, other) => (one.range?.position ?? 0) - (other.range?.position ?? 0));
     before = now;
     update(chart, ranges.length > 1 && [bars("Size", ranges, ({ bytes }) => Number(bytes), size), bars("Load", ranges, ({ load }) => load, rate)]);
     list.set(ranges.map(({ id, title, state, voters, leader, keys, bytes, load }, at) => ({

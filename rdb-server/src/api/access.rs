@@ -74,6 +74,12 @@ impl Principal {
         })
     }
 
+    /// The prefixes that the caller's token may read in a namespace.
+    pub(super) fn readable_prefixes(&self, name: &str) -> impl Iterator<Item = &[u8]> {
+        let grants = self.token().into_iter().flat_map(|token| &token.grants);
+        grants.filter_map(move |grant| grant.prefix_for(Level::Read, name))
+    }
+
     /// Whether listings show this namespace to the caller.
     pub(super) fn can_list(&self, namespace: &str) -> bool {
         self.may(&Operation::DescribeNamespace.on(namespace))

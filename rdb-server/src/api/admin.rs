@@ -27,6 +27,7 @@ impl Api {
             if status.placement.is_some() {
                 condense(&mut status);
             }
+            self.hide_bounds(context, &mut status, routing_only);
             Ok(status)
         };
         if !routing_only {

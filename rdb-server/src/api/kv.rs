@@ -28,6 +28,7 @@ pub(super) use retrying::Backoff;
 pub(crate) use retrying::Write;
 pub(crate) use snapshot::Snapshot;
 
+use super::bounds::Readable;
 use super::operation::name_of;
 use super::{
     Api, ApiError, ApiResult, ApiStream, Caller, Operation, Principal, RequestContext, usage,
@@ -37,13 +38,13 @@ use crate::region::Receipts;
 use crate::telemetry::metrics::{Streamed, Timed};
 use crate::timeline::Timing;
 use crate::usage::Kind;
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, StreamExt, TryStreamExt};
 use group::{Group, OpOutput, OpResult, call_of, usage_of};
 use quota::Rate;
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
 use rdb_proto::raft::write_op;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Level, Reason};
+use rdb_types::Reason;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -59,11 +60,8 @@ impl Api {
     ) -> ApiResult<kv::GetResponse> {
         inherit_session(context, &mut request.read);
         if context.is_probe
-            && let Ok(Principal::Token(token)) = self.access.authenticate(context, Operation::Get)
-            && let Some(prefix) = token
-                .grants
-                .iter()
-                .find_map(|grant| grant.prefix_for(Level::Read, name_of(&request.namespace)))
+            && let Ok(caller) = self.access.authenticate(context, Operation::Get)
+            && let Some(prefix) = caller.readable_prefixes(name_of(&request.namespace)).next()
         {
             request.key = [prefix, b"\0"].concat().into();
         }
@@ -203,6 +201,7 @@ impl Api {
             Timed::since(&self.metrics, method, name, started).done(Some(&failed.error));
         })?;
         self.count_usage(&caller, name, kind);
+        let readable = Readable::of(&caller, name);
         let counted = Streamed::begin(self.metrics.clone(), method, namespace, started);
         let charge = context.account.as_ref().map(|account| account.charge(0));
         let pages = stream::unfold((pages, counted, charge), |mut state| async move {
@@ -218,6 +217,10 @@ impl Api {
                 counted.done(page.as_ref().and_then(|page| page.as_ref().err()));
             }
             Some((page?.map_err(ApiError::idempotent), state))
+        });
+        let pages = pages.map_ok(move |mut page| {
+            readable.redact(page.receipt.as_mut());
+            page
         });
         Ok(self.access.guard(context, (Operation::Scan, caller), pages.boxed()).boxed())
     }
@@ -321,6 +324,7 @@ impl Api {
         let (tables, name) = (self.namespaces.tables(), name_of(group.namespace()));
         let is_read = matches!(group, Group::Reads { .. });
         let receipts = receipts_for(context);
+        let readable = Readable::of(caller, name);
         let mut results = match tables.namespace(name) {
             Some(row) if row.quota.is_some() => {
                 let rate = if context.is_forwarded { Rate::Counted } else { Rate::Check };
@@ -335,6 +339,12 @@ impl Api {
             for (_, result) in &mut results {
                 *result = Err(ApiError::idempotent(error.clone()));
             }
+        }
+        for output in results.iter_mut().flat_map(|(_, result)| result) {
+            readable.redact(Some(match output {
+                OpOutput::Read(found) => &mut found.receipt,
+                OpOutput::Written(_, written) => &mut written.receipt,
+            }));
         }
         results
     }

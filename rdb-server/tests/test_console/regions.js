@@ -51,4 +51,10 @@ run(async (open) => {
   await sees(card(page, "Key ranges"), /first key – <b>[^]*<b> – m[^]*m – last key\s+\d+\s+ok\s+1, 2, 3\s+Store \d\s+1\s+6 B\s+[1-9]/).finally(() => clearInterval(writing));
   assert.equal(await page.locator(".ranges rect").count(), 6);
   await inspect(page, "key-ranges");
+
+  // The same ranges, as a token gets them that may read no key.
+  const { regions } = JSON.parse((await api(1, "GET", "/v1/regions?namespace=big")).text);
+  const hide = ({ position, start, end }) => ({ position, start_hidden: Boolean(start), end_hidden: Boolean(end) });
+  await page.route(/v1\/regions/, (route) => route.fulfill({ json: { regions: regions.map((it) => ({ ...it, range: hide(it.range) })) } }));
+  await sees(card(page, "Key ranges"), /first key – hidden key[^]*hidden key – hidden key[^]*hidden key – last key/);
 });

@@ -7,6 +7,7 @@ mod elements;
 use super::validate::check_key;
 use super::{charge_read_ahead, inherit_session};
 use crate::api::backup::READER_TIMEOUT;
+use crate::api::bounds::Readable;
 use crate::api::operation::name_of;
 use crate::api::walk::{PAGE_BYTES, Page, Walk};
 use crate::api::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext, usage};
@@ -16,7 +17,7 @@ use crate::router::{Pages, ScanSpec, give_up};
 use crate::telemetry::metrics::Timed;
 use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
 use rdb_proto::collections::{ExportRequest, ExportResponse, Part, ReadRequest, ReadResponse};
 use rdb_proto::kv;
@@ -64,7 +65,8 @@ impl Api {
             Ok(page)
         };
         let page = self.run_timed(context, Operation::Get.on(name).prefix(key), read).await;
-        let page = page.and_then(|(caller, page)| {
+        let page = page.and_then(|(caller, mut page)| {
+Readable::of(&caller, name).redact(page.receipt.as_mut());
             self.access.recheck(context, Operation::Get, &caller).map_err(ApiError::idempotent)?;
             self.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
             Ok(page)
@@ -129,6 +131,11 @@ impl Api {
                 charged.transpose().map(|_| page)
             });
             Some((page.map_err(ApiError::idempotent), (pages, charge)))
+        });
+        let readable = Readable::of(&caller, name);
+        let pages = pages.map_ok(move |mut page| {
+            readable.redact(page.receipt.as_mut());
+            page
         });
         Ok(self.access.guard(context, (Operation::Scan, caller), pages.boxed()).boxed())
     }

@@ -4,6 +4,7 @@
 
 use super::group::{Group, OpOutput};
 use super::validate::{check_key, check_len, check_range, check_ttl};
+use crate::api::bounds::Readable;
 use crate::api::{Api, ApiError, ApiResult, Call, Operation, Principal, RequestContext, usage};
 use crate::config::LARGEST_KEY;
 use crate::region::Written;
@@ -74,7 +75,8 @@ impl Api {
             if request.session.is_empty() {
                 request.session = context.session().clone();
             }
-            let response = self.router.read_txn(&request, deadline).await?;
+            let mut response = self.router.read_txn(&request, deadline).await?;
+Readable::of(caller, &request.namespace).redact(response.receipt.as_mut());
             self.access.recheck(context, Operation::Txn, caller)?;
             return admit(response.encoded_len()).map(|()| response);
         }

@@ -111,13 +111,25 @@ pub(crate) struct KeyRange {
     end: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     end_base64: Option<String>,
+    /// True in place of a start that the caller may not read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start_hidden: Option<bool>,
+    /// The same for the end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end_hidden: Option<bool>,
+    /// Its place among the ranges of its namespace in key order, from 0.
+    position: u32,
 }
 
-impl From<Shard> for KeyRange {
-    fn from(it: Shard) -> KeyRange {
-        let ((start, start_base64), (end, end_base64)) =
-            (text_or_base64(&it.start), text_or_base64(&it.end));
-        KeyRange { start, start_base64, end, end_base64 }
+impl KeyRange {
+    fn new(shard: &Shard, position: u32) -> KeyRange {
+        let bound = |key, is_hidden| match is_hidden {
+            true => ((None, None), Some(true)),
+            false => (text_or_base64(key), None),
+        };
+        let ((start, start_base64), start_hidden) = bound(&shard.start, shard.is_start_hidden);
+        let ((end, end_base64), end_hidden) = bound(&shard.end, shard.is_end_hidden);
+        KeyRange { start, start_base64, end, end_base64, start_hidden, end_hidden, position }
     }
 }
 
@@ -151,7 +163,7 @@ impl From<RegionInfo> for RegionPlacement {
             removing: it.removing,
             pending: it.pending,
             pinned: it.pinned,
-            range: it.shard.map(KeyRange::from),
+            range: it.shard.map(|shard| KeyRange::new(&shard, it.shard_position)),
         }
     }
 }
