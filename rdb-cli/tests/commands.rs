@@ -33,6 +33,8 @@ mod s3;
 mod scrub;
 #[path = "commands/slow_log.rs"]
 mod slow_log;
+#[path = "commands/survivor.rs"]
+mod survivor;
 #[path = "commands/terminal.rs"]
 mod terminal;
 #[path = "commands/transfer.rs"]

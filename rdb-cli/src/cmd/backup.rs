@@ -10,7 +10,7 @@ use crate::cmd::status::fetch;
 use crate::exit::{self, Error};
 use crate::location::Location;
 use crate::output;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use contents::Contents;
 pub(crate) use format::MAGIC;
 use rdb_client::Client;
@@ -29,6 +29,8 @@ pub(crate) enum Backup {
     Verify {
         /// A path, - for stdin, or s3://BUCKET/KEY
         file: Location,
+#[command(flatten)]
+missing: Missing,
     },
     /// Restore all namespaces, or the one given with -n, into a running cluster
     ///
@@ -42,13 +44,33 @@ impl Backup {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         match self {
             Backup::Create(create) => create.run(shared).await?,
-            Backup::Verify { file } => {
+            Backup::Verify { file, missing } => {
                 let contents = verify(&file, &file.open().await?)?;
                 output::line(&report(shared, &contents))?;
+missing.check(&contents, None, "is intact")?;
             }
             Backup::Restore(restore) => restore.run(shared).await?,
         }
         Ok(ExitCode::SUCCESS)
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Missing {
+    /// Exit with code 0 even if a stale backup lacks namespaces or key ranges
+    #[arg(long)]
+    accept_missing: bool,
+}
+
+impl Missing {
+    /// Fails for a partial backup, after the command has done its work with this `outcome`.
+    fn check(&self, contents: &Contents, only: Option<&str>, outcome: &str) -> Result<(), Error> {
+        if self.accept_missing || !contents.is_partial(only) {
+            return Ok(());
+        }
+        Err(Error::Io(format!(
+            "the backup {outcome}, but lacks the data named above: get that from a stale backup of another store. With --accept-missing, this is not an error"
+        )))
     }
 }
 

@@ -8,10 +8,11 @@
 //! - The strong namespaces are read at one point in time, which is after the start of the call.
 //! - The backup holds every eventual write that a store not listed as missed had acknowledged before the call.
 //! - A stale backup promises neither, and needs no other store.
-//! - Every namespace is in the backup, or named in its header.
+//! - Every namespace and every key range is in the backup, or named in its header.
 //! - The trailer is sent only after everything else.
 
 mod export;
+mod local;
 mod plan;
 mod records;
 mod report;
@@ -48,6 +49,8 @@ use tokio_stream::wrappers::ReceiverStream;
 pub(super) const READER_TIMEOUT: PageTimeout = PageTimeout(Duration::from_secs(600));
 /// The first format of a backup that holds collections.
 pub(super) const COLLECTIONS_FORMAT: u32 = 2;
+/// The first format that can hold only a part of a namespace.
+const GAPS_FORMAT: u32 = 3;
 /// The size at which a block of conflicts is full.
 const BLOCK_BYTES: usize = 1 << 20;
 
@@ -143,7 +146,11 @@ impl Api {
             tokens: tokens.map(|token| token.row.clone()).collect(),
             skipped_namespaces: started.skipped.clone(),
             stale_store: if request.stale { self.store_id.get().into() } else { 0 },
-            format: with_collections.map_or(0, |_| COLLECTIONS_FORMAT),
+            format: match started.gaps.is_empty() {
+true => with_collections.map_or(0, |_| COLLECTIONS_FORMAT),
+false => GAPS_FORMAT,
+},
+gaps: started.gaps.clone(),
             absent_namespaces: started.absent.clone(),
             spans_times: started.spans_times,
         })
@@ -193,6 +200,7 @@ impl Sender {
     }
 
     async fn send_all(&mut self, header: backup::Header, started: &Started) -> Result<(), Error> {
+        let is_stale = header.stale_store != 0;
         self.send(Kind::Header(header)).await?;
         let mut pages_read = BTreeMap::<StoreId, u64>::new();
         for shards in started.namespaces.chunk_by(|one, other| one.0.name == other.0.name) {
@@ -216,6 +224,12 @@ impl Sender {
                     is_last = page.is_last;
                     self.send_records(page.records).await?;
                 }
+            }
+            if is_stale {
+                for (shard, ..) in shards {
+                    self.send_conflicts(shard, &started.missed).await?;
+                }
+                continue;
             }
             // The namespace may have been moved or split since its views were pinned.
             let mut next = Some(Bytes::new());

@@ -1,7 +1,7 @@
 //! Checks the order and the totals of a backup's blocks, and summarizes them.
 
 use super::format::Decoder;
-use crate::output;
+use crate::{output, text};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::backup::{Header, Namespace, Record, Trailer, block::Kind};
@@ -12,7 +12,7 @@ use rdb_status::text::utc;
 use rdb_types::NamespaceName;
 use rdb_types::collection::{self, Kind as RecordKind};
 use rdb_types::element::user_key;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use std::io::Read;
 
@@ -173,10 +173,21 @@ impl Contents {
         let absent = self.header.absent_namespaces.iter().map(|name| {
             format!("namespace {name:?} had no replica on that store, and is not in the backup")
         });
+        let gaps = self.header.gaps.iter().map(|gap| {
+            let (name, start, end) = (&gap.namespace, text::cell(&gap.start), text::cell(&gap.end));
+            format!("the keys [{start}..{end}) of namespace {name:?} had no replica on that store, and are not in the backup")
+        });
         let times =
             "the strong namespaces are in several regions, and are not from one point in time";
         let times = self.header.spans_times.then(|| times.to_owned());
-        missed.into_iter().chain(times).chain(skipped).chain(absent).collect()
+        missed.into_iter().chain(times).chain(skipped).chain(absent).chain(gaps).collect()
+    }
+
+    /// Whether its store had no replica of a part of this namespace, or of any if none is given.
+    pub(super) fn is_partial(&self, only: Option<&str>) -> bool {
+        let with_gaps = self.header.gaps.iter().map(|gap| &gap.namespace);
+        let mut names = with_gaps.chain(&self.header.absent_namespaces);
+        names.any(|name| only.is_none_or(|only| only == name))
     }
 
     pub(super) fn text(&self) -> String {
@@ -210,8 +221,14 @@ impl Contents {
                 "bytes": summary.bytes.to_string(),
                 "conflicts": summary.conflicts.to_string(),
                 "replicas": summary.namespace.replicas,
-            "sharded": summary.namespace.sharded,
+                "sharded": summary.namespace.sharded,
             })
+        });
+        let gaps = self.header.gaps.iter().map(|gap| {
+            let mut json = Map::from_iter([("namespace".to_owned(), json!(gap.namespace))]);
+            text::insert(&mut json, "start", &gap.start);
+            text::insert(&mut json, "end", &gap.end);
+            json
         });
         json!({
             "format": self.header.format.max(1),
@@ -223,6 +240,7 @@ impl Contents {
             "missed_stores": self.header.missed_stores,
             "skipped_namespaces": self.header.skipped_namespaces,
             "absent_namespaces": self.header.absent_namespaces,
+            "gaps": gaps.collect::<Vec<_>>(),
             "namespaces": namespaces.collect::<Vec<_>>(),
         })
     }
@@ -328,8 +346,8 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_named() {
-        let error = Contents::read(&b"FLAREBAK\0\0\0\x03"[..]).unwrap_err();
-        assert!(error.contains("format version 3"), "{error}");
+        let error = Contents::read(&b"FLAREBAK\0\0\0\x04"[..]).unwrap_err();
+        assert!(error.contains("format version 4"), "{error}");
     }
 
     /// Mutates a file, and the blocks inside valid frames, which the checksums would otherwise shield.

@@ -1,7 +1,7 @@
 //! `flaredb backup create`: copies the blocks that a store streams into a file.
 
 use super::contents::{Checker, Contents};
-use super::{client_of_one_cluster, format, report};
+use super::{Missing, client_of_one_cluster, format, report};
 use crate::args::{self, Shared};
 use crate::exit::{self, Error};
 use crate::location::{Location, Writer};
@@ -26,6 +26,8 @@ pub(crate) struct Create {
     /// Keep trying for this long while the cluster is unavailable, as after a boot
     #[arg(long, value_name = "DURATION", value_parser = args::duration)]
     wait: Option<Duration>,
+#[command(flatten)]
+missing: Missing,
 }
 
 impl Create {
@@ -58,9 +60,10 @@ impl Create {
         let report = report(shared, &contents);
         if to_stdout {
             exit::note(&report);
-            return Ok(());
+        } else {
+            output::line(&report)?;
         }
-        output::line(&report)
+        self.missing.check(&contents, None, "was saved")
     }
 
     async fn start_when_available(&self, shared: &Shared) -> Result<(Client, BackupBlocks), Error> {

@@ -14,8 +14,8 @@ use std::io::{self, Read};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(crate) const MAGIC: &[u8; 8] = b"FLAREBAK";
-/// The newest version. It adds collections, and a backup without any has version 1.
-pub(super) const VERSION: u32 = 2;
+/// The newest version. Version 2 adds collections and 3 gaps. A backup has the lowest one that it needs.
+pub(super) const VERSION: u32 = 3;
 /// The limit of a block, before and after compression. A store sends about 1 MiB, or one record.
 const MAX_BLOCK_BYTES: usize = 64 << 20;
 const ZSTD_LEVEL: i32 = 1;

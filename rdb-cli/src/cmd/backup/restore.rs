@@ -7,7 +7,7 @@ mod run;
 
 use super::contents::{Contents, Summary};
 use super::format::Decoder;
-use super::{client_of_one_cluster, unusable, verify, warn};
+use super::{Missing, client_of_one_cluster, unusable, verify, warn};
 use crate::args::Shared;
 use crate::exit::{self, Error};
 use crate::location::Location;
@@ -46,6 +46,8 @@ pub(crate) struct Restore {
     /// Delete what unfinished restores have loaded, and open their namespaces again; -n selects one
     #[arg(long, conflicts_with_all = ["file", "new_name", "tokens", "tokens_only"])]
     abort: bool,
+#[command(flatten)]
+missing: Missing,
 }
 
 impl Restore {
@@ -132,7 +134,8 @@ impl Restore {
             })?;
             out.add(job.item(expired))?;
         }
-        out.end()
+        out.end()?;
+self.missing.check(&contents, shared.given_namespace(), "was restored")
     }
 
     fn select<'c>(

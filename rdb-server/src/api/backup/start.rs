@@ -2,6 +2,7 @@
 
 use super::plan::{Failures, Plan, Statuses};
 use super::views::Views;
+use super::{GAPS_FORMAT, local};
 use crate::api::Api;
 use crate::api::namespaces::find_row;
 use crate::region::Cut;
@@ -37,6 +38,8 @@ pub(super) struct Started {
     pub(super) skipped: Vec<String>,
     /// The namespaces that a stale backup's store does not hold.
     pub(super) absent: Vec<String>,
+    /// The ranges that it lacks of the others.
+    pub(super) gaps: Vec<backup::Gap>,
     pub(super) missed: BTreeSet<StoreId>,
     /// Whether the strong namespaces may be from different times.
     pub(super) spans_times: bool,
@@ -124,7 +127,8 @@ impl Api {
             // An unreachable store delays the statuses.
             tables = self.namespaces.tables();
         }
-        let mut rows = select(&tables, names)?;
+        let roots = select(&tables, names)?.into_iter();
+let mut rows = Vec::from_iter(roots.flat_map(|root| tables.shards_of(root)).cloned());
         let keys = KeyRange::prefix(export_prefix.map_or(&[], |prefix| prefix));
         rows.retain(|row| !overlap(&keys, &shards::range(row)).is_empty());
         let plan = Plan::new(self.store_id, &tables, &rows, &statuses, failures);
@@ -174,13 +178,16 @@ impl Api {
         deadline: Instant,
     ) -> Result<Started, Failure> {
         let (me, tables) = (self.store_id, self.namespaces.tables());
-        let mut rows = select(&tables, &request.namespaces)?;
-        let is_absent = |row: &&NamespaceRow| {
-            tables.placement().is_some() && self.regions.of_namespace(row).is_none()
-        };
-        let mut absent = Vec::from_iter(rows.iter().filter(is_absent).map(|row| row.name.clone()));
-        absent.dedup();
-        rows.retain(|row| !absent.contains(&row.name));
+        let (mut rows, mut absent, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
+        for root in select(&tables, &request.namespaces)? {
+            let (held, missing) = local::part_of(&self.regions, &tables, root);
+            if held.is_empty() || (!missing.is_empty() && request.max_format < GAPS_FORMAT) {
+                absent.push(root.name.clone());
+            } else {
+                rows.extend(held);
+                gaps.extend(missing);
+            }
+        }
         let may_omit = request.accepts_absent && request.namespaces.is_empty() && !rows.is_empty();
         if let Some(first) = absent.first().filter(|_| !may_omit) {
             let text = format!(
@@ -195,7 +202,7 @@ impl Api {
         let views = self.open([(me, open)].into(), &request.namespaces, deadline).await?;
         let pins = views.step(|_| Step::Pin(true), deadline).await?;
         let missed = tables.stores.keys().copied().filter(|store| *store != me).collect();
-        Ok(Started { absent, missed, spans_times, ..Started::new(tables, views, rows, pins)? })
+        Ok(Started { absent, gaps, missed, spans_times, ..Started::new(tables, views, rows, pins)? })
     }
 
     async fn open(
@@ -240,13 +247,13 @@ impl Started {
             );
             return Err(Failure::Raced(Error::new(Reason::NotReady, text), RETRY_INTERVAL * 5));
         }
-        let (absent, missed) = Default::default();
-        Ok(Started { tables, views, namespaces, skipped, absent, missed, spans_times: false })
+        let (absent, gaps, missed) = Default::default();
+        Ok(Started { tables, views, namespaces, skipped, absent, gaps, missed, spans_times: false })
     }
 }
 
-/// The shards of the named namespaces, or of all if there are no names, in the order of their ids.
-fn select(tables: &MetaState, names: &[String]) -> Result<Vec<NamespaceRow>, Error> {
+/// The named namespaces, or all if there are no names, in the order of their ids.
+fn select<'t>(tables: &'t MetaState, names: &[String]) -> Result<Vec<&'t NamespaceRow>, Error> {
     tables.cluster.as_ref().ok_or_else(Error::joining)?;
     let mut roots = BTreeMap::new();
     for name in names {
@@ -254,5 +261,5 @@ fn select(tables: &MetaState, names: &[String]) -> Result<Vec<NamespaceRow>, Err
         roots.insert(row.id, row);
     }
     let all = tables.namespaces.values().filter(|row| names.is_empty() && !row.deleted);
-    Ok(all.chain(roots.into_values()).flat_map(|row| tables.shards_of(row)).cloned().collect())
+    Ok(all.chain(roots.into_values()).collect())
 }
