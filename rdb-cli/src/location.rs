@@ -159,7 +159,11 @@ impl Location {
     }
 
     fn write_failed(&self, error: &io::Error) -> Error {
-        Error::io(&format!("cannot write {self}"), error)
+        match self {
+            Location::Standard => Error::io("cannot write -", error),
+            // Only on stdout does a broken pipe mean that the reader has seen enough.
+            _ => Error::Io(format!("cannot write {self}: {error}")),
+        }
     }
 }
 

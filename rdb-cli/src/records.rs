@@ -39,7 +39,7 @@ impl FileFormat {
         FileFormat::of_extension(&location.extension()?)
     }
 
-    fn of_extension(extension: &str) -> Option<FileFormat> {
+    pub(crate) fn of_extension(extension: &str) -> Option<FileFormat> {
         match extension {
             "csv" => Some(FileFormat::Csv),
             "json" | "jsonl" | "ndjson" => Some(FileFormat::Jsonl),

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the export of a strong namespace is one snapshot, or the command fails.
 
+mod name;
 mod source;
 
 use super::receipt;
@@ -11,17 +12,20 @@ use crate::location::Location;
 use crate::records::{FileFormat, csv, jsonl};
 use crate::text;
 use clap::Args;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use rdb_client::{ReadOptions, ScanOptions};
 use source::Source;
+use std::io::Write;
 use std::process::ExitCode;
 
 /// Arguments of `export`.
 #[derive(Args, Debug)]
 pub(crate) struct Export {
-    /// A path, - for stdout, or s3://BUCKET/KEY
+    /// A path, - for stdout, or s3://BUCKET/KEY; a name that ends in .gz is compressed
     #[arg(default_value = "-")]
     file: Location,
-    /// The format [default: csv for a FILE that ends in .csv, otherwise jsonl]
+    /// The format [default: csv for a FILE that ends in .csv or .csv.gz, otherwise jsonl]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
     /// Only keys with this prefix
@@ -37,7 +41,8 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
-        let is_csv = self.format.or(FileFormat::of(&self.file)) == Some(FileFormat::Csv);
+        let (format, is_gzip) = name::encoding(&self.file, self.format)?;
+let is_csv = format == FileFormat::Csv;
         let mut options = ScanOptions::default();
         if let Some(prefix) = &self.prefix {
             options.prefix = text::argument("--prefix", prefix, self.base64_key)?;
@@ -61,9 +66,16 @@ impl Export {
             exit::note(&format!("flaredb: {staleness}"));
         }
         let written = self.file.write(async |out| {
+            let mut gzip = is_gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
+            let failed = |error| Error::io("cannot compress", &error);
+            let mut write = async |text: &[u8]| {
+                let Some(gzip) = &mut gzip else { return out.write(text).await };
+                gzip.write_all(text).map_err(failed)?;
+                out.write(&std::mem::take(gzip.get_mut())).await
+            };
             let mut count = 0;
             if is_csv {
-                out.write(csv::HEADER).await?;
+                write(csv::HEADER).await?;
             }
             while let Some(records) = source.next().await? {
                 count += records.iter().filter(|record| !record.is_continuation()).count();
@@ -72,7 +84,10 @@ impl Export {
                         .map_err(|error| Error::io("cannot encode CSV", &error))?,
                     false => jsonl::encode(&records),
                 };
-                out.write(&text).await?;
+                write(&text).await?;
+            }
+            if let Some(gzip) = gzip {
+                out.write(&gzip.finish().map_err(failed)?).await?;
             }
             Ok(count)
         });

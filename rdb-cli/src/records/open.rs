@@ -20,7 +20,7 @@ pub(crate) fn read<'a>(
     file.rewind().map_err(|error| error.to_string())?;
     let (mut head, mut input) = peek(Box::new(file))?;
     let mut format = format.or(FileFormat::of(name));
-    // The name does not decide this: `export` writes plain JSON to one that ends in .gz.
+    // The name does not decide this: up to release 0.3.0, `export` wrote plain JSON to one that ends in .gz.
     if head.starts_with(GZIP_MAGIC) {
         (head, input) = peek(Box::new(Gzip(MultiGzDecoder::new(input))))?;
         let name = name.to_string().to_lowercase();

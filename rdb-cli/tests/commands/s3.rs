@@ -83,7 +83,7 @@ impl Seaweed {
             .env("AWS_ENDPOINT_URL", format!("http://{}", self.ports[6].addr()))
             .env("AWS_ACCESS_KEY_ID", "test")
             .env("AWS_SECRET_ACCESS_KEY", secret)
-            .args(["--endpoints", stores, "--timeout", "30s", "backup"]);
+            .args(["--endpoints", stores, "--timeout", "30s"]);
         command.args(args).output().await.unwrap()
     }
 }
@@ -116,10 +116,17 @@ async fn a_backup_goes_to_s3_and_back() {
         (SECRET, &["verify", "s3://backups/absent"], "cannot read s3://backups/absent"),
         (SECRET, &["restore", url, "-n", "default", "--as", "copy"], ""),
     ] {
-        let ran = s3.flaredb(&at, secret, args).await;
+        let ran = s3.flaredb(&at, secret, &[&["backup"], args].concat()).await;
         let stderr = String::from_utf8_lossy(&ran.stderr);
         assert_eq!(ran.status.success(), error.is_empty(), "{args:?}: {stderr}");
         assert!(stderr.contains(error), "{args:?}: {stderr}");
     }
     assert!(records(&client, "copy").await == records(&client, "default").await);
+
+    put_all(&client, "small", [("k".into(), "v".into())]).await;
+    let url = "s3://backups/small.csv.gz";
+    for args in [["export", url, "-n", "small"], ["import", url, "-n", "imported"]] {
+        assert!(s3.flaredb(&at, SECRET, &args).await.status.success(), "{args:?}");
+    }
+    assert_eq!(records(&client, "imported").await, records(&client, "small").await);
 }
