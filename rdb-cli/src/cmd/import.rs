@@ -41,7 +41,7 @@ impl Import {
             Some(_) if format.is_some() => Err(usage("--format applies only to a file")),
             Some(address) => redis::run(address, redis, dry_run, shared).await,
             None if redis != redis::Flags::default() => {
-                Err(usage("--cluster-node and the --source flags apply only to a Redis URL"))
+                Err(usage("--cluster-node, --stale and the --source flags apply only to a Redis URL"))
             }
             None => {
                 let file = location(&source).map_err(|why| usage(&why))?;

@@ -1,5 +1,7 @@
 //! Imports from a real Valkey. Its replies are the reference for those of the store.
 
+#[path = "import_redis/changing.rs"]
+mod changing;
 #[path = "import_redis/connecting.rs"]
 mod connecting;
 

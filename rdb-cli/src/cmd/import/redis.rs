@@ -9,6 +9,7 @@
 
 mod address;
 mod connection;
+mod list;
 mod pages;
 mod progress;
 mod reply;
@@ -58,6 +59,9 @@ pub(super) struct Flags {
     /// Copy the keys of this one node of a Redis Cluster
     #[arg(long)]
     cluster_node: bool,
+    /// Copy from a replica that has lost its primary; it can lack any number of writes
+    #[arg(long)]
+    stale: bool,
 }
 
 pub(super) async fn run(

@@ -42,6 +42,17 @@ impl Pages {
         Pages { key, kind, position: Some(position), count: FIRST_PAGE_ELEMENTS }
     }
 
+    /// Starts over, and returns the reply for a first page of `count` elements, or of the usual number.
+    pub(super) fn restart(
+        &mut self,
+        connection: &mut Connection,
+        count: Option<usize>,
+    ) -> Result<Reply, Failure> {
+        *self = Pages::new(self.key.clone(), self.kind);
+        self.count = count.unwrap_or(self.count);
+        self.call(connection)
+    }
+
     /// Queues the command for the next page.
     pub(super) fn queue(&self, connection: &mut Connection) {
         connection.queue(&Vec::from_iter(self.command().iter().map(|arg| &arg[..])));
@@ -76,6 +87,10 @@ impl Pages {
                 reply => return Ok(reply),
             }
         }
+        self.call(connection)
+    }
+
+    fn call(&self, connection: &mut Connection) -> Result<Reply, Failure> {
         connection.call(&Vec::from_iter(self.command().iter().map(|arg| &arg[..])))
     }
 
@@ -112,13 +127,14 @@ impl Pages {
             }
             Some(Position::Index(at, length)) => {
                 let items = reply.array()?;
-                if items.len() >= self.count {
+                let next = at + items.len();
+                // A page follows a full first one in any case, because the list may have shrunk before `LLEN`.
+                if items.len() >= self.count && length.is_none_or(|length| next < length) {
                     let length = match length {
                         Some(length) => length,
                         None => connection.call(&[b"LLEN", &self.key])?.integer()? as usize,
                     };
-                    let next = Some(at + items.len()).filter(|next| *next < length);
-                    self.position = next.map(|next| Position::Index(next, Some(length)));
+                    self.position = Some(Position::Index(next, Some(length)));
                 }
                 items.into_iter().map(|item| item.bytes().map(Contents::Item)).collect()
             }

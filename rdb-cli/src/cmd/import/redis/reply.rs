@@ -174,9 +174,7 @@ impl Reply {
         };
         match text.split(' ').next() {
             _ if text == "ERR no such key" => Failure::Gone,
-            Some("WRONGTYPE" | "NOGROUP") => {
-                Failure::Key("it changed while it was read".to_owned())
-            }
+            Some("WRONGTYPE" | "NOGROUP") => changed(),
             Some("MOVED" | "ASK") => Failure::Key("its slot has moved to another node".to_owned()),
             // The other form of this error denies a command, whatever its key.
             Some("NOPERM") if !text.contains("to run the") => {
@@ -185,6 +183,10 @@ impl Reply {
             _ => Failure::Fatal(format!("the server replied: {text}")),
         }
     }
+}
+
+pub(super) fn changed() -> Failure {
+    Failure::Key("it changed while it was read".to_owned())
 }
 
 pub(super) fn unexpected() -> Failure {

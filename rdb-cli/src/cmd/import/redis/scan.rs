@@ -6,8 +6,9 @@
 //! Invariant: every key that `SCAN` returns ends in one whole record, a last part, or [`Event::Omitted`].
 
 use super::connection::Connection;
+use super::list::Digest;
 use super::pages::Pages;
-use super::reply::{Failure, Reply, unexpected};
+use super::reply::{Failure, Reply, changed, unexpected};
 use super::target::Target;
 use crate::cmd::import::collections::{self, footprint, request_capacity};
 use crate::cmd::import::write::now_ms;
@@ -28,6 +29,8 @@ const BATCH_RECORDS: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
 /// A collection takes a call of its own, so it counts as this many records.
 const COLLECTION_WEIGHT: usize = 8;
+/// A list that shifts during this many reads is not copied.
+const LIST_ATTEMPTS: usize = 3;
 
 /// What the reader passes to the writer, in order.
 pub(super) enum Event {
@@ -35,6 +38,8 @@ pub(super) enum Event {
     Batch(Vec<Record>),
     /// A part of a larger collection. No other key is written until the last.
     Part(Record),
+    /// The collection is read again, so its parts so far are void.
+    Discarded,
     /// A key that is not copied, with the reason. Without one, it has expired or was deleted.
     Omitted(Bytes, Option<String>),
     /// A key that is copied with this loss.
@@ -180,13 +185,33 @@ impl Scan {
         Ok(())
     }
 
-    /// Reads a collection, given the reply for its first page. Each record fits one request.
+    /// Reads a collection, given the reply for its first page. Starts over if it is a list that shifts meanwhile.
     fn collection(
         &mut self,
         mut pages: Pages,
-        first: Reply,
+        mut first: Reply,
         expires_at_ms: u64,
     ) -> Result<(), Failure> {
+        let mut attempts = 1;
+        while let Some(shifted) = self.attempt(&mut pages, first, expires_at_ms)? {
+            if attempts == LIST_ATTEMPTS {
+                return Err(changed());
+            }
+            attempts += 1;
+            self.send(Event::Discarded)?;
+            first = pages.restart(&mut self.connection, shifted.single_page())?;
+        }
+        Ok(())
+    }
+
+    /// Sends a collection in records that fit one request. For a list that has shifted, returns what was read instead
+    /// of sending the last one.
+    fn attempt(
+        &mut self,
+        pages: &mut Pages,
+        first: Reply,
+        expires_at_ms: u64,
+    ) -> Result<Option<Digest>, Failure> {
         let (key, kind) = (pages.key.clone(), pages.kind);
         let record = |number, more, elements| Record {
             key: key.clone(),
@@ -197,7 +222,7 @@ impl Scan {
         let capacity = request_capacity(&key, self.target.limits.max_request_bytes);
         let (mut elements, mut bytes, mut number) = (Vec::new(), 0, 1);
         let (mut first, mut loss) = (Some(first), None);
-        let mut page_count = 0;
+        let (mut page_count, mut digest) = (0, Digest::default());
         while let Some(page) = pages.next(&mut self.connection, first.take())? {
             page_count += 1;
             if kind == Kind::Hash && self.has_field_expiry && loss.is_none() && !page.is_empty() {
@@ -205,6 +230,7 @@ impl Scan {
             }
             for element in page {
                 self.check(&key, &element)?;
+                digest.add(&element);
                 let size = footprint(&element);
                 if bytes > 0 && bytes + size > capacity {
                     self.send(Event::Part(record(number, true, std::mem::take(&mut elements))))?;
@@ -214,17 +240,26 @@ impl Scan {
                 elements.push(element);
             }
         }
-        // The pages of a key that vanishes just end.
-        if elements.is_empty()
-            || page_count > 1 && self.connection.call(&[b"TYPE", &key])?.bytes()? != kind.as_str()
-        {
+        if elements.is_empty() {
             return Err(Failure::Gone);
+        }
+        if page_count > 1 {
+            // The pages of a key that vanishes just end.
+            match self.connection.call(&[b"TYPE", &key])?.text()?.as_str() {
+                "none" => return Err(Failure::Gone),
+                name if name != kind.as_str() => return Err(changed()),
+                _ => {}
+            }
+            if kind == Kind::List && !digest.is_current(&mut self.connection, &key)? {
+                return Ok(Some(digest));
+            }
         }
         match number {
             1 => self.add(bytes, record(1, false, elements))?,
             _ => self.send(Event::Part(record(number, false, elements)))?,
         }
-        loss.map_or(Ok(()), |loss| self.send(Event::Altered(key, loss.to_owned())))
+        loss.map_or(Ok(()), |loss| self.send(Event::Altered(key, loss.to_owned())))?;
+Ok(None)
     }
 
     fn check(&self, key: &[u8], element: &Element) -> Result<(), Failure> {

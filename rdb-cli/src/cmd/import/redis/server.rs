@@ -24,12 +24,14 @@ pub(super) fn prepare(
     flags: &Flags,
 ) -> Result<Survey, Failure> {
     log_in(connection, address)?;
-    // An ACL may deny INFO. HELLO, which is always allowed, tells the mode too.
+    // An ACL may deny INFO. HELLO, which is always allowed, tells the mode and the role too.
     let info = Info(connection.call(&[b"INFO"])?.text().unwrap_or_default());
-    let mode = match info.get("redis_mode").or(info.get("server_mode")) {
-        Some(mode) => mode.to_owned(),
-        None => hello_mode(connection.call(&[b"HELLO", b"2"])?).unwrap_or_default(),
+    let mut ask = |known: Option<&str>, name| match known {
+        Some(value) => Ok(value.to_owned()),
+        None => connection.call(&[b"HELLO", b"2"]).map(|it| field(it, name).unwrap_or_default()),
     };
+    let mode = ask(info.get("redis_mode").or(info.get("server_mode")), "mode")?;
+    let role = ask(info.get("role"), "role")?;
     match mode.as_str() {
         // It could be the target itself, and a collection would be replaced while it is read.
         _ if info.get("server_name") == Some("flaredb") => {
@@ -60,12 +62,31 @@ pub(super) fn prepare(
         return fatal(&format!("cannot select database {database}: {text}"));
     }
     let keys = connection.call(&[b"DBSIZE"])?.integer().ok().map(i64::unsigned_abs);
+    if ["slave", "replica"].contains(&role.as_str()) {
+        check_replica(&info, keys, flags.stale)?;
+    }
     // A server that knows the command reports its missing arguments.
     let probe = connection.call(&[b"HPTTL"])?;
     let is_unknown =
         matches!(&probe, Reply::Error(text) if text.starts_with("ERR unknown command"));
     let has_field_expiry = !is_unknown && info.expiring_hashes(address.database) != Some(0);
     Ok(Survey { keys, has_field_expiry, notes: info.notes(address.database) })
+}
+
+/// A replica answers reads even before its first sync.
+fn check_replica(info: &Info, keys: Option<u64>, accepts_stale: bool) -> Result<(), Failure> {
+    let why = match info.get("master_link_status") {
+        Some("up") => return Ok(()),
+        Some(_) => "this replica is not connected to its primary",
+        None => "this is a replica, and the user may not run INFO to see whether it has synced",
+    };
+    match keys {
+        Some(0) => fatal(&format!("{why}. It has no keys, so give the address of the primary")),
+        _ if accepts_stale => Ok(()),
+        _ => fatal(&format!(
+            "{why}. Give the address of the primary, or --stale to copy what the replica has"
+        )),
+    }
 }
 
 fn fatal<T>(why: &str) -> Result<T, Failure> {
@@ -109,9 +130,9 @@ fn log_in(connection: &mut Connection, address: &Address) -> Result<(), Failure>
     }
 }
 
-fn hello_mode(reply: Reply) -> Option<String> {
+fn field(reply: Reply, wanted: &'static str) -> Option<String> {
     let mut pairs = reply.pairs().ok()?.into_iter();
-    pairs.find(|(name, _)| *name == Reply::Text("mode".into()))?.1.text().ok()
+    pairs.find(|(name, _)| *name == Reply::Text(wanted.into()))?.1.text().ok()
 }
 
 /// Lists the primaries that have slots, from the reply of `CLUSTER NODES`.

@@ -97,6 +97,7 @@ impl Writer {
                     });
                 }
                 Event::Part(record) => self.part(record).await?,
+                Event::Discarded => self.discard().await?,
                 Event::Omitted(key, why) => self.omit(&key, why).await?,
                 Event::Altered(key, loss) => self.progress.list(&key, &loss),
                 Event::Done(hyperloglogs) => return self.drain().await.map(|()| hyperloglogs),
@@ -124,6 +125,10 @@ impl Writer {
             Some(why) => self.progress.list(key, &why),
             None => self.progress.expired += 1,
         }
+        self.discard().await
+    }
+
+    async fn discard(&mut self) -> Result<(), Error> {
         if let Some(key) = self.incomplete.clone() {
             self.sink.delete(key).await?;
             (self.incomplete, self.progress.elements) = (None, 0);
