@@ -87,7 +87,7 @@ api-check: ## fuzz the HTTP API with Schemathesis
 	$(call build,--workspace --bin rdb-server)
 	$(if $(BUILT),RDB_SERVER="$(BUILT)/rdb-server") scripts/schemathesis.sh $(ARGS)
 
-upgrade-check: setup ## test compatibility with each release, including a rolling upgrade (OLD=VERSION or DIR)
+upgrade-check: setup ## test compatibility with the latest release, including a rolling upgrade (OLD=VERSIONS or DIR)
 	scripts/upgrade-check.sh $(OLD)
 
 scale-test: setup ## grow a loaded cluster to nine stores, lose a zone and shrink it, with the CLI of 0.2.0

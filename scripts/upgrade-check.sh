@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Tests this build against each release (`make upgrade-check`): the old CLI with new stores, a rolling upgrade under load,
+# Tests this build against a release (`make upgrade-check`): the old CLI with new stores, a rolling upgrade under load,
 # a rollback halfway, and leadership transfer and membership changes in a mixed cluster. The tests are in rdb-server/tests/test_compat.
 #
-#   scripts/upgrade-check.sh [--build | --write-fixtures | --scale] [OLD]
+#   scripts/upgrade-check.sh [--build | --write-fixtures | --scale] [OLD...]
 #
-#   OLD                a release's version, or a directory with its rdb-server and flaredb. The default is every release.
+#   OLD                a release's version, or a directory with its rdb-server and flaredb. The default is the latest release.
 #                      A release is built from git history and cached in the target directory. A clone without its
 #                      commit reports SKIPPED.
 #   --build            only compile
-#   --write-fixtures   have the release rewrite its committed data directory fixtures
+#   --write-fixtures   have the release rewrite its committed fixtures
 #   --scale            grow and shrink a cluster under load and with the release's CLI (`make scale-test`)
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -23,6 +23,7 @@ commit_of() {
   case $1 in
     0.1.0) echo 98b70f5f1c282b4ae094b77d12c99fd1a80a0707 ;;
     0.2.0) echo fb313a8fb54b115b350f8fb854ce4e443444ecff ;;
+    0.3.0) echo 5705a0c11776f3941702edb319520d9685eb37ef ;;
   esac
 }
 
@@ -38,7 +39,7 @@ build_release() {
   # Reusing them requires the same profiles (the last part of Cargo.toml) and this directory's cargo configuration.
   sed -i '/^\[profile\./,$d' "$work/source/Cargo.toml"
   sed -n '/^\[profile\./,$p' Cargo.toml >>"$work/source/Cargo.toml"
-  CARGO_INCREMENTAL=0 cargo build --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
+  RDB_COMMIT=${1:0:12} CARGO_INCREMENTAL=0 cargo build --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
     --workspace --bin rdb-server --bin flaredb --locked
   mv "$work"/target/debug/{flaredb,rdb-server} "$2/"
   rm -rf "$work"
@@ -46,7 +47,7 @@ build_release() {
 
 action=--test
 case ${1:-} in --build | --write-fixtures | --scale) action=$1 && shift ;; esac
-(($#)) || set -- 0.2.0 0.1.0
+(($#)) || set -- 0.3.0
 
 tests=(cargo test --workspace --locked --test test_compat)
 [[ $action != --scale ]] || tests[-1]=test_placement
@@ -64,9 +65,14 @@ for old; do
   "${tests[@]}" --no-run
   [[ -x $dir/rdb-server ]] || { echo "$me: building release $old" && build_release "$commit" "$dir"; }
 
-  # Both releases print 0.1.0 as their version.
-  version=0_1_0 filters=(upgrade::)
-  ! "$dir/flaredb" txn --help >/dev/null 2>&1 || version=0_2_0 filters+=(upgrade_0_2::)
+  # --version cannot tell the releases apart, but their commands can.
+  if "$dir/flaredb" region --help >/dev/null 2>&1; then
+    version=0_3_0 filters=(upgrade:: upgrade_0_3:: upgrade_0_2::{the_released_cli_works,each_build_joins})
+  elif "$dir/flaredb" txn --help >/dev/null 2>&1; then
+    version=0_2_0 filters=(upgrade:: upgrade_0_2::)
+  else
+    version=0_1_0 filters=(upgrade::)
+  fi
   [[ $action != --write-fixtures ]] || filters=("write_fixtures_of_$version")
   [[ $action != --scale ]] || filters=(growth:: --nocapture)
   [[ $action == --build ]] || RELEASED_BIN_DIR=$(realpath "$dir") "${tests[@]}" -- --ignored "${filters[@]}"

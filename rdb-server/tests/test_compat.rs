@@ -1,4 +1,4 @@
-//! Compatibility with releases 0.1.0 and 0.2.0: their data directories, programs written against them, and their binaries.
+//! Compatibility with the releases: their data directories, programs written against them, and their binaries.
 //!
 //! Tests that need the released binaries are ignored by default. `make upgrade-check` builds the binaries and runs them.
 
@@ -8,6 +8,10 @@
 mod data_dirs;
 #[path = "test_compat/data_dirs_0_2.rs"]
 mod data_dirs_0_2;
+#[path = "test_compat/data_dirs_0_3.rs"]
+mod data_dirs_0_3;
+#[path = "test_compat/dataset.rs"]
+mod dataset;
 #[path = "test_compat/fixture.rs"]
 mod fixture;
 #[path = "test_compat/frozen_client.rs"]
@@ -16,12 +20,18 @@ mod frozen_client;
 #[path = "test_compat/frozen_client_0_2.rs"]
 #[rustfmt::skip]
 mod frozen_client_0_2;
+#[path = "test_compat/frozen_client_0_3.rs"]
+#[rustfmt::skip]
+mod frozen_client_0_3;
 #[path = "test_compat/frozen_embedded.rs"]
 #[rustfmt::skip]
 mod frozen_embedded;
 #[path = "test_compat/frozen_embedded_0_2.rs"]
 #[rustfmt::skip]
 mod frozen_embedded_0_2;
+#[path = "test_compat/frozen_embedded_0_3.rs"]
+#[rustfmt::skip]
+mod frozen_embedded_0_3;
 #[path = "test_compat/migration.rs"]
 mod migration;
 mod support;
@@ -29,6 +39,8 @@ mod support;
 mod upgrade;
 #[path = "test_compat/upgrade_0_2.rs"]
 mod upgrade_0_2;
+#[path = "test_compat/upgrade_0_3.rs"]
+mod upgrade_0_3;
 
 use rdb_client::proto::{kv, raft};
 use rdb_client::{Client, ClientOptions};

@@ -29,8 +29,8 @@ pub(crate) enum Backup {
     Verify {
         /// A path, - for stdin, or s3://BUCKET/KEY
         file: Location,
-#[command(flatten)]
-missing: Missing,
+        #[command(flatten)]
+        missing: Missing,
     },
     /// Restore all namespaces, or the one given with -n, into a running cluster
     ///
@@ -47,7 +47,7 @@ impl Backup {
             Backup::Verify { file, missing } => {
                 let contents = verify(&file, &file.open().await?)?;
                 output::line(&report(shared, &contents))?;
-missing.check(&contents, None, "is intact")?;
+                missing.check(&contents, None, "is intact")?;
             }
             Backup::Restore(restore) => restore.run(shared).await?,
         }

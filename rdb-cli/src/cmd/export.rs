@@ -42,7 +42,7 @@ pub(crate) struct Export {
 impl Export {
     pub(crate) async fn run(self, shared: &Shared) -> Result<ExitCode, Error> {
         let (format, is_gzip) = name::encoding(&self.file, self.format)?;
-let is_csv = format == FileFormat::Csv;
+        let is_csv = format == FileFormat::Csv;
         let mut options = ScanOptions::default();
         if let Some(prefix) = &self.prefix {
             options.prefix = text::argument("--prefix", prefix, self.base64_key)?;

@@ -40,9 +40,9 @@ impl Import {
         match redis::Address::parse(&source).map_err(usage)? {
             Some(_) if format.is_some() => Err(usage("--format applies only to a file")),
             Some(address) => redis::run(address, redis, dry_run, shared).await,
-            None if redis != redis::Flags::default() => {
-                Err(usage("--cluster-node, --stale and the --source flags apply only to a Redis URL"))
-            }
+            None if redis != redis::Flags::default() => Err(usage(
+                "--cluster-node, --stale and the --source flags apply only to a Redis URL",
+            )),
             None => {
                 let file = location(&source).map_err(|why| usage(&why))?;
                 file::FileImport { file, format, dry_run }.run(shared).await

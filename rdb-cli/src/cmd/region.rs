@@ -67,7 +67,9 @@ async fn list(shared: &Shared) -> Result<ExitCode, Error> {
         shared.client()?.list_regions(ListRegionsRequest { namespace, region_id: 0 }).await?;
     if shared.given_namespace().is_some() {
         // A store of release 0.3.0 reports no positions.
-        listed.regions.sort_by_key(|region| region.shard.as_ref().map(|it| (region.shard_position, it.start.clone())));
+        listed.regions.sort_by_key(|region| {
+            region.shard.as_ref().map(|it| (region.shard_position, it.start.clone()))
+        });
     }
     let mut out = Output::list(shared.output, COLUMNS);
     let is_table = out.is_table();
@@ -154,8 +156,9 @@ pub(super) fn namespaces(region: &RegionInfo) -> String {
     match (RegionId(region.id), &region.shard) {
         (RegionId::META, _) => "(metadata)".to_owned(),
         (_, Some(it)) => {
-            let [start, end] = [(&it.start, it.is_start_hidden), (&it.end, it.is_end_hidden)]
-                .map(|(key, is_hidden)| crate::text::cell(if is_hidden { b"<hidden>" } else { key }));
+            let [start, end] = [(&it.start, it.is_start_hidden), (&it.end, it.is_end_hidden)].map(
+                |(key, is_hidden)| crate::text::cell(if is_hidden { b"<hidden>" } else { key }),
+            );
             format!("{names} [{start}..{end})")
         }
         (_, None) => names,

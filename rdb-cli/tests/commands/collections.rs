@@ -6,6 +6,8 @@ pub(super) mod resp;
 
 #[path = "collections/merging.rs"]
 mod merging;
+#[path = "collections/released.rs"]
+mod released;
 
 /// The names that `resp` uses.
 mod cluster {

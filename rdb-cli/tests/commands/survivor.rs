@@ -55,7 +55,8 @@ async fn a_stale_backup_saves_the_local_shards_and_names_the_gaps() {
     assert_eq!(json(&at, &["backup", "create", "--stale", &file, "-n", "default"])["format"], 1);
 
     // Release 0.3.0 would take a part of a namespace for the whole.
-    let old = CreateRequest { stale: true, max_format: 2, accepts_absent: true, namespaces: vec![] };
+    let old =
+        CreateRequest { stale: true, max_format: 2, accepts_absent: true, namespaces: vec![] };
     let mut blocks = client(&cluster).on_endpoint(0).start_backup(old).await.unwrap();
     let first = blocks.next().await.unwrap().unwrap().kind;
     assert!(matches!(first, Some(Kind::Header(it)) if it.absent_namespaces == ["other", "big"]));

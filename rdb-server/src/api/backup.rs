@@ -147,10 +147,10 @@ impl Api {
             skipped_namespaces: started.skipped.clone(),
             stale_store: if request.stale { self.store_id.get().into() } else { 0 },
             format: match started.gaps.is_empty() {
-true => with_collections.map_or(0, |_| COLLECTIONS_FORMAT),
-false => GAPS_FORMAT,
-},
-gaps: started.gaps.clone(),
+                true => with_collections.map_or(0, |_| COLLECTIONS_FORMAT),
+                false => GAPS_FORMAT,
+            },
+            gaps: started.gaps.clone(),
             absent_namespaces: started.absent.clone(),
             spans_times: started.spans_times,
         })

@@ -111,7 +111,9 @@ impl Api {
         }
         status.shards.retain_mut(|row| {
             match &mut row.shard {
-                Some(it) if for_routing => row.shard = readable(it).route(it.clone(), row.region_id),
+                Some(it) if for_routing => {
+                    row.shard = readable(it).route(it.clone(), row.region_id)
+                }
                 Some(it) => readable(it).hide(it),
                 None => {}
             }

@@ -179,7 +179,7 @@ impl Api {
             tables.cluster.as_ref().ok_or_else(Error::joining)?;
             let query = Query::brief().of((id != 0).then_some(RegionId(id)));
             let mut status = self.gather_status(&tables, &query).await;
- self.hide_bounds(context, &mut status, false);
+            self.hide_bounds(context, &mut status, false);
             // The members stop answering a removed store before it learns of its removal.
             let state = tables.member(self.store_id).map(|row| row.state());
             let is_leaving = matches!(state, Ok(MemberState::Leaving | MemberState::Removed));

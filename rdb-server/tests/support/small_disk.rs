@@ -52,7 +52,7 @@ pub(crate) fn on_a_small_disk<F: Future<Output = ()>>(
     };
     let inner = enter(how, &format!("{mount} && exec \"$@\""))
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", name, "--nocapture"])
+        .args(["--exact", name, "--nocapture", "--include-ignored"])
         .env(DISK, parent.path())
         .status()
         .unwrap();

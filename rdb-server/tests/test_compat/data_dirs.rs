@@ -148,7 +148,7 @@ async fn populate(client: &Client) {
 
 /// Archives the directories of a cluster that is down, then restarts it and records what it serves.
 async fn archive(name: &str, cluster: &mut Cluster, clients: &[Client]) {
-    fixture::pack(name, cluster);
+    fixture::pack(name, cluster, 1..=3);
     (0..3).for_each(|store| cluster.launch(store));
     cluster.wait_all_ready().await;
     fs::write(fixture::path(name, "txt"), converged_listing(clients).await).unwrap();

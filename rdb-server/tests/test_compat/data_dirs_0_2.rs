@@ -225,7 +225,7 @@ async fn write_fixtures_of_0_2_0() {
     // One store flushes its data, and two must replay their write-ahead logs.
     cluster.kill_all(&[1, 3]);
     assert!(cluster.stop(0).await.success());
-    fixture::pack(NAME, &cluster);
+    fixture::pack(NAME, &cluster, 1..=4);
     [0, 1, 3].into_iter().for_each(|store| cluster.launch(store));
     wait_for_members(&clients[0], 3).await;
     fs::write(fixture::path(NAME, "txt"), listing(&clients).await).unwrap();

@@ -10,13 +10,13 @@ use crate::support::cluster::Cluster;
 use crate::support::wait::eventually;
 use crate::{LONG_TIMEOUTS, TIMEOUT};
 use clap::Parser;
-use futures::TryStreamExt;
 use futures::future::join_all;
 use rdb_client::{Client, ClientError, PutOptions, ReadOptions, ScanOptions};
 use rdb_server::clock::{PhysicalClock, SystemClock, Uptime};
 use rdb_server::config::{self, ByteSize, Cli, Config};
 use rdb_server::server::{StartError, Store, StoreOptions};
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -74,13 +74,13 @@ impl Fixture {
     }
 }
 
-/// Archives the directories of a cluster that is down.
-pub(crate) fn pack(name: &str, cluster: &Cluster) {
+/// Archives the directories of the stores `ids`, which are down.
+pub(crate) fn pack(name: &str, cluster: &Cluster, ids: RangeInclusive<u16>) {
     let now = SystemClock::new().unix_ms();
     fs::write(cluster.dir().join("unix-ms"), now.to_string()).unwrap();
     // RocksDB's LOG files are diagnostics.
-    let mut args = "--create --numeric-owner --exclude=LOG* unix-ms".to_owned();
-    (1..=cluster.len()).for_each(|id| args += &format!(" store-{id}"));
+    let mut args = "--create --dereference --numeric-owner --exclude=LOG* unix-ms".to_owned();
+    ids.for_each(|id| args += &format!(" store-{id}"));
     tar(name, cluster.dir(), &args);
 }
 
@@ -130,8 +130,11 @@ async fn listing(client: &Client) -> Result<String, ClientError> {
             policies.durability, policies.max_lag_ms, policies.ttl_ms, policies.conflict_log_bytes
         );
         let local = ScanOptions { read: ReadOptions::stale(), ..ScanOptions::default() };
-        let mut records = client.scan(name, local);
-        while let Some(kv) = records.try_next().await? {
+        let (mut pages, mut records) = (client.scanner(name, local).with_collections(), Vec::new());
+        while let Some(page) = pages.next().await {
+            records.extend(page?.entries);
+        }
+        for kv in records {
             text += &format!(
                 "  {:?} {:?} version={} revision={} created={} expires={}\n",
                 kv.key, kv.value, kv.version, kv.revision, kv.create_revision, kv.expires_at_ms

@@ -28,7 +28,7 @@ enum Step {
     SyncedPosition,
 }
 
-fn data_dir(fixture: &Fixture, id: u32) -> PathBuf {
+pub(crate) fn data_dir(fixture: &Fixture, id: u32) -> PathBuf {
     fixture.dir.path().join(format!("store-{id}"))
 }
 
@@ -50,7 +50,7 @@ fn kill_after(step: Step, path: &Path, id: u32) {
     }
 }
 
-fn has_format(path: &Path, version: u32) -> bool {
+pub(crate) fn has_format(path: &Path, version: u32) -> bool {
     let text = fs::read_to_string(path.join("STORE")).unwrap();
     text.contains(&format!("format_version = {version}\n"))
 }

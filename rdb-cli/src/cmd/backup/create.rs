@@ -26,8 +26,8 @@ pub(crate) struct Create {
     /// Keep trying for this long while the cluster is unavailable, as after a boot
     #[arg(long, value_name = "DURATION", value_parser = args::duration)]
     wait: Option<Duration>,
-#[command(flatten)]
-missing: Missing,
+    #[command(flatten)]
+    missing: Missing,
 }
 
 impl Create {

@@ -46,8 +46,8 @@ pub(crate) struct Restore {
     /// Delete what unfinished restores have loaded, and open their namespaces again; -n selects one
     #[arg(long, conflicts_with_all = ["file", "new_name", "tokens", "tokens_only"])]
     abort: bool,
-#[command(flatten)]
-missing: Missing,
+    #[command(flatten)]
+    missing: Missing,
 }
 
 impl Restore {
@@ -135,7 +135,7 @@ impl Restore {
             out.add(job.item(expired))?;
         }
         out.end()?;
-self.missing.check(&contents, shared.given_namespace(), "was restored")
+        self.missing.check(&contents, shared.given_namespace(), "was restored")
     }
 
     fn select<'c>(

@@ -55,7 +55,9 @@ async fn a_list_that_shifts_is_copied_whole() {
 async fn a_large_list_that_keeps_shifting_is_named() {
     let Some(mut source) = Valkey::start(&[]).await else { return };
     let (cluster, _ports, mut target) = start(&[]).await;
-    source.lua("for i = 1, 180 do redis.call('RPUSH', 'jobs', i .. string.rep('x', 100000)) end").await;
+    source
+        .lua("for i = 1, 180 do redis.call('RPUSH', 'jobs', i .. string.rep('x', 100000)) end")
+        .await;
     let rotate = "redis.call('LMOVE', 'jobs', 'jobs', 'LEFT', 'RIGHT')";
     let url = with_worker(&source, "LRANGE", rotate).await;
     let ran = run(&endpoints(&cluster), &["import", &url, "--timeout", "30s"]);
@@ -71,7 +73,8 @@ async fn a_large_list_that_keeps_shifting_is_named() {
 async fn the_other_types_keep_every_element_that_stays() {
     let Some(mut source) = Valkey::start(&[]).await else { return };
     let (cluster, _ports, mut target) = start(&[]).await;
-    let fill = "for i = 1, 600 do redis.call('HSET', 'h', 'f' .. i, i) redis.call('SADD', 's', 'm' .. i)
+    let fill =
+        "for i = 1, 600 do redis.call('HSET', 'h', 'f' .. i, i) redis.call('SADD', 's', 'm' .. i)
         redis.call('ZADD', 'z', i, 'm' .. i) redis.call('XADD', 'x', i .. '-1', 'n', 'v' .. i) end";
     source.lua(fill).await;
     let remove = "redis.call('HDEL', 'h', redis.call('HRANDFIELD', 'h')) redis.call('SPOP', 's', 5)

@@ -128,7 +128,7 @@ impl Api {
             tables = self.namespaces.tables();
         }
         let roots = select(&tables, names)?.into_iter();
-let mut rows = Vec::from_iter(roots.flat_map(|root| tables.shards_of(root)).cloned());
+        let mut rows = Vec::from_iter(roots.flat_map(|root| tables.shards_of(root)).cloned());
         let keys = KeyRange::prefix(export_prefix.map_or(&[], |prefix| prefix));
         rows.retain(|row| !overlap(&keys, &shards::range(row)).is_empty());
         let plan = Plan::new(self.store_id, &tables, &rows, &statuses, failures);
@@ -202,7 +202,13 @@ let mut rows = Vec::from_iter(roots.flat_map(|root| tables.shards_of(root)).clon
         let views = self.open([(me, open)].into(), &request.namespaces, deadline).await?;
         let pins = views.step(|_| Step::Pin(true), deadline).await?;
         let missed = tables.stores.keys().copied().filter(|store| *store != me).collect();
-        Ok(Started { absent, gaps, missed, spans_times, ..Started::new(tables, views, rows, pins)? })
+        Ok(Started {
+            absent,
+            gaps,
+            missed,
+            spans_times,
+            ..Started::new(tables, views, rows, pins)?
+        })
     }
 
     async fn open(

@@ -66,7 +66,7 @@ impl Api {
         };
         let page = self.run_timed(context, Operation::Get.on(name).prefix(key), read).await;
         let page = page.and_then(|(caller, mut page)| {
-Readable::of(&caller, name).redact(page.receipt.as_mut());
+            Readable::of(&caller, name).redact(page.receipt.as_mut());
             self.access.recheck(context, Operation::Get, &caller).map_err(ApiError::idempotent)?;
             self.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
             Ok(page)

@@ -76,7 +76,7 @@ impl Api {
                 request.session = context.session().clone();
             }
             let mut response = self.router.read_txn(&request, deadline).await?;
-Readable::of(caller, &request.namespace).redact(response.receipt.as_mut());
+            Readable::of(caller, &request.namespace).redact(response.receipt.as_mut());
             self.access.recheck(context, Operation::Txn, caller)?;
             return admit(response.encoded_len()).map(|()| response);
         }

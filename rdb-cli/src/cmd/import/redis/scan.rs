@@ -259,7 +259,7 @@ impl Scan {
             _ => self.send(Event::Part(record(number, false, elements)))?,
         }
         loss.map_or(Ok(()), |loss| self.send(Event::Altered(key, loss.to_owned())))?;
-Ok(None)
+        Ok(None)
     }
 
     fn check(&self, key: &[u8], element: &Element) -> Result<(), Failure> {

@@ -1,0 +1,93 @@
+//! Collections, placement and shards, with the binaries of release 0.3.0 and this build together.
+
+use crate::dataset::{self, cli, contents, redis};
+use crate::fixture::{all_read, converged_listing};
+use crate::support::cluster::Cluster;
+use crate::support::load::{Workload, WorkloadOptions};
+use crate::support::process::server;
+use crate::support::resp::add_ports;
+use crate::support::wait::eventually;
+use crate::upgrade::released_cli;
+use crate::{LONG_TIMEOUTS, TIMEOUT, client_of, released};
+use futures::future::join_all;
+use rdb_testkit::ports::Port;
+use rdb_testkit::wait::ensure;
+use std::path::Path;
+use std::time::Duration;
+
+async fn populated(program: &Path) -> (Cluster, Vec<Port>) {
+    let mut cluster = Cluster::prepare(3, &LONG_TIMEOUTS);
+    cluster.nodes.iter_mut().for_each(|node| node.set_program(program));
+    let ports = add_ports(&mut cluster);
+    cluster.start_all().await.unwrap();
+    dataset::populate(&cluster, [ports[0].addr(), ports[1].addr()]).await;
+    dataset::place(&cluster, ports[0].addr()).await;
+    (cluster, ports)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn the_released_cli_works_with_new_stores() {
+    let (cluster, _ports) = populated(server()).await;
+    let gaps = include_bytes!("../../../rdb-cli/tests/fixtures/format-3.backup");
+    std::fs::write(cluster.dir().join("gaps.backup"), gaps).unwrap();
+    // Arguments, exit code, and part of the output.
+    for (args, code, text) in [
+        ("region list -n big -o table", 0, "big [i..st)"),
+        ("-n big get hash", 0, "Ada"),
+        ("-n big export big.jsonl", 0, "exported 8 records"),
+        ("-n imported import big.jsonl", 0, r#""records":"8""#),
+        ("backup create all.backup -o jsonl", 0, r#""format":2"#),
+        ("backup restore all.backup -n big --as restored", 0, r#""records":"8""#),
+        ("backup create --stale stale.backup -n wide", 0, "stale backup"),
+        ("backup restore gaps.backup", 1, "format version 3"),
+        ("events --kind region.split", 0, "big"),
+        ("status", 0, "automatic moves are paused"),
+    ] {
+        let (status, output) = released_cli(&cluster, args).await;
+        assert!(
+            status == Some(code) && output.contains(text),
+            "flaredb {args}: {status:?}\n{output}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binaries: make upgrade-check"]
+async fn a_placed_cluster_rolls_back_and_then_upgrades_under_load() {
+    let (old, new) = (&*released("rdb-server"), server());
+    let (mut cluster, ports) = populated(old).await;
+    let clients = [0, 1, 2].map(|store| client_of(cluster.addr(store)));
+    converged_listing(&clients).await;
+    let read = |port| join_all(["default", "cart", "big", "wide"].map(|name| contents(port, name)));
+    let before = read(ports[0].addr()).await;
+    let options = WorkloadOptions { pace: Duration::from_millis(20), ..WorkloadOptions::default() };
+    let strong = Workload::start(&cluster, options);
+
+    let steps = [(0, new), (1, new), (1, old), (0, old), (0, new), (1, new), (2, new)];
+    for (count, (store, program)) in (1..).zip(steps) {
+        // Each build must replay the other's journal too.
+        match store {
+            1 => cluster.kill(store),
+            _ => assert!(cluster.stop(store).await.success()),
+        }
+        cluster.node_mut(store).set_program(program);
+        cluster.launch(store);
+        cluster.wait_all_ready().await;
+        eventually(TIMEOUT, "every region has a leader", async || {
+            let regions = clients[store].list_regions(Default::default()).await.unwrap().regions;
+            ensure(regions.iter().all(|it| it.leader != 0), format!("{regions:?}"))
+        })
+        .await;
+        strong.more(20).await;
+        for namespace in ["cart", "solo", "big", "wide"] {
+            redis(ports[store].addr(), namespace, &["INCR steps"]).await;
+            all_read(&clients, namespace, "steps", Some(&format!("{count}"))).await;
+        }
+        if count == 2 {
+            cli(&cluster, &["ns split big set", "ns split wide set", "backup create mixed"]).await;
+        }
+        assert_eq!(read(ports[store].addr()).await, before, "step {count}");
+    }
+    strong.stop().await.check(&cluster).await;
+}
