@@ -165,10 +165,14 @@ async fn write_fixtures_of_0_3_0() {
     (0..3).for_each(|store| cluster.mesh().isolate(store));
     for (id, port) in (1..).zip(&ports) {
         let commands = format!(
-            "INCRBY counter {id}00,HINCRBY hash count {id}00,ZINCRBY zset {id} two,SADD set on-{id},HSET hash name on-{id}"
+            "INCRBY counter {id}00,HINCRBY hash count {id}00,ZINCRBY zset {id} two,SADD set on-{id}"
         );
         for namespace in ["cart", "wide"] {
             redis(*port, namespace, &Vec::from_iter(commands.split(','))).await;
+        }
+        // With a third writer, the conflict's winner would depend on the order of the merges.
+        if id < 3 {
+            redis(*port, "cart", &[&format!("HSET hash name on-{id}")]).await;
         }
     }
     cluster.kill_all(&[0, 1, 2]);

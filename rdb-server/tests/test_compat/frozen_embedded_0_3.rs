@@ -65,7 +65,8 @@ async fn an_embedded_store_gets_an_id_and_a_survivor_recovers() {
     let open = || StoppedStore::open_with(&config.store.data_dir, config.storage.clone()).unwrap();
     let survivors = dir.path().join("survivors");
     let _plan: String = open().add_to_survivors(&survivors).await.unwrap();
-    let _next: String = open().recover_with_survivors(&survivors, false).await.unwrap();
+    let together: Result<String, _> = open().recover_with_survivors(&survivors, false).await;
+    assert!(together.is_err(), "the file lists only one survivor");
     let cluster_id = open().recover_alone(false).await.unwrap();
     let recovered = start(config, listen().await, Faults::new(1)).await.unwrap();
     let client = connect(&recovered).await;

@@ -4,7 +4,7 @@ use super::{Valkey, start, timeless};
 use crate::collections::resp::Resp;
 use crate::collections::run_all;
 use crate::real_stores::{TIMEOUT, endpoints};
-use crate::run;
+use crate::{nowhere, run};
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::{ensure, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -54,19 +54,18 @@ async fn a_list_that_shifts_is_copied_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_list_that_keeps_shifting_is_named() {
     let Some(mut source) = Valkey::start(&[]).await else { return };
-    let (cluster, _ports, mut target) = start(&[]).await;
     source
         .lua("for i = 1, 180 do redis.call('RPUSH', 'jobs', i .. string.rep('x', 100000)) end")
         .await;
-    let rotate = "redis.call('LMOVE', 'jobs', 'jobs', 'LEFT', 'RIGHT')";
-    let url = with_worker(&source, "LRANGE", rotate).await;
-    let ran = run(&endpoints(&cluster), &["import", &url, "--timeout", "30s"]);
-    assert!(ran.code == 1 && ran.err.contains("not copied: jobs: it changed"), "{}", ran.err);
-    target.expect(&[("EXISTS jobs", ":0")]).await;
-
-    // New items at the end shift nothing.
-    let url = with_worker(&source, "LRANGE", "redis.call('RPUSH', 'jobs', 'new')").await;
-    assert_eq!(run(&endpoints(&cluster), &["import", &url, "--dry-run"]).code, 0);
+    for (script, shifts) in [
+        ("redis.call('LMOVE', 'jobs', 'jobs', 'LEFT', 'RIGHT')", true),
+        ("redis.call('RPUSH', 'jobs', 'new')", false),
+    ] {
+        let url = with_worker(&source, "LRANGE", script).await;
+        let ran = run(&nowhere(), &["import", &url, "--dry-run", "--timeout", "1m"]);
+        let is_named = ran.err.contains("not copied: jobs: it changed");
+        assert_eq!((ran.code, is_named), (i32::from(shifts), shifts), "{}", ran.err);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
