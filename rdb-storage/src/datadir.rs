@@ -7,6 +7,7 @@
 //! DIR/DRAINED  empty; tells scripts that the cluster has all the data of this removed store
 //! DIR/db/      the database and its journal
 //! DIR/CANDIDATE  only until the cluster has assigned a store id (see `candidate`)
+//! DIR/before-recovery-N/, DIR/undone-N/  other states of the directory (see `undo`)
 //! ```
 //!
 //! Other stores rely on the votes and log entries acknowledged under a store id. A directory that
@@ -21,6 +22,7 @@
 mod candidate;
 mod read_only;
 mod store_file;
+mod undo;
 
 use std::{
     ffi::OsStr,
@@ -392,6 +394,10 @@ impl DataDir {
 
 /// Validates a directory without modifying it. Returns its identity, or `None` if it is uninitialized.
 fn check(path: &Path, store_id: u32) -> Result<Option<StoreIdentity>, DataDirError> {
+    if DataDir::is_undoing(path) {
+        let why = "an undo was interrupted; run `rdb-server --recover --undo --yes` again";
+        return Err(io_error("use", path)(io::Error::other(why)));
+    }
     let file = path.join(STORE_FILE);
     let text = match fs::read(&file) {
         Ok(text) => text,

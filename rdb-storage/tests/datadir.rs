@@ -240,3 +240,42 @@ fn a_fresh_volume_in_place_of_the_database_is_a_lost_database() {
     fs::create_dir(parent.path().join("db/lost+found")).expect("it can be made");
     assert!(refused(parent.path(), 1).contains("lost its database"));
 }
+
+#[test]
+fn an_undo_that_is_interrupted_after_any_move_keeps_both_states() {
+    let moves = [
+        ("before-recovery-2", "restored.tmp"),
+        ("db", "undone.tmp/db"),
+        ("restored.tmp/db", "db"),
+        ("STORE", "undone.tmp/STORE"),
+        ("restored.tmp/STORE", "STORE"),
+    ];
+    for done in 0..=moves.len() {
+        let temporary = TempDir::new().unwrap();
+        let path = temporary.path();
+        let dir = DataDir::open(path, 1).unwrap();
+        fs::create_dir(dir.db_path()).unwrap();
+        dir.mark_initialised().unwrap();
+        for state in 1..=3 {
+            fs::write(path.join("db/CURRENT"), [state]).unwrap();
+            dir.replace_cluster_id(Uuid::from_u128(state.into())).unwrap();
+            if state < 3 {
+                dir.stage_checkpoint().unwrap();
+                dir.keep_staged_checkpoint().unwrap();
+            }
+        }
+        assert!(matches!(DataDir::undo(path), Err(DataDirError::InUse { .. })));
+        drop(dir);
+        for (from, to) in &moves[..done] {
+            fs::create_dir_all(path.join(to).parent().unwrap()).unwrap();
+            fs::rename(path.join(from), path.join(to)).unwrap();
+            assert!(DataDir::open(path, 1).unwrap_err().to_string().contains("--undo"));
+        }
+        let undone = DataDir::undo(path).unwrap();
+        for (state, path) in (1..).zip([&*DataDir::last_checkpoint(path).unwrap(), path, &undone]) {
+            assert_eq!(fs::read(path.join("db/CURRENT")).unwrap(), [state]);
+            let identity = DataDir::open(path, 1).unwrap().identity();
+            assert_eq!(identity.cluster_id, Some(Uuid::from_u128(state.into())));
+        }
+    }
+}
