@@ -11,8 +11,9 @@ use futures::FutureExt;
 use rdb_runtime::disk_space::{self, Action, Level, SpaceMonitor};
 use rdb_runtime::error::Ending;
 use rdb_runtime::tasks::blocking;
-use rdb_storage::{Committer, Reserve, Space};
+use rdb_storage::{Committer, DataDir, Reserve, Space};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -38,6 +39,9 @@ const BACKOFF_FACTOR: u32 = 5;
 impl StoreCore {
     /// Spawns the disk monitoring tasks.
     pub(super) fn monitor_disk(&self) {
+        // A `--recover` that was killed may have left one.
+        self.data_dir.iter().for_each(DataDir::discard_staged_checkpoint);
+        let path = self.data_dir.as_ref().map(|it| it.path().to_owned());
         let mut disk_monitor = DiskMonitor {
             manager: self.manager.clone(),
             committer: self.committer.clone(),
@@ -47,6 +51,7 @@ impl StoreCore {
             hold_after: Instant::now(),
             stuck_since: None,
             reclaim: Reclaim::default(),
+            checkpoints_in: path.filter(|it| DataDir::last_checkpoint(it).is_some()),
         };
         self.tasks.spawn(async move {
             loop {
@@ -92,6 +97,8 @@ struct DiskMonitor {
     /// The time since which writes have stalled despite free space.
     stuck_since: Option<Instant>,
     reclaim: Reclaim,
+    /// The data directory, while it has a checkpoint from before a recovery.
+    checkpoints_in: Option<PathBuf>,
 }
 
 impl DiskMonitor {
@@ -142,6 +149,12 @@ impl DiskMonitor {
             Action::Hold(_) => {}
         }
         if level != Level::Normal {
+            if let Some(path) = self.checkpoints_in.take() {
+                tracing::warn!("deleting the checkpoints for --recover --undo, to free disk space");
+                if let Ok(Err(error)) = blocking(move || DataDir::delete_checkpoints(&path)).await {
+                    tracing::warn!(%error, "could not delete a checkpoint");
+                }
+            }
             let submitted = self.committer.stats().submissions;
             self.reclaim.start_if_due(&self.manager, submitted);
         }
