@@ -1,7 +1,7 @@
 //! Cluster membership and bootstrap.
 //!
 //! Holds a store's identity, its promise, the bootstrap config and the current [`roster`], and validates other stores with
-//! [`handshake`]. This module does no I/O: it returns a [`Step`] for anything that must be persisted first.
+//! [`handshake`]. Only [`probes`] does I/O. The rest returns a [`Step`] for anything that must be persisted first.
 //!
 //! # Bootstrap
 //!
@@ -37,13 +37,18 @@
 //! - An older copy of a disk stops voting once it meets a store that has seen an incarnation it lacks
 //!   ([`incarnations`]).
 //! - A store stops when a handshake shows that its cluster was recovered without it, or is a second one ([`foreign`]).
+//! - A copy of a running store stops before any member records anything from it ([`copies`]).
+//! - Of two recoveries of one cluster, one stops when they meet ([`recoveries`]).
 
 mod addresses;
 pub(crate) mod bootstrap;
 pub(crate) mod candidates;
+mod copies;
 mod foreign;
 mod handshake;
 pub mod incarnations;
+mod probes;
+mod recoveries;
 pub mod roster;
 mod wire;
 
@@ -55,6 +60,7 @@ use parking_lot::Mutex;
 use rdb_proto::WIRE_MAJOR;
 use rdb_proto::raft::{BootstrapConfig, IncarnationHistory, Member, Roster, Start};
 use rdb_raft::StoreNode;
+use rdb_raft::transport::grpc::Prober;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,6 +80,8 @@ pub struct Cluster {
     ended: Notify,
     persist: Persist,
     has_met_older_store: AtomicBool,
+    /// Unset on a simulated network without addresses.
+    prober: OnceLock<Prober>,
 }
 
 /// State from another store that must survive a restart.
@@ -82,6 +90,8 @@ pub enum MembershipUpdate {
     Start(u32, Start),
     /// A newer roster.
     Roster(Roster),
+    /// The bootstrap config, after a recovery in it has turned out to be a clone.
+    Separated(BootstrapConfig),
 }
 
 /// Queues a write without waiting for it. What this store writes afterwards must not be durable before it.
@@ -120,13 +130,15 @@ struct State {
     /// it.
     seen: BTreeMap<u32, Start>,
     addresses: Addresses,
+    /// This store's previous address, until no original was found there. Meanwhile the store takes part only in probes.
+    moved_from: Option<String>,
     /// Set if this store joins an existing cluster instead of bootstrapping one: the reason why it has not joined yet.
     joining: Option<String>,
     /// Whether another store has accepted this one as a member since startup.
     admitted: bool,
     /// Why this store must stop: it was removed, its disk is an older copy, or it formed a second cluster.
     outdated: Arc<OnceLock<Error>>,
-    /// If it formed a second cluster, the id of the first.
+    /// If it formed a second cluster, the comma-separated ids with which `--separate-from` lets it start again.
     claimed_by: Option<String>,
     foreign: ForeignClusters,
     /// The coordinator's disk, from its handshake. The promise to it is not persisted yet.
@@ -196,6 +208,12 @@ impl State {
             return Ok(Step::Bootstrap(members.into_values().collect()));
         }
         Ok(Step::Ask { missing, coordinator })
+    }
+
+    fn stop(&mut self, why: &Error, claimed_by: Option<String>) {
+        if self.outdated.set(why.clone()).is_ok() {
+            self.claimed_by = claimed_by;
+        }
     }
 
     fn set_roster(&mut self, roster: Roster) {
@@ -268,9 +286,7 @@ impl State {
                 (Err(error), false)
             }
             Verdict::SecondCluster(error, first) => {
-                if self.outdated.set(error.clone()).is_ok() {
-                    self.claimed_by = Some(first);
-                }
+                self.stop(&error, Some(first));
                 (Err(error), true)
             }
             Verdict::Fatal(error) => {
@@ -294,8 +310,13 @@ impl Cluster {
         stored: StoredMembership,
         persist: Persist,
     ) -> Option<Arc<Cluster>> {
-        let StoredMembership { bootstrap, roster, promised, incarnations, seen } = stored;
+        let StoredMembership { mut bootstrap, roster, promised, incarnations, seen } = stored;
         let Configured { peers, mut join, separate_from } = configured;
+        if let Some(bootstrap) = &mut bootstrap
+            && recoveries::separate(bootstrap, &separate_from)
+        {
+            persist(MembershipUpdate::Separated(bootstrap.clone()));
+        }
         join.retain(|address| *address != me.address);
         let id = StoreId::new(u64::from(me.store_id))?;
         let peer_ids: BTreeSet<u32> = first_members(id, &peers);
@@ -324,6 +345,7 @@ impl Cluster {
         let mut state = State {
             own_handshake,
             addresses: Addresses::new(configured.collect(), join),
+            moved_from: None,
             joining: None,
             admitted: false,
             seen,
@@ -346,6 +368,7 @@ impl Cluster {
             ended: Notify::new(),
             persist,
             has_met_older_store: AtomicBool::new(false),
+            prober: OnceLock::new(),
         }))
     }
 
@@ -492,7 +515,7 @@ impl Cluster {
         self.outdated.get().cloned()
     }
 
-    /// The id of the first cluster, if this store has stopped because it formed a second one.
+    /// If this store has stopped because it formed a second cluster, the ids for `--separate-from`, separated by commas.
     pub fn claimed_by(&self) -> Option<String> {
         self.state.lock().claimed_by.clone()
     }
@@ -528,7 +551,11 @@ impl Cluster {
             (self.persist)(MembershipUpdate::Start(them.member.store_id, start));
         }
         let is_same_cluster = me.bootstrap.is_some() && me.cluster_id() == them.cluster_id();
-        if let Some(roster) = them.roster.clone().filter(|_| is_same_cluster) {
+        // Copies that ran apart from this cluster have a roster of their own.
+        let is_trusted = is_same_cluster
+            && (them.has_removed(me.member.store_id)
+                || handshake::check_incarnations(&me, them, end).is_none());
+        if let Some(roster) = them.roster.clone().filter(|_| is_trusted) {
             self.adopt_roster_locked(&mut state, roster);
         }
         let (answer, changed) = state.apply_verdict(&them.member, verdict, end);
@@ -538,6 +565,22 @@ impl Cluster {
             self.ended.notify_one();
         }
         answer
+    }
+
+    /// Stops this store, and has its directory marked.
+    fn stop(&self, why: Error, claimed_by: Option<String>) -> Error {
+        self.state.lock().stop(&why, claimed_by);
+        self.ended.notify_one();
+        why
+    }
+
+    /// Stops this store if it must yield to the recovery that `them` belongs to.
+    fn yield_to_rival(&self, them: &HandshakeInfo) {
+        let me = self.handshake_for(0);
+        let found = self.state.lock().foreign.yields_to(&me, them);
+        if let Some((why, claimed_by)) = found {
+            self.stop(why, Some(claimed_by));
+        }
     }
 
     fn handshake_for(&self, other: u32) -> HandshakeInfo {

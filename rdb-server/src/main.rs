@@ -145,7 +145,15 @@ fn is_shortage(error: &io::Error) -> bool {
 
 /// Runs `--recover`.
 async fn recover(config: &Config, cli: &Cli) -> Result<ExitCode, StartError> {
-    let store = StoppedStore::open_with(&config.store.data_dir, config.storage.clone())?;
+    let (path, storage) = (&config.store.data_dir, config.storage.clone());
+    if cli.undo {
+        print!("{}", StoppedStore::undo(path, storage, cli.yes).await?);
+        return Ok(ExitCode::SUCCESS);
+    }
+    let store = match cli.yes || (cli.survivors.is_none() && std::io::stdin().is_terminal()) {
+        true => StoppedStore::open_to_recover(path, storage)?,
+        false => StoppedStore::open_with(path, storage)?,
+    };
     if let Some(file) = &cli.survivors {
         let text = match cli.yes {
             true => store.recover_with_survivors(file, cli.accept_lost).await?,
@@ -170,6 +178,7 @@ async fn recover(config: &Config, cli: &Cli) -> Result<ExitCode, StartError> {
         "Store {id} is now the only member of cluster {cluster}. Start it as before (--store-id {id}), \
          restart its clients, and add stores with --join."
     );
+    print!("{}", store.how_to_undo());
     Ok(ExitCode::SUCCESS)
 }
 

@@ -22,6 +22,7 @@ pub mod preflight;
 mod recover;
 mod survivors;
 mod task_scope;
+mod undo;
 
 use crate::config::{AUTO_STORE_ID, Config};
 use crate::frontend::http;

@@ -430,6 +430,7 @@ impl StoreCore {
 
     /// Joins the cluster and runs the store's background loops.
     async fn run(self: &Arc<Self>) -> Result<(), Error> {
+        self.cluster.check_start().await?;
         let bootstrap = self.join().await?;
         tracing::info!(cluster = %bootstrap.cluster_id, members = self.cluster.others().len() + 1, regions = bootstrap.regions.len(), "member of the cluster");
         // Start before the regions open: no timestamp may be issued until the clock knows that there are other stores.
@@ -478,6 +479,7 @@ impl StoreCore {
             () = self.sync_auth() => Ok(()),
             // Data regions serve without the meta region's quorum, which registering needs.
             () = self.manage_replicas() => Ok(()),
+            () = self.cluster.watch_for_rivals() => Ok(()),
         }
     }
 

@@ -11,12 +11,16 @@
 mod addresses;
 #[path = "test_membership/auto_ids.rs"]
 mod auto_ids;
+#[path = "test_membership/copies.rs"]
+mod copies;
 #[path = "test_membership/joining.rs"]
 mod joining;
 #[path = "test_membership/recovery.rs"]
 mod recovery;
 #[path = "test_membership/removal.rs"]
 mod removal;
+#[path = "test_membership/rivals.rs"]
+mod rivals;
 #[path = "test_membership/second_cluster.rs"]
 mod second_cluster;
 mod support;

@@ -106,6 +106,13 @@ pub trait Handshake: Send + Sync + 'static {
     /// # Errors
     /// The caller is rejected. It receives only the error.
     fn accept(&self, hello: &rdb_proto::raft::Hello) -> Result<Greeting, Error>;
+    /// Like [`Handshake::accept`], but may first ask other stores about the caller.
+    fn admit<'a>(
+        &'a self,
+        hello: &'a rdb_proto::raft::Hello,
+    ) -> BoxFuture<'a, Result<Greeting, Error>> {
+        Box::pin(std::future::ready(self.accept(hello)))
+    }
     /// Verifies the reply of the dialled store. Requests may follow if it succeeds.
     ///
     /// # Errors

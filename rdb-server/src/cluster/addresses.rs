@@ -20,6 +20,8 @@ pub(super) struct Addresses {
     reported: BTreeMap<u32, String>,
     /// Stores that have completed a handshake since this one started.
     handshaken: BTreeSet<u32>,
+    /// Stores that could not be dialled since their last handshake.
+    silent: BTreeSet<u32>,
     /// For stores that could not be reached at some time: the number of failures, and the address to use now.
     fallback: BTreeMap<u32, (usize, String)>,
 }
@@ -52,6 +54,7 @@ impl Addresses {
     /// Records a store's address from its handshake.
     pub(super) fn record_handshake(&mut self, member: &Member) {
         self.handshaken.insert(member.store_id);
+        self.silent.remove(&member.store_id);
         self.record_advertised(member);
     }
 
@@ -80,6 +83,7 @@ impl Addresses {
         if self.current_address(id).is_none_or(|current| current != address) {
             return;
         }
+        self.silent.insert(id);
         let failures = self.fallback.get(&id).map_or(0, |(count, _)| *count) + 1;
         let (known, guesses) = (self.known(id), self.guesses(id, failures));
         let next = match (guesses.len(), failures % 2) {
@@ -90,6 +94,27 @@ impl Addresses {
         if let Some(next) = next.map(|next| (*next).clone()) {
             self.fallback.insert(id, (failures, next));
         }
+    }
+
+    /// Where the previous process of a store that has started again may still run. Nowhere, if it kept its address, and
+    /// was either silent there or never `seen`.
+    pub(super) fn of_predecessor(&self, member: &Member, is_seen: bool) -> BTreeSet<String> {
+        let id = member.store_id;
+        let has_moved = self.advertised.get(&id) != Some(&member.address);
+        let may_run = has_moved || (is_seen && !self.silent.contains(&id));
+        self.known(id).into_iter().filter(|_| may_run).cloned().collect()
+    }
+
+    /// The addresses of `former` members and of the configuration, except where a member responds.
+    pub(super) fn of_strangers(&self, former: &[&Member]) -> BTreeSet<String> {
+        let former = former.iter().map(|it| &it.address);
+        let mut all =
+            BTreeSet::from_iter(former.chain(self.configured.values()).chain(&self.join).cloned());
+        let responding = self.handshaken.difference(&self.silent);
+        for address in responding.filter_map(|store| self.advertised.get(store)) {
+            all.remove(address);
+        }
+        all
     }
 
     fn known(&self, id: u32) -> Vec<&String> {
@@ -167,6 +192,23 @@ mod tests {
         let early = ["old"; FAILURES_BEFORE_SWAP / 2];
         assert_eq!(attempts(&mut addresses, early.len()), early);
         assert!(attempts(&mut addresses, 2).contains(&"third".into()));
+    }
+
+    #[test]
+    fn a_predecessor_is_looked_for_unless_its_store_was_down_and_has_not_moved() {
+        for (address, is_seen, was_down, is_probed) in [
+            ("new", true, true, true),
+            ("new", false, false, true),
+            ("old", true, false, true),
+            ("old", true, true, false),
+            ("old", false, false, false),
+        ] {
+            let mut addresses = addresses(None, &["guess"]);
+            attempts(&mut addresses, was_down.into());
+            let found = addresses.of_predecessor(&member(2, address), is_seen);
+            let expected = BTreeSet::from_iter(is_probed.then(|| "old".to_owned()));
+            assert_eq!(found, expected, "{address} {is_seen} {was_down}");
+        }
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! Decides when a handshake with another cluster must stop this store. No I/O.
 //!
-//! Two clusters can end up serving one application in two ways:
+//! Two clusters can end up serving one application in three ways:
 //!
 //! - **Recovery.** The old members return after `--recover`. An old member stops when a store that it dials belongs to a
 //!   cluster that was recovered from its own.
 //! - **A second cluster.** A member loses its directory and bootstraps again. It stops when the first cluster dials it.
+//! - **Two recoveries** of the same cluster. See [`super::recoveries`].
 //!
 //! # Invariants
 //!
@@ -13,7 +14,7 @@
 //! - A recovered store keeps its disk, so its old cluster never stops it.
 
 use super::handshake::{End, HandshakeInfo, Verdict, refused};
-use super::roster;
+use super::{recoveries, roster};
 use rdb_runtime::error::Error;
 use std::collections::BTreeSet;
 
@@ -22,12 +23,13 @@ pub(super) fn superseded(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Err
     let (old, new) = (me.bootstrap.as_ref()?, them.bootstrap.as_ref()?);
     let id = me.member.store_id;
     // Recovering the directory of a store that had been removed does not replace the cluster.
-    let is_recorded = new
-        .recoveries
+    let is_recorded = recoveries::replacing(new)
         .iter()
         .any(|it| it.from_cluster_id == old.cluster_id && !me.has_removed(it.survivor));
     // Release 0.2.0 recorded no recoveries, but nothing else moves a member's disk to another cluster.
     let is_survivor = old.cluster_id != new.cluster_id
+        && old.recoveries.is_empty()
+        && new.recoveries.iter().all(|it| !it.is_separate)
         && them.has_removed(id)
         && roster::find(me.members(), them.member.store_id)
             .is_some_and(|known| known.store_uuid == them.member.store_uuid);
@@ -41,8 +43,8 @@ pub(super) fn superseded(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Err
     }
     (is_recorded || is_survivor).then(|| {
         refused(format!(
-            "store {id} was removed from the cluster by --recover and cannot rejoin: cluster {} has replaced cluster {}. Run `flaredb member unreplicated DATA_DIR` to export the eventual writes that only its data directory holds. To use this machine again, start it with an empty directory, a new --store-id and --join {}",
-            new.cluster_id, old.cluster_id, them.member.address
+            "store {id} was removed from the cluster by --recover and cannot rejoin: cluster {} has replaced cluster {old}. Keep its data directory, which may hold writes that the new cluster lacks: `flaredb member unreplicated DATA_DIR` exports the eventual ones, and after `rdb-server --recover` it serves all of them with --separate-from {old}. If it was left out by mistake, run `rdb-server --recover --undo` on the recovered stores, and recover all survivors together. To use this machine again, start it with another, empty directory, a new --store-id and --join {}",
+            new.cluster_id, them.member.address, old = old.cluster_id
         ))
     })
 }
@@ -58,6 +60,15 @@ pub(super) struct ForeignClusters {
 impl ForeignClusters {
     pub(super) fn new(separate_from: Vec<String>) -> ForeignClusters {
         ForeignClusters { separate_from, ..ForeignClusters::default() }
+    }
+
+    /// Like [`recoveries::yields_to`], unless `--separate-from` names the other cluster.
+    pub(super) fn yields_to(
+        &self,
+        me: &HandshakeInfo,
+        them: &HandshakeInfo,
+    ) -> Option<(Error, String)> {
+        recoveries::yields_to(me, them).filter(|_| !self.separate_from.contains(&them.cluster_id()))
     }
 
     /// Revises a verdict on a store of another cluster. Other verdicts pass unchanged.

@@ -141,16 +141,16 @@ pub fn validate(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
             }
             match (removal(theirs), check_listed_member(bootstrap, newer, them)) {
                 (Some(error), _) => Verdict::NotMember(error),
-                (None, Ok(())) => check_incarnations(me, them).unwrap_or(Verdict::Member),
+                (None, Ok(())) => check_incarnations(me, them, end).unwrap_or(Verdict::Member),
                 (None, Err(error)) => Verdict::Refuse(error),
             }
         }
         (Some(bootstrap), None) => match check_listed_member(bootstrap, me, them) {
-            Ok(()) => check_incarnations(me, them).unwrap_or(Verdict::Wait),
+            Ok(()) => check_incarnations(me, them, end).unwrap_or(Verdict::Wait),
             Err(error) => Verdict::NotMember(error),
         },
         (None, Some(bootstrap)) => match check_listed_member(bootstrap, them, me) {
-            Ok(()) => check_incarnations(me, them)
+            Ok(()) => check_incarnations(me, them, end)
                 .unwrap_or_else(|| Verdict::Adopt(bootstrap.clone(), them.roster.clone())),
             Err(error) => Verdict::Fatal(Error {
                 message: format!("{} (reported by store {theirs}, a member)", error.message),
@@ -162,9 +162,21 @@ pub fn validate(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> Verdict {
 }
 
 /// Checks that each disk continues from the incarnation that the other store last saw. Returns `None` if both do.
-fn check_incarnations(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<Verdict> {
+///
+/// A member stops only for a store that it has dialled. Any caller may be a copy that has met a copy of this store.
+pub(super) fn check_incarnations(
+    me: &HandshakeInfo,
+    them: &HandshakeInfo,
+    end: End,
+) -> Option<Verdict> {
     if let Some(seen) = them.seen.filter(|seen| !continues(&me.incarnations, *seen)) {
-        return Some(Verdict::Outdated(older_copy(me, seen, them)));
+        return Some(match end {
+            End::Called if me.bootstrap.is_some() => Verdict::NotMember(refused(format!(
+                "store {} at {} has seen start {} of store {}, which this data directory has no record of: either that store belongs to a copy of the cluster, or this directory is an older copy",
+                them.member.store_id, them.member.address, seen.count, me.member.store_id
+            ))),
+            _ => Verdict::Outdated(older_copy(me, seen, them)),
+        });
     }
     let seen = me.seen.filter(|seen| !continues(&them.incarnations, *seen))?;
     Some(Verdict::NotMember(older_copy(them, seen, me)))
@@ -207,7 +219,7 @@ fn check_initial_members(me: &HandshakeInfo, them: &HandshakeInfo, end: End) -> 
     }
 }
 
-fn same_disk(a: &Member, b: &Member) -> bool {
+pub(super) fn same_disk(a: &Member, b: &Member) -> bool {
     a.store_id == b.store_id && a.store_uuid == b.store_uuid
 }
 

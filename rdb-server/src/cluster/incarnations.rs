@@ -9,7 +9,8 @@
 //! its last [`RETAINED_INCARNATIONS`] incarnations. An older one cannot be checked and is trusted. A copy cannot reach that
 //! point by restarting, because it persists its first rejection (`refused`).
 //!
-//! Two cases go undetected: a copy made during the run that the others last saw, and a copy that meets only stores
+//! Two cases go undetected, unless the original is running ([`super::copies`]):
+//! a copy made during the run that the others last saw, and a copy that meets only stores
 //! that never saw the incarnations it lacks.
 //!
 //! This module is pure. `store::incarnations` persists the rows.

@@ -242,7 +242,8 @@ fn an_older_copy_of_a_disk_is_refused_at_both_ends_and_its_store_ends() {
         let rejection = if dials {
             dial(&copied, &three).unwrap_err()
         } else {
-            dial(&three, &copied).unwrap_err()
+            assert!(dial(&three, &copied).is_err() && copied.outdated().is_none());
+            dial(&copied, &three).unwrap_err()
         };
         for part in [
             "data directory of store 2 (UUID u2, start 2) is an older copy",
@@ -279,4 +280,17 @@ fn store_without_incarnations_is_accepted() {
     let mut hello = two.hello(three.me);
     (hello.incarnations, hello.seen) = (None, None);
     assert!(three.accept(&hello).unwrap().served);
+}
+
+#[test]
+fn copies_that_have_met_neither_stop_an_original_nor_change_its_records() {
+    let [one, two, _] = cluster();
+    assert!(dial(&one, &two).is_ok());
+    let copies = [restart_as(&one, 71), restart_as(&two, 72)];
+    assert!(dial(&copies[0], &copies[1]).is_ok());
+    let members = vec![member(1, "u1"), member(2, "u2")];
+    copies[0].adopt_roster(Roster { revision: 9, members, ..Roster::default() });
+    assert!(dial(&copies[0], &two).is_err());
+    assert_eq!((two.outdated(), two.roster_revision()), (None, 0));
+    assert!(dial(&restarted(&one), &two).is_ok());
 }

@@ -1,7 +1,8 @@
 //! Connects [`Cluster`] to the transport: converts `Hello` and its reply, and supplies addresses.
 
-use super::{Cluster, End, HandshakeInfo, foreign, roster};
-use rdb_proto::raft::{Hello, HelloReply, Member};
+use super::{Cluster, End, HandshakeInfo, copies, foreign, roster};
+use futures::future::BoxFuture;
+use rdb_proto::raft::{Hello, HelloReply, Member, Start};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR, WIRE_MINOR_COLLECTIONS};
 use rdb_raft::transport::{Greeting, Handshake};
 use rdb_runtime::error::Error;
@@ -17,15 +18,47 @@ fn peers_of_wire(peers: &[Member]) -> BTreeSet<u32> {
     peers.iter().map(|member| member.store_id).collect()
 }
 
-impl Handshake for Cluster {
-    fn hello(&self, to: StoreId) -> Hello {
-        let own_handshake = self.handshake_for(u32::from(to.get()));
+impl From<&Hello> for HandshakeInfo {
+    fn from(hello: &Hello) -> HandshakeInfo {
+        HandshakeInfo {
+            wire_major: hello.wire_major,
+            member: hello.from.clone().unwrap_or_default(),
+            peers: peers_of_wire(&hello.peers),
+            promised: hello.promised.clone(),
+            bootstrap: hello.bootstrap.clone(),
+            roster: hello.roster.clone(),
+            incarnations: hello.incarnations.clone().unwrap_or_default(),
+            seen: hello.seen,
+            dialed: hello.dialed.clone(),
+        }
+    }
+}
+
+impl From<&HelloReply> for HandshakeInfo {
+    fn from(reply: &HelloReply) -> HandshakeInfo {
+        HandshakeInfo {
+            wire_major: reply.wire_major,
+            member: reply.me.clone().unwrap_or_default(),
+            peers: peers_of_wire(&reply.peers),
+            promised: reply.promised.clone(),
+            bootstrap: reply.bootstrap.clone(),
+            roster: reply.roster.clone(),
+            incarnations: reply.incarnations.clone().unwrap_or_default(),
+            seen: reply.seen,
+            dialed: String::new(),
+        }
+    }
+}
+
+impl Cluster {
+    pub(super) fn hello_to(&self, to: u32) -> Hello {
+        let own_handshake = self.handshake_for(to);
         Hello {
             wire_major: WIRE_MAJOR,
             wire_minor: WIRE_MINOR,
             cluster_id: own_handshake.cluster_id(),
             from: Some(own_handshake.member),
-            to_store: u32::from(to.get()),
+            to_store: to,
             peers: peers_to_wire(&own_handshake.peers),
             bootstrap: own_handshake.bootstrap,
             roster: own_handshake.roster,
@@ -37,9 +70,37 @@ impl Handshake for Cluster {
         }
     }
 
+    fn reply_to(&self, caller: u32) -> HelloReply {
+        let own_handshake = self.handshake_for(caller);
+        HelloReply {
+            wire_major: WIRE_MAJOR,
+            wire_minor: WIRE_MINOR,
+            cluster_id: own_handshake.cluster_id(),
+            me: Some(own_handshake.member),
+            peers: peers_to_wire(&own_handshake.peers),
+            bootstrap: own_handshake.bootstrap,
+            roster: own_handshake.roster,
+            promised: own_handshake.promised,
+            incarnations: Some(own_handshake.incarnations),
+            seen: own_handshake.seen,
+            original: None,
+        }
+    }
+}
+
+impl Handshake for Cluster {
+    fn hello(&self, to: StoreId) -> Hello {
+        self.hello_to(to.get().into())
+    }
+
     fn accept(&self, hello: &Hello) -> Result<Greeting, Error> {
+        let is_starting = self.moved_from().is_some();
+        if is_starting && hello.to_store != 0 {
+            let why = format!("store {} is checking its previous address", self.me);
+            return Err(Error::new(Reason::NotReady, why));
+        }
         let is_addressee = hello.to_store == u32::from(self.me.get());
-        // A misdirected member gets a reply, from which it may learn of a recovery.
+        // A probe or a misdirected member gets a reply, from which it may learn of a recovery.
         if !is_addressee && (hello.bootstrap.is_none() || self.bootstrap_config().is_none()) {
             return Err(Error::new(
                 Reason::Refused,
@@ -49,52 +110,51 @@ impl Handshake for Cluster {
                 ),
             ));
         }
-        let them = HandshakeInfo {
-            wire_major: hello.wire_major,
-            member: hello.from.clone().unwrap_or_default(),
-            peers: peers_of_wire(&hello.peers),
-            promised: hello.promised.clone(),
-            bootstrap: hello.bootstrap.clone(),
-            roster: hello.roster.clone(),
-            incarnations: hello.incarnations.clone().unwrap_or_default(),
-            seen: hello.seen,
-            dialed: hello.dialed.clone(),
-        };
+        let them = HandshakeInfo::from(hello);
+        if !is_starting {
+            self.yield_to_rival(&them);
+        }
         let served = is_addressee && self.process_handshake(&them, End::Called)?;
-        let own_handshake = self.handshake_for(them.member.store_id);
-        Ok(Greeting {
-            served,
-            reply: HelloReply {
-                wire_major: WIRE_MAJOR,
-                wire_minor: WIRE_MINOR,
-                cluster_id: own_handshake.cluster_id(),
-                me: Some(own_handshake.member),
-                peers: peers_to_wire(&own_handshake.peers),
-                bootstrap: own_handshake.bootstrap,
-                roster: own_handshake.roster,
-                promised: own_handshake.promised,
-                incarnations: Some(own_handshake.incarnations),
-                seen: own_handshake.seen,
-            },
+        let mut reply = self.reply_to(them.member.store_id);
+        if let Some(bootstrap) = reply.bootstrap.as_mut().filter(|_| is_starting) {
+            // This store may turn out to be a clone.
+            bootstrap.recoveries.clear();
+        }
+        Ok(Greeting { served, reply })
+    }
+
+    fn admit<'a>(&'a self, hello: &'a Hello) -> BoxFuture<'a, Result<Greeting, Error>> {
+        Box::pin(async move {
+            if hello.to_store != u32::from(self.me.get()) {
+                return self.accept(hello);
+            }
+            let them = HandshakeInfo::from(hello);
+            let (original, roster) =
+                futures::join!(self.original_of(&them), self.check_roster(&them));
+            if let Some(original) = original {
+                let Member { store_id: store, address, .. } = them.member;
+                tracing::warn!(store, address, "rejected a copy of a running store");
+                // Releases up to 0.3.0 ignore `original`, but stop when they lack the start that was seen.
+                let seen = Some(Start {
+                    count: them.incarnations.count.saturating_add(1),
+                    incarnation: 0,
+                });
+                let reply = HelloReply { original: Some(original), seen, ..self.reply_to(store) };
+                return Ok(Greeting { served: false, reply });
+            }
+            roster.and_then(|()| self.accept(hello))
         })
     }
 
     fn check_reply(&self, to: StoreId, reply: &HelloReply) -> Result<(), Error> {
-        let them = HandshakeInfo {
-            wire_major: reply.wire_major,
-            member: reply.me.clone().unwrap_or_default(),
-            peers: peers_of_wire(&reply.peers),
-            promised: reply.promised.clone(),
-            bootstrap: reply.bootstrap.clone(),
-            roster: reply.roster.clone(),
-            incarnations: reply.incarnations.clone().unwrap_or_default(),
-            seen: reply.seen,
-            dialed: String::new(),
-        };
+        let them = HandshakeInfo::from(reply);
+        if let Some(original) = &reply.original {
+            return Err(self.stop(copies::error(original, &reply.cluster_id), None));
+        }
+        self.yield_to_rival(&them);
         if them.member.store_id != u32::from(to.get()) {
             if let Some(error) = foreign::superseded(&self.handshake_for(0), &them) {
-                self.outdated.get_or_init(|| error);
-                self.ended.notify_one();
+                self.stop(error, None);
             }
             return Err(Error::new(
                 Reason::Refused,
@@ -120,7 +180,11 @@ impl Handshake for Cluster {
         let id = u32::from(store.get());
         let is_known = state.own_handshake.bootstrap.is_none()
             || roster::find(state.own_handshake.members(), id).is_some();
-        state.addresses.current_address(id).filter(|_| is_known).cloned()
+        state
+            .addresses
+            .current_address(id)
+            .filter(|_| is_known && state.moved_from.is_none())
+            .cloned()
     }
 
     fn dial_failed(&self, store: StoreId, address: &str) {

@@ -39,6 +39,10 @@ pub struct Cli {
     /// With --recover: empty the namespaces that have no surviving replica
     #[arg(long, requires = "recover")]
     pub accept_lost: bool,
+    /// With --recover: put the data directory back as it was before its last recovery. What it holds
+    /// now is kept in a subdirectory
+    #[arg(long, requires = "recover", conflicts_with_all = ["survivors", "accept_lost"])]
+    pub undo: bool,
 
     /// Id of this store, 1 to 1023, fixed for the life of its data directory. With `auto` and --join,
     /// the cluster assigns it [default: 1]
@@ -92,7 +96,8 @@ pub struct Cli {
     /// With --join: hold a replica but do not vote, as at a remote site [default: false]
     #[arg(long, help_heading = "Cluster")]
     pub non_voting: bool,
-    /// Keep running although these clusters list this store's id and address as their own member
+    /// Keep running although these clusters list this store's id and address as their own member,
+    /// or replace the same cluster. After --recover on a copy, name the original cluster to run a clone
     #[arg(long, value_name = "CLUSTER_ID,...", help_heading = "Cluster")]
     pub separate_from: Option<String>,
     /// For tests: split the keyspace at this key during bootstrap (repeatable)

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use rdb_proto::raft::join_server::{Join, JoinServer};
 use rdb_proto::raft::{JoinReply, JoinRequest, peer_server};
-use rdb_raft::transport::grpc::{Incoming, Listen};
+use rdb_raft::transport::grpc::{Incoming, Listen, PROBE_HEADER};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::permits::{Permit, Permits};
 use rdb_tls::{Identity, Tls};
@@ -66,6 +66,7 @@ pub async fn serve_grpc<L: Listen>(
     let routes = routes.fallback(async move |request: axum::extract::Request| {
         let service = request.uri().path().split('/').nth(1);
         if service == Some(peer_server::SERVICE_NAME)
+            && !request.headers().contains_key(PROBE_HEADER)
             && is_store(has_tls, request.extensions().get())
         {
             *dialled_at.lock() = Some(Instant::now());

@@ -30,7 +30,7 @@ use rdb_proto::scrub::scrub_server::ScrubServer;
 use rdb_proto::slowlog::slow_log_server::SlowLogServer;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::transport::grpc::{
-    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, TcpWithTls,
+    Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Prober, TcpWithTls,
 };
 use rdb_runtime::permits::Permits;
 use rdb_types::StoreId;
@@ -64,8 +64,9 @@ impl FrontEnds {
         let options = raft_service::peer_options(&setup.config);
         let tls = crate::security::load(&setup.config).map_err(StartError::Disk)?;
         let dial = tls.clone().map_or(dial, |tls| Arc::new(TcpWithTls(tls)));
-        let mut dialler = None;
+        let (mut dialler, address) = (None, setup.address.clone());
         let core = StoreCore::open(setup, join_client(dial.clone()), |me, cluster| {
+            cluster.probe_with(Prober::new(dial.clone(), &options), &address);
             let grpc = GrpcTransport::with_dial(me, cluster.clone(), options.clone(), dial);
             dialler = Some(grpc.clone());
             match wrap {

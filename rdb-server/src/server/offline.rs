@@ -16,7 +16,7 @@ use std::time::{Duration, UNIX_EPOCH};
 pub struct StoppedStore {
     /// Its contents.
     pub disk: Survivor,
-    data_dir: DataDir,
+    pub(super) data_dir: DataDir,
 }
 
 impl StoppedStore {
@@ -106,15 +106,20 @@ impl StoppedStore {
         &self,
         recovery: &Recovery,
         id: uuid::Uuid,
+        begun_unix_ms: u64,
         interrupted: &str,
     ) -> Result<(), StartError> {
+        if self.interruption()?.is_none() {
+            self.data_dir.keep_staged_checkpoint()?;
+        }
         let record = || Ok(self.data_dir.replace_cluster_id(id)?);
-        self.disk.recover(recovery, id.to_string(), interrupted, record).await
+        self.disk.recover(recovery, id.to_string(), begun_unix_ms, interrupted, record).await
     }
 }
 
 impl Drop for StoppedStore {
     fn drop(&mut self) {
         self.disk.committer.shutdown();
+        self.data_dir.discard_staged_checkpoint();
     }
 }

@@ -13,6 +13,8 @@ use rdb_proto::raft::SurvivorReport;
 use rdb_proto::raft::{NamespaceRow, recover_cluster::Held};
 use rdb_region::meta::shards;
 use rdb_region::recovery::shape;
+use rdb_runtime::clock::{PhysicalClock, SystemClock};
+use rdb_storage::DataDir;
 use rdb_types::RegionId;
 use std::fmt::Write;
 use std::ops::Bound;
@@ -26,10 +28,11 @@ impl StoppedStore {
 
     /// Like [`StoppedStore::recover`]. With `accept_lost`, it empties the namespaces that have no replica here.
     pub async fn recover_alone(&self, accept_lost: bool) -> Result<String, StartError> {
+        self.check_resumes(ALONE_INTERRUPTED)?;
         let recovery = self.disk.plan(vec![self.disk.describe().await?])?;
         check_lost(&recovery, accept_lost)?;
         let id = uuid::Uuid::new_v4();
-        self.carry_out(&recovery, id, ALONE_INTERRUPTED).await?;
+        self.carry_out(&recovery, id, SystemClock::new().unix_ms(), ALONE_INTERRUPTED).await?;
         Ok(id.to_string())
     }
 
@@ -42,7 +45,8 @@ impl StoppedStore {
         }
         check_belongs(&file, &report)?;
         if !file.contents.is_final {
-            file.add(report)?;
+            self.check_resumes(&interrupted_with(&file))?;
+            file.add(report, SystemClock::new().unix_ms())?;
         }
         let recovery = self.disk.plan(file.contents.reports.clone())?;
         let next = match file.contents.is_final {
@@ -50,7 +54,7 @@ impl StoppedStore {
                 "The recovery has begun. Run this command with --yes on each survivor that is not recovered yet."
             }
             false => {
-                "No data was changed. Take the file to each other survivor and run the same command there. When it lists them all, take it to each again and add --yes."
+                "No data was changed. Take the file to each other survivor and run the same command there. When it lists them all, take that last copy to each again and add --yes."
             }
         };
         Ok(format!("{}{next}\n", describe(&recovery)))
@@ -75,23 +79,49 @@ impl StoppedStore {
             ));
         };
         let recovery = self.disk.plan(file.contents.reports.clone())?;
-        let interrupted = format!(
-            "the recovery of this data directory as cluster {id} was interrupted: run `rdb-server --recover --survivors FILE --yes` again, with the same file"
-        );
+        let interrupted = interrupted_with(&file);
+        self.check_resumes(&interrupted)?;
         if self.disk.rejection()? != interrupted {
             check_unchanged(&file, &recovery, reported, &report, accept_lost)?;
             check_lost(&recovery, accept_lost)?;
         }
         file.finalize()?;
-        self.carry_out(&recovery, id, &interrupted).await?;
-        Ok(describe(&recovery) + &recovered(&file, me))
+        self.carry_out(&recovery, id, file.contents.begun_unix_ms, &interrupted).await?;
+        Ok(describe(&recovery) + &recovered(&file, me) + &self.how_to_undo())
     }
+
+    /// The mark of a recovery that did not finish. Releases store it only as text.
+    pub(super) fn interruption(&self) -> Result<Option<String>, StartError> {
+        let mark = self.disk.rejection()?;
+        Ok((mark == ALONE_INTERRUPTED || mark.starts_with(INTERRUPTED_AS)).then_some(mark))
+    }
+
+    /// Refuses to begin a recovery in the middle of another, whose new terms would make stale replicas the sources. Without a
+    /// checkpoint, that may be the only way left.
+    fn check_resumes(&self, own_mark: &str) -> Result<(), StartError> {
+        let can_undo = DataDir::last_checkpoint(self.data_dir.path()).is_some();
+        match self.interruption()? {
+            Some(mark) if mark != own_mark && can_undo => Err(refused(format!(
+                "{mark}. To begin another recovery, first run `rdb-server --recover --undo`"
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+const INTERRUPTED_AS: &str = "the recovery of this data directory as cluster";
+
+fn interrupted_with(file: &Survivors) -> String {
+    format!(
+        "{INTERRUPTED_AS} {} was interrupted: run `rdb-server --recover --survivors FILE --yes` again, with the same file",
+        file.cluster_id()
+    )
 }
 
 const ALONE_INTERRUPTED: &str =
     "a recovery of this data directory was interrupted: run `rdb-server --recover` again";
 
-fn refused(why: String) -> StartError {
+pub(super) fn refused(why: String) -> StartError {
     StartError::Disk(format!("nothing was changed: {why}"))
 }
 
@@ -99,11 +129,11 @@ fn check_belongs(file: &Survivors, report: &SurvivorReport) -> Result<(), StartE
     let (me, cluster) = (report.store_id, &report.cluster_id);
     match file.contents.reports.first() {
         Some(first) if first.cluster_id != *cluster => Err(refused(format!(
-            "the file is about cluster {}, and store {me} belongs to cluster {cluster}",
+            "the file is about cluster {}, and store {me} belongs to cluster {cluster}. If a store was recovered by mistake, run `rdb-server --recover --undo` on it first",
             first.cluster_id
         ))),
         _ if file.contents.is_final && file.report_of(me).is_none() => Err(refused(format!(
-            "the recovery has begun without store {me}. Keep it stopped: `flaredb member unreplicated` lists the eventual writes that only it may hold. To read its other data, recover it alone as a separate cluster"
+            "the recovery has begun without store {me}. Keep it stopped: `flaredb member unreplicated` lists the eventual writes that only it may hold. To read its other data, recover it alone and start it with --separate-from {cluster}. If another copy of the file lists it, a store was recovered with an outdated one: run `rdb-server --recover --undo` there, and use the complete file everywhere"
         ))),
         _ => Ok(()),
     }
@@ -135,7 +165,7 @@ fn check_unchanged(
             "It has newer strong writes than the recovery keeps. Pass --accept-lost to discard them"
         }
         (true, false) => {
-            "Its regions or namespaces have changed, so it cannot take part. Recover it alone as a separate cluster, and back that up"
+            "Its regions or namespaces have changed, so it cannot take part. Recover it alone, start it with --separate-from and its present cluster id, and back that up"
         }
     };
     Err(refused(format!("store {me} has run since its report. {why}")))

@@ -44,7 +44,10 @@ impl Survivors {
         self.contents.reports.iter().find(|report| report.store_id == store_id)
     }
 
-    pub(super) fn add(&mut self, report: SurvivorReport) -> Result<(), StartError> {
+    pub(super) fn add(&mut self, report: SurvivorReport, unix_ms: u64) -> Result<(), StartError> {
+        if self.contents.reports.is_empty() {
+            self.contents.begun_unix_ms = unix_ms;
+        }
         self.contents.reports.retain(|it| it.store_id != report.store_id);
         self.contents.reports.push(report);
         self.contents.reports.sort_by_key(|it| it.store_id);
@@ -56,7 +59,8 @@ impl Survivors {
     }
 
     pub(super) fn cluster_id(&self) -> uuid::Uuid {
-        let reports = SurvivorsFile { is_final: true, ..self.contents.clone() };
+        // Release 0.3.0 drops the time, and must arrive at the same id.
+        let reports = SurvivorsFile { is_final: true, begun_unix_ms: 0, ..self.contents.clone() };
         let mut id = [0; 16];
         id.copy_from_slice(&digest(&SHA256, &reports.encode_to_vec()).as_ref()[..16]);
         uuid::Builder::from_random_bytes(id).into_uuid()

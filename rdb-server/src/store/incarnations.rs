@@ -24,8 +24,10 @@ pub(super) fn record_incarnation(
     separate_from: &[String],
 ) -> Result<IncarnationHistory, StartError> {
     let before = stored(engine)?;
-    if !before.refused.is_empty() && !before.claimed_by.iter().any(|id| separate_from.contains(id))
-    {
+    let is_lifted = separate_from
+        .iter()
+        .any(|id| before.claimed_by.iter().any(|ids| ids.split(',').any(|it| it == id)));
+    if !before.refused.is_empty() && !is_lifted {
         return Err(StartError::Disk(before.refused));
     }
     let now = incarnations::started(before, incarnation);
@@ -61,6 +63,7 @@ pub(super) fn persist(committer: Committer) -> Persist {
                 (format!("{LAST_SEEN_PREFIX}{store}"), start.encode_to_vec())
             }
             MembershipUpdate::Roster(roster) => ("roster".to_owned(), roster.encode_to_vec()),
+            MembershipUpdate::Separated(config) => ("plan".to_owned(), config.encode_to_vec()),
         };
         let mut batch = WriteBatch::new();
         batch.put(Family::Region, layout::row(&key), value);
@@ -73,7 +76,7 @@ pub(super) fn persist(committer: Committer) -> Persist {
     })
 }
 
-/// Marks this directory so that it does not start again, except with `--separate-from` and the cluster `claimed_by`.
+/// Marks this directory so that it does not start again, except with `--separate-from` and a cluster of the list `claimed_by`.
 pub(super) async fn mark_unusable(
     engine: &dyn Engine,
     committer: &Committer,

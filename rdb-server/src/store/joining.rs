@@ -3,7 +3,7 @@
 //! Contacts the other stores, persists the promise and bootstrap config before announcing them, and proposes the
 //! meta region's first entries.
 //!
-//! Invariant: only [`StoreCore::join`] writes the promise and the config, in sequence. If it is cancelled at any
+//! Invariant: only [`StoreCore::join`] creates the promise and the config, in sequence. If it is cancelled at any
 //! await, the row is either written or absent, and the next start resumes from either state.
 
 use super::{StartError, StoreCore};

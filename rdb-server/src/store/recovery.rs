@@ -99,6 +99,16 @@ impl Survivor {
         Ok(incarnations::stored(self.engine.as_ref())?.refused)
     }
 
+    /// Lets a recovered directory start only as a clone. As the earlier recovery, it would stop the one that is redone.
+    pub(crate) async fn mark_undone(&self) -> Result<(), StartError> {
+        let Some(undone) = self.cluster()?.0.recoveries.pop() else { return Ok(()) };
+        let (old, engine) = (undone.from_cluster_id, self.engine.as_ref());
+        let why = format!(
+            "the recovery of this data directory was undone: to export what was written to it, start with --separate-from {old}"
+        );
+        Ok(incarnations::mark_unusable(engine, &self.committer, &why, Some(old)).await?)
+    }
+
     /// Opens a region, which completes an interrupted snapshot install.
     async fn open(&self, descriptor: &RegionDescriptor) -> Result<RegionMachine, StartError> {
         let (engine, committer, spool) =
@@ -205,6 +215,7 @@ impl Survivor {
         &self,
         Recovery { reports, tables, plan }: &Recovery,
         cluster_id: String,
+        begun_unix_ms: u64,
         interrupted: &str,
         record_id: impl FnOnce() -> Result<(), StartError>,
     ) -> Result<(), StartError> {
@@ -216,9 +227,20 @@ impl Survivor {
             row.or_else(|| known.next()).cloned()
         };
         bootstrap.members = plan.stores_of(RegionId::META).iter().filter_map(known).collect();
+        let mut former = bootstrap.members.clone();
+        let raft::Roster { members: listed, removed, .. } = tables.roster(0);
+        for member in listed.iter().chain(&command.known) {
+            if !former.contains(member) && removed.iter().all(|it| it.store_id != member.store_id) {
+                former.push(member.clone());
+            }
+        }
         bootstrap.recoveries.push(raft::Recovery {
             from_cluster_id: std::mem::replace(&mut bootstrap.cluster_id, cluster_id.clone()),
             survivor: command.survivor,
+            survivors: reports.iter().map(|it| it.store_id).collect(),
+            former,
+            begun_unix_ms,
+            is_separate: false,
         });
         let region =
             plan.regions.get(&RegionId::META).ok_or_else(|| failed("it has no metadata"))?;

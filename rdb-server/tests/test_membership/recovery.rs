@@ -10,10 +10,24 @@ use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;
 use tonic::Code;
 
-async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
+pub(super) async fn recover(cluster: &Cluster, store: usize, more: &[&str]) -> Exit {
     let dir = cluster.node(store).data_dir().to_str().unwrap();
     let args = ["--data-dir", dir, "--recover"].into_iter().chain(more.iter().copied());
     run_to_exit(&args.map(str::to_owned).collect::<Vec<_>>(), START).await
+}
+
+/// Like [`recover`] on each store in turn, which must succeed.
+pub(super) async fn recover_each(cluster: &Cluster, stores: &[usize], more: &[&str]) {
+    for store in stores {
+        let done = recover(cluster, *store, more).await;
+        assert!(done.status.success(), "{done:?}");
+    }
+}
+
+pub(super) async fn recover_together(cluster: &Cluster, stores: &[usize]) {
+    let file = cluster.dir().join("survivors").display().to_string();
+    recover_each(cluster, stores, &["--survivors", &file]).await;
+    recover_each(cluster, stores, &["--survivors", &file, "--yes"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

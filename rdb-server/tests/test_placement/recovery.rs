@@ -51,6 +51,18 @@ async fn two_survivors_keep_all_that_either_holds() {
 
     let alone = recover(&cluster, 0, &["--yes"]).await;
     assert!(alone.refused().contains("no surviving replica: two, three."), "{alone:?}");
+    // Each is recovered alone by mistake, and the first runs with the other's namespace emptied.
+    for store in [0, 1] {
+        assert!(recover(&cluster, store, &["--yes", "--accept-lost"]).await.status.success());
+        cluster.launch(store);
+    }
+    cluster.node_mut(1).wait_exit(SETTLE).await.unwrap();
+    holds(&through(&cluster, 1), "two", "k", false).await;
+    cluster.kill(0);
+    for store in [0, 1] {
+        assert!(recover(&cluster, store, &["--undo", "--yes"]).await.status.success());
+    }
+
     let file = cluster.dir().join("survivors").display().to_string();
     let run = async |cluster: &Cluster, store, more: &[&str]| {
         recover(cluster, store, &[&["--survivors", &*file], more].concat()).await

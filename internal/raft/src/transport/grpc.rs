@@ -19,11 +19,13 @@ mod calls;
 mod dial;
 mod line;
 mod link;
+mod probe;
 mod serve;
 
 pub use accept::{Accepted, Incoming, Listen};
 pub use dial::{Dial, Tcp, TcpWithTls};
 pub use link::explain;
+pub use probe::{PROBE_HEADER, Prober};
 pub use serve::PeerService;
 
 use super::{Handshake, Lane, Transport, TransportError};

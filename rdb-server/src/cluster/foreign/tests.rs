@@ -37,12 +37,20 @@ impl Fixture {
     }
 
     fn recovered(&self, survivor: u32, cluster: &str) -> Fixture {
+        self.recovered_at(1, &[survivor], cluster)
+    }
+
+    fn recovered_at(&self, begun_unix_ms: u64, survivors: &[u32], cluster: &str) -> Fixture {
         let ids = self.1.members.iter().map(|it| it.store_id);
-        let others: Vec<u32> = ids.filter(|id| *id != survivor).collect();
+        let others: Vec<u32> = ids.filter(|id| !survivors.contains(id)).collect();
         let Fixture(mut bootstrap, roster) = self.clone().without(&others);
         bootstrap.recoveries.push(Recovery {
             from_cluster_id: std::mem::replace(&mut bootstrap.cluster_id, cluster.into()),
-            survivor,
+            survivor: survivors[0],
+            survivors: survivors.to_vec(),
+            former: self.1.members.clone(),
+            begun_unix_ms,
+            is_separate: false,
         });
         bootstrap.members.clone_from(&roster.members);
         Fixture(bootstrap, roster)
@@ -163,4 +171,49 @@ fn recovering_a_removed_store_does_not_stop_its_cluster() {
     let salvaged = before.recovered(3, "b").store(3);
     let remaining_member = before.without(&[3]).store(1);
     assert_eq!(stopped(&remaining_member, &salvaged), (false, false));
+}
+
+#[test]
+fn the_same_one_of_two_recoveries_stops_whichever_dials() {
+    let old = Fixture::new("a", &[1, 2, 3]);
+    let at = |unix_ms, survivors: &[u32], cluster| old.recovered_at(unix_ms, survivors, cluster);
+    let by_release_0_3 = |mut it: Fixture| {
+        let Recovery { from_cluster_id, survivor, .. } = it.0.recoveries.remove(0);
+        it.0.recoveries.push(Recovery { from_cluster_id, survivor, ..Recovery::default() });
+        it
+    };
+    let (apart, file) = ("not recovered together", "same copy of the survivors file");
+    for (first, second, mistake) in [
+        (at(1, &[3], "c"), at(2, &[2], "b"), apart),
+        (at(1, &[3], "b"), at(1, &[2], "c"), apart),
+        (at(1, &[3], "c"), at(2, &[1, 2, 3], "b"), apart),
+        (at(1, &[3], "c").recovered_at(9, &[3], "d"), at(2, &[2], "b"), apart),
+        (by_release_0_3(at(2, &[3], "c")), at(1, &[2], "b"), apart),
+        (at(1, &[1, 2, 3], "c"), at(1, &[1, 2], "b"), file),
+        (by_release_0_3(at(1, &[1, 2, 3], "c")), by_release_0_3(at(1, &[1, 2], "b")), file),
+    ] {
+        assert_eq!(stopped(&second.store(2), &first.store(3)), (true, false));
+        let yielding = second.store(2);
+        assert_eq!(stopped(&first.store(3), &yielding), (false, true));
+        let why = yielding.outdated().unwrap().message;
+        assert!(why.contains(mistake) && why.contains("Keep this data directory"), "{why}");
+        for cluster in yielding.claimed_by().unwrap().split(',') {
+            let separate = second.start(member(2, "a2"), separate_from(cluster));
+            assert_eq!(stopped(&first.store(3), &separate), (false, false));
+        }
+    }
+}
+
+#[test]
+fn a_clone_and_a_recovered_removed_store_replace_nothing() {
+    let old = Fixture::new("a", &[1, 2, 3]);
+    let clone = old.recovered(3, "b").start(member(3, "a3"), separate_from("a"));
+    let salvaged = old.recovered(3, "b").store(3);
+    for (one, other) in [
+        (&clone, old.store(1)),
+        (&clone, old.recovered_at(2, &[1], "c").store(1)),
+        (&salvaged, old.clone().without(&[3]).recovered_at(2, &[1], "c").store(1)),
+    ] {
+        assert_eq!([stopped(one, &other), stopped(&other, one)], [(false, false); 2]);
+    }
 }

@@ -72,7 +72,7 @@ impl PeerService {
     }
 
     /// Verifies the caller's `Hello` and certificate.
-    fn accept(
+    async fn accept(
         &self,
         hello: &Hello,
         certificate_store_id: Option<u16>,
@@ -90,7 +90,7 @@ impl PeerService {
             );
             return Err(Error::permission_denied(text));
         }
-        Ok((from, self.handshake.accept(hello)?))
+        Ok((from, self.handshake.admit(hello).await?))
     }
 }
 
@@ -133,7 +133,7 @@ impl Peer for PeerService {
                 "the first message of a stream between stores must be Hello",
             ));
         };
-        let (accepted, body) = match self.accept(&hello, certificate_store_id) {
+        let (accepted, body) = match self.accept(&hello, certificate_store_id).await {
             Ok((from, Greeting { reply, served })) => {
                 (served.then_some(from), peer_response::Body::Hello(reply))
             }
