@@ -6,10 +6,12 @@
 //! - the volumes never hold two clusters,
 //! - no store id is given to two directories,
 //! - no store stops with an error,
-//! - after the faults, exactly the current volumes are the voters.
+//! - after the faults, exactly the current volumes are the voters,
+//! - copies of running stores then stop, and their originals restart ([`drill`]).
 //!
-//! Every fourth seed wipes all but one listed volume. That can cost the quorum, so those seeds skip the last check.
+//! Every fourth seed wipes all but one listed volume. That can cost the quorum, so those seeds skip the last two checks.
 
+mod drill;
 mod host;
 
 use crate::tcp::host::PORT;
@@ -40,6 +42,8 @@ pub struct Tally {
     pub member_wipes: u64,
     /// Promises dropped because the coordinator had lost its volume.
     pub renewals: u64,
+    /// Copies of running stores that were started.
+    pub copies: u64,
 }
 
 /// Runs one seed.
@@ -125,6 +129,9 @@ impl World {
             } else if now_ms == FAULTS_MS {
                 self.release();
             } else if is_settled || (self.is_reckless && now_ms > FAULTS_MS + 5_000) {
+                if !self.is_reckless {
+                    self.drill()?;
+                }
                 return Ok(self.tally);
             }
         }

@@ -15,7 +15,7 @@ use rdb_server::config::Config;
 use rdb_server::server::{FrontEnds, Progress, join_client, serve_candidate};
 use rdb_server::store::discovery::{Discovery, admitted_member, install};
 use rdb_server::store::{self, StoreCore, StoreSetup};
-use rdb_storage::Committer;
+use rdb_storage::{Committer, Engine, Family, KeyRange, StorageError, WriteBatch};
 use rdb_types::RegionId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,6 +53,28 @@ impl Host {
             rng: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
             trace: Trace::with_clock(false, || turmoil::sim_elapsed().unwrap_or_default()),
         })
+    }
+
+    /// Another host with a copy of this one's volume. On a wildcard address, it advertises that of its original.
+    pub(super) fn copy(
+        &self,
+        name: String,
+        join: Vec<String>,
+        is_wildcard: bool,
+    ) -> Result<Arc<Host>, StorageError> {
+        let mut config = self.config.clone();
+        config.cluster.join = join;
+        let copy = Host::new(name, is_wildcard, config, self.rng.lock().random());
+        copy.state.lock().clone_from(&self.state.lock());
+        let (volume, mut batch) = (self.disk.lock().0.engine.durable(), WriteBatch::new());
+        for family in Family::ALL {
+            for row in volume.scan(family, &KeyRange::all(), false) {
+                let (key, value) = row?;
+                batch.put(family, key, value);
+            }
+        }
+        copy.disk.lock().0.engine.write(&batch)?;
+        Ok(copy)
     }
 
     /// Loses some of the unsynced writes.
