@@ -380,3 +380,23 @@ fn stores_that_share_a_full_disk_read_and_delete_and_go_on() {
         assert_alive(&mut cluster);
     });
 }
+
+#[test]
+fn a_full_store_deletes_its_checkpoint_from_before_a_recovery() {
+    let name = "a_full_store_deletes_its_checkpoint_from_before_a_recovery";
+    on_a_small_disk(name, 256, async |disk| {
+        let mut cluster = start_on(&disk, 1, &[0]).await;
+        put_soon(&Plain::on(&cluster, 0).await, 0).await;
+        cluster.stop(0).await;
+        let args = [cluster.node(0).args(), &["--recover".into(), "--yes".into()]].concat();
+        let done = support::process::run_to_exit(&args, RECOVERY_TIMEOUT).await;
+        cluster.restart(0).await;
+        let checkpoint = cluster.node(0).data_dir().join("before-recovery-1");
+        assert!(checkpoint.exists(), "{done:?}");
+
+        Filler::take_all(&disk);
+        let is_deleted = async || ensure(!checkpoint.exists(), "it exists");
+        eventually(RECOVERY_TIMEOUT, "the checkpoint is deleted", is_deleted).await;
+        assert_found(&Plain::on(&cluster, 0).await, 0).await;
+    });
+}
