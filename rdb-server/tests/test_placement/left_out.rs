@@ -5,10 +5,12 @@
 use super::forwarding::{select, watch};
 use super::shards::{create, regions, split, switch};
 use super::*;
-use crate::support::calls::{Plain, refused};
+use crate::support::calls::{Plain, channel, refused};
 use crate::support::cluster::META;
 use crate::support::resp;
+use futures::TryStreamExt;
 use futures::future::join_all;
+use rdb_proto::backup::{CreateRequest, backup_client::BackupClient};
 use rdb_proto::kv;
 use rdb_proto::raft::UpdateNamespaceModeRequest;
 use rdb_testkit::ports::Port;
@@ -141,6 +143,12 @@ async fn a_strong_namespace_is_not_served_from_a_replica_that_was_left_out() {
     })
     .await;
     setting.assert_serves_nothing(setting.left_out).await;
+
+    let mut backups = BackupClient::new(channel(setting.cluster.addr(setting.left_out)).await);
+    let stale = CreateRequest { namespaces: vec![NAME.into()], stale: true, ..Default::default() };
+    let blocks: Vec<_> =
+        backups.create(stale).await.unwrap().into_inner().try_collect().await.unwrap();
+    assert!(format!("{blocks:?}").contains(r#"b"old""#), "a stale backup has its data: {blocks:?}");
     setting.assert_recovers().await;
 }
 

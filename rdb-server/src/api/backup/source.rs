@@ -175,7 +175,9 @@ impl Session {
         let keys_of = |row: &NamespaceRow| overlap(&wanted, &shards::range(row));
         for (row, regions) in &namespaces {
             let keys = layout::global_range(NamespaceId(row.id), &keys_of(row));
-            let mut parts = Vec::new();
+            // A stale backup saves what a survivor has, even if it has missed a switch.
+            let settled_attempt = if self.is_stale { 0 } else { row.settled_attempt };
+            let (row, mut parts) = (&NamespaceRow { settled_attempt, ..row.clone() }, Vec::new());
             for region in regions {
                 parts.push(region.scan(row, region.part_of(&keys), &options, &mut waits).await?);
             }
