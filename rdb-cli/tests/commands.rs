@@ -165,6 +165,8 @@ fn help_names_every_command_and_the_exit_codes() {
     let head = Command::new("git").args(["rev-parse", "--short=12", "HEAD"]).output();
     if let Some(head) = head.ok().filter(|git| git.status.success()) {
         let (version, commit) = (env!("CARGO_PKG_VERSION"), String::from_utf8_lossy(&head.stdout));
+        // The build may have been given another.
+        let commit = option_env!("RDB_COMMIT").unwrap_or(&commit);
         assert_eq!(
             run("x:1", &["--version"]).out(),
             format!("flaredb {version} ({})\n", commit.trim())

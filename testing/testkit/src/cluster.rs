@@ -38,10 +38,13 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Prepares `count` stores with extra `args` in a temporary directory. Launches nothing.
+    /// Prepares `count` stores with extra `args` in a temporary directory, under `TEST_CLUSTER_DIR` if that is set.
+    /// Launches nothing.
     pub fn prepare(program: &Path, count: usize, args: &[&str]) -> Result<Cluster, Error> {
-        let dir = TempDir::with_prefix("flaredb-test-")
-            .map_err(|error| Error::because("cannot create a directory in TMPDIR", error))?;
+        let parent =
+            std::env::var_os("TEST_CLUSTER_DIR").map_or_else(std::env::temp_dir, Into::into);
+        let dir = TempDir::with_prefix_in("flaredb-test-", parent)
+            .map_err(|error| Error::because("cannot create a temporary directory", error))?;
         let mut cluster = Cluster::prepare_in(program, dir.path(), count, args)?;
         cluster.temporary = Some(dir);
         Ok(cluster)
