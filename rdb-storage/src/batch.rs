@@ -70,8 +70,15 @@ struct Header {
 pub struct WriteBatch {
     headers: Vec<Header>,
     buffer: Vec<u8>,
-    /// By family. Boxed, because batches are passed by value.
-    replaced_bytes: Option<Box<[u64; Family::ALL.len()]>>,
+    /// Boxed, because batches are passed by value.
+    notes: Option<Box<Notes>>,
+}
+
+/// What the engine must know about a batch, besides its operations.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Notes {
+    /// By family.
+    replaced_bytes: [u64; Family::ALL.len()],
     needs_watermark: bool,
 }
 
@@ -143,23 +150,22 @@ impl WriteBatch {
     /// Declares that this batch overwrites or deletes `bytes` in `family`. The engine
     /// cannot tell without reading the old rows, and uses the figure to schedule compactions.
     pub fn note_replaced(&mut self, family: Family, bytes: u64) {
-        self.replaced_bytes.get_or_insert_default()[family.index()] += bytes;
+        self.notes.get_or_insert_default().replaced_bytes[family.index()] += bytes;
     }
 
     /// The sum of all [`WriteBatch::note_replaced`] calls for `family`.
     pub fn replaced_bytes(&self, family: Family) -> u64 {
-        let sums = self.replaced_bytes.as_ref();
-        sums.map_or(0, |sums| sums[family.index()])
+        self.notes.as_ref().map_or(0, |notes| notes.replaced_bytes[family.index()])
     }
 
     /// Makes the sync of this batch include [`Engine::raise_watermark`](crate::Engine::raise_watermark), which doubles its
     /// cost. For rare writes that must never be lost unnoticed, such as a vote.
     pub fn require_watermark(&mut self) {
-        self.needs_watermark = true;
+        self.notes.get_or_insert_default().needs_watermark = true;
     }
 
     pub(crate) fn needs_watermark(&self) -> bool {
-        self.needs_watermark
+        self.notes.as_ref().is_some_and(|notes| notes.needs_watermark)
     }
 
     /// The number of operations.
@@ -185,10 +191,10 @@ impl WriteBatch {
         } else {
             self.headers.append(&mut other.headers);
             self.buffer.append(&mut other.buffer);
-            self.needs_watermark |= std::mem::take(&mut other.needs_watermark);
-            if let Some(sums) = other.replaced_bytes.take() {
+            if let Some(notes) = other.notes.take() {
+                self.notes.get_or_insert_default().needs_watermark |= notes.needs_watermark;
                 for family in Family::ALL {
-                    self.note_replaced(family, sums[family.index()]);
+                    self.note_replaced(family, notes.replaced_bytes[family.index()]);
                 }
             }
         }
