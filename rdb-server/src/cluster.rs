@@ -130,8 +130,10 @@ struct State {
     /// it.
     seen: BTreeMap<u32, Start>,
     addresses: Addresses,
-    /// This store's previous address, until no original was found there. Meanwhile the store takes part only in probes.
+    /// This store's previous address, if it may have moved.
     moved_from: Option<String>,
+    /// Whether it is still looking for its original or for a running rival. Meanwhile it takes part only in probes.
+    is_starting: bool,
     /// Set if this store joins an existing cluster instead of bootstrapping one: the reason why it has not joined yet.
     joining: Option<String>,
     /// Whether another store has accepted this one as a member since startup.
@@ -346,6 +348,7 @@ impl Cluster {
             own_handshake,
             addresses: Addresses::new(configured.collect(), join),
             moved_from: None,
+            is_starting: false,
             joining: None,
             admitted: false,
             seen,
@@ -577,7 +580,9 @@ impl Cluster {
     /// Stops this store if it must yield to the recovery that `them` belongs to.
     fn yield_to_rival(&self, them: &HandshakeInfo) {
         let me = self.handshake_for(0);
-        let found = self.state.lock().foreign.yields_to(&me, them);
+        let state = self.state.lock();
+        let found = state.foreign.yields_to(&me, them, state.is_starting);
+        drop(state);
         if let Some((why, claimed_by)) = found {
             self.stop(why, Some(claimed_by));
         }

@@ -21,7 +21,8 @@ pub enum StorageError {
     #[error(
         "stored data is corrupt ({at}): {detail}; replace this store with a new \
          one. Never start it from an older copy, which would lack acknowledged writes. \
-         The other stores keep serving as long as they form a majority"
+         The other stores keep serving as long as they form a majority. If no other store \
+         has the data, keep the directory and restore a backup"
     )]
     Corruption {
         /// The directory or file, with the offset where it is known.

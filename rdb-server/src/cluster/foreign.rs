@@ -67,8 +67,14 @@ impl ForeignClusters {
         &self,
         me: &HandshakeInfo,
         them: &HandshakeInfo,
+        is_starting: bool,
     ) -> Option<(Error, String)> {
-        recoveries::yields_to(me, them).filter(|_| !self.separate_from.contains(&them.cluster_id()))
+        recoveries::yields_to(me, them, is_starting).filter(|_| !self.is_separate_from(them))
+    }
+
+    /// Whether `--separate-from` names this store's cluster.
+    pub(super) fn is_separate_from(&self, store: &HandshakeInfo) -> bool {
+        self.separate_from.contains(&store.cluster_id())
     }
 
     /// Revises a verdict on a store of another cluster. Other verdicts pass unchanged.
@@ -79,7 +85,7 @@ impl ForeignClusters {
         them: &HandshakeInfo,
         end: End,
     ) -> Verdict {
-        let is_separate = self.separate_from.contains(&them.cluster_id());
+        let is_separate = self.is_separate_from(them);
         match (verdict, end) {
             (Verdict::Foreign(error), End::Caller) => {
                 superseded(me, them).map_or(Verdict::Foreign(error), Verdict::Outdated)

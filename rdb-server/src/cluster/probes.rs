@@ -6,18 +6,16 @@
 use super::handshake::refused;
 use super::{Cluster, HandshakeInfo, MembershipUpdate, copies, incarnations, recoveries, roster};
 use futures::future::join_all;
-use rdb_proto::raft::{Hello, Member};
+use rdb_proto::raft::Member;
 use rdb_raft::transport::grpc::Prober;
 use rdb_runtime::error::Error;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::error::Elapsed;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// Longer than connecting may take, and shorter than a caller waits for its handshake.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a moved store waits while its previous address accepts connections without answering, as a frozen original does.
-const FROZEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two searches for rivals doubles from the first to the second.
 const SEARCH_INTERVALS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
 
@@ -31,43 +29,54 @@ impl Cluster {
         let knows_others = me.members().len() > 1 || !former_members(me).is_empty();
         let listed = roster::find(me.members(), me.member.store_id).map(|it| it.address.clone());
         state.moved_from = listed.filter(|listed| knows_others && listed != address);
+        state.is_starting = state.moved_from.is_some() || is_newly_recovered(&state.own_handshake);
     }
 
     /// Fails if this store is a copy, or must yield to a rival. Call it before the store serves anything.
     pub(crate) async fn check_start(&self) -> Result<(), Error> {
-        let (me, moved_from) = (self.handshake_for(0), self.moved_from());
+        let me = self.handshake_for(0);
+        let moved_from = self.state.lock().moved_from.take();
         if let Some(address) = moved_from {
+            if self.state.lock().foreign.is_separate_from(&me) {
+                return Err(refused(format!(
+                    "--separate-from names cluster {}, to which this data directory still belongs. To make a copy into a clone, run `rdb-server --recover` on it first. Otherwise leave out the flag",
+                    me.cluster_id()
+                )));
+            }
             let found = self.probe_previous_address(&address).await;
             if let Some(original) = found.filter(|it| copies::is_original(it, &me, None)) {
                 self.give_way_to(&original, &me)?;
             }
-            self.state.lock().moved_from = None;
         }
-        // Once the cluster has grown again, its starts do not wait for the addresses of dead machines.
-        if me.bootstrap.as_ref().is_some_and(|it| it.members.len() >= me.members().len()) {
+        if is_newly_recovered(&me) {
+            let found = self.probe_all(self.addresses_of_rivals()).await;
+            // A store that is starting hides its recoveries.
+            let runs_this_cluster = |it: &HandshakeInfo| {
+                it.cluster_id() == me.cluster_id() && !former_members(it).is_empty()
+            };
+            if !found.iter().any(runs_this_cluster) {
+                found.iter().for_each(|them| self.yield_to_rival(them));
+            }
+            self.outdated().map_or(Ok(()), Err)?;
+        }
+        self.state.lock().is_starting = false;
+        if is_newly_recovered(&me) {
             self.search_for_rivals().await;
         }
         self.outdated().map_or(Ok(()), Err)
     }
 
-    pub(super) fn moved_from(&self) -> Option<String> {
-        self.state.lock().moved_from.clone()
-    }
-
+    /// Waits while the address accepts connections without answering, as a frozen original does.
     async fn probe_previous_address(&self, address: &str) -> Option<HandshakeInfo> {
-        // This store may turn out to be a clone, which must not appear as a rival.
-        let hello = Hello { bootstrap: Some(Default::default()), ..self.hello_to(0) };
-        let began = Instant::now();
-        while began.elapsed() < FROZEN_TIMEOUT {
-            if let Ok(found) = self.probe(address, hello.clone()).await {
+        loop {
+            if let Ok(found) = self.probe(address).await {
                 return found;
             }
             tracing::warn!(
                 address,
-                "this store's previous address does not answer; waiting up to a minute, in case the store still runs there"
+                "this store's previous address does not answer, but accepts connections; if the store has moved, end the process that listens there"
             );
         }
-        None
     }
 
     /// A copy that was recovered since becomes a clone. Any other copy stops.
@@ -133,19 +142,23 @@ impl Cluster {
         std::future::pending().await
     }
 
-    /// Either end of a probe stops if it must yield to the other.
-    async fn search_for_rivals(&self) {
+    fn addresses_of_rivals(&self) -> BTreeSet<String> {
         let me = self.handshake_for(0);
         let former = former_members(&me);
         if former.is_empty() {
-            return;
+            return BTreeSet::new();
         }
         let mut addresses = self.state.lock().addresses.of_strangers(&former);
         addresses.remove(&me.member.address);
-        let mut yielding = BTreeSet::new();
-        for them in self.probe_all(addresses).await {
+        addresses
+    }
+
+    /// Either end of a probe stops if it must yield to the other.
+    async fn search_for_rivals(&self) {
+        let (me, mut yielding) = (self.handshake_for(0), BTreeSet::new());
+        for them in self.probe_all(self.addresses_of_rivals()).await {
             self.yield_to_rival(&them);
-            if recoveries::yields_to(&them, &me).is_some() {
+            if recoveries::yields_to(&them, &me, false).is_some() {
                 // Its other members may not know this cluster's addresses.
                 let others = them.members().iter().filter(|it| **it != them.member);
                 yielding.extend(others.map(|it| it.address.clone()));
@@ -155,15 +168,26 @@ impl Cluster {
     }
 
     async fn probe_all(&self, addresses: BTreeSet<String>) -> Vec<HandshakeInfo> {
-        let probes = addresses.iter().map(|address| self.probe(address, self.hello_to(0)));
+        let probes = addresses.iter().map(|address| self.probe(address));
         join_all(probes).await.into_iter().flatten().flatten().collect()
     }
 
-    async fn probe(&self, address: &str, hello: Hello) -> Result<Option<HandshakeInfo>, Elapsed> {
+    async fn probe(&self, address: &str) -> Result<Option<HandshakeInfo>, Elapsed> {
         let Some(prober) = self.prober.get() else { return Ok(None) };
+        let mut hello = self.hello_to(0);
+        if self.state.lock().is_starting {
+            // This store must not appear as a rival yet.
+            hello.bootstrap = Some(Default::default());
+        }
         let reply = timeout(PROBE_TIMEOUT, prober.probe(address, hello)).await?;
         Ok(reply.as_ref().map(HandshakeInfo::from))
     }
+}
+
+/// Whether the cluster has not grown since its recovery. Later starts do not wait for the addresses of dead machines.
+fn is_newly_recovered(me: &HandshakeInfo) -> bool {
+    !former_members(me).is_empty()
+        && me.bootstrap.as_ref().is_some_and(|it| it.members.len() >= me.members().len())
 }
 
 /// The members of the clusters that this store's cluster replaces.

@@ -5,8 +5,9 @@
 //!
 //! # Invariants
 //!
-//! - Rivals are ranked by what their recoveries recorded, so all their stores agree on which one stops.
-//! - The recovery that began first continues. An old disk that is recovered later therefore never stops a cluster.
+//! - A cluster that is starting yields to a running one, so an abandoned recovery does not stop its successor.
+//! - Running rivals, and those from one file, are ranked by what their recoveries recorded, so all their stores agree on which one stops.
+//!   The recovery that began first continues, so an old disk that is recovered later does not stop a running cluster.
 
 use super::handshake::{HandshakeInfo, refused};
 use super::roster;
@@ -37,7 +38,11 @@ pub(super) fn descends_from(new: &HandshakeInfo, old: &HandshakeInfo) -> bool {
 }
 
 /// If `me` must stop for its rival `them`: the reason, and the ids with which `--separate-from` lets it start again.
-pub(super) fn yields_to(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<(Error, String)> {
+pub(super) fn yields_to(
+    me: &HandshakeInfo,
+    them: &HandshakeInfo,
+    is_starting: bool,
+) -> Option<(Error, String)> {
     let (own, other) = (me.cluster_id(), them.cluster_id());
     if own == other || descends_from(me, them) || descends_from(them, me) {
         return None;
@@ -50,7 +55,8 @@ pub(super) fn yields_to(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<(Err
     // All copies of one file of survivors began at the same time, and the last one is the longest.
     let is_first = (mine.begun_unix_ms, Reverse(my_stores.len()), &own)
         < (theirs.begun_unix_ms, Reverse(their_stores.len()), &other);
-    if is_first || had_removed(me, mine, &their_stores) || had_removed(them, theirs, &my_stores) {
+    let continues = is_first && !(is_starting && mine.begun_unix_ms != theirs.begun_unix_ms);
+    if continues || had_removed(me, mine, &their_stores) || had_removed(them, theirs, &my_stores) {
         return None;
     }
     let (id, old) = (me.member.store_id, &mine.from_cluster_id);
@@ -61,11 +67,11 @@ pub(super) fn yields_to(me: &HandshakeInfo, them: &HandshakeInfo) -> Option<(Err
         ),
         false => (
             "The survivors were not recovered together",
-            "on the stores of both, and recover them with one --survivors file",
+            "on the survivors of both, and recover them with one --survivors file",
         ),
     };
     let why = format!(
-        "store {id} has stopped because cluster {old} was recovered twice: as cluster {own} from {}, and as cluster {other} from {}, which continues at {}. {mistake}. Keep this data directory: both clusters may have acknowledged writes that the other lacks. To redo the recovery, run `rdb-server --recover --undo` {remedy}. To export what was written here, or to stay separate, start with --separate-from {other}",
+        "store {id} has stopped because cluster {old} was recovered twice: as cluster {own} from {}, and as cluster {other} from {}, which continues at {}. {mistake}. Keep this data directory: both clusters may have acknowledged writes that the other lacks. To redo the recovery, run `rdb-server --recover --undo` {remedy}. To export what was written here, or to keep this cluster instead, start with --separate-from {other}",
         store_list(my_stores),
         store_list(their_stores),
         them.member.address,

@@ -94,9 +94,9 @@ impl Handshake for Cluster {
     }
 
     fn accept(&self, hello: &Hello) -> Result<Greeting, Error> {
-        let is_starting = self.moved_from().is_some();
+        let is_starting = self.state.lock().is_starting;
         if is_starting && hello.to_store != 0 {
-            let why = format!("store {} is checking its previous address", self.me);
+            let why = format!("store {} is starting", self.me);
             return Err(Error::new(Reason::NotReady, why));
         }
         let is_addressee = hello.to_store == u32::from(self.me.get());
@@ -117,7 +117,7 @@ impl Handshake for Cluster {
         let served = is_addressee && self.process_handshake(&them, End::Called)?;
         let mut reply = self.reply_to(them.member.store_id);
         if let Some(bootstrap) = reply.bootstrap.as_mut().filter(|_| is_starting) {
-            // This store may turn out to be a clone.
+            // This store may turn out to be a clone, or have to yield.
             bootstrap.recoveries.clear();
         }
         Ok(Greeting { served, reply })
@@ -180,11 +180,7 @@ impl Handshake for Cluster {
         let id = u32::from(store.get());
         let is_known = state.own_handshake.bootstrap.is_none()
             || roster::find(state.own_handshake.members(), id).is_some();
-        state
-            .addresses
-            .current_address(id)
-            .filter(|_| is_known && state.moved_from.is_none())
-            .cloned()
+        state.addresses.current_address(id).filter(|_| is_known && !state.is_starting).cloned()
     }
 
     fn dial_failed(&self, store: StoreId, address: &str) {

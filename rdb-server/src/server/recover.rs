@@ -207,8 +207,12 @@ fn describe(recovery: &Recovery) -> String {
             it.id != row.id && it.shard.as_ref().is_some_and(|it| it.root_id == row.id)
         };
         regions.extend(held.values().filter(is_further).map(|it| RegionId(it.region_id)));
-        for region in regions.iter().filter_map(|id| plan.regions.get(id)) {
-            let (name, source, left) = (&row.name, region.source(), region.stores.len());
+        for (id, region) in regions.iter().filter_map(|id| plan.regions.get_key_value(id)) {
+            let mut shards =
+                held.values().filter(|it| it.region_id == id.0).flat_map(|it| &it.shard);
+            let shard = shards.find(|it| it.root_id == row.id).cloned();
+            let name = name_with_range(&NamespaceRow { shard, ..row.clone() });
+            let (source, left) = (region.source(), region.stores.len());
             let _ = writeln!(text, "  {name} from store {source} (surviving replicas: {left})");
         }
     }

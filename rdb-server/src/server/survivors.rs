@@ -59,8 +59,8 @@ impl Survivors {
     }
 
     pub(super) fn cluster_id(&self) -> uuid::Uuid {
-        // Release 0.3.0 drops the time, and must arrive at the same id.
-        let reports = SurvivorsFile { is_final: true, begun_unix_ms: 0, ..self.contents.clone() };
+        // The file's start time keeps apart two recoveries from the same disk snapshots.
+        let reports = SurvivorsFile { is_final: true, ..self.contents.clone() };
         let mut id = [0; 16];
         id.copy_from_slice(&digest(&SHA256, &reports.encode_to_vec()).as_ref()[..16]);
         uuid::Builder::from_random_bytes(id).into_uuid()

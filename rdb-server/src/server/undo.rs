@@ -21,7 +21,11 @@ impl StoppedStore {
         {
             tracing::warn!(%error, "this recovery cannot be undone");
         }
-        StoppedStore::open_with(path, storage)
+        StoppedStore::open_with(path, storage).inspect_err(|_| {
+            let owner = DataDir::owner(path).ok().flatten();
+            let data_dir = owner.and_then(|owner| DataDir::open(path, owner).ok());
+            data_dir.inspect(DataDir::discard_staged_checkpoint);
+        })
     }
 
     /// A line about the checkpoint, if there is one.
@@ -50,7 +54,7 @@ impl StoppedStore {
             };
             if !is_confirmed {
                 return Err(refused(format!(
-                    "pass --yes to go back to {}. The writes since then are kept in another directory, and are no longer served",
+                    "pass --yes to go back to {}. The writes since then are kept in another directory, and are no longer served. A store that has run in the recovered cluster cannot rejoin it after that",
                     checkpoint.display()
                 )));
             }
@@ -59,7 +63,7 @@ impl StoppedStore {
             }
         }
         Ok(format!(
-            "The data directory is as it was before its last recovery, and can be recovered again. What was written since is in the data directory {}. To export it, start a store there, on another address and with --separate-from and the id of the cluster that was recovered.\n",
+            "The data directory is as it was before its last recovery, and can be recovered again, though not into a cluster in which it has run. What was written since is in the data directory {}. To export it, start a store there, on another address and with --separate-from and the id of the cluster that was recovered.\n",
             DataDir::undo(path)?.display()
         ))
     }

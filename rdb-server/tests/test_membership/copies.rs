@@ -11,9 +11,10 @@ fn copies_of(production: &Cluster) -> Cluster {
     let all = copies.endpoints().join(",");
     for (store, copy) in copies.nodes.iter_mut().enumerate() {
         let paths = [production.node(store).data_dir(), copy.data_dir()];
-        production.pause(store);
+        let running = Some(store).filter(|it| production.is_running(*it));
+        running.inspect(|it| production.pause(*it));
         assert!(Command::new("cp").arg("-a").args(paths).status().unwrap().success());
-        production.resume(store);
+        running.inspect(|it| production.resume(*it));
         copy.remove_flag("--peer");
         copy.set_flag("--join", &all);
     }
@@ -135,6 +136,26 @@ async fn a_recovered_copy_of_a_running_store_never_replaces_its_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_and_a_recovery_of_the_same_snapshots_stay_apart() {
+    let mut production = Cluster::start(2, &CART).await;
+    let id = production.cluster_status(0).await.unwrap().cluster_id;
+    production.kill_all(&[0, 1]);
+    let mut copies = copies_of(&production);
+    copies.nodes.iter_mut().for_each(|it| it.set_flag("--separate-from", &id));
+    copies.launch(0);
+    assert!(rejection(&mut copies, 0).await.contains("run `rdb-server --recover` on it first"));
+
+    let mut ids = Vec::new();
+    for cluster in [&mut production, &mut copies] {
+        recover_together(cluster, &[0, 1]).await;
+        cluster.start_all().await.unwrap();
+        ids.push(cluster.cluster_status(0).await.unwrap().cluster_id);
+    }
+    assert_ne!(ids[0], ids[1]);
+    is_undisturbed(&mut production).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_tls_copies_and_a_second_recovery_stop() {
     let mut production = Cluster::prepare(2, &CART);
     let ca = Authority::create(production.dir().join("ca")).unwrap();
@@ -155,6 +176,9 @@ async fn with_tls_copies_and_a_second_recovery_stop() {
 
     production.kill_all(&[0, 1]);
     recover_each(&production, &[0, 1], &["--yes"]).await;
-    (0..2).for_each(|store| production.launch(store));
+    let before = production.log(0).len();
+    production.launch(0);
+    production.wait_for_log_after(0, before, "member of the cluster").await;
+    production.launch(1);
     assert!(rejection(&mut production, 1).await.contains("was recovered twice"));
 }

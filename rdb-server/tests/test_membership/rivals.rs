@@ -97,3 +97,14 @@ async fn an_interrupted_recovery_is_finished_or_undone_before_another_begins() {
     assert_eq!(cluster.cluster_status(0).await.unwrap().cluster_id, old_id);
     holds(&Plain::on(&cluster, 0).await, "k", Some("v")).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_abandoned_recovery_does_not_stop_the_running_cluster() {
+    let mut cluster = Cluster::start(2, &[]).await;
+    cluster.kill_all(&[0, 1]);
+    recover_each(&cluster, &[0, 1], &["--yes"]).await;
+    cluster.restart(1).await;
+    cluster.launch(0);
+    yields(&mut cluster, 0, "not recovered together").await;
+    put(&Plain::on(&cluster, 1).await, "k", "v").await;
+}

@@ -54,8 +54,9 @@ async fn two_survivors_keep_all_that_either_holds() {
     // Each is recovered alone by mistake, and the first runs with the other's namespace emptied.
     for store in [0, 1] {
         assert!(recover(&cluster, store, &["--yes", "--accept-lost"]).await.status.success());
-        cluster.launch(store);
     }
+    cluster.restart(0).await;
+    cluster.launch(1);
     cluster.node_mut(1).wait_exit(SETTLE).await.unwrap();
     holds(&through(&cluster, 1), "two", "k", false).await;
     cluster.kill(0);
