@@ -451,6 +451,9 @@ impl StoreCore {
             if initializes {
                 peer.initialize(Cluster::nodes(&bootstrap)).await?;
             }
+            if peer.id() == RegionId::META {
+                self.learn_of_missed_switches(&peer).await;
+            }
         }
         self.follow_meta_clock();
         let scrub = self.manager.clone().scrub_in_background();

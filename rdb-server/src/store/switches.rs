@@ -7,9 +7,12 @@
 
 use super::StoreCore;
 use super::neighbours::{self, Neighbours};
-use crate::stores::{Stores, poll_interval};
-use futures::FutureExt;
+use crate::peer::Peer;
+use crate::stores::{Query, Stores, poll_interval};
 use futures::future::{BoxFuture, pending};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use rdb_proto::kv::Mode;
 use rdb_proto::raft::{NamespaceRow, RegionReport, SettleTarget};
 use rdb_region::meta::modes::{is_rolling_back, is_switching};
 use rdb_region::meta::{MetaState, shards};
@@ -20,7 +23,7 @@ use rdb_types::{NamespaceId, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 /// The polling interval while no switch is running. A metadata change ends the wait at once.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,6 +34,10 @@ const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(30);
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a meta region command.
 const META_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a starting store waits for the others' positions in the meta region, and then for its own replica to get there.
+const POSITION_TIMEOUT: Duration = Duration::from_millis(500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A switch attempt, and when this store first saw it as the meta region's leader.
 struct ObservedAttempt {
@@ -49,6 +56,34 @@ struct RemoteReports<'a> {
 }
 
 impl StoreCore {
+    /// Catches up with the metadata of the stores that answer, before the data regions open. Clients reconnect at once, and an
+    /// eventual replica would serve them even if its namespace has become strong. The waits are short, because it must also
+    /// serve alone.
+    pub(super) async fn learn_of_missed_switches(&self, meta: &Peer) {
+        let may_be_eventual = |row: &NamespaceRow| {
+            !row.deleted && (row.mode() == Mode::Eventual || is_switching(row))
+        };
+        if !self.namespaces.tables().namespaces.values().any(may_be_eventual) {
+            return;
+        }
+        let (stores, query) = (self.stores(), Query::brief().of([RegionId::META]));
+        let others = self.cluster.others();
+        // Any quorum without this store includes one of so many.
+        let mut needed = others.len().div_ceil(2);
+        let asked =
+            FuturesUnordered::from_iter(others.iter().map(|it| stores.query([*it], &query)));
+        let (mut answers, mut newest) = (Box::pin(asked.take_until(sleep(POSITION_TIMEOUT))), 0);
+        while needed > 0
+            && let Some(answer) = answers.next().await
+        {
+            let mut reports = answer.into_values().flatten().flat_map(|status| status.regions);
+            if let Some(report) = reports.find(|it| it.region_id == RegionId::META.0) {
+                (newest, needed) = (newest.max(report.applied_index), needed - 1);
+            }
+        }
+        let _ = timeout(CATCH_UP_TIMEOUT, meta.cell().wait_applied(newest)).await;
+    }
+
     /// Passes metadata changes to the local regions as they are applied, and logs changes in the reachability of other
     /// stores.
     pub(super) async fn follow_metadata(&self) {

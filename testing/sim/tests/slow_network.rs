@@ -32,6 +32,7 @@ const CART: (&str, NamespaceId) = ("cart", NamespaceId(2));
 struct Cluster {
     stores: Vec<SimStore>,
     network: Network,
+    switches: SwitchObserver,
 }
 
 impl Cluster {
@@ -40,27 +41,31 @@ impl Cluster {
         let trace = Trace::new(false);
         let network = Network::new(seed, trace.clone(), Vec::new());
         tokio::spawn(network.clone().run());
-        let mut cluster = Cluster { stores: Vec::new(), network };
-        cluster.set_round_trip(round_trip_ms);
         let trigger = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
         let switches = SwitchObserver::new(Findings::default(), trace.clone(), trigger);
+        let mut cluster = Cluster { stores: Vec::new(), network, switches };
+        cluster.set_round_trip(round_trip_ms);
         let peers = (1..=size).map(|id| (id, format!("store-{id}"))).collect();
-        let (ended, _) = tokio::sync::mpsc::channel(1);
         for id in 1..=u64::from(size) {
             let (store, clock) = (StoreId::new(id).unwrap(), MachineClock::new(Instant::now()));
-            let mut store = SimStore::new(store, seed * 10 + id, clock, &peers, |config| {
+            let store = SimStore::new(store, seed * 10 + id, clock, &peers, |config| {
                 let eventual =
                     NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
                 config.namespaces.insert(CART.0.to_owned(), eventual);
             });
-            let started =
-                store.start(&cluster.network, &Bugs::new(None), &switches, &trace, &ended);
-            started.unwrap();
             cluster.stores.push(store);
+            cluster.launch(cluster.stores.len() - 1);
         }
         until("the namespaces exist", || cluster.all_in_mode(Mode::Eventual)).await;
         cluster.leader().await;
         cluster
+    }
+
+    fn launch(&mut self, store: usize) {
+        let (trace, (ended, _)) = (Trace::new(false), tokio::sync::mpsc::channel(1));
+        self.stores[store]
+            .start(&self.network, &Bugs::new(None), &self.switches, &trace, &ended)
+            .unwrap();
     }
 
     fn set_round_trip(&self, ms: u64) {

@@ -95,3 +95,20 @@ async fn a_store_that_has_seen_the_new_epoch_only_in_a_reply_does_not_return_to_
     cluster.put(forwarder, NAME, "lost").await.unwrap_err();
     assert!(!cluster.finds(left_out, NAME, "lost").await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_restarts_after_a_switch_loses_no_write_of_its_first_clients() {
+    let mut cluster = Cluster::start(1, 3, 20).await;
+    sleep(Duration::from_secs(1)).await;
+    cluster.put(2, CART.0, "before").await.unwrap();
+    cluster.stores[2].crash(&cluster.network, &Trace::new(false), None).await;
+    sleep(Duration::from_secs(3)).await;
+    cluster.switch_without(0, CART.0, 2).await;
+    cluster.launch(2);
+    let until = deadline();
+    while let Err(failed) = cluster.put(2, CART.0, "first").await {
+        assert!(Instant::now() < until, "{failed:?}");
+        sleep(Duration::from_millis(1)).await;
+    }
+    assert!(cluster.finds(0, CART.0, "first").await);
+}
