@@ -65,6 +65,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const REGION_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last probe responses may take.
 const PROBE_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a shutdown waits for the other users of the database. A program that embeds the store may be one.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a store's process keeps answering after its removal, for a `flaredb member remove` that can reach no other store.
 #[doc(hidden)]
@@ -338,6 +340,13 @@ impl Store {
         let _ = tokio::time::timeout(PROBE_DRAIN_TIMEOUT, probes_drained).await;
         probes.shutdown().await;
         self.front_ends.core().tasks().abort_all();
+        // Aborted tasks release the database a moment later, and the caller may open it again at once.
+        let engine = self.front_ends.core().manager().context().engine.clone();
+        drop(self.front_ends);
+        let until = Instant::now() + RELEASE_TIMEOUT;
+        while Arc::strong_count(&engine) > 1 && Instant::now() < until {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
     }
 }
 
