@@ -191,7 +191,10 @@ impl StoreCore {
     /// Waits until this store belongs to a cluster, by joining one or by bootstrapping one with the consent of all
     /// initial members.
     pub(super) async fn join(&self) -> Result<BootstrapConfig, Error> {
-        let (mut last_logged_at, mut last_failed_at) = (None, None);
+        let mut last_logged_at = None;
+        // The previous process may have died with a join request in flight.
+        let is_restart = super::incarnations::stored(self.engine.as_ref())?.count > 1;
+        let mut last_failed_at = is_restart.then(Instant::now);
         // The errors of the last round of contact attempts.
         let mut contact_errors = Vec::new();
         let solo_bootstrap_at = Instant::now() + SOLO_BOOTSTRAP_DELAY;
