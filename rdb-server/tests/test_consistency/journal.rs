@@ -7,6 +7,7 @@ use rdb_storage::{DataDir, Family};
 use rdb_testkit::wait::ensure;
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 /// Zeros the last segment from the last occurrence of `from`.
 fn erase(data_dir: &Path, from: &[u8]) {
@@ -55,7 +56,9 @@ async fn an_idle_store_records_its_synced_position() {
     let cluster = store_with_writes().await;
     eventually(START, "a copy of the directory shows the loss", async || {
         let copy = tempfile::tempdir().unwrap();
-        super::stale_directories::copy(&cluster.node(0).data_dir().join("db"), copy.path());
+        let db = cluster.node(0).data_dir().join("db");
+        let copied = Command::new("cp").arg("-a").arg(db).arg(copy.path()).status().unwrap();
+        ensure(copied.success(), "the store renamed a file during the copy")?;
         erase(copy.path(), b"value 18.");
         let read = DataDir::read_row(copy.path(), Family::Data, b"any");
         ensure(format!("{read:?}").contains("was synced"), format!("{read:?}"))

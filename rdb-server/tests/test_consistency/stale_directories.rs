@@ -14,7 +14,7 @@ use std::time::Duration;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Copies a directory, as an operator would.
-pub(super) fn copy(from: &Path, to: &Path) {
+fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
     assert!(copied.unwrap().success());
 }
