@@ -23,6 +23,9 @@ const OPTIONS: [(c_int, c_long); 2] = [(PURGE_DELAY, 100), (ARENA_PURGE_MULTIPLI
 
 /// The period over which a worker's idleness is measured. A purge visits every page of the worker's heap.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
+/// How long an idle thread of the blocking pool lives. Until it ends, no other thread can reuse the memory of the large
+/// replies that it built.
+const POOL_KEEP_ALIVE: Duration = Duration::from_millis(10);
 
 unsafe extern "C" {
     /// Sets an option unless the environment has set it. Not thread-safe.
@@ -50,6 +53,7 @@ pub(crate) fn purge_when_idle(runtime: &mut tokio::runtime::Builder) {
     thread_local! {
         static IDLENESS: RefCell<Idleness> = RefCell::new(Idleness::since(Instant::now()));
     }
+    runtime.thread_keep_alive(POOL_KEEP_ALIVE);
     runtime.on_thread_park(|| {
         if IDLENESS.with_borrow_mut(|idleness| idleness.park(Instant::now())) {
             mi_collect(true);
