@@ -6,13 +6,15 @@
 //! Invariant: a `MIMALLOC_*` environment variable overrides the option that is set here.
 #![allow(unsafe_code, reason = "the mimalloc crate exposes neither options nor purging")]
 
-use std::cell::RefCell;
+use mimalloc::MiMalloc;
+use std::alloc::{GlobalAlloc, Layout};
+use std::cell::{Cell, RefCell};
 use std::ffi::{c_int, c_long};
 use std::time::{Duration, Instant};
 
 /// Takes a fifth less work per write than the C library's allocator. RocksDB uses it too.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Reclaiming = Reclaiming;
 
 /// `mi_option_purge_delay`: the milliseconds after which free pages within a segment are purged. The default is 10.
 const PURGE_DELAY: c_int = 15;
@@ -23,15 +25,65 @@ const OPTIONS: [(c_int, c_long); 2] = [(PURGE_DELAY, 100), (ARENA_PURGE_MULTIPLI
 
 /// The period over which a worker's idleness is measured. A purge visits every page of the worker's heap.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
-/// How long an idle thread of the blocking pool lives. Until it ends, no other thread can reuse the memory of the large
-/// replies that it built.
-const POOL_KEEP_ALIVE: Duration = Duration::from_millis(10);
+/// A block of this size has a mimalloc page to itself.
+const LARGE_BYTES: usize = 128 << 10;
+/// A thread reclaims each time that it has allocated this much in large blocks.
+const RECLAIM_BYTES: usize = 8 << 20;
 
 unsafe extern "C" {
     /// Sets an option unless the environment has set it. Not thread-safe.
     fn mi_option_set_default(option: c_int, value: c_long);
-    /// With `force`, purges the calling thread's heap, the heaps of ended threads, and all free segments.
+    /// Reclaims the calling thread's blocks that other threads have freed. With `force`, also purges its heap, the heaps
+    /// of ended threads, and all free segments.
     safe fn mi_collect(force: bool);
+}
+
+/// mimalloc, with a limit on the large blocks that wait to be reused.
+///
+/// A block that another thread frees returns to its heap only at every 100th allocation of a page, whatever their size. A
+/// thread that reads values of 1 MiB for others would hold 100 MiB of freed ones.
+struct Reclaiming;
+
+impl Reclaiming {
+    #[inline]
+    fn count(bytes: usize) {
+        thread_local! {
+            static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
+        }
+        if bytes >= LARGE_BYTES {
+            ALLOCATED_BYTES.set(ALLOCATED_BYTES.get().saturating_add(bytes));
+            if ALLOCATED_BYTES.get() >= RECLAIM_BYTES {
+                ALLOCATED_BYTES.set(0);
+                mi_collect(false);
+            }
+        }
+    }
+}
+
+// SAFETY: every call goes to mimalloc unchanged, and `count` neither allocates nor unwinds.
+unsafe impl GlobalAlloc for Reclaiming {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        Self::count(layout.size());
+        // SAFETY: the caller meets the same contract.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        Self::count(layout.size());
+        // SAFETY: the caller meets the same contract.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        Self::count(size.saturating_sub(layout.size()));
+        // SAFETY: the caller meets the same contract.
+        unsafe { MiMalloc.realloc(block, layout, size) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the caller meets the same contract.
+        unsafe { MiMalloc.dealloc(block, layout) }
+    }
 }
 
 /// The options for a store with this memory budget. The longer delay retains some 30 MiB under load, which is too much
@@ -53,7 +105,6 @@ pub(crate) fn purge_when_idle(runtime: &mut tokio::runtime::Builder) {
     thread_local! {
         static IDLENESS: RefCell<Idleness> = RefCell::new(Idleness::since(Instant::now()));
     }
-    runtime.thread_keep_alive(POOL_KEEP_ALIVE);
     runtime.on_thread_park(|| {
         if IDLENESS.with_borrow_mut(|idleness| idleness.park(Instant::now())) {
             mi_collect(true);

@@ -23,7 +23,8 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::sync::{Arc, LazyLock};
-use tokio::runtime::{Handle, RuntimeFlavor};
+use std::time::Duration;
+use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, timeout_at};
@@ -202,8 +203,26 @@ pub async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Runs a request's CPU-heavy work on the blocking pool. A process runs two for each core at a time, because some wait for
-/// the disk.
+/// The threads of [`costly`], which the stores of a process share.
+struct CostlyPool {
+    /// Only its blocking pool is used.
+    runtime: Runtime,
+    permits: Semaphore,
+}
+
+static COSTLY_POOL: LazyLock<io::Result<CostlyPool>> = LazyLock::new(|| {
+    // Two for each core, because some wait for the disk.
+    let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
+    let runtime = Builder::new_current_thread()
+        .thread_name("costly-request")
+        .max_blocking_threads(threads)
+        // Until an idle thread ends, no other can reuse the memory of the large replies that it built.
+        .thread_keep_alive(Duration::from_millis(10))
+        .build()?;
+    Ok(CostlyPool { runtime, permits: Semaphore::new(threads) })
+});
+
+/// Runs a request's CPU-heavy work on a bounded pool of threads. The work must not spawn tasks or use timers.
 ///
 /// # Errors
 /// The work could not start by `start_by`, or panicked.
@@ -211,22 +230,23 @@ pub async fn costly<T: Send + 'static>(
     start_by: Instant,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
-    static THREADS: LazyLock<Semaphore> = LazyLock::new(|| {
-        Semaphore::new(2 * std::thread::available_parallelism().map_or(1, usize::from))
-    });
+    fn failed(error: impl std::fmt::Display) -> Error {
+        Error::new(Reason::Refused, format!("the request failed: {error}"))
+    }
     if current().is_some_and(|tasks| tasks.0.blocking == Blocking::Inline) {
         return Ok(work());
     }
-    let permit = timeout_at(start_by, THREADS.acquire()).await.map_err(|_| {
+    let pool = COSTLY_POOL.as_ref().map_err(failed)?;
+    let permit = timeout_at(start_by, pool.permits.acquire()).await.map_err(|_| {
         let text = "the request timed out behind other large requests; send fewer at a time";
         Error::new(Reason::DeadlineExceeded, text)
     })?;
     // The work outlives a caller that gives up, and so must its permit.
-    let done = blocking(move || {
+    let done = pool.runtime.spawn_blocking(move || {
         let _permit = permit;
         work()
     });
-    done.await.map_err(|error| Error::new(Reason::Refused, format!("the request failed: {error}")))
+    done.await.map_err(failed)
 }
 
 /// Calls `work` on this thread. If it `is_costly`, another thread first takes over this worker's other tasks.
@@ -269,7 +289,7 @@ mod tests {
         use futures::FutureExt;
         let threads = 2 * std::thread::available_parallelism().unwrap().get();
         let barrier = Arc::new(std::sync::Barrier::new(threads + 1));
-        let later = Instant::now() + std::time::Duration::from_secs(60);
+        let later = Instant::now() + Duration::from_secs(60);
         for barrier in vec![barrier.clone(); threads] {
             let call = tokio::task::unconstrained(costly(later, move || barrier.wait()));
             assert!(call.now_or_never().is_none());
