@@ -209,6 +209,7 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
         "long: it holds 2049 bytes",
         "kept-hash: the expiry times of its fields",
     ];
+    run_all(&mut target, &["RPUSH long old"]).await;
     for flags in [&["--dry-run"][..], &[]] {
         let ran = run(&at, &[&["import", &url], flags].concat());
         assert_eq!(ran.code, 1, "{}", ran.err);
@@ -222,7 +223,9 @@ async fn what_cannot_be_copied_is_listed_and_the_rest_is_copied() {
             assert!(ran.err.contains(part), "{part}: {}", ran.err);
         }
     }
-    target.expect(&[("DBSIZE", ":4"), ("EXISTS long", ":0"), ("HLEN kept-hash", ":2")]).await;
+    target
+        .expect(&[("DBSIZE", ":5"), ("LRANGE long 0 -1", r#"["old"]"#), ("HLEN kept-hash", ":2")])
+        .await;
 
     json(&at, &["ns", "create", "cart", "--mode", "eventual", "--ttl", "1h"]);
     let ran = run(&at, &["import", &url, "-n", "cart"]);
@@ -290,7 +293,8 @@ async fn an_import_that_stops_early_says_so_and_can_be_run_again() {
         let output = child.wait_with_output().unwrap();
         let err = String::from_utf8(output.stderr).unwrap();
         assert_eq!((output.status.code(), &output.stdout[..]), (Some(code), &b""[..]), "{err}");
-        for part in [how, "the collection list is incomplete", "Run the command again"] {
+        assert_eq!(err.contains("the collection list is incomplete"), code == 130, "{err}");
+        for part in [how, "Run the command again"] {
             assert!(err.contains(part), "{part}: {err}");
         }
     };
@@ -302,9 +306,10 @@ async fn an_import_that_stops_early_says_so_and_can_be_run_again() {
     source.redis.expect(&[("CLIENT KILL TYPE normal", ":1")]).await;
     json(&at, &["ns", "update", "slow", "--max-rate", "none"]);
     check(child, 1, "the server closed the connection");
+    let expected = [("SELECT slow", "+OK"), ("LLEN list", ":80"), ("LINDEX list 79", "\"80x")];
+    target.expect(&expected).await;
 
     assert_eq!(json(&at, &["import", &url, "-n", "slow"])["records"], "1");
-    let expected = [("SELECT slow", "+OK"), ("LLEN list", ":80"), ("LINDEX list 79", "\"80x")];
     target.expect(&expected).await;
 }
 

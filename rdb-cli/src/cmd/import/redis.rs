@@ -5,6 +5,7 @@
 //! Invariants:
 //! - The source gets only commands that read.
 //! - The exit code is 0 only if every key was copied whole, or vanished from the source meanwhile.
+//! - A key that is not copied keeps its value in the cluster.
 //! - Memory does not grow with the number of keys, or with the size of a collection or a value.
 
 mod address;
@@ -15,6 +16,7 @@ mod progress;
 mod reply;
 mod scan;
 mod server;
+mod spool;
 mod stream;
 mod target;
 mod writer;

@@ -30,7 +30,7 @@ pub(super) async fn write(
 }
 
 /// Repeats a write while the namespace's rate limit rejects it.
-pub(super) async fn within_rate<T, F: Future<Output = Result<T, ClientError>>>(
+async fn within_rate<T, F: Future<Output = Result<T, ClientError>>>(
     is_idempotent: bool,
     write: impl Fn() -> F,
 ) -> Result<T, ClientError> {

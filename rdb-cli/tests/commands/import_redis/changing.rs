@@ -4,7 +4,7 @@ use super::{Valkey, start, timeless};
 use crate::collections::resp::Resp;
 use crate::collections::run_all;
 use crate::real_stores::{TIMEOUT, endpoints};
-use crate::{nowhere, run};
+use crate::{flaredb, run};
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::{ensure, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -52,19 +52,29 @@ async fn a_list_that_shifts_is_copied_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_list_that_keeps_shifting_is_named() {
+async fn a_large_list_that_keeps_shifting_is_named_and_keeps_its_old_value() {
     let Some(mut source) = Valkey::start(&[]).await else { return };
+    let (cluster, _ports, mut target) = start(&[]).await;
+    run_all(&mut target, &["RPUSH jobs old"]).await;
     source
         .lua("for i = 1, 180 do redis.call('RPUSH', 'jobs', i .. string.rep('x', 100000)) end")
         .await;
+    let mut command = flaredb(&endpoints(&cluster));
+    command.args(["import", &source.url()]).env("TMPDIR", source.dir.path().join("absent"));
+    let output = command.output().unwrap();
+    let names_the_remedy = String::from_utf8_lossy(&output.stderr).contains("set TMPDIR");
+    assert!(output.status.code() == Some(1) && names_the_remedy, "{output:?}");
     for (script, shifts) in [
         ("redis.call('LMOVE', 'jobs', 'jobs', 'LEFT', 'RIGHT')", true),
         ("redis.call('RPUSH', 'jobs', 'new')", false),
     ] {
         let url = with_worker(&source, "LRANGE", script).await;
-        let ran = run(&nowhere(), &["import", &url, "--dry-run", "--timeout", "1m"]);
+        let ran = run(&endpoints(&cluster), &["import", &url, "--timeout", "1m"]);
         let is_named = ran.err.contains("not copied: jobs: it changed");
         assert_eq!((ran.code, is_named), (i32::from(shifts), shifts), "{}", ran.err);
+        let copied = source.redis.run("LRANGE jobs 0 179").await;
+        let expected = if shifts { r#"["old"]"# } else { &copied };
+        assert!(target.run("LRANGE jobs 0 179").await == expected, "{script}");
     }
 }
 

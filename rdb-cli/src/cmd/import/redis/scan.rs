@@ -9,6 +9,7 @@ use super::connection::Connection;
 use super::list::Digest;
 use super::pages::Pages;
 use super::reply::{Failure, Reply, changed, unexpected};
+use super::spool::Spool;
 use super::target::Target;
 use crate::cmd::import::collections::{self, footprint, request_capacity};
 use crate::cmd::import::write::now_ms;
@@ -36,10 +37,8 @@ const LIST_ATTEMPTS: usize = 3;
 pub(super) enum Event {
     /// Whole keys that take one request each, so they can be written in any order.
     Batch(Vec<Record>),
-    /// A part of a larger collection. No other key is written until the last.
+    /// A part of a larger collection that has been read whole. No other key is written until the last.
     Part(Record),
-    /// The collection is read again, so its parts so far are void.
-    Discarded,
     /// A key that is not copied, with the reason. Without one, it has expired or was deleted.
     Omitted(Bytes, Option<String>),
     /// A key that is copied with this loss.
@@ -198,14 +197,12 @@ impl Scan {
                 return Err(changed());
             }
             attempts += 1;
-            self.send(Event::Discarded)?;
             first = pages.restart(&mut self.connection, shifted.single_page())?;
         }
         Ok(())
     }
 
-    /// Sends a collection in records that fit one request. For a list that has shifted, returns what was read instead
-    /// of sending the last one.
+    /// Sends a collection in records that fit one request. For a list that has shifted, returns what was read instead.
     fn attempt(
         &mut self,
         pages: &mut Pages,
@@ -220,7 +217,7 @@ impl Scan {
             value: Bytes::new(),
         };
         let capacity = request_capacity(&key, self.target.limits.max_request_bytes);
-        let (mut elements, mut bytes, mut number) = (Vec::new(), 0, 1);
+        let (mut elements, mut bytes, mut spool) = (Vec::new(), 0, Spool::new());
         let (mut first, mut loss) = (Some(first), None);
         let (mut page_count, mut digest) = (0, Digest::default());
         while let Some(page) = pages.next(&mut self.connection, first.take())? {
@@ -233,8 +230,8 @@ impl Scan {
                 digest.add(&element);
                 let size = footprint(&element);
                 if bytes > 0 && bytes + size > capacity {
-                    self.send(Event::Part(record(number, true, std::mem::take(&mut elements))))?;
-                    (bytes, number) = (0, number + 1);
+                    spool.push(std::mem::take(&mut elements))?;
+                    bytes = 0;
                 }
                 bytes += size;
                 elements.push(element);
@@ -254,9 +251,20 @@ impl Scan {
                 return Ok(Some(digest));
             }
         }
-        match number {
-            1 => self.add(bytes, record(1, false, elements))?,
-            _ => self.send(Event::Part(record(number, false, elements)))?,
+        let last = record(spool.parts() + 1, false, elements);
+        if spool.parts() == 0 {
+            self.add(bytes, last)?;
+        } else {
+            // The source may close an idle connection. If it fails anyway, this collection is completed first.
+            let mut source = Ok(());
+            spool.replay(|number, elements| {
+                if source.is_ok() {
+                    source = self.connection.call(&[b"TYPE", &key]).map(drop);
+                }
+                self.send(Event::Part(record(number, true, elements)))
+            })?;
+            self.send(Event::Part(last))?;
+            source?;
         }
         loss.map_or(Ok(()), |loss| self.send(Event::Altered(key, loss.to_owned())))?;
         Ok(None)

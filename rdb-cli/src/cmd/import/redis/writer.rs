@@ -2,18 +2,16 @@
 //!
 //! `SCAN` can return a key twice. A key that takes one request is replaced atomically, so its order does not matter.
 //!
-//! Invariants:
-//! - The parts of a large collection are written in order, with no other write in flight.
-//! - A collection that is omitted after its first part is deleted, so that it cannot pass for a whole one.
+//! Invariant: the parts of a large collection are written in order, with no other write in flight.
 
 use super::progress::Progress;
 use super::scan::Event;
-use crate::cmd::import::write::{ttl_of, within_rate, write};
+use crate::cmd::import::write::{ttl_of, write};
 use crate::exit::Error;
 use crate::records::Record;
 use bytes::Bytes;
 use futures::future::try_join_all;
-use rdb_client::{Client, ClientError, WriteOptions};
+use rdb_client::{Client, ClientError};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
@@ -44,14 +42,6 @@ impl Sink {
             Err(error) if error.code == tonic::Code::InvalidArgument && !is_alive() => Ok(false),
             written => written.map(|()| true),
         }
-    }
-
-    async fn delete(&self, key: Bytes) -> Result<(), ClientError> {
-        let Some(client) = &self.client else {
-            return Ok(());
-        };
-        let delete = || client.delete(&self.namespace, key.clone(), WriteOptions::default());
-        within_rate(true, delete).await.map(drop)
     }
 }
 
@@ -97,9 +87,10 @@ impl Writer {
                     });
                 }
                 Event::Part(record) => self.part(record).await?,
-                Event::Discarded => self.discard().await?,
-                Event::Omitted(key, why) => self.omit(&key, why).await?,
-                Event::Altered(key, loss) => self.progress.list(&key, &loss),
+                Event::Omitted(_, None) => self.progress.expired += 1,
+                Event::Omitted(key, Some(why)) | Event::Altered(key, why) => {
+                    self.progress.list(&key, &why);
+                }
                 Event::Done(hyperloglogs) => return self.drain().await.map(|()| hyperloglogs),
                 Event::Failed(why) => return Err(Error::Io(format!("{source}: {why}"))),
             }
@@ -116,22 +107,6 @@ impl Writer {
         if !more {
             (self.incomplete, self.progress.elements) = (None, 0);
             self.count(Ok(Ok(vec![is_alive])))?;
-        }
-        Ok(())
-    }
-
-    async fn omit(&mut self, key: &[u8], why: Option<String>) -> Result<(), Error> {
-        match why {
-            Some(why) => self.progress.list(key, &why),
-            None => self.progress.expired += 1,
-        }
-        self.discard().await
-    }
-
-    async fn discard(&mut self) -> Result<(), Error> {
-        if let Some(key) = self.incomplete.clone() {
-            self.sink.delete(key).await?;
-            (self.incomplete, self.progress.elements) = (None, 0);
         }
         Ok(())
     }
