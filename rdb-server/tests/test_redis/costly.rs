@@ -35,14 +35,21 @@ async fn costly_reads_cause_no_election() {
     let redis = start(3).await;
     let leader = redis.cluster.leader_of(DATA).await;
     let term = redis.cluster.report(leader, DATA).await.unwrap().term;
-    let clients = (0..8).map(async |_| {
-        let mut connection = redis.connect(leader).await;
-        connection.write(&resp::encode(&["ZRANK", "z", "m15000"]).repeat(4)).await;
-        for _ in 0..4 {
-            assert_eq!(connection.reply().await, ":15000");
+    // The load doubles until a round outlasts several election timeouts, however fast the machine is.
+    for depth in (0..12).map(|power| 1 << power) {
+        let clients = (0..8).map(async |_| {
+            let mut connection = redis.connect(leader).await;
+            connection.write(&resp::encode(&["ZRANK", "z", "m15000"]).repeat(depth)).await;
+            for _ in 0..depth {
+                assert_eq!(connection.reply().await, ":15000");
+            }
+        });
+        let began = std::time::Instant::now();
+        join_all(clients).await;
+        if began.elapsed().as_secs() >= 4 {
+            break;
         }
-    });
-    join_all(clients).await;
+    }
     let leader = redis.cluster.leader_of(DATA).await;
     assert_eq!(redis.cluster.report(leader, DATA).await.unwrap().term, term);
 }

@@ -92,7 +92,10 @@ async fn a_store_that_has_seen_the_new_epoch_only_in_a_reply_does_not_return_to_
 
     cluster.disconnect(&[apart(left_out), apart(forwarder)].concat()).await;
     assert!(!cluster.lists_as_strong(forwarder, NAME) && !cluster.lists_as_strong(left_out, NAME));
-    cluster.put(forwarder, NAME, "lost").await.unwrap_err();
+    // The first attempt still goes to the last replica, and times out.
+    for _ in 0..3 {
+        cluster.put(forwarder, NAME, "lost").await.unwrap_err();
+    }
     assert!(!cluster.finds(left_out, NAME, "lost").await);
 }
 
