@@ -90,6 +90,11 @@ impl FrontEnds {
         &self.core
     }
 
+    /// The operations that the front ends serve.
+    pub fn api(&self) -> &Arc<Api> {
+        &self.api
+    }
+
     pub(super) fn tls(&self) -> Option<Arc<rdb_tls::Tls>> {
         self.core.manager().security().tls.get().cloned()
     }

@@ -60,7 +60,7 @@ pub struct Holdings {
 }
 
 /// A recovery from a set of survivors.
-pub(crate) struct Recovery {
+pub struct Recovery {
     pub(crate) reports: Vec<SurvivorReport>,
     /// The newest among the survivors.
     pub(crate) tables: Arc<MetaState>,
@@ -179,7 +179,7 @@ impl Survivor {
     }
 
     /// Reports the store's replicas to the other survivors, without changing them.
-    pub(crate) async fn describe(&self) -> Result<SurvivorReport, StartError> {
+    pub async fn describe(&self) -> Result<SurvivorReport, StartError> {
         let ((bootstrap, roster), engine) = (self.cluster()?, self.engine.as_ref());
         let mut replicas = Vec::new();
         for descriptor in &self.settled_regions().await? {
@@ -198,7 +198,7 @@ impl Survivor {
     }
 
     /// Plans a recovery from the stores that made these reports.
-    pub(crate) fn plan(&self, reports: Vec<SurvivorReport>) -> Result<Recovery, StartError> {
+    pub fn plan(&self, reports: Vec<SurvivorReport>) -> Result<Recovery, StartError> {
         let tables = self.newest_meta(&reports)?.state()?.meta.unwrap_or_default();
         Ok(Recovery { plan: Plan::new(&reports, &tables), reports, tables })
     }
@@ -211,7 +211,7 @@ impl Survivor {
 
     /// Makes the survivor a member of cluster `cluster_id`. `record_id` records the id outside the database. Until the end,
     /// the directory is marked with the text `interrupted`.
-    pub(crate) async fn recover(
+    pub async fn recover(
         &self,
         Recovery { reports, tables, plan }: &Recovery,
         cluster_id: String,

@@ -7,12 +7,14 @@
 //! - no store id is given to two directories,
 //! - no store stops with an error,
 //! - after the faults, exactly the current volumes are the voters,
-//! - copies of running stores then stop, and their originals restart ([`drill`]).
+//! - copies of running stores then stop, and their originals restart ([`drill`]),
+//! - a recovery then leaves one cluster, which has the acknowledged writes ([`recovery`]).
 //!
-//! Every fourth seed wipes all but one listed volume. That can cost the quorum, so those seeds skip the last two checks.
+//! Every fourth seed wipes all but one listed volume. That can cost the quorum, so those seeds skip the last three checks.
 
 mod drill;
 mod host;
+mod recovery;
 
 use crate::tcp::host::PORT;
 use host::Host;
@@ -28,8 +30,9 @@ use std::time::Duration;
 const TICK_MS: u64 = 2;
 /// The duration of the faults.
 const FAULTS_MS: u64 = 15_000;
+const TIMEOUT_MS: u64 = 60_000;
 /// The time by which the cluster must have settled.
-const LAST_MS: u64 = FAULTS_MS + 60_000;
+const LAST_MS: u64 = FAULTS_MS + TIMEOUT_MS;
 
 /// Counts of what happened in a run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,6 +47,10 @@ pub struct Tally {
     pub renewals: u64,
     /// Copies of running stores that were started.
     pub copies: u64,
+    /// Recoveries that were killed, and run again.
+    pub interrupted_recoveries: u64,
+    /// Stores that stopped because their cluster was recovered twice.
+    pub rivals: u64,
 }
 
 /// Runs one seed.
@@ -120,7 +127,7 @@ impl World {
             for (at, _) in self.due_ms.extract_if(.., |_, due_ms| *due_ms <= now_ms) {
                 self.sim.bounce(self.hosts[at].name.clone());
             }
-            self.sim.step().map_err(|error| format!("a store stopped: {error}"))?;
+            self.run_for(TICK_MS)?;
             let changed = self.check()?;
             let is_settled = self.is_settled();
             self.can_lose_volume |= is_settled;
@@ -131,6 +138,7 @@ impl World {
             } else if is_settled || (self.is_reckless && now_ms > FAULTS_MS + 5_000) {
                 if !self.is_reckless {
                     self.drill()?;
+                    self.recover()?;
                 }
                 return Ok(self.tally);
             }
@@ -213,6 +221,23 @@ impl World {
             self.tally.member_wipes += u64::from(is_member);
             self.tally.early_wipes += u64::from(!is_member);
         }
+    }
+
+    fn run_for(&mut self, duration_ms: u64) -> Result<(), String> {
+        for _ in 0..duration_ms / TICK_MS {
+            self.sim.step().map_err(|error| format!("a store stopped: {error}"))?;
+        }
+        Ok(())
+    }
+
+    fn run_until(&mut self, failure: &str, is_done: impl Fn(&World) -> bool) -> Result<(), String> {
+        for _ in 0..TIMEOUT_MS / TICK_MS {
+            if is_done(self) {
+                return Ok(());
+            }
+            self.run_for(TICK_MS)?;
+        }
+        Err(failure.to_owned())
     }
 
     fn release(&self) {

@@ -2,13 +2,11 @@
 //!
 //! A copy may be unable to reach its original, and the copies may first run among themselves.
 
-use super::{TICK_MS, World};
+use super::World;
 use crate::tcp::host::PORT;
 use parking_lot::Mutex;
 use rand::RngExt;
 use std::sync::Arc;
-
-const TIMEOUT_MS: u64 = 60_000;
 
 impl World {
     pub(super) fn drill(&mut self) -> Result<(), String> {
@@ -53,22 +51,5 @@ impl World {
         }
         self.run_for(2_000)?;
         self.run_until("the cluster did not settle after the drill", World::is_settled)
-    }
-
-    fn run_for(&mut self, duration_ms: u64) -> Result<(), String> {
-        for _ in 0..duration_ms / TICK_MS {
-            self.sim.step().map_err(|error| format!("the drill stopped a store: {error}"))?;
-        }
-        Ok(())
-    }
-
-    fn run_until(&mut self, failure: &str, is_done: impl Fn(&World) -> bool) -> Result<(), String> {
-        for _ in 0..TIMEOUT_MS / TICK_MS {
-            if is_done(self) {
-                return Ok(());
-            }
-            self.run_for(TICK_MS)?;
-        }
-        Err(failure.to_owned())
     }
 }

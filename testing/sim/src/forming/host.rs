@@ -7,10 +7,12 @@ use crate::trace::Trace;
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use rdb_proto::kv::{GetRequest, PutRequest};
 use rdb_proto::raft::{Candidacy, MemberState};
 use rdb_raft::MemorySpool;
 use rdb_region::Summary;
 use rdb_runtime::tasks::{Blocking, Tasks};
+use rdb_server::api::{Api, Caller, RequestContext};
 use rdb_server::config::Config;
 use rdb_server::server::{FrontEnds, Progress, join_client, serve_candidate};
 use rdb_server::store::discovery::{Discovery, admitted_member, install};
@@ -31,12 +33,46 @@ pub(super) struct Host {
     pub(super) state: Mutex<Candidacy>,
     /// The directories that vote in every region, as this store sees them. Empty during a change, or while it is down.
     pub(super) voters: Mutex<BTreeSet<String>>,
-    disk: Mutex<(Arc<Disk>, Arc<MemorySpool>)>,
+    /// A local client's request. It is repeated until it succeeds, and then cleared.
+    pub(super) request: Mutex<Option<Request>>,
+    /// The texts of the errors with which the store may stop.
+    pub(super) allowed_endings: Mutex<&'static [&'static str]>,
+    pub(super) has_stopped: Mutex<bool>,
+    pub(super) disk: Mutex<(Arc<Disk>, Arc<MemorySpool>)>,
     progress: watch::Sender<Progress>,
     address: String,
     config: Config,
     rng: Mutex<Xoshiro256PlusPlus>,
     trace: Trace,
+}
+
+/// A write or a read of a key, in a strong and in an eventual namespace.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Request {
+    Put(&'static str),
+    Find(&'static str),
+}
+
+impl Request {
+    async fn succeeds(self, api: &Api) -> bool {
+        let context = RequestContext::new(Caller::Local, None);
+        for namespace in ["default", "cart"].map(str::to_owned) {
+            let is_ok = match self {
+                Request::Put(key) => {
+                    let put = PutRequest { namespace, key: key.into(), ..PutRequest::default() };
+                    api.put(&context, put).await.is_ok()
+                }
+                Request::Find(key) => {
+                    let get = GetRequest { namespace, key: key.into(), read: None };
+                    api.get(&context, get).await.is_ok_and(|it| it.found)
+                }
+            };
+            if !is_ok {
+                return false;
+            }
+        }
+        true
+    }
 }
 
 impl Host {
@@ -47,6 +83,9 @@ impl Host {
             name,
             state: Mutex::default(),
             voters: Mutex::default(),
+            request: Mutex::default(),
+            allowed_endings: Mutex::default(),
+            has_stopped: Mutex::default(),
             disk: Mutex::new((Disk::new(seed), Arc::default())),
             progress: watch::Sender::default(),
             config,
@@ -66,6 +105,12 @@ impl Host {
         config.cluster.join = join;
         let copy = Host::new(name, is_wildcard, config, self.rng.lock().random());
         copy.state.lock().clone_from(&self.state.lock());
+        copy.disk.lock().0 = self.copy_volume()?;
+        Ok(copy)
+    }
+
+    pub(super) fn copy_volume(&self) -> Result<Arc<Disk>, StorageError> {
+        let copy = Disk::new(self.rng.lock().random());
         let (volume, mut batch) = (self.disk.lock().0.engine.durable(), WriteBatch::new());
         for family in Family::ALL {
             for row in volume.scan(family, &KeyRange::all(), false) {
@@ -73,7 +118,8 @@ impl Host {
                 batch.put(family, key, value);
             }
         }
-        copy.disk.lock().0.engine.write(&batch)?;
+        copy.engine.write(&batch)?;
+        copy.engine.sync()?;
         Ok(copy)
     }
 
@@ -82,6 +128,7 @@ impl Host {
         let disk = &self.disk.lock().0;
         disk.engine.crash(disk.some_unsynced());
         self.voters.lock().clear();
+        *self.has_stopped.lock() = false;
     }
 
     pub(super) fn wipe(&self) {
@@ -137,7 +184,16 @@ impl Host {
         loop {
             tokio::time::sleep(Duration::from_millis(50)).await;
             if let Some(ending) = failure.borrow().as_ref() {
-                return Err(ending.why.clone().into());
+                *self.has_stopped.lock() = true;
+                let is_allowed =
+                    self.allowed_endings.lock().iter().any(|it| ending.why.contains(it));
+                return if is_allowed { Ok(()) } else { Err(ending.why.clone().into()) };
+            }
+            let request = *self.request.lock();
+            if let Some(request) = request
+                && tasks.enter(request.succeeds(front_ends.api())).await
+            {
+                *self.request.lock() = None;
             }
             *self.voters.lock() = settled_voters(front_ends.core()).unwrap_or_default();
         }
