@@ -143,11 +143,14 @@ async function stream(admin) {
   };
 }
 
-/** BullMQ keeps its own reconnection and resending. It may run a job again after a stall. */
+/**
+ * BullMQ keeps its own reconnection and resending. It may run a job again after a stall. It counts an error while it records a
+ * completion as a failed attempt, so the jobs get several.
+ */
 function bullmq() {
   const connections = urls.map((url) => ({ ...address(url), retryStrategy: () => PAUSE_MS }));
   const queues = connections.map((connection) => new Queue("jobs", { connection }).on("error", ignore));
-  const jobs = produce("Queue.add", (_, job, store) => queues[store].add(job, {}, { jobId: job }));
+  const jobs = produce("Queue.add", (_, job, store) => queues[store].add(job, {}, { jobId: job, attempts: 100 }));
   const processed = [];
   const recovery = { lockDuration: 5000, stalledInterval: 2000, maxStalledCount: 1000, runRetryDelay: 500 };
   const workers = connections.map((connection, store) => {
@@ -159,6 +162,7 @@ function bullmq() {
     isDrained: async () => (await queues[0].getJobCountByTypes("waiting", "active")) === 0,
     async check(redis) {
       assertIncludes(processed, jobs.acknowledged, "BullMQ: never processed");
+      assert.deepEqual((await queues[0].getFailed()).map((job) => job.failedReason), [], "BullMQ: failed");
       assertIncludes(await redis.zrange("bull:jobs:completed", 0, -1), jobs.acknowledged, "BullMQ: not completed");
       await Promise.all([...workers, ...queues].map((it) => it.close()));
     },
