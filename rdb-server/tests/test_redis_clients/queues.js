@@ -143,17 +143,16 @@ async function stream(admin) {
   };
 }
 
-/**
- * BullMQ keeps its own reconnection and resending. It may run a job again after a stall. It counts an error while it records a
- * completion as a failed attempt, so the jobs get several.
- */
+/** BullMQ keeps its own reconnection and resending. It may run a job again after a stall. */
 function bullmq() {
   const connections = urls.map((url) => ({ ...address(url), retryStrategy: () => PAUSE_MS }));
   const queues = connections.map((connection) => new Queue("jobs", { connection }).on("error", ignore));
-  const jobs = produce("Queue.add", (_, job, store) => queues[store].add(job, {}, { jobId: job, attempts: 100 }));
+  const jobs = produce("Queue.add", (_, job, store) => queues[store].add(job, {}, { jobId: job }));
   const processed = [];
   const recovery = { lockDuration: 5000, stalledInterval: 2000, maxStalledCount: 1000, runRetryDelay: 500 };
-  const workers = connections.map((connection, store) => {
+  const workers = connections.map((options, store) => {
+    // By default ioredis gives up after 20 reconnects, and BullMQ then marks a finished job as failed.
+    const connection = { ...options, maxRetriesPerRequest: null };
     const counts = outcomes("Worker", store);
     const worker = new Worker("jobs", async (job) => processed.push(job.id), { connection, ...recovery });
     return worker.on("completed", () => (counts.acknowledged += 1)).on("error", (error) => (counts[classify(error)] += 1));
