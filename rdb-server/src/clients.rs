@@ -2,10 +2,10 @@
 //!
 //! Invariant: no field of a connection's line contains white space, so a client cannot forge a field.
 
-use crate::client_buffers::Account;
 use parking_lot::Mutex;
 use rdb_proto::raft::client_filter::Test;
 use rdb_proto::raft::{ClientFilter, ListClientsReply, ListClientsRequest};
+use rdb_request::client_buffers::Account;
 use rdb_types::StoreId;
 use std::collections::BTreeMap;
 use std::sync::Arc;

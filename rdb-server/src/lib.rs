@@ -32,9 +32,7 @@ pub mod server;
 pub mod service_manager;
 pub mod version;
 
-mod client_buffers;
 mod clients;
-mod events;
 mod frontend;
 mod namespace;
 mod peer_manager;
@@ -44,11 +42,8 @@ mod region;
 mod router;
 mod scrub;
 mod security;
-mod slow_log;
 mod stores;
 mod telemetry;
-mod timeline;
-mod usage;
 
 #[doc(hidden)]
 pub mod api;
@@ -57,21 +52,23 @@ pub mod cluster;
 #[doc(hidden)]
 pub mod peer;
 #[doc(hidden)]
+pub mod reload;
+#[doc(hidden)]
 pub mod store;
 
 /// The JSON types of the HTTP API that `flaredb` also uses.
 #[doc(hidden)]
 pub mod json {
-    pub use crate::events::kind::{parse_severity, severity_name};
-    pub use crate::frontend::http::types::collections::{CollectionPage, Element};
-    pub use crate::frontend::http::types::conflicts::{Conflict, Dismissed, Restored};
-    pub use crate::frontend::http::types::events::{ClusterEvent, parse_time};
-    pub use crate::frontend::http::types::kv::{Change, Entry, Receipt};
-    pub use crate::frontend::http::types::members::Member;
-    pub use crate::frontend::http::types::modes::{ModeChange, NamespaceMode, Plan, Usage};
-    pub use crate::frontend::http::types::namespaces::Namespace;
-    pub use crate::frontend::http::types::regions::RegionPlacement;
-    pub use crate::frontend::http::types::txn::{parse as parse_txn, render as render_txn};
+    pub use rdb_diagnostics::events::kind::{parse_severity, severity_name};
+    pub use rdb_json::collections::{CollectionPage, Element};
+    pub use rdb_json::conflicts::{Conflict, Dismissed, Restored};
+    pub use rdb_json::events::{ClusterEvent, parse_time};
+    pub use rdb_json::kv::{Change, Entry, Receipt};
+    pub use rdb_json::members::Member;
+    pub use rdb_json::modes::{ModeChange, NamespaceMode, Plan, Usage};
+    pub use rdb_json::namespaces::Namespace;
+    pub use rdb_json::regions::RegionPlacement;
+    pub use rdb_json::txn::{parse as parse_txn, render as render_txn};
 }
 
 // The embedding interface names types from these modules.

@@ -5,8 +5,6 @@
 //!
 //! Invariant: only the state machine writes the region's Raft-replicated data.
 
-pub mod admission;
-pub(crate) mod claims;
 mod commits;
 pub(crate) mod consensus;
 pub mod corruption;
@@ -30,8 +28,6 @@ pub mod switch;
 
 use crate::cluster::Cluster;
 use crate::config::LiveConfig;
-use crate::events::EventLog;
-use crate::timeline::{Phase, Timing};
 use commits::Commits;
 use consensus::{Consensus, Opening};
 use corruption::Corruption;
@@ -43,6 +39,8 @@ use parking_lot::Mutex;
 use prost::Message;
 use quarantine::QuarantineReporter;
 use quorum::QuorumWatch;
+use rdb_diagnostics::events::EventLog;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::{self, WriteOp, WriteResult, command_outcome, peer_request, peer_response};
 use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::SharedTransport;
@@ -50,11 +48,11 @@ use rdb_raft::{
     InFlightSnapshots, Inbound, QuorumView, RaftLogStore, RaftSettings, Replica, SnapshotSpool,
     StoreNode,
 };
-use rdb_region::RegionMachine;
 use rdb_region::eventual::tail::TailBudget;
-use rdb_region::layout;
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::machine::SummaryCell;
+use rdb_region::{RegionMachine, layout};
+use rdb_request::{admission, claims};
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Ending, Error, Outcome};

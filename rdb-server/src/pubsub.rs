@@ -28,7 +28,6 @@ mod tests;
 pub(crate) use mailbox::Mailbox;
 pub(crate) use table::Topic;
 
-use crate::client_buffers::SMALL_BYTES;
 use bytes::Bytes;
 use link::Link;
 use mailbox::Frame;
@@ -36,6 +35,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rdb_raft::contacts::Contacts;
 use rdb_redis::changes::Message;
 use rdb_redis::pubsub::{Kind, encode};
+use rdb_request::client_buffers::SMALL_BYTES;
 use rdb_runtime::tasks::in_place;
 use rdb_types::StoreId;
 use std::cmp::Reverse;

@@ -24,7 +24,6 @@ mod leader;
 mod outdated;
 mod pause;
 mod read;
-mod read_budget;
 mod report;
 mod route;
 mod scan;
@@ -35,26 +34,26 @@ mod table;
 mod watch;
 mod write;
 
-pub(crate) use crate::peer::admission::AdmissionLimiter;
-pub(crate) use crate::peer::claims::{Claim, Claims};
 pub(crate) use cut::{Cut, Leaders, WriteHold};
-pub(crate) use leader::{ChangedKeys, no_answer};
+pub(crate) use leader::ChangedKeys;
 #[cfg(test)]
 pub(crate) use pause::announce_hold;
 pub(crate) use pause::notify_on_hold;
 pub(crate) use read::{Found, Read, Waits, is_stale};
-pub(crate) use read_budget::{ReadBudget, evaluate_within_budget};
 pub(crate) use route::{local_atomics_hint, needs_strong_text, strong_only};
 pub(crate) use scan::{Part, ScanCursor, ScanShape};
-pub(crate) use search::{Earlier, Search, is_about_replica, is_moved};
+pub(crate) use search::{Earlier, Search, is_about_replica};
 pub(crate) use snapshot::{KeyMark, Snapshot};
 pub(crate) use table::Regions;
 pub(crate) use watch::{RegionWatch, WatchSpec};
-#[cfg(test)]
-pub(crate) use write::mark_unrecorded;
-pub(crate) use write::{Receipts, WriteResults, Written, is_unrecorded};
+pub(crate) use write::{Receipts, WriteResults, Written};
 
 use crate::peer::Peer;
+use rdb_request::admission::AdmissionLimiter;
+use rdb_request::claims::{Claim, Claims};
+use rdb_request::locate::is_moved;
+use rdb_request::read_budget::{ReadBudget, evaluate_within_budget};
+use rdb_request::retry::{is_unrecorded, mark_unrecorded, no_answer};
 use rdb_types::{GlobalKey, RegionId};
 use std::sync::Arc;
 

@@ -19,16 +19,17 @@ mod watch;
 mod write;
 
 pub(crate) use pages::{PageTimeout, Pages};
-pub(crate) use shards::{give_up, is_divided, is_out_of_range};
+pub(crate) use shards::{give_up, is_divided};
 
 use crate::namespace::Namespaces;
-use crate::peer::admission::{AdmissionLimiter, AdmissionPermit};
-use crate::region::{Found, Read, Region, Regions, Waits, is_moved, is_stale};
-use crate::timeline::{Phase, Timing};
+use crate::region::{Found, Read, Region, Regions, Waits, is_stale};
 use bytes::Bytes;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{self as wire, Request};
+use rdb_request::admission::{AdmissionLimiter, AdmissionPermit};
+use rdb_request::locate::{Locate, is_moved, is_out_of_range};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_types::{GlobalKey, NamespaceId, Reason, Record, StoreId};
@@ -122,7 +123,7 @@ impl Router {
     /// The deadline of a step that a long request starts now.
     pub(crate) fn default_deadline(&self) -> Instant {
         let timeout = self.regions.context().config.load().consistency.request_timeout;
-        Instant::now() + timeout.min(crate::api::MAX_TIMEOUT)
+        Instant::now() + timeout.min(rdb_request::context::MAX_TIMEOUT)
     }
 
     /// The route table.

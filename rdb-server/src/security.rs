@@ -5,19 +5,13 @@
 use crate::config::Config;
 use parking_lot::Mutex;
 use rdb_proto::raft::{SecurityStatus, TlsFailure};
+use rdb_request::context::hash;
 use rdb_tls::{Files, Tls};
 use ring::digest::{SHA256, digest};
 use std::io::Read;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-
-/// Secrets have too much entropy to be guessed from a fast hash.
-pub(crate) fn hash(secret: &[u8]) -> [u8; 32] {
-    let mut hash = [0; 32];
-    hash.copy_from_slice(digest(&SHA256, secret).as_ref());
-    hash
-}
 
 /// Hashes a secret that a user chose.
 pub(crate) fn hash_chosen(secret: &str) -> Result<[u8; 32], &'static str> {

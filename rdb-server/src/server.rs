@@ -32,10 +32,10 @@ pub use crate::frontend::http::{
 #[doc(hidden)]
 pub use crate::frontend::{candidate::serve_grpc as serve_candidate, grpc::join_client};
 use crate::peer_manager::PeerManager;
+pub use crate::reload::{NewConfig, ReadConfig, Reloaded};
 pub use crate::store::StartError;
 use crate::store::StoreSetup;
 pub use crate::store::discovery::Progress;
-pub use crate::store::reload::{NewConfig, ReadConfig, Reloaded};
 use crate::telemetry::logging::LogLevel;
 pub use disk::memory_budget_bytes;
 use disk::open_disk;

@@ -10,6 +10,7 @@
 //! | [`host`] | memory, file and CPU usage of the process |
 //! | [`permits`] | connection limits |
 //! | [`error`] | the error type of all server crates, and its wire forms |
+//! | [`units`] | sizes and durations as text |
 //! | [`store_keys`] | keys of the rows that belong to the store rather than a region |
 
 pub mod clock;
@@ -20,4 +21,5 @@ pub mod permits;
 pub mod prefetch;
 pub mod store_keys;
 pub mod tasks;
+pub mod units;
 pub mod watch;

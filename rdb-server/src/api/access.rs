@@ -1,4 +1,4 @@
-//! Authenticates callers and checks their grants. This is the only place that does.
+//! Authenticates callers and audits denials: the store's implementation of [`Authorize`].
 //!
 //! Decisions use this store's copy of the token table, so they need no quorum. A request that is forwarded to another
 //! store was checked here.
@@ -9,9 +9,8 @@
 //! - A store with TLS serves nothing until it knows whether auth is on.
 //! - A stream delivers nothing once its token is invalid, and ends within [`RECHECK_INTERVAL`].
 
+use super::ApiError;
 use super::audit::AuditLog;
-use super::operation::{Call, Need, Operation};
-use super::{ApiError, Caller, RequestContext};
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::store::StoreCore;
@@ -19,72 +18,14 @@ use crate::store::local::LocalStore;
 use futures::{Stream, StreamExt};
 use rdb_proto::raft::TokenRow;
 use rdb_region::meta::auth::{AuthState, Token};
+use rdb_request::access::{Authorize, Principal, RECHECK_INTERVAL};
+use rdb_request::context::{Caller, RequestContext};
+use rdb_request::operation::{Call, Need, Operation};
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_tls::Identity;
 use rdb_types::{Grant, Keys, Level, NamespaceName, Reason, RegionId};
 use std::sync::Arc;
 use std::time::Duration;
-
-pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// An authenticated caller.
-#[derive(Clone, Debug)]
-pub(super) enum Principal {
-    /// Auth is off, or the caller is in this process.
-    Unrestricted,
-    Token(Arc<Token>),
-}
-
-impl Principal {
-    /// The caller of a Redis job, which another store has authenticated.
-    pub(super) fn of(row: TokenRow) -> Principal {
-        let grants = row.grants.iter().filter_map(|grant| grant.parse().ok()).collect();
-        Principal::Token(Arc::new(Token { row, grants }))
-    }
-
-    /// The inverse of [`Principal::of`]. `None` if the caller is unrestricted.
-    pub(super) fn to_wire(&self) -> Option<TokenRow> {
-        let TokenRow { name, grants, .. } = &self.token()?.row;
-        Some(TokenRow { name: name.clone(), grants: grants.clone(), ..TokenRow::default() })
-    }
-
-    pub(super) fn token(&self) -> Option<&Token> {
-        match self {
-            Principal::Unrestricted => None,
-            Principal::Token(token) => Some(token),
-        }
-    }
-
-    /// Whether the caller may make this call.
-    pub(super) fn may(&self, call: &Call<'_>) -> bool {
-        let Principal::Token(token) = self else {
-            return true;
-        };
-        let name = call.name();
-        token.grants.iter().any(|grant| match call.operation.need() {
-            Need::Nothing | Need::AnyToken => true,
-            Need::Store => false,
-            Need::AnyGrant => {
-                *grant == Grant::Monitor || grant.prefix_for(Level::Read, name).is_some()
-            }
-            Need::Keys(level) => call.namespace.is_some() && grant.allows(level, name, call.keys),
-            Need::AdminOfAll => grant.allows(Level::Admin, "*", Keys::Prefix(&[])),
-            Need::Monitor => matches!(grant, Grant::Monitor | Grant::Root),
-            Need::Root => *grant == Grant::Root,
-        })
-    }
-
-    /// The prefixes that the caller's token may read in a namespace.
-    pub(super) fn readable_prefixes(&self, name: &str) -> impl Iterator<Item = &[u8]> {
-        let grants = self.token().into_iter().flat_map(|token| &token.grants);
-        grants.filter_map(move |grant| grant.prefix_for(Level::Read, name))
-    }
-
-    /// Whether listings show this namespace to the caller.
-    pub(super) fn can_list(&self, namespace: &str) -> bool {
-        self.may(&Operation::DescribeNamespace.on(namespace))
-    }
-}
 
 pub(super) struct Access {
     namespaces: Namespaces,
@@ -103,112 +44,10 @@ impl Access {
         }
     }
 
-    pub(super) fn has_tls(&self) -> bool {
-        self.store.security().tls.get().is_some()
-    }
-
-    /// Authenticates the caller and checks the call. Denials are audited.
-    pub(super) fn authorize(
-        &self,
-        context: &RequestContext,
-        call: &Call<'_>,
-    ) -> Result<Principal, Error> {
-        let principal = match call.operation.need() {
-            Need::Nothing => Ok(Principal::Unrestricted),
-            Need::Store => self.authenticate_store(context, call),
-            _ => self.authenticate(context, call.operation),
-        };
-        let principal = principal.map_err(|error| self.deny(context, None, call, error))?;
-        self.check(context, &principal, call).map(|()| principal)
-    }
-
-    /// Checks a call of an authenticated caller.
-    pub(super) fn check(
-        &self,
-        context: &RequestContext,
-        principal: &Principal,
-        call: &Call<'_>,
-    ) -> Result<(), Error> {
-        let Some(token) = principal.token().filter(|_| !principal.may(call)) else {
-            return Ok(());
-        };
-        let name: String = call
-            .name()
-            .chars()
-            .take(NamespaceName::MAX_BYTES)
-            .flat_map(char::escape_default)
-            .collect();
-        let needed = match call.operation.need() {
-            Need::Keys(level) if call.keys == Keys::Prefix(&[]) => {
-                format!("the grant {}:{name}", level.as_str())
-            }
-            Need::Keys(level) => format!(
-                "the grant {}:{name}, or one with a prefix that covers the keys",
-                level.as_str()
-            ),
-            Need::AnyGrant => format!("a grant on namespace {name}, or monitor"),
-            Need::AdminOfAll => "the grant admin:*".to_owned(),
-            Need::Monitor => "the grant monitor".to_owned(),
-            Need::Nothing | Need::AnyToken | Need::Store | Need::Root => {
-                "the grant root".to_owned()
-            }
-        };
-        let text = format!(
-            "{} needs {needed}; token {} has {}",
-            call.operation.name(),
-            token.row.name,
-            token.row.grants.join(" ")
-        );
-        Err(self.deny(context, Some(token), call, Error::permission_denied(text)))
-    }
-
-    /// Audits an error if it is a denial, and returns it.
-    pub(super) fn deny(
-        &self,
-        context: &RequestContext,
-        token: Option<&Token>,
-        call: &Call<'_>,
-        error: Error,
-    ) -> Error {
-        if error.is_denial() && !context.is_forwarded {
-            self.audit.deny(context, token, call, &error);
-        }
-        error
-    }
-
     /// Whether auth is on, or is about to be.
     pub(super) fn is_required(&self) -> bool {
         self.namespaces.tables().auth.row.enabled
             || self.store.context().config.load().auth.root_token_file.is_some()
-    }
-
-    /// Identifies the caller.
-    pub(super) fn authenticate(
-        &self,
-        context: &RequestContext,
-        operation: Operation,
-    ) -> Result<Principal, Error> {
-        if context.caller == Caller::Local {
-            return Ok(context.principal.clone().unwrap_or(Principal::Unrestricted));
-        }
-        let (tables, config) = (self.namespaces.tables(), self.store.context().config.load());
-        if !tables.auth.row.enabled {
-            if self.has_tls() && (tables.cluster.is_none() || config.auth.root_token_file.is_some())
-            {
-                return Err(Error::joining().outcome(Outcome::NotApplied));
-            }
-            return Ok(Principal::Unrestricted);
-        }
-        let token = find_token(&tables.auth, context, self.store.context().clock.unix_ms())?;
-        // Monitoring must work in an outage.
-        if operation.need() != Need::Monitor && !config.auth.max_grant_age.is_zero() {
-            let age = self.regions.get(RegionId::META).and_then(|meta| meta.staleness());
-            if age.is_none_or(|age| age > config.auth.max_grant_age) {
-                let text = "this store has not confirmed its tokens with a quorum within auth.max_grant_age; use another store";
-                return Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
-            }
-        }
-        Ok(Principal::Token(token))
     }
 
     fn authenticate_store(
@@ -269,24 +108,62 @@ impl Access {
         });
         guarded.fuse().right_stream()
     }
+}
 
-    /// Fails unless the caller still has the grants of `opened_as`. A read calls it after any wait, before it returns data.
-    pub(super) fn recheck(
+impl Authorize for Access {
+    fn has_tls(&self) -> bool {
+        self.store.security().tls.get().is_some()
+    }
+
+    fn authenticate(
         &self,
         context: &RequestContext,
         operation: Operation,
-        opened_as: &Principal,
-    ) -> Result<(), Error> {
-        let current = self.authenticate(context, operation);
-        let current = current
-            .map_err(|error| self.deny(context, opened_as.token(), &operation.into(), error))?;
-        if current.token().map(|token| &token.grants)
-            == opened_as.token().map(|token| &token.grants)
-        {
-            return Ok(());
+    ) -> Result<Principal, Error> {
+        if context.caller == Caller::Local {
+            return Ok(context.principal.clone().unwrap_or(Principal::Unrestricted));
         }
-        let text = "the caller's grants have changed; try again";
-        Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied))
+        let (tables, config) = (self.namespaces.tables(), self.store.context().config.load());
+        if !tables.auth.row.enabled {
+            if self.has_tls() && (tables.cluster.is_none() || config.auth.root_token_file.is_some())
+            {
+                return Err(Error::joining().outcome(Outcome::NotApplied));
+            }
+            return Ok(Principal::Unrestricted);
+        }
+        let token = find_token(&tables.auth, context, self.store.context().clock.unix_ms())?;
+        // Monitoring must work in an outage.
+        if operation.need() != Need::Monitor && !config.auth.max_grant_age.is_zero() {
+            let age = self.regions.get(RegionId::META).and_then(|meta| meta.staleness());
+            if age.is_none_or(|age| age > config.auth.max_grant_age) {
+                let text = "this store has not confirmed its tokens with a quorum within auth.max_grant_age; use another store";
+                return Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied));
+            }
+        }
+        Ok(Principal::Token(token))
+    }
+
+    fn authorize(&self, context: &RequestContext, call: &Call<'_>) -> Result<Principal, Error> {
+        let principal = match call.operation.need() {
+            Need::Nothing => Ok(Principal::Unrestricted),
+            Need::Store => self.authenticate_store(context, call),
+            _ => self.authenticate(context, call.operation),
+        };
+        let principal = principal.map_err(|error| self.deny(context, None, call, error))?;
+        self.check(context, &principal, call).map(|()| principal)
+    }
+
+    fn deny(
+        &self,
+        context: &RequestContext,
+        token: Option<&Token>,
+        call: &Call<'_>,
+        error: Error,
+    ) -> Error {
+        if error.is_denial() && !context.is_forwarded {
+            self.audit.deny(context, token, call, &error);
+        }
+        error
     }
 }
 

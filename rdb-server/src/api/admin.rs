@@ -1,12 +1,14 @@
 //! Operations on the cluster and on this store.
 
-use super::{Api, ApiResult, Call, Operation, RequestContext};
+use super::{Api, ApiResult};
 use crate::config::KeyChange;
 use crate::stores::Query;
 use rdb_proto::{admin, raft};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_region::meta::MetaState;
 use rdb_region::placement::Role;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_status::view::condense;
 use rdb_types::{Reason, RegionId, StoreId};

@@ -2,12 +2,12 @@
 //!
 //! Invariants: a record holds no secret and has a bounded size. A change whose caller goes away is still recorded.
 
-use super::RequestContext;
-use super::operation::Call;
 use super::rate::Bucket;
 use crate::config::{Config, EngineKind};
 use parking_lot::Mutex;
 use rdb_region::meta::auth::Token;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Call;
 use rdb_runtime::error::Error;
 use serde_json::{Value, json};
 use std::fs::{self, OpenOptions};

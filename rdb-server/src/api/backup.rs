@@ -22,7 +22,7 @@ mod views;
 
 pub(super) use source::Sessions;
 
-use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
+use super::{Api, ApiError, ApiResult, ApiStream};
 use crate::router::PageTimeout;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -32,6 +32,8 @@ use rdb_proto::WIRE_MINOR_BACKUPS;
 use rdb_proto::backup::{self, Block, block::Kind};
 use rdb_proto::raft::{self, NamespaceRow, command, peer_request, peer_response};
 use rdb_region::meta::shards;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::collection::Kind as RecordKind;

@@ -7,13 +7,15 @@
 //! - A substitute is made only of the caller's grants and a region id.
 //! - Every key that the caller may read is on the same side of a bound and of its substitute.
 
-use super::operation::name_of;
-use super::{Api, Operation, Principal, RequestContext};
+use super::Api;
 use bytes::Bytes;
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::kv::Receipt;
 use rdb_proto::raft::Shard;
 use rdb_region::sharding::range;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::{Operation, name_of};
 use std::collections::BTreeMap;
 
 /// The keys of one namespace that a caller may read.

@@ -17,8 +17,8 @@ mod step;
 pub use element::element_of;
 pub(super) use step::PausedRestores;
 
-use super::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext};
-use crate::region::{Region, Regions, is_moved};
+use super::{Api, ApiError, ApiResult, ApiStream};
+use crate::region::{Region, Regions};
 use crate::router::{Router, give_up};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -28,6 +28,9 @@ use merge::{Listing, MergedRow};
 use rdb_proto::raft::forward::{Conflicts, Request, Restore, Restored};
 use rdb_proto::raft::{self, NamespaceRow, peer_request, peer_response};
 use rdb_raft::transport::{Lane, TransportError};
+use rdb_request::context::RequestContext;
+use rdb_request::locate::{is_moved, try_here};
+use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
 use rdb_types::element::Element;
 use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
@@ -63,7 +66,7 @@ impl Api {
                 Some(_) => {
                     shards::list(self.router.clone(), row, request.clone(), deadline).await?
                 }
-                None => match self.router.try_here(name, here).await {
+                None => match try_here(&self.router, name, here).await {
                     Some(listed) => listed?,
                     None => list_remotely(&self.router, &row, request, deadline)
                         .await
@@ -131,7 +134,7 @@ impl Api {
             let (name, cursor) = (&request.namespace, cursor.map(str::to_owned));
             let restore = Restore { request: Some(request.clone()), cursor };
             let here = self.restore_conflicts_here(name, &restore, deadline);
-            let restored = match self.router.try_here(name, here).await {
+            let restored = match try_here(&self.router, name, here).await {
                 Some(restored) => restored?,
                 None => {
                     let restore = Request::RestoreConflicts(restore);

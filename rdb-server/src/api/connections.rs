@@ -1,13 +1,16 @@
 //! Operations behind the Redis commands about the server: its connections and its numbered databases.
 
-use super::{Api, Call, Operation, RequestContext};
-use crate::client_buffers::Account;
+use super::Api;
 use crate::clients::{Listing, Totals};
 use futures::future::join_all;
 use rdb_proto::raft::{
     ClientFilter, ListClientsReply, ListClientsRequest, peer_request, peer_response,
 };
 use rdb_raft::transport::Lane;
+use rdb_request::access::Authorize;
+use rdb_request::client_buffers::Account;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
 use rdb_types::RegionId;
 use std::collections::BTreeSet;

@@ -2,11 +2,12 @@
 //!
 //! Invariant: a store is counted only on the evidence of a status report that was made after those writes.
 
-use super::{Api, RequestContext};
+use super::Api;
 use futures::stream::{self, Stream, StreamExt};
 use rdb_proto::convert;
 use rdb_proto::raft::forward::inspect::Subject;
 use rdb_proto::raft::{NamespaceReport, RegionReport, VectorPart};
+use rdb_request::context::RequestContext;
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, StoreId};
 use std::collections::{BTreeMap, BTreeSet};

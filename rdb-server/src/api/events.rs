@@ -1,12 +1,14 @@
-//! Lists the cluster's events. [`crate::events`] records them.
+//! Lists the cluster's events. [`rdb_diagnostics::events`] records them.
 //!
 //! Invariant: a caller sees an event only if another operation could tell it the same. Events outside its grants do not
 //! count toward the limit or the number of omitted events either.
 
-use super::access::Principal;
-use super::{Api, ApiError, ApiResult, Operation, RequestContext};
-use crate::events::{kind, listing};
+use super::{Api, ApiError, ApiResult};
+use rdb_diagnostics::events::{kind, listing};
 use rdb_proto::events::{Event, ListEventsRequest, ListEventsResponse};
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use tokio::time::Instant;
 
 impl Api {

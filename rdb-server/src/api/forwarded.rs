@@ -10,9 +10,9 @@ mod cursors;
 
 pub(super) use cursors::Cursors;
 
+use super::Api;
 use super::backup::READER_TIMEOUT;
-use super::{Api, MAX_TIMEOUT, RequestContext};
-use crate::region::{Read, Receipts, Region, Waits, is_about_replica, is_moved};
+use crate::region::{Read, Receipts, Region, Waits, is_about_replica};
 use crate::router::{PageTimeout, Pages, ScanSpec};
 use bytes::Bytes;
 use cursors::Cursor;
@@ -23,6 +23,8 @@ use rdb_proto::raft::{
     Forward, ForwardReply, MemberState, NamespaceRow, peer_request, peer_response,
 };
 use rdb_proto::{convert, kv};
+use rdb_request::context::{MAX_TIMEOUT, RequestContext};
+use rdb_request::locate::is_moved;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Mode, NamespaceId, StoreId};
 use std::sync::Arc;

@@ -6,13 +6,16 @@
 
 mod placed;
 
-use super::{Api, ApiResult, Operation, RequestContext};
+use super::{Api, ApiResult};
 use crate::cluster::{Cluster, Step};
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::store::StoreCore;
 use crate::store::local::LocalStore;
 use rdb_proto::convert;
+use rdb_request::access::Authorize;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use rdb_runtime::clock::{SkewState, StoreClock};
 use rdb_runtime::disk_space::{Level, kept_bytes};
 use rdb_types::{Mode, NamespaceId, RegionId};

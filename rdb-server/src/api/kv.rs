@@ -22,27 +22,27 @@ mod validate;
 pub(super) use collections::export_page;
 pub(super) use combining::Combiner;
 pub(crate) use folders::FolderRequest;
-pub(super) use jobs::no_op;
 pub(super) use quota::Quotas;
-pub(super) use retrying::Backoff;
-pub(crate) use retrying::Write;
 pub(crate) use snapshot::Snapshot;
 
 use super::bounds::Readable;
-use super::operation::name_of;
-use super::{
-    Api, ApiError, ApiResult, ApiStream, Caller, Operation, Principal, RequestContext, usage,
-};
-use crate::client_buffers::{Charge, SMALL_BYTES};
+use super::{Api, ApiError, ApiResult, ApiStream};
 use crate::region::Receipts;
 use crate::telemetry::metrics::{Streamed, Timed};
-use crate::timeline::Timing;
-use crate::usage::Kind;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use group::{Group, OpOutput, OpResult, call_of, usage_of};
 use quota::Rate;
+use rdb_diagnostics::timeline::Timing;
+use rdb_diagnostics::usage;
+use rdb_diagnostics::usage::Kind;
 use rdb_proto::kv::{self, batch_request::Op, batch_response::Result as Response};
 use rdb_proto::raft::write_op;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::client_buffers::{Charge, SMALL_BYTES};
+use rdb_request::context::{Caller, RequestContext};
+use rdb_request::operation::{Operation, name_of};
+use rdb_request::retry::Backoff;
+use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::time::Duration;

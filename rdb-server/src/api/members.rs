@@ -7,14 +7,15 @@ mod join;
 mod placed;
 mod view;
 
-use super::operation::Operation;
-use super::{Api, ApiResult, Call, RequestContext};
+use super::{Api, ApiResult};
 use crate::stores::Query;
 use rdb_proto::raft::change_member::{Change, SetRole};
 use rdb_proto::raft::{self, MemberState, command, command_outcome};
 use rdb_proto::{WIRE_MINOR_MEMBERSHIP, admin};
 use rdb_region::meta::members::{refused, store_id};
 use rdb_region::meta::{self, MetaState};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Atomics, Reason, RegionId};
 use std::sync::Arc;

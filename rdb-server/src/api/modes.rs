@@ -7,10 +7,13 @@ mod listing;
 mod switching;
 
 use super::namespaces::find_row;
-use super::{Api, ApiResult, ApiStream, Operation, RequestContext};
+use super::{Api, ApiResult, ApiStream};
 use crate::stores::Query;
 use futures::StreamExt;
 use rdb_proto::raft;
+use rdb_request::access::Authorize;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use switching::Switching;
 
 impl Api {

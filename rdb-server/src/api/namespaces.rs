@@ -1,6 +1,6 @@
 //! Namespace operations: create, update, delete, describe, list and replication status.
 
-use super::{Api, ApiResult, Operation, RequestContext, placement, replication};
+use super::{Api, ApiResult, placement, replication};
 use crate::stores::Query;
 use rdb_proto::convert;
 use rdb_proto::raft::{self, NamespaceRow};
@@ -9,6 +9,8 @@ use rdb_region::meta::modes::is_switching;
 use rdb_region::meta::{self, MetaState};
 use rdb_region::modes;
 use rdb_region::placement::ALL;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_status::text;
 use rdb_types::{Mode, NamespaceId, NamespaceName, RegionId, StoreId};
@@ -261,7 +263,7 @@ impl Api {
     pub(super) fn is_sharded(&self, name: &str) -> bool {
         self.namespaces
             .tables()
-            .namespace(super::operation::name_of(name))
+            .namespace(rdb_request::operation::name_of(name))
             .is_some_and(|row| row.shard.is_some())
     }
 

@@ -4,7 +4,7 @@
 //! regions' leaders do the rest in the background.
 
 use super::namespaces::{explicit_name, find_row};
-use super::{Api, ApiResult, Call, Operation, RequestContext};
+use super::{Api, ApiResult};
 use crate::stores::Query;
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
@@ -19,6 +19,8 @@ use rdb_region::meta::members::{is_abandoned, refused, store_id};
 use rdb_region::meta::{self, MetaState};
 use rdb_region::placement::allocator::{Observed, manual_move};
 use rdb_region::placement::{ALL, Role, member, voters};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_status::text;
 use rdb_types::{Mode, Reason, RegionId, StoreId};

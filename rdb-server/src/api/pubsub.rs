@@ -1,11 +1,14 @@
 //! Pub/sub under grants. A channel is treated like a key of its namespace, and a pattern like a scan of its literal prefix.
 
-use super::{Api, Operation, Principal, RequestContext};
+use super::Api;
 use crate::pubsub::{Hub, Mailbox, Topic};
 use bytes::Bytes;
 use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;
 use rdb_redis::pubsub::Kind;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
 use std::collections::BTreeSet;
 use std::sync::Arc;

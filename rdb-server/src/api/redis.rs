@@ -48,8 +48,8 @@ pub(crate) use local::is_contended;
 pub(crate) use reservation::Reservation;
 pub(crate) use storage::from_abort;
 
-use super::{Api, ApiError, ApiResult, RequestContext};
-use crate::region::{Region, is_moved};
+use super::{Api, ApiError, ApiResult};
+use crate::region::Region;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -60,6 +60,8 @@ use rdb_redis::script_cache::Scripts;
 use rdb_redis::storage::Server;
 use rdb_redis::{script, table};
 use rdb_region::modes::data_regions;
+use rdb_request::context::RequestContext;
+use rdb_request::locate::is_moved;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{Mode, Reason, StoreId};
@@ -192,7 +194,7 @@ impl Api {
     ) -> Client {
         Client {
             context: context.clone(),
-            namespace: super::operation::name_of(namespace).to_owned(),
+            namespace: rdb_request::operation::name_of(namespace).to_owned(),
             id: 0,
             server: Arc::new(Host { api: self.clone(), script_timeout: Duration::MAX }),
             reservation: Arc::new(Reservation::open(self.buffers())),
@@ -217,8 +219,9 @@ impl Api {
             None => self.run_in_shard(client, job).await?,
         };
         crosses_groups |= done.crosses_groups;
-        let kinds =
-            shape.kinds(&done).chain(crosses_groups.then_some(crate::usage::Kind::CrossGroup));
+        let kinds = shape
+            .kinds(&done)
+            .chain(crosses_groups.then_some(rdb_diagnostics::usage::Kind::CrossGroup));
         self.count_usage_of(&client.context, &client.namespace, kinds);
         self.send_published(&client.namespace, &done.published).await;
         Ok(done)

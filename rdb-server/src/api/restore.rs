@@ -8,7 +8,7 @@ mod step;
 
 use super::backup::COLLECTIONS_FORMAT;
 use super::namespaces::{explicit_name, find_row};
-use super::{Api, ApiResult, Operation, RequestContext};
+use super::{Api, ApiResult};
 use crate::region::Search;
 use futures::{StreamExt, TryStreamExt, stream};
 use rdb_proto::backup::{self, RestoreResponse, restore_request::Step};
@@ -16,6 +16,8 @@ use rdb_proto::raft::{NamespaceRow, RestoreReply, RestoreStep, peer_request, pee
 use rdb_proto::{WIRE_MINOR_BACKUPS, WIRE_MINOR_COLLECTIONS};
 use rdb_raft::transport::Lane;
 use rdb_region::meta::{self, MetaState};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::element::Element;
 use rdb_types::{NamespaceId, RegionId};

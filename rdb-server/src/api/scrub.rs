@@ -1,11 +1,13 @@
 //! Starts and polls a scrub of one namespace on the stores that hold it. [`crate::scrub`] runs it on each.
 
 use super::namespaces::holders;
-use super::{Api, ApiResult, Operation, RequestContext};
+use super::{Api, ApiResult};
 use futures::future::join_all;
 use rdb_proto::raft::{PollScrub, peer_request, peer_response};
 use rdb_proto::scrub::{PollRequest, PollResponse, StoreScrub};
 use rdb_raft::transport::{Lane, TransportError};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use rdb_types::{Reason, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 use super::modes::impact;
 use super::namespaces::{explicit_name, find_row};
 use super::placement::settings;
-use super::{Api, ApiResult, Operation, RequestContext};
+use super::{Api, ApiResult};
 use bytes::Bytes;
 use rdb_proto::placement::{
     ShardNamespaceRequest, ShardNamespaceResponse, SplitNamespaceRequest, SplitNamespaceResponse,
@@ -11,6 +11,9 @@ use rdb_proto::placement::{
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::change_placement::{Change, SplitShard};
 use rdb_region::meta::{MetaState, shards};
+use rdb_request::access::Authorize;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, group};

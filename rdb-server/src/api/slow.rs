@@ -1,17 +1,19 @@
-//! Reads and resets the [slow logs](crate::slow_log) of the stores. [`timer`] fills this store's.
+//! Reads and resets the [slow logs](rdb_diagnostics::slow_log) of the stores. [`timer`] fills this store's.
 //!
 //! Invariant: a caller sees a key only if it may read it, and other tokens' requests only with `monitor`.
 
 mod timer;
 
 pub(super) use timer::LogLines;
-pub(crate) use timer::Subject;
 
-use super::{Api, ApiResult, Call, Operation, RequestContext};
+use super::{Api, ApiResult};
 use futures::future::join_all;
 use rdb_proto::raft::{SlowLogRequest, peer_request, peer_response};
 use rdb_proto::slowlog::{SlowLogs, SlowRequest, StoreSlowLog};
 use rdb_raft::transport::Lane;
+use rdb_request::access::Authorize;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeSet;

@@ -2,8 +2,7 @@
 //!
 //! Invariant: a secret is hashed before it reaches the Raft log, and appears only in the response.
 
-use super::operation::Call;
-use super::{Api, ApiResult, Caller, Operation, RequestContext};
+use super::{Api, ApiResult};
 use crate::security::{hash_chosen, read_root_token};
 use bytes::Bytes;
 use rdb_proto::WIRE_MINOR_SECURITY;
@@ -12,6 +11,9 @@ use rdb_proto::raft::change_auth::{Change, Rotate};
 use rdb_proto::raft::{ChangeAuth, SecurityStatus, TokenRow, command};
 use rdb_region::meta::auth::ROOT;
 use rdb_region::meta::members::refused;
+use rdb_request::access::Authorize;
+use rdb_request::context::{Caller, RequestContext};
+use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Grant, Reason, RegionId};
 use std::collections::BTreeMap;

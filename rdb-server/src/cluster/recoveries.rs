@@ -11,7 +11,7 @@
 
 use super::handshake::{HandshakeInfo, refused};
 use super::roster;
-use crate::events::store_list;
+use rdb_diagnostics::events::store_list;
 use rdb_proto::raft::{BootstrapConfig, Recovery};
 use rdb_runtime::error::Error;
 use std::cmp::Reverse;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::error::{ConfigError, Origin, Problem};
 use super::layer::{Builder, is_peer_path, peer_path};
 use super::schema::AUTO_STORE_ID;
-use super::units::{ByteSize, show_duration};
+use rdb_runtime::units::{ByteSize, show_duration};
 
 /// Adds errors, and warnings about legal but suspicious values, to `builder`.
 pub(crate) fn check(builder: &mut Builder) {

@@ -15,8 +15,8 @@ use super::cli::{Cli, Flag};
 use super::domain::{Mode, STORE_IDS, parse_atomics, parse_durability, parse_mode};
 use super::error::Problem;
 use super::schema::{AUTO_STORE_ID, Config, EngineKind, LogFormat, NamespaceConfig};
-use super::units::{ByteSize, show_duration};
 use super::value::Value;
+use rdb_runtime::units::{ByteSize, show_duration};
 
 /// The time at which a changed value takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

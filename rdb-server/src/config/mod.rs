@@ -31,7 +31,6 @@ mod print;
 mod reload;
 mod schema;
 mod suggest;
-mod units;
 mod value;
 
 use std::collections::BTreeMap;
@@ -45,13 +44,15 @@ pub use error::{ConfigError, ConfigErrors, Origin, Problem};
 pub use host::{Host, ThisHost, expand_home};
 pub(crate) use keys::LARGEST_KEY;
 pub use print::Origins;
+pub use rdb_runtime::units::{
+    ByteSize, UnitError, parse_duration, show_duration, try_parse_duration,
+};
 pub use reload::KeyChange;
 pub use schema::{
     AUTO_STORE_ID, AuditConfig, AuthConfig, ClusterConfig, Config, ConsistencyConfig, EngineKind,
     HttpConfig, LimitsConfig, LogConfig, LogFormat, MIN_MEMORY, NamespaceConfig, PlacementConfig,
     RaftConfig, RespConfig, SlowlogConfig, SplitKey, StorageConfig, StoreConfig, TlsConfig,
 };
-pub use units::{ByteSize, UnitError, parse_duration, show_duration, try_parse_duration};
 pub(crate) use value::parse_log_level;
 
 use layer::Builder;

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::domain::{Atomics, Durability, Mode};
-use super::units::ByteSize;
+use rdb_runtime::units::ByteSize;
 
 /// Everything that can be configured about one store.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::error::Problem;
 use super::schema::SplitKey;
-use super::units::{ByteSize, show_duration, try_parse_duration};
+use rdb_runtime::units::{ByteSize, show_duration, try_parse_duration};
 
 const DURATION: &str = r#"a duration ("500ms", "1.5s", "1h30m", "7d")"#;
 const SIZE: &str = r#"a size ("4KiB", "1MiB", or a plain number of bytes)"#;

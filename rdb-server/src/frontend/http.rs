@@ -41,7 +41,6 @@ mod request;
 mod scan;
 mod tokens;
 mod txn;
-pub(crate) mod types;
 mod watch;
 
 pub(crate) use listener::serve;

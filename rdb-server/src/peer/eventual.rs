@@ -25,16 +25,14 @@ mod past_responses;
 mod sealing;
 mod writer;
 
-use super::admission::{AdmissionLimiter, QueueBudgets};
 use super::corruption::Corruption;
 use super::quorum::QuorumWatch;
 use crate::config::LiveConfig;
-use crate::timeline;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
+use rdb_diagnostics::timeline;
 use rdb_proto::convert::{skipped, skipped_to_wire, vector, vector_to_wire};
-use rdb_proto::raft::{self, WriteOp, WriteResult};
-use rdb_proto::raft::{peer_request, peer_response};
+use rdb_proto::raft::{self, WriteOp, WriteResult, peer_request, peer_response};
 use rdb_raft::sleep::Sleep;
 use rdb_raft::transport::SharedTransport;
 use rdb_region::checkpoint::Checkpoint;
@@ -42,11 +40,11 @@ use rdb_region::eventual::tail::{Tail, TailBudget};
 use rdb_region::eventual::{EventualState, Report, Reports, conflicts, listing::listed};
 use rdb_region::machine::SummaryCell;
 use rdb_region::state::NamespaceState;
+use rdb_request::admission::{AdmissionLimiter, QueueBudgets};
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Ending, Error, Outcome};
-use rdb_runtime::tasks;
-use rdb_runtime::watch;
+use rdb_runtime::{tasks, watch};
 use rdb_storage::{Committer, Engine};
 use rdb_types::element::user_key;
 use rdb_types::{
@@ -310,7 +308,7 @@ impl Eventual {
     }
 
     /// The fences of Redis jobs, which pushes wait for.
-    pub(super) fn fences(&self) -> &super::claims::Claims {
+    pub(super) fn fences(&self) -> &rdb_request::claims::Claims {
         &self.0.pushes.fences
     }
 

@@ -1,7 +1,7 @@
 //! A queue that shares bytes equally between namespaces, by deficit round robin.
 //!
 //! Each namespace has a FIFO queue, whose first item earns one byte of credit per round and is due when the credit
-//! covers its size. Rounds in which nothing is due are skipped. The caller bounds the queue; see [`super::admission`].
+//! covers its size. Rounds in which nothing is due are skipped. The caller bounds the queue; see [`rdb_request::admission`].
 //!
 //! # Invariants
 //!

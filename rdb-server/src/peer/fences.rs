@@ -1,11 +1,11 @@
 //! Holds back writes to keys that a batch of Redis jobs is reading, so that they cannot starve it.
 
 use super::Peer;
-use super::claims::Claim;
-use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::txn_op::Op;
 use rdb_proto::raft::WriteOp;
+use rdb_request::claims::Claim;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};

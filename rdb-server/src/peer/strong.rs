@@ -17,16 +17,16 @@ mod scheduler;
 
 pub use attempt::result_of;
 
-use super::admission::{AdmissionLimiter, AdmissionPermit, QueueBudget};
 use super::quorum::{QuorumWatch, Route};
-use crate::timeline::{self, Phase, Progress, Responder, Response};
 use bytes::Bytes;
 use hold::Holds;
+use rdb_diagnostics::timeline::{self, Phase, Progress, Responder, Response};
 use rdb_proto::raft::{WriteOp, WriteResult, command_outcome};
 use rdb_raft::Replica;
 use rdb_raft::transport::SharedTransport;
 use rdb_region::RegionMachine;
 use rdb_region::machine::SummaryCell;
+use rdb_request::admission::{AdmissionLimiter, AdmissionPermit, QueueBudget};
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;

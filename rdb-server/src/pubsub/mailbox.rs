@@ -3,9 +3,9 @@
 //! All receivers of a message share one [`Frame`], which the hub counts once. A connection's account is charged only for
 //! its references, or a large message to many subscribers would exhaust the client budget.
 
-use crate::client_buffers::{Account, Charge};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rdb_request::client_buffers::{Account, Charge};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,11 +1,11 @@
 //! Tests hubs that are joined by a transport in memory, on a paused clock.
 
 use super::*;
-use crate::client_buffers::{Account, ClientBuffers};
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_raft::transport::{Lane, Transport, TransportError};
+use rdb_request::client_buffers::{Account, ClientBuffers};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks::Tasks;
 use rdb_types::RegionId;

@@ -1,7 +1,6 @@
 //! Supports work that runs at a region's leader: reaching it, fencing keys, and following which keys change.
 
 use super::Region;
-use crate::peer::claims::Claim;
 use crate::peer::quorum::Route;
 use bytes::Bytes;
 use rdb_proto::convert;
@@ -9,6 +8,8 @@ use rdb_proto::raft::{NamespaceRow, peer_request, peer_response};
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
 use rdb_region::history::Begin;
 use rdb_region::history::ring::{Cursor, Keys};
+use rdb_request::claims::Claim;
+use rdb_request::retry::no_answer;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::watch;
 use rdb_types::{Mode, NamespaceId, Reason, StoreId};
@@ -18,12 +19,6 @@ use tokio::time::{Instant, sleep_until};
 
 /// How long to keep waiting for a response from a leader that has been replaced.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
-
-/// The error of a request that the leader may have executed.
-pub(crate) fn no_answer() -> Error {
-    Error::new(Reason::OutcomeUnknown, "the region's leader did not answer")
-        .outcome(Outcome::Unknown)
-}
 
 impl Region {
     pub(crate) fn is_leader(&self) -> bool {

@@ -9,7 +9,7 @@
 use super::Region;
 use super::read::Waits;
 use super::route::resolve_route;
-use crate::timeline::{Phase, Timing};
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::Mode;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::modes::has_missed_switch;

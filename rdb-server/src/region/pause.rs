@@ -9,7 +9,7 @@
 //! - A request is given up before its deadline, so that its caller learns that it was not applied.
 
 use super::route::{Route, SEEN_EPOCH, resolve_route};
-use crate::timeline::{Phase, Timing};
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;

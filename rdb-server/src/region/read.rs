@@ -7,8 +7,8 @@ use super::route::{
     wait_for_epoch,
 };
 use crate::peer::Peer;
-use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::{self, Consistency, Receipt};
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::session::{self, LocalState, SessionToken, Verdict};

@@ -5,7 +5,7 @@
 //! Invariant: a route is a point-in-time view. The region validates each write again when it applies it.
 
 use crate::peer::Peer;
-use crate::timeline::{Phase, Timing};
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op};

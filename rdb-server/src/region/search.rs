@@ -11,6 +11,7 @@ use super::pause::hold_limit;
 use rdb_proto::raft::{MemberState, peer_request, peer_response};
 use rdb_raft::transport::{Lane, PeerHandler, TransportError};
 use rdb_region::placement::Role;
+use rdb_request::locate::is_moved;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,11 +22,6 @@ const FIRST_PAUSE: Duration = Duration::from_millis(2);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 /// Silent replicas end a search only once its pauses have grown to this, because the map may be stale.
 const STALE_MAP_PAUSE: Duration = Duration::from_millis(32);
-
-/// Whether the error says that another store or region may serve the request.
-pub(crate) fn is_moved(error: &Error) -> bool {
-    error.kind == Some(Kind::Moved)
-}
 
 /// Whether the error describes the replica that gave it, rather than the request.
 pub(crate) fn is_about_replica(error: &Error) -> bool {

@@ -1,6 +1,5 @@
 //! A range of a namespace at one moment, for reading several keys and evaluating read-only transactions.
 
-use super::ReadBudget;
 use super::scan::{Part, take_view};
 use super::write::check_reserved;
 use crate::peer::corruption::ReadKind;
@@ -15,6 +14,7 @@ use rdb_region::layout::{global_range, user_ranges};
 use rdb_region::state;
 use rdb_region::sweep::PendingSweeps;
 use rdb_region::txn::{self, Commit, Entries, Records};
+use rdb_request::read_budget::ReadBudget;
 use rdb_runtime::error::Error;
 use rdb_storage::{Family, KeyRange, View};
 use rdb_types::collection::{Kind, row_key};

@@ -10,13 +10,15 @@ use super::route::{
     Route, await_route, capture_visibility, check_mode_and_epoch, not_installed, resolve_route,
     wait_for_epoch,
 };
-use super::{Region, Waits, is_moved};
+use super::{Region, Waits};
 use crate::peer::strong::result_of;
 use rdb_proto::convert;
 use rdb_proto::kv::Receipt;
 use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind, write_result::Applied};
 use rdb_region::apply::reserved_key;
 use rdb_region::session::SessionToken;
+use rdb_request::locate::is_moved;
+use rdb_request::retry::{is_unrecorded, mark_unrecorded};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::PREFIX;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason};
@@ -46,19 +48,6 @@ pub(crate) struct WriteResults {
 pub(crate) enum Receipts {
     Build,
     Omit,
-}
-
-/// Marks the error of an eventual write that may have been applied without a record of its request id.
-const UNRECORDED: &str = "unrecorded";
-
-/// Whether a retry of the write that failed with `error` could apply it twice, although it has a request id.
-pub(crate) fn is_unrecorded(error: &Error) -> bool {
-    error.metadata.contains_key(UNRECORDED)
-}
-
-/// Marks the error of a whole submission if a write in it that `skips_id_row` may have been applied.
-pub(crate) fn mark_unrecorded(error: Error, skips_id_row: bool) -> Error {
-    if skips_id_row && error.is_unknown() { error.with(UNRECORDED, true) } else { error }
 }
 
 /// Operations without a final result, with their positions in the response.

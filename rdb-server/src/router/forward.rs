@@ -13,14 +13,15 @@ pub(super) use affinity::Affinities;
 pub(crate) use answer::Answer;
 
 use super::Router;
-use crate::region::{Search, is_moved};
-use crate::timeline::{Phase, Timing};
+use crate::region::Search;
 use affinity::{Affinity, Sent};
 use prost::Message;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::{self, Consistency};
 use rdb_proto::raft::forward::{Inspect, Replica, Request, inspect::Subject};
 use rdb_proto::raft::{Forward, NamespaceRow, WriteOp, peer_request};
 use rdb_raft::transport::{Lane, TransportError};
+use rdb_request::locate::{is_moved, try_here};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{NamespaceId, Reason, RequestId, StoreId};
 use std::time::Duration;
@@ -118,20 +119,6 @@ impl Router {
         replied.map_or(row.mode() == kv::Mode::Strong, |(_, is_strong)| is_strong)
     }
 
-    /// Runs `here` on this store's replica. Returns `None` if the request must be forwarded.
-    pub(crate) async fn try_here<T>(
-        &self,
-        namespace: &str,
-        here: impl Future<Output = Result<T, Error>>,
-    ) -> Option<Result<T, Error>> {
-        let is_remote =
-            || self.namespaces.find_local(namespace).is_ok_and(|it| !self.is_local(&it));
-        if self.affinities.is_used() && is_remote() {
-            return None;
-        }
-        Some(here.await).filter(|it| !it.as_ref().is_err_and(|it| is_moved(it) && !it.is_unknown()))
-    }
-
     /// Reads from this store's replica with `here`, or else from another with `request`.
     pub(crate) async fn read_anywhere<T: Message + Default>(
         &self,
@@ -140,7 +127,7 @@ impl Router {
         request: impl FnOnce() -> Request,
         deadline: Instant,
     ) -> Result<T, Error> {
-        if let Some(result) = self.try_here(namespace, here).await {
+        if let Some(result) = try_here(self, namespace, here).await {
             return result;
         }
         let answer = self.forward_to(namespace, request(), deadline).await?;

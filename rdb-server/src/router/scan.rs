@@ -9,10 +9,11 @@ mod shards;
 
 use super::pages::{PageTimeout, Pages};
 use super::{Router, ScanSpec};
-use crate::region::{Part, ScanCursor, ScanShape, Waits, is_moved, is_stale};
+use crate::region::{Part, ScanCursor, ScanShape, Waits, is_stale};
 use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{self, Request};
+use rdb_request::locate::is_moved;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason};

@@ -6,13 +6,15 @@
 //! Invariant: a request goes to a pending shard only after its parent, or a session token, has shown that it exists.
 
 use super::Router;
-use crate::timeline::keeping_label;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
+use rdb_diagnostics::timeline::keeping_label;
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::meta::shards::{self, SEPARATOR, address, is_pending};
 use rdb_region::session::{self, Token};
 use rdb_region::sharding::end_in;
+use rdb_request::locate::{Locate, is_out_of_range};
 use rdb_runtime::error::{Error, Kind};
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, NamespaceName, Reason};
@@ -31,15 +33,48 @@ pub(crate) fn is_divided(name: &str, row: &NamespaceRow) -> bool {
     row.shard.is_some() && !name.contains(SEPARATOR)
 }
 
-pub(crate) fn is_out_of_range(error: &Error) -> bool {
-    error.kind == Some(Kind::OutOfRange)
-}
-
 /// Turns `Kind::OutOfRange` into an error after which a client tries again.
 pub(crate) fn give_up(error: Error) -> Error {
     match is_out_of_range(&error) {
         true => Error { outcome: error.outcome, ..Error::new(Reason::NotReady, error.message) },
         false => error,
+    }
+}
+
+impl Locate for Router {
+    fn address_of(&self, name: &str, key: &Bytes) -> String {
+        let tables = self.namespaces.tables();
+        let root = tables.namespace(if name.is_empty() { NamespaceName::DEFAULT } else { name });
+        let root = root.filter(|row| is_divided(name, row));
+        root.map_or_else(|| name.to_owned(), |root| address(&self.shard_of(root, key)))
+    }
+
+    fn follow_split<'a>(
+        &'a self,
+        at: &'a str,
+        error: Error,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let Some(end) = end_in(&error) else { return Err(error) };
+            if error.is_unknown() || Instant::now() + MAP_WAIT >= deadline {
+                return Err(give_up(error));
+            }
+            let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
+            let Some(parent) = tables.namespace(at) else { return Err(give_up(error)) };
+            let child = tables.pending_child(parent).filter(|child| shards::start(child) >= end);
+            child.inspect(|child| self.record_birth(child));
+            let known_end = child.map(shards::start).or(shards::range(parent).end);
+            if known_end.is_none_or(|known| known > end) {
+                self.namespaces.changed(index, MAP_WAIT).await;
+            }
+            Ok(())
+        })
+    }
+
+    fn is_remote(&self, namespace: &str) -> bool {
+        self.affinities.is_used()
+            && self.namespaces.find_local(namespace).is_ok_and(|it| !self.is_local(&it))
     }
 }
 
@@ -69,36 +104,6 @@ impl Router {
             Some(self.shard_of(root, &start)).filter(|next| next.id != shard.id)
         };
         std::iter::successors(Some(self.shard_of(root, &keys.start)), next).collect()
-    }
-
-    /// The address of the shard that holds a key, or `name` itself if it names no sharded namespace.
-    pub(crate) fn address_of(&self, name: &str, key: &Bytes) -> String {
-        let tables = self.namespaces.tables();
-        let root = tables.namespace(if name.is_empty() { NamespaceName::DEFAULT } else { name });
-        let root = root.filter(|row| is_divided(name, row));
-        root.map_or_else(|| name.to_owned(), |root| address(&self.shard_of(root, key)))
-    }
-
-    /// Learns of a split from the error of the shard at an address. Unless this fails, route the request again.
-    pub(crate) async fn follow_split(
-        &self,
-        at: &str,
-        error: Error,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let Some(end) = end_in(&error) else { return Err(error) };
-        if error.is_unknown() || Instant::now() + MAP_WAIT >= deadline {
-            return Err(give_up(error));
-        }
-        let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
-        let Some(parent) = tables.namespace(at) else { return Err(give_up(error)) };
-        let child = tables.pending_child(parent).filter(|child| shards::start(child) >= end);
-        child.inspect(|child| self.record_birth(child));
-        let known_end = child.map(shards::start).or(shards::range(parent).end);
-        if known_end.is_none_or(|known| known > end) {
-            self.namespaces.changed(index, MAP_WAIT).await;
-        }
-        Ok(())
     }
 
     fn record_birth(&self, shard: &NamespaceRow) {
@@ -140,25 +145,7 @@ impl Router {
         Ok(())
     }
 
-    /// Calls `run` with the address of a key's shard, and again if the key has moved on.
-    pub(crate) async fn at_key<T, F: Future<Output = Result<T, Error>>>(
-        &self,
-        (name, key): (&str, &Bytes),
-        deadline: Instant,
-        run: impl Fn(String) -> F,
-    ) -> Result<T, Error> {
-        loop {
-            let at = self.address_of(name, key);
-            match run(at.clone()).await {
-                Err(error) if !name.contains(SEPARATOR) => {
-                    self.follow_split(&at, error, deadline).await?
-                }
-                result => return result,
-            }
-        }
-    }
-
-    /// Like [`Router::at_key`], for a request that needs the shard's range. Also returns the shard.
+    /// Like [`rdb_request::locate::at_key`], for a request that needs the shard's range. Also returns the shard.
     pub(crate) async fn at_shard<T, F: Future<Output = Result<T, Error>>>(
         &self,
         (root, bound): (&NamespaceRow, Bound<Bytes>),

@@ -6,11 +6,11 @@
 //! Invariant: in a strong namespace, a snapshot that is not stale holds every write that was acknowledged before it was requested.
 
 use super::{Router, ScanSpec};
-use crate::region::{
-    Snapshot, Waits, evaluate_within_budget, local_atomics_hint, needs_strong_text,
-};
+use crate::region::{Snapshot, Waits, local_atomics_hint, needs_strong_text};
 use rdb_proto::kv;
 use rdb_proto::raft::forward::Request;
+use rdb_request::locate::at_key;
+use rdb_request::read_budget::evaluate_within_budget;
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_types::{Atomics, NamespaceId, Reason};
 use tokio::time::Instant;
@@ -76,7 +76,7 @@ impl Router {
         };
         let response = async {
             self.learn_shards(&request.session, deadline).await?;
-            self.at_key((&request.namespace, &request.bounds().0), deadline, read).await
+            at_key(self, (&request.namespace, &request.bounds().0), deadline, read).await
         };
         let response = response.await;
         response.map_err(|error| error.outcome(Outcome::NotApplied))

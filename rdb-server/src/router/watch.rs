@@ -11,14 +11,15 @@ mod local;
 mod shards;
 
 use super::forward::Answer;
-use super::{Router, give_up, is_out_of_range};
-use crate::region::{WatchSpec, is_about_replica, is_moved};
+use super::{Router, give_up};
+use crate::region::{WatchSpec, is_about_replica};
 use futures::future;
 use local::LocalWatch;
 use rdb_proto::kv::{WatchRequest, WatchResponse};
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::Request;
 use rdb_region::history::ring::Keys;
+use rdb_request::locate::{is_moved, is_out_of_range};
 use rdb_runtime::error::Error;
 use rdb_types::{NamespaceId, Reason};
 use shards::ShardedWatch;

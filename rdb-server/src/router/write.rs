@@ -4,11 +4,13 @@
 
 use super::{Router, absent, give_up, is_divided};
 use crate::namespace::Lookup;
-use crate::region::{Earlier, Receipts, Region, WriteResults, Written, is_moved, is_unrecorded};
-use crate::timeline::{Phase, Timing};
+use crate::region::{Earlier, Receipts, Region, WriteResults, Written};
 use prost::Message;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::forward::{self, Request};
 use rdb_proto::raft::{NamespaceRow, WriteOp};
+use rdb_request::locate::is_moved;
+use rdb_request::retry::is_unrecorded;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{GlobalKey, NamespaceId};
 use std::collections::{BTreeMap, VecDeque};
@@ -150,7 +152,7 @@ impl Router {
                     Ok(Some(forward::Result { applied: Some(applied), receipt, .. })) => {
                         Ok(Written { applied, receipt: receipt.unwrap_or_default() })
                     }
-                    Ok(_) => Err(crate::region::no_answer()),
+                    Ok(_) => Err(rdb_request::retry::no_answer()),
                     Err(error) => Err(error.clone()),
                 };
             }

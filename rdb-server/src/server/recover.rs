@@ -7,10 +7,10 @@
 use super::StartError;
 use super::offline::StoppedStore;
 use super::survivors::Survivors;
-use crate::events::store_list;
 use crate::store::recovery::Recovery;
-use rdb_proto::raft::SurvivorReport;
-use rdb_proto::raft::{NamespaceRow, recover_cluster::Held};
+use rdb_diagnostics::events::store_list;
+use rdb_proto::raft::recover_cluster::Held;
+use rdb_proto::raft::{NamespaceRow, SurvivorReport};
 use rdb_region::meta::shards;
 use rdb_region::recovery::shape;
 use rdb_runtime::clock::{PhysicalClock, SystemClock};

@@ -4,7 +4,7 @@
 
 use super::StoreCore;
 use super::neighbours::OUTAGE_THRESHOLD;
-use crate::events::observer::{Fault, Observer};
+use rdb_diagnostics::events::observer::{Fault, Observer};
 use rdb_proto::raft::MemberState;
 use rdb_region::placement::Role;
 use rdb_runtime::disk_space::Level;

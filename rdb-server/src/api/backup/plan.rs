@@ -11,8 +11,8 @@ use rdb_runtime::error::Error;
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::events::store_list;
 use crate::region::Leaders;
+use rdb_diagnostics::events::store_list;
 
 pub(super) type Statuses = BTreeMap<StoreId, Result<StoreStatus, String>>;
 /// The number of attempts that each store has failed.

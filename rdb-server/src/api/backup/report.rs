@@ -1,10 +1,10 @@
 //! Records the outcome of a backup in the event log.
 
 use crate::api::Api;
-use crate::api::operation::name_of;
-use crate::events::kind::{self, Kind};
-use crate::events::{EventLog, store_list};
+use rdb_diagnostics::events::kind::{self, Kind};
+use rdb_diagnostics::events::{EventLog, store_list};
 use rdb_proto::events::Event;
+use rdb_request::operation::name_of;
 use rdb_runtime::error::Error;
 use rdb_types::StoreId;
 use std::collections::BTreeSet;

@@ -9,15 +9,18 @@
 
 use super::group::{Group, GroupKey, OpOutput, OpResult, call_of};
 use super::held::HeldGroups;
-use crate::api::{Api, ApiError, ApiResult, MAX_TIMEOUT, Operation, Principal, RequestContext};
-use crate::client_buffers::{Account, Charge, SMALL_BYTES};
+use crate::api::{Api, ApiError, ApiResult};
 use crate::telemetry::metrics::Timed;
-use crate::timeline::Timing;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use prost::Message;
+use rdb_diagnostics::timeline::Timing;
 use rdb_proto::kv::{self, batch_request, batch_response};
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::client_buffers::{Account, Charge, SMALL_BYTES};
+use rdb_request::context::{MAX_TIMEOUT, RequestContext};
+use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::collections::{BTreeMap, BTreeSet};

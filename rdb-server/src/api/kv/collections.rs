@@ -8,21 +8,25 @@ use super::validate::check_key;
 use super::{charge_read_ahead, inherit_session};
 use crate::api::backup::READER_TIMEOUT;
 use crate::api::bounds::Readable;
-use crate::api::operation::name_of;
 use crate::api::walk::{PAGE_BYTES, Page, Walk};
-use crate::api::{Api, ApiError, ApiResult, ApiStream, Operation, RequestContext, usage};
+use crate::api::{Api, ApiError, ApiResult, ApiStream};
 use crate::config::LARGEST_KEY;
 use crate::region::Snapshot;
 use crate::router::{Pages, ScanSpec, give_up};
 use crate::telemetry::metrics::Timed;
-use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
+use rdb_diagnostics::timeline::{Phase, Timing};
+use rdb_diagnostics::usage;
 use rdb_proto::collections::{ExportRequest, ExportResponse, Part, ReadRequest, ReadResponse};
 use rdb_proto::kv;
 use rdb_proto::raft::forward::Request;
 use rdb_region::txn::Records;
+use rdb_request::access::Authorize;
+use rdb_request::context::RequestContext;
+use rdb_request::locate::{at_key, try_here};
+use rdb_request::operation::{Operation, name_of};
 use rdb_runtime::error::{Error, Kind};
 use rdb_runtime::tasks;
 use rdb_storage::KeyRange;
@@ -60,7 +64,7 @@ impl Api {
             self.router
                 .learn_shards(request.read.as_ref().map_or(&[], |it| &it.session), deadline)
                 .await?;
-            let page = self.router.at_key((name, key), deadline, read).await?;
+            let page = at_key(&self.router, (name, key), deadline, read).await?;
             context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
             Ok(page)
         };
@@ -106,10 +110,12 @@ impl Api {
             if self.is_sharded(name) {
                 return Box::pin(self.export_shards(name_of(name), prefix, deadline)).await;
             }
-            let pages = match self
-                .router
-                .try_here(name, self.export_here(name, &request, deadline))
-                .await
+            let pages = match try_here(
+                &self.router,
+                name,
+                self.export_here(name, &request, deadline),
+            )
+            .await
             {
                 Some(pages) => pages,
                 None => {

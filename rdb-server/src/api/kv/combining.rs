@@ -15,17 +15,20 @@
 
 use super::group::{Group, OpOutput, OpResult, Validated};
 use super::quota::Rate;
-use super::retrying::{Slot, Write};
+use super::retrying::Slot;
 use super::txn::response_of;
-use crate::api::operation::name_of;
-use crate::api::{Api, Operation, Principal, RequestContext};
+use crate::api::Api;
 use crate::region::Receipts;
-use crate::timeline::{self, Phase, Phases, Timeline, Timing};
-use crate::usage::Kind as UsageKind;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rdb_diagnostics::timeline::{self, Phase, Phases, Timeline, Timing};
+use rdb_diagnostics::usage::Kind as UsageKind;
 use rdb_proto::kv::TxnResult;
 use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_request::access::Principal;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::{Operation, name_of};
+use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::Reason;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,11 +1,13 @@
 //! Groups single-key operations by namespace and kind, and executes a group in one router call.
 
-use crate::api::{ApiError, ApiResult, Call, Operation, usage};
+use crate::api::{ApiError, ApiResult};
 use crate::region::{Found, Read, Receipts, Written};
 use crate::router::Router;
-use crate::usage::Kind as UsageKind;
+use rdb_diagnostics::usage;
+use rdb_diagnostics::usage::Kind as UsageKind;
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_proto::raft::{WriteOp, write_op::Kind};
+use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
 use rdb_types::collection;
 use std::collections::BTreeMap;

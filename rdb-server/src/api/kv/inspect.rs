@@ -3,10 +3,9 @@
 //! A namespace that does not exist reads as empty.
 
 use super::validate::check_key;
-use crate::api::operation::name_of;
-use crate::api::{Api, Operation, Principal, RequestContext, Snapshot};
+use crate::api::{Api, Snapshot};
 use crate::config::LARGEST_KEY;
-use crate::region::{KeyMark, evaluate_within_budget};
+use crate::region::KeyMark;
 use crate::router::give_up;
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
@@ -16,6 +15,11 @@ use rdb_proto::raft::forward::{Inspect, Keys, Marks, Replica, Request, inspect::
 use rdb_proto::raft::job::Watched;
 use rdb_redis::changes::Needs;
 use rdb_region::sharding::cross_group;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::RequestContext;
+use rdb_request::locate::{at_key, try_here};
+use rdb_request::operation::{Operation, name_of};
+use rdb_request::read_budget::evaluate_within_budget;
 use rdb_runtime::error::Error;
 use rdb_types::{Reason, group};
 use std::sync::Arc;
@@ -44,7 +48,7 @@ impl Api {
         }
         let deadline = context.deadline.unwrap_or_else(|| self.default_deadline());
         let mark = |at: String| async move { self.mark_anywhere(context, &at, keys).await };
-        self.router.at_key((namespace, &first), deadline, mark).await
+        at_key(&self.router, (namespace, &first), deadline, mark).await
     }
 
     async fn mark_anywhere(
@@ -54,7 +58,7 @@ impl Api {
         keys: &[Bytes],
     ) -> Result<Vec<Option<KeyMark>>, Error> {
         let here = self.mark_here(context, namespace, keys);
-        if let Some(marks) = self.router.try_here(namespace, here).await {
+        if let Some(marks) = try_here(&self.router, namespace, here).await {
             return marks;
         }
         let check = |caller: &Principal| {
@@ -162,7 +166,7 @@ impl Api {
         subject: Subject,
     ) -> Result<Replica, Error> {
         let here = self.inspect(context, namespace, subject);
-        if let Some(replica) = self.router.try_here(namespace, here).await {
+        if let Some(replica) = try_here(&self.router, namespace, here).await {
             return replica;
         }
         let check = |caller: &Principal| match subject {

@@ -4,19 +4,16 @@
 //! quota is left to check.
 
 use super::group::{OpOutput, Validated};
-use super::retrying::Write;
 use super::txn::response_of;
-use crate::api::{Api, Principal, RequestContext};
+use crate::api::Api;
 use bytes::Bytes;
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
 use rdb_proto::raft::{CollectionWrites, JobRecord, TokenRow, WriteOp};
+use rdb_request::access::Principal;
+use rdb_request::context::RequestContext;
+use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::Error;
 use tokio::time::Instant;
-
-/// A transaction that only adds a log entry to the region of `key`.
-pub(in crate::api) fn no_op(key: &Bytes) -> TxnRequest {
-    TxnRequest::when([Compare::exists(key.clone(), true)], [])
-}
 
 impl Api {
     /// Commits a transaction in one epoch, together with the records of its jobs. An eventual namespace does not store

@@ -14,12 +14,13 @@ use super::group::{Group, OpResult};
 use crate::api::rate::Bucket;
 use crate::api::{Api, ApiError};
 use crate::region::{Read, Receipts, Snapshot};
-use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::txn_op::Op;
 use rdb_proto::raft::{NamespaceRow, Quota, WriteOp, collection_write::Row, write_op::Kind};
 use rdb_region::txn::{Entries, Records};
+use rdb_request::locate::Locate;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_storage::KeyRange;
@@ -89,7 +90,7 @@ impl Drop for Reservation<'_> {
 impl Api {
     /// Counts one operation against the rate of a namespace.
     pub(in crate::api) fn check_rate(&self, namespace: &str) -> Result<(), Error> {
-        match self.namespaces.tables().namespace(crate::api::operation::name_of(namespace)) {
+        match self.namespaces.tables().namespace(rdb_request::operation::name_of(namespace)) {
             Some(row) if self.take_rate(row, 1) == 0 => Err(rate_exceeded(row)),
             _ => Ok(()),
         }

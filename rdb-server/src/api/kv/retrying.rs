@@ -12,16 +12,21 @@
 
 use super::group::{Group, OpOutput, OpResult, Validated};
 use super::txn::response_of;
-use crate::api::{Api, Operation, Principal, RequestContext, usage};
-use crate::region::is_unrecorded;
-use crate::timeline::{Phase, Timing};
-use crate::usage::Kind as UsageKind;
+use crate::api::Api;
 use bytes::Bytes;
 use futures::TryStreamExt;
+use rdb_diagnostics::timeline::{Phase, Timing};
+use rdb_diagnostics::usage;
+use rdb_diagnostics::usage::Kind as UsageKind;
 use rdb_proto::kv::{self, batch_request::Op};
 use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
 use rdb_redis::glob::Glob;
 use rdb_region::meta::shards::name_in;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
+use rdb_request::retry::{Backoff, is_unrecorded};
+use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{Expiry, Reason, Record, collection};
@@ -30,74 +35,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum size of a key listing.
 const MAX_LISTED_BYTES: usize = 64 << 20;
-
-#[derive(Clone, Debug)]
-pub(crate) enum Write {
-    Put(Bytes, Bytes, Expiry),
-    Delete(Bytes),
-    Txn(kv::TxnRequest),
-    /// A transaction, some of whose puts and deletes are those of collections.
-    Collections(kv::TxnRequest, CollectionWrites),
-}
-
-impl Write {
-    pub(super) fn operation(&self) -> Operation {
-        match self {
-            Write::Put(..) => Operation::Put,
-            Write::Delete(_) => Operation::Delete,
-            Write::Txn(_) | Write::Collections(..) => Operation::Txn,
-        }
-    }
-
-    pub(super) fn usage(&self) -> Option<UsageKind> {
-        match self {
-            Write::Put(..) | Write::Delete(_) => Some(UsageKind::Write),
-            Write::Txn(request) | Write::Collections(request, _) => usage::of_txn(request),
-        }
-    }
-
-    /// The newest kind of transaction among `writes`, which every store must support.
-    pub(super) fn needed_support<'a>(writes: impl Iterator<Item = &'a Write>) -> Option<Kind> {
-        writes.fold(None, |needed, write| match write {
-            Write::Put(..) | Write::Delete(_) => needed,
-            Write::Txn(_) => needed.or(Some(Kind::Txn)),
-            Write::Collections(..) => Some(Kind::Collections),
-        })
-    }
-}
-
-/// Paces the attempts of one request.
-pub(in crate::api) struct Backoff {
-    pause: Duration,
-    deadline: Instant,
-}
-
-impl Backoff {
-    pub(in crate::api) fn until(deadline: Instant) -> Backoff {
-        Backoff { pause: FIRST_PAUSE, deadline }
-    }
-
-    /// `NO_QUORUM` comes after a wait of its own, so it is retried only to resolve an unknown outcome.
-    pub(in crate::api) fn may_retry(&self, error: &Error) -> bool {
-        let is_final =
-            (error.reason == Reason::NoQuorum && !error.is_unknown()) || is_unrecorded(error);
-        error.is_transient() && !is_final && Instant::now() + 2 * self.pause < self.deadline
-    }
-
-    pub(in crate::api) async fn wait(&mut self) {
-        self.wait_as(Phase::Retry).await;
-    }
-
-    /// Like [`Backoff::wait`], for a caller that knows what it is waiting for.
-    pub(in crate::api) async fn wait_as(&mut self, phase: Phase) {
-        sleep(self.pause).during(phase).await;
-        self.pause = LONGEST_PAUSE.min(2 * self.pause);
-    }
-}
 
 /// An operation in a group, or its final result.
 pub(super) type Slot<T> = Result<T, Error>;
@@ -447,25 +386,5 @@ impl Api {
             reserve(bytes)?;
         }
         Ok(keys)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::region::mark_unrecorded;
-
-    #[test]
-    fn a_write_without_an_id_row_is_retried_only_if_it_was_not_applied() {
-        let backoff = Backoff::until(Instant::now() + Duration::from_secs(3600));
-        for (outcome, skips_id_row, expected) in [
-            (Outcome::Unknown, true, false),
-            (Outcome::Unknown, false, true),
-            (Outcome::NotApplied, true, true),
-        ] {
-            let error = Error::new(Reason::NotReady, "the disk failed").outcome(outcome);
-            let error = mark_unrecorded(error, skips_id_row);
-            assert_eq!(backoff.may_retry(&error), expected, "{error:?}");
-        }
     }
 }

@@ -1,10 +1,9 @@
 //! A snapshot of a namespace that checks the caller's grants on every access.
 
-use super::retrying::{Backoff, Write};
 use super::validate::check_key;
-use crate::api::{Api, Channels, Operation, Principal, RequestContext};
+use crate::api::{Api, Channels};
 use crate::config::LARGEST_KEY;
-use crate::region::{self, KeyMark, ReadBudget, is_moved};
+use crate::region::{self, KeyMark};
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -13,6 +12,13 @@ use rdb_redis::changes::Needs;
 use rdb_region::meta::shards::{SEPARATOR, name_in};
 use rdb_region::sharding::{self, cross_group, crossing_range};
 use rdb_region::txn::{Entries, Records};
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::RequestContext;
+use rdb_request::locate::is_moved;
+use rdb_request::operation::Operation;
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::retry::Backoff;
+use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Kind};
 use rdb_storage::KeyRange;
 use rdb_types::collection::row_key;

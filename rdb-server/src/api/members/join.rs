@@ -1,13 +1,14 @@
 //! Admits a new store, with its own id or an assigned one.
 
 use super::view::View;
-use crate::api::operation::Operation;
-use crate::api::{Api, Call, RequestContext};
+use crate::api::Api;
 use rdb_proto::raft::change_member::{Add, Change, Leave};
 use rdb_proto::raft::{JoinReply, JoinRequest, Member, MemberState};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_COLLECTIONS};
 use rdb_region::meta::MetaState;
 use rdb_region::meta::members::{refused, store_id};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
 use rdb_types::RegionId;
 use std::sync::Arc;

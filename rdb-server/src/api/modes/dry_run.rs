@@ -5,7 +5,6 @@
 //! Invariant: `would_succeed` is true exactly when there are no obstacles.
 
 use super::impact;
-use crate::api::Principal;
 use crate::api::namespaces::{holders, voters};
 use crate::config::ByteSize;
 use rdb_proto::convert::{self, known, vector};
@@ -15,6 +14,7 @@ use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::is_switching;
 use rdb_region::modes::mode_name;
 use rdb_region::placement::ALL;
+use rdb_request::access::Principal;
 use rdb_types::{Atomics, Mode, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -3,9 +3,10 @@
 //! Invariant: the report names only the tokens that its caller may see.
 
 use super::dry_run::TimedStatuses;
-use crate::api::{Operation, Principal};
-use crate::usage::Kind;
+use rdb_diagnostics::usage::Kind;
 use rdb_proto::raft::{Impact, Usage};
+use rdb_request::access::Principal;
+use rdb_request::operation::Operation;
 use rdb_types::{Atomics, Mode};
 use std::collections::BTreeMap;
 

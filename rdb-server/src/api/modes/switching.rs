@@ -9,13 +9,12 @@
 
 use super::dry_run::{self, DryRun};
 use crate::api::namespaces::{find_row, voters};
-use crate::api::{Api, ApiError, ApiResult, ApiStream, Principal};
+use crate::api::{Api, ApiError, ApiResult, ApiStream};
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::stores::{Stores, poll_interval};
-use futures::FutureExt;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use rdb_proto::convert;
 use rdb_proto::raft::{
     ModeChange, NamespaceRow, RegionReport, SetTarget, SwitchEnd, UpdateNamespaceModeRequest,
@@ -25,6 +24,7 @@ use rdb_region::meta::MetaState;
 use rdb_region::meta::modes::{is_rolling_back, is_switching};
 use rdb_region::modes::reconciler::{progress_of, why_of};
 use rdb_region::modes::{RegionView, mode_name, regions, state, write_pause_us};
+use rdb_request::access::Principal;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{NamespaceId, NamespaceName, Reason, RegionId};

@@ -16,16 +16,17 @@ use super::limits::{BATCH_CONFLICTS, JOB_TIME};
 use super::local::{commit_succeeded, panicked, too_contended};
 use super::storage::{Form, compares_of, writes_of};
 use super::{Host, Reservation};
-use crate::api::{Api, Snapshot, Write};
-use crate::region::Claim;
-use crate::timeline::{Phase, Timing};
+use crate::api::{Api, Snapshot};
 use bytes::Bytes;
 use prost::Message;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::TxnRequest;
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{JobRecord, JobResult};
 use rdb_redis::changes::{Changes, Read};
+use rdb_request::claims::Claim;
+use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{Mode, Reason};
@@ -100,7 +101,7 @@ impl Batch {
         } else if error.is_denial() {
             moved(Placement::Local, 0)
         } else if error.is_transient()
-            || crate::router::is_out_of_range(&error)
+            || rdb_request::locate::is_out_of_range(&error)
             || self.claim.is_some()
         {
             failed(&error.outcome(Outcome::NotApplied))

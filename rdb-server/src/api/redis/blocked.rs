@@ -8,13 +8,16 @@
 
 use super::turns::POLL_TIME;
 use super::{Client, Done, Job};
-use crate::api::access::RECHECK_INTERVAL;
-use crate::api::{Api, Operation, RequestContext};
+use crate::api::Api;
 use parking_lot::Mutex;
 use prost::Message;
 use rand::RngExt;
 use rdb_proto::raft::{self, SyncWaiters, peer_request, peer_response};
 use rdb_redis::reply::Reply;
+use rdb_request::access::{Authorize, RECHECK_INTERVAL};
+use rdb_request::context::RequestContext;
+use rdb_request::locate::Locate;
+use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::Reason;

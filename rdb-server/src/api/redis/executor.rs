@@ -11,17 +11,20 @@ use super::Job;
 use super::batch::Batch;
 use super::limits::BATCH_JOBS;
 use super::local::too_contended;
-use crate::api::{Api, MAX_TIMEOUT, Principal};
-use crate::client_buffers::SMALL_BYTES;
-use crate::region::{AdmissionLimiter, Claims};
-use crate::timeline::{self, Phase, Phases, Responder, Timing};
+use crate::api::Api;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
+use rdb_diagnostics::timeline::{self, Phase, Phases, Responder, Timing};
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::{Moved, Outcome as Answer};
 use rdb_proto::raft::{self, JobOutcome, RunJobs, RunJobsReply};
+use rdb_request::access::Principal;
+use rdb_request::admission::AdmissionLimiter;
+use rdb_request::claims::Claims;
+use rdb_request::client_buffers::SMALL_BYTES;
+use rdb_request::context::MAX_TIMEOUT;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, NamespaceId, StoreId};
 use std::collections::btree_map::Entry;
@@ -167,7 +170,7 @@ impl Api {
         } else {
             self.take_turn((from, waiter), queued);
         }
-        let unanswered = || (failed(&crate::region::no_answer()), Phases::default());
+        let unanswered = || (failed(&rdb_request::retry::no_answer()), Phases::default());
         let (answer, phases) = answered.receive_with_phases().await.unwrap_or_else(unanswered);
         if waiter != 0 && matches!(&answer, Answer::Result(result) if result.blocked.is_none()) {
             self.end_turn(&work.namespace, (from, waiter));

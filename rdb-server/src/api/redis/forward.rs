@@ -8,18 +8,20 @@
 
 use super::limits::{MAX_JOB_BYTES, SHARED_BYTES};
 use super::{Client, Done, Job};
-use crate::api::kv::Backoff;
-use crate::api::{Api, Operation};
-use crate::router::is_out_of_range;
+use crate::api::Api;
 use crate::telemetry::metrics::Timed;
-use crate::timeline::{self, Phase};
 use bytes::Bytes;
 use prost::Message;
+use rdb_diagnostics::timeline::{self, Phase};
 use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::job::{Placement, Watched};
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, Arguments};
 use rdb_redis::command::{Command, Handler};
+use rdb_request::access::Authorize;
+use rdb_request::locate::{Locate, is_out_of_range};
+use rdb_request::operation::Operation;
+use rdb_request::retry::Backoff;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Atomics, Reason};
 use std::sync::Arc;

@@ -3,10 +3,10 @@
 use super::local::too_contended;
 use super::{Client, Done, Job};
 use crate::api::Api;
-use crate::timeline::keeping_label;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use rand::seq::SliceRandom;
+use rdb_diagnostics::timeline::keeping_label;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;

@@ -1,7 +1,7 @@
 //! A job, its evaluation on a snapshot, and its result.
 
 use super::storage::from_abort;
-use crate::api::{Snapshot, Write};
+use crate::api::Snapshot;
 use crate::region::KeyMark;
 use bytes::Bytes;
 use prost::Message as _;
@@ -13,6 +13,7 @@ use rdb_redis::packed;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_redis::storage::{Budget, Server};
+use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks::in_place;
 use rdb_types::Reason;

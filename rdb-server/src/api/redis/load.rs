@@ -4,16 +4,19 @@
 //! namespace, that holds on the stores that have received the first attempt.
 
 use super::{Client, Done, Job};
-use crate::api::{Api, ApiError, ApiResult, Operation, Principal, RequestContext};
-use crate::timeline::Timing;
+use crate::api::{Api, ApiError, ApiResult};
 use bytes::Bytes;
 use prost::Message;
+use rdb_diagnostics::timeline::Timing;
 use rdb_proto::collections::element::{self, Kind as Contents};
 use rdb_proto::collections::{self, LoadRequest};
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::db::Db;
 use rdb_redis::elements::{self, Batch, Element, StreamId};
 use rdb_redis::reply::{self, Abort, Reply};
+use rdb_request::access::Principal;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Kind as ErrorKind, Outcome};
 use rdb_types::collection::Kind;
 use rdb_types::{Expiry, Mode, Reason, request_id};

@@ -4,9 +4,9 @@
 
 use super::limits::{MESSAGE_BYTES, MESSAGE_JOBS, prefix_within};
 use crate::api::Api;
-use crate::timeline::{self, Phase, Phases, Timing};
 use parking_lot::Mutex;
 use prost::Message;
+use rdb_diagnostics::timeline::{self, Phase, Phases, Timing};
 use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
@@ -85,7 +85,8 @@ impl Api {
             }
         }
         let answered = tokio::time::timeout(timeout, answered).during(Phase::Unanswered).await;
-        let outcome = answered.ok().and_then(Result::ok).ok_or_else(crate::region::no_answer)??;
+        let outcome =
+            answered.ok().and_then(Result::ok).ok_or_else(rdb_request::retry::no_answer)??;
         answer_of(Some(outcome), Phase::Replication)
     }
 

@@ -7,9 +7,9 @@
 
 use super::forward::ANSWER_GRACE;
 use super::{Client, Done, Job, load};
-use crate::api::{Api, MAX_TIMEOUT, Operation, Principal, RequestContext};
-use crate::timeline::{Phase, Timing};
+use crate::api::Api;
 use bytes::Bytes;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::forward::{LocalJob, Request};
 use rdb_proto::raft::job::Watched;
 use rdb_proto::raft::{self, Arguments, JobResult};
@@ -17,6 +17,10 @@ use rdb_redis::command::Command;
 use rdb_redis::commands::keys::across;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::{MAX_TIMEOUT, RequestContext};
+use rdb_request::locate::{at_key, try_here};
+use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
 use std::sync::Arc;
@@ -58,7 +62,7 @@ impl Api {
             Box::pin(self.run_at_replica(&Client { namespace: at, ..client.clone() }, job, sent_as))
                 .await
         };
-        self.router.at_key((&client.namespace, &key), self.deadline_of(client), run).await
+        at_key(&self.router, (&client.namespace, &key), self.deadline_of(client), run).await
     }
 
     async fn run_at_replica(
@@ -68,7 +72,7 @@ impl Api {
         sent_as: &Option<Bytes>,
     ) -> Result<Done, Error> {
         let here = || self.run_here(client, job, sent_as.clone());
-        if let Some(result) = self.router.try_here(&client.namespace, here()).await {
+        if let Some(result) = try_here(&self.router, &client.namespace, here()).await {
             return result;
         }
         let started = Instant::now();
@@ -77,9 +81,13 @@ impl Api {
             Err(error) if error.reason == Reason::NamespaceNotFound && !error.is_unknown() => {
                 Box::pin(here()).await
             }
-            Err(error) if crate::router::is_out_of_range(&error) => Err(error),
+            Err(error) if rdb_request::locate::is_out_of_range(&error) => Err(error),
             result => {
-                self.count_job(crate::api::operation::name_of(&client.namespace), started, &result);
+                self.count_job(
+                    rdb_request::operation::name_of(&client.namespace),
+                    started,
+                    &result,
+                );
                 result
             }
         }

@@ -6,9 +6,9 @@
 //!
 //! Invariant: a command waits for the budget only while it holds none, so commands cannot deadlock.
 
-use crate::client_buffers::{Account, Charge, ClientBuffers, SMALL_BYTES};
 use parking_lot::Mutex;
 use rdb_redis::storage::MAX_BYTES;
+use rdb_request::client_buffers::{Account, Charge, ClientBuffers, SMALL_BYTES};
 use rdb_runtime::error::Error;
 use std::sync::Arc;
 use tokio::time::Instant;

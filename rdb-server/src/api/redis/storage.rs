@@ -1,8 +1,7 @@
 //! Connects the commands to this store: implements their traits, and turns their changes into writes.
 
 use super::reservation::Reservation;
-use crate::api::{Channels, Snapshot, Write};
-use crate::region::ReadBudget;
+use crate::api::{Channels, Snapshot};
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
@@ -11,6 +10,8 @@ use rdb_redis::changes::{Changes, Message, Needs, Read, Rows};
 use rdb_redis::pubsub;
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::{Budget, MAX_COMMIT_BYTES, Records, Storage, Value};
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_types::collection::{Kind, SORTED_BY_SCORE};
 use rdb_types::{Expiry, Record};

@@ -6,7 +6,7 @@
 use super::Done;
 use super::executor::Queued;
 use super::queues::{Found, Queues, WaiterId};
-use crate::api::{Api, MAX_TIMEOUT};
+use crate::api::Api;
 use crate::region::{ChangedKeys, Region};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -14,6 +14,7 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rdb_proto::kv::ValueType;
 use rdb_proto::raft::{self, SyncWaiters};
+use rdb_request::context::MAX_TIMEOUT;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::{tasks, watch};
 use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
@@ -190,7 +191,9 @@ impl Api {
         let read = move || {
             let state_of = |key: Bytes| {
                 let found = match snapshot.get(&key) {
-                    Err(error) if !crate::router::is_out_of_range(&error) => return Err(error),
+                    Err(error) if !rdb_request::locate::is_out_of_range(&error) => {
+                        return Err(error);
+                    }
                     Err(_) => Found::Elsewhere,
                     _ if !snapshot.is_strong() => Found::Elsewhere,
                     Ok(None) => Found::Missing,

@@ -3,10 +3,10 @@
 use super::invalid;
 use crate::api::Api;
 use crate::api::namespaces::holders;
-use crate::events::kind;
 use crate::region::Region;
 use crate::stores::Query;
 use bytes::Bytes;
+use rdb_diagnostics::events::kind;
 use rdb_proto::backup::{self, RestoreRequest, RestoreResponse, restore_request::Step};
 use rdb_proto::events::Event;
 use rdb_proto::raft::{self, NamespaceRow, RestoreReply, WriteOp, command};

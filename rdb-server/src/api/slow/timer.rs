@@ -6,17 +6,20 @@
 //! - No value and no secret is kept. A log line has no key, and no other text that a client chose but a namespace's name.
 
 use crate::api::rate::Bucket;
-use crate::api::{Api, ApiResult, Call, Caller, Principal, RequestContext};
-use crate::timeline::{Timeline, Timing};
+use crate::api::{Api, ApiResult};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::{Timeline, Timing};
 use rdb_proto::slowlog::{Phase, SlowRequest};
+use rdb_request::access::Principal;
+use rdb_request::context::{Caller, RequestContext};
+use rdb_request::operation::Call;
 use rdb_runtime::error::Error;
 use rdb_types::{Keys, NamespaceName};
 use std::cmp::Reverse;
 use tokio::time::Instant;
 
-const MAX_KEY_BYTES: usize = 128;
 const LINES_PER_SECOND: u64 = 1;
 
 /// The limit on log lines, and the number of slow requests since the last line.
@@ -32,53 +35,6 @@ impl LogLines {
             return None;
         }
         Some(std::mem::take(omitted))
-    }
-}
-
-/// The start of a byte string, copied so that it needs no allocation and keeps no request in memory.
-struct Excerpt<const BYTES: usize> {
-    bytes: [u8; BYTES],
-    full_length: usize,
-}
-
-impl<const BYTES: usize> Excerpt<BYTES> {
-    fn of(full: &[u8]) -> Self {
-        let (mut bytes, length) = ([0; BYTES], full.len().min(BYTES));
-        bytes[..length].copy_from_slice(&full[..length]);
-        Excerpt { bytes, full_length: full.len() }
-    }
-
-    fn bytes(&self) -> &[u8] {
-        &self.bytes[..self.full_length.min(BYTES)]
-    }
-
-    fn is_truncated(&self) -> bool {
-        self.full_length > BYTES
-    }
-}
-
-/// The description of a request. It is taken at the start, because running a request consumes it.
-pub(crate) struct Subject {
-    operation: &'static str,
-    /// Empty unless the operation is a Redis command with subcommands.
-    pub(crate) subcommand: &'static str,
-    /// The number of operations in a batch or pipeline.
-    pub(crate) operations: usize,
-    namespace: Excerpt<{ NamespaceName::MAX_BYTES }>,
-    key: Excerpt<MAX_KEY_BYTES>,
-}
-
-impl Subject {
-    /// An empty `key` means none.
-    pub(crate) fn new(operation: &'static str, namespace: &str, key: &[u8]) -> Subject {
-        let (namespace, key) = (Excerpt::of(namespace.as_bytes()), Excerpt::of(key));
-        Subject { operation, subcommand: "", operations: 1, namespace, key }
-    }
-
-    /// The namespace, if its name is valid.
-    fn namespace(&self) -> Option<&str> {
-        let name = std::str::from_utf8(self.namespace.bytes()).ok()?;
-        (!self.namespace.is_truncated() && NamespaceName::parse(name).is_ok()).then_some(name)
     }
 }
 
@@ -162,27 +118,17 @@ impl Api {
         };
         let mut phases: Vec<Phase> = phases.named().map(phase).collect();
         phases.sort_by_key(|phase| Reverse(phase.duration_us));
-        let (namespace, origin) = (subject.namespace(), context.credentials.origin.as_deref());
-        // Without its namespace, the grant for a key cannot be checked.
-        let key = namespace.map(|_| &subject.key);
+        let origin = context.credentials.origin.as_deref();
         let request = SlowRequest {
-            id: 0,
             started_at_ms: self.router.unix_ms().saturating_sub(took.as_millis() as u64),
             duration_us: took.as_micros() as u64,
             phases,
             protocol: context.caller.protocol().to_owned(),
-            operation: match subject.subcommand {
-                "" => subject.operation.to_owned(),
-                subcommand => format!("{}|{subcommand}", subject.operation),
-            },
-            namespace: namespace.unwrap_or_default().to_owned(),
-            key: key.map(|key| Bytes::copy_from_slice(key.bytes())).unwrap_or_default(),
-            is_key_truncated: key.is_some_and(Excerpt::is_truncated),
-            operations: u32::try_from(subject.operations).unwrap_or(u32::MAX),
             result: result.to_owned(),
             client_address: origin.map(|origin| origin.address.to_string()).unwrap_or_default(),
             client_name: client_name.to_owned(),
             token: self.token_name(context).unwrap_or_default(),
+            ..subject.to_request()
         };
         if let Some(omitted) = self.slow_lines.admit(Instant::now()) {
             tracing::warn!(
@@ -213,15 +159,5 @@ mod tests {
         let admitted =
             [0, 1, 500, 1100, 9000].map(|ms| lines.admit(start + Duration::from_millis(ms)));
         assert_eq!(admitted, [Some(0), None, None, Some(2), Some(0)]);
-    }
-
-    #[test]
-    fn a_subject_keeps_the_start_of_a_key_and_only_a_valid_namespace() {
-        let subject = Subject::new("Put", "shop", &[7; MAX_KEY_BYTES + 1]);
-        assert_eq!(subject.namespace(), Some("shop"));
-        assert!(subject.key.is_truncated() && subject.key.bytes() == [7; MAX_KEY_BYTES]);
-        for invalid in ["a\nb", &"n".repeat(NamespaceName::MAX_BYTES + 1)] {
-            assert_eq!(Subject::new("Put", invalid, b"k").namespace(), None);
-        }
     }
 }

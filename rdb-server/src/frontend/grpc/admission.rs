@@ -5,11 +5,12 @@
 //! - A connection over `limits.max_connections` is served every call but those of the `Kv` service.
 
 use super::middleware::{client_method, service_of};
-use crate::api::{Api, Caller, Credentials, RequestContext};
+use crate::api::Api;
 use bytes::Bytes;
 use futures::future::{self, BoxFuture, Either};
 use http_body::Frame;
 use rdb_proto::kv::kv_server;
+use rdb_request::context::{Caller, Credentials, RequestContext};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::permits::Permit;
 use rdb_types::Reason;

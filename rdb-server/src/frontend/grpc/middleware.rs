@@ -14,8 +14,6 @@
 mod metering;
 
 use super::request_body;
-use crate::api::{Caller, Credentials, MAX_TIMEOUT, RequestContext, require_tls};
-use crate::client_buffers::ClientBuffers;
 use futures::future::BoxFuture;
 use metering::{Meter, Metered};
 use rdb_proto::PROBE_HEADER;
@@ -30,6 +28,8 @@ use rdb_proto::raft::{join_server, peer_server, raft_service_server};
 use rdb_proto::scrub::scrub_server;
 use rdb_proto::slowlog::slow_log_server;
 use rdb_raft::transport::grpc::Accepted;
+use rdb_request::client_buffers::ClientBuffers;
+use rdb_request::context::{Caller, Credentials, MAX_TIMEOUT, RequestContext, require_tls};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_tls::Identity;
 use rdb_types::Reason;

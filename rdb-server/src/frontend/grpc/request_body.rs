@@ -7,9 +7,9 @@
 //! Invariant: every message before a rejected one is delivered, and the rejected one is never complete.
 
 use super::lists::{Input, ItemCounter};
-use crate::client_buffers::Received;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
+use rdb_request::client_buffers::Received;
 use rdb_runtime::error::{Error, Outcome};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -149,8 +149,8 @@ impl http_body::Body for LimitedBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client_buffers::ReceiveBudget;
     use http_body_util::{BodyExt, StreamBody};
+    use rdb_request::client_buffers::ReceiveBudget;
     use tonic::Code;
 
     const KIB: usize = 1 << 10;

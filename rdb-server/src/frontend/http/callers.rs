@@ -5,11 +5,12 @@
 
 use super::listener::{Remote, buffering};
 use super::problem::Problem;
-use crate::api::{Api, Caller, Credentials, RequestContext};
+use crate::api::Api;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use rdb_request::context::{Caller, Credentials, RequestContext};
 use rdb_runtime::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -3,12 +3,12 @@
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::cluster::Cluster;
-use super::types::regions::RegionList;
 use crate::api::Api;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
+use rdb_json::cluster::Cluster;
+use rdb_json::regions::RegionList;
 use rdb_proto::placement::ListRegionsRequest;
 use rdb_runtime::error::Error;
 use rdb_status::json::document;

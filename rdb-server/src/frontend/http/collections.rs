@@ -4,14 +4,15 @@ use super::kv::receipt_of;
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::collections::CollectionPage;
-use crate::api::{Api, RequestContext};
+use crate::api::Api;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use rdb_json::collections::CollectionPage;
 use rdb_proto::collections::ReadRequest;
 use rdb_proto::kv;
+use rdb_request::context::RequestContext;
 use rdb_runtime::error::Error;
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ use std::sync::Arc;
         super::openapi::KeyPath,
         ("cursor" = Option<String>, Query, description = "The `next_cursor` of the previous page"),
         ("limit" = Option<i64>, Query, minimum = 1, maximum = 10_000, description = "Maximum number of elements; default 100. A page also ends after about 1 MiB"),
-        ("consistency" = inline(Option<super::types::kv::Consistency>), Query, description = "Same as for reading a string"),
+        ("consistency" = inline(Option<rdb_json::kv::Consistency>), Query, description = "Same as for reading a string"),
         super::openapi::SessionHeader,
     ),
     responses(

@@ -5,7 +5,6 @@
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::conflicts::{Conflict, ConflictList, Dismiss, Dismissed, Restore, Restored};
 use crate::api::Api;
 use axum::Json;
 use axum::body::Body;
@@ -14,6 +13,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
+use rdb_json::conflicts::{Conflict, ConflictList, Dismiss, Dismissed, Restore, Restored};
 use rdb_proto::raft;
 use std::io;
 use std::sync::Arc;

@@ -51,14 +51,6 @@ pub(super) fn percent_encode(bytes: &[u8]) -> String {
     percent_encoding::percent_encode(bytes, ESCAPED).to_string()
 }
 
-/// Returns `(text, base64)` JSON fields for the bytes. Exactly one is set.
-pub(super) fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (Some(text.to_owned()), None),
-        Err(_) => (None, Some(BASE64_STANDARD.encode(bytes))),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

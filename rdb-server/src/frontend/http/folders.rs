@@ -5,13 +5,13 @@ use super::kv::receipt_of;
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::kv::{Entry, Folder, FolderListing, Receipt};
 use crate::api::{Api, FolderRequest};
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use rdb_json::kv::{Entry, Folder, FolderListing, Receipt};
 use rdb_proto::kv;
 use rdb_runtime::error::Error;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ const MAX_SEPARATORS: usize = 8;
         ("separators" = Option<String>, Query, pattern = "^[!-~]{0,8}$", description = "Each of these characters ends the name of a folder; default `/:`"),
         ("after" = Option<String>, Query, description = "Resume after this key or folder; set in `next`"),
         ("limit" = Option<i64>, Query, minimum = 1, maximum = 1000, description = "Maximum number of keys and folders; default 100. A page also ends after about 1 MiB"),
-        ("consistency" = inline(Option<super::types::kv::Consistency>), Query, description = "Same as for reading a single key"),
+        ("consistency" = inline(Option<rdb_json::kv::Consistency>), Query, description = "Same as for reading a single key"),
         super::openapi::SessionHeader,
     ),
     responses(

@@ -3,8 +3,8 @@
 //! Modes and durabilities may have any case. A field whose name ends in `_ms` or `_bytes` may be a
 //! string with a unit.
 
-use super::types::Object;
 use crate::config::{ByteSize, parse_duration};
+use rdb_json::Object;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

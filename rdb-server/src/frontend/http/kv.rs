@@ -10,9 +10,7 @@ use super::openapi::CommonErrors;
 use super::preconditions::{Preconditions, Resource, Verdict, not_modified};
 use super::problem::{Document, Problem};
 use super::request::{HttpRequest, REQUEST_ID, SESSION};
-use super::types::kv::{Deleted, Put, Receipt};
-use super::types::mode_name;
-use crate::api::{Api, RequestContext};
+use crate::api::Api;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -21,7 +19,10 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use rdb_json::kv::{Deleted, Put, Receipt};
+use rdb_json::mode_name;
 use rdb_proto::kv::{self, compare_and_swap_request::Change};
+use rdb_request::context::RequestContext;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::namespace::MAX_TTL_MS;
 use rdb_types::session::joined;
@@ -80,7 +81,7 @@ pub(super) fn receipt_of(
     operation_id = "get_value",
     params(
         super::openapi::KeyPath,
-        ("consistency" = inline(Option<super::types::kv::Consistency>), Query, description = "`default` is linearizable in a strong namespace and local in an eventual one"),
+        ("consistency" = inline(Option<rdb_json::kv::Consistency>), Query, description = "`default` is linearizable in a strong namespace and local in an eventual one"),
         super::openapi::PreconditionHeaders,
         ("If-Modified-Since" = Option<String>, Header, description = "An HTTP date. Return 304 if the key was last written by then; ignored in an eventual namespace"),
         super::openapi::SessionHeader,

@@ -12,12 +12,12 @@
 
 pub(super) mod buffering;
 
-use crate::client_buffers::{Account, ClientBuffers};
 use crate::config::LiveConfig;
 use axum::Router;
 use axum::extract::connect_info::Connected;
 use axum::serve::{IncomingStream, Listener};
 use parking_lot::Mutex;
+use rdb_request::client_buffers::{Account, ClientBuffers};
 use rdb_tls::{Origin, Protocol, Stream, Tls};
 use socket2::SockRef;
 use std::collections::BTreeMap;

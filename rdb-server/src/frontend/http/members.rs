@@ -3,12 +3,12 @@
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::members::{Members, Removal, Role, RoleChange};
 use crate::api::Api;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use rdb_json::members::{Members, Removal, Role, RoleChange};
 use rdb_proto::admin;
 use rdb_runtime::error::Error;
 use std::sync::Arc;

@@ -3,15 +3,13 @@
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::namespaces::{
-    Namespace, NamespaceChange, NamespaceList, NewNamespace, QuotaChange,
-};
-use super::types::replication::Replication;
 use crate::api::Api;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use rdb_json::namespaces::{Namespace, NamespaceChange, NamespaceList, NewNamespace, QuotaChange};
+use rdb_json::replication::Replication;
 use rdb_proto::raft;
 use std::sync::Arc;
 

@@ -58,7 +58,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
         super::members::remove,
         super::members::set_role,
     ),
-    components(schemas(Document, super::types::kv::Changes)),
+    components(schemas(Document, rdb_json::kv::Changes)),
     modifiers(&Common),
     tags(
         (name = "kv", description = "Keys and values"),

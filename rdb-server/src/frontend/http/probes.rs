@@ -5,12 +5,13 @@
 
 use super::problem::Problem;
 use super::query::Query;
-use crate::api::{Api, Caller, Credentials, RequestContext};
+use crate::api::Api;
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
+use rdb_request::context::{Caller, Credentials, RequestContext};
 use std::sync::Arc;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -6,11 +6,11 @@
 //!
 //! Invariant: `Retry-After` is sent only when a retry is safe, exactly like gRPC's `RetryInfo`.
 
-use super::types::Digits;
 use crate::api::ApiError;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use rdb_json::Digits;
 use rdb_runtime::error::{Error, Kind, Outcome, code};
 use rdb_types::Reason;
 use serde::Serialize;

@@ -8,7 +8,6 @@ use super::encoding::percent_encode;
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::kv::{Entry, Listing, Receipt};
 use crate::api::{Api, ApiStream};
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -16,6 +15,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
+use rdb_json::kv::{Entry, Listing, Receipt};
 use rdb_proto::kv;
 use rdb_runtime::error::Error;
 use rdb_types::key::prefix_end;
@@ -159,7 +159,7 @@ impl ScanParams {
         ("reverse" = Option<bool>, Query, description = "Last key first"),
         ("keys_only" = Option<bool>, Query, description = "Omit the values"),
         ("knows_types" = Option<bool>, Query, description = "List collections, with `value_type` and no value. Without this or `keys_only`, the listing fails with WRONG_TYPE at one"),
-        ("consistency" = inline(Option<super::types::kv::Consistency>), Query, description = "Same as for reading a single key"),
+        ("consistency" = inline(Option<rdb_json::kv::Consistency>), Query, description = "Same as for reading a single key"),
         super::openapi::SessionHeader,
     ),
     responses(

@@ -7,12 +7,12 @@
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::HttpRequest;
-use super::types::tokens::{AuthStatus, NewToken, Rotation, Token, TokenChange, TokenList};
 use crate::api::{Api, ApiError};
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use rdb_json::tokens::{AuthStatus, NewToken, Rotation, Token, TokenChange, TokenList};
 use rdb_proto::auth;
 use std::sync::Arc;
 use utoipa::IntoParams;

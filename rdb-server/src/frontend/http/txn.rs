@@ -4,11 +4,11 @@ use super::kv::{receipt_headers, receipt_of};
 use super::openapi::CommonErrors;
 use super::problem::{Document, Problem};
 use super::request::{HttpRequest, invalid_json};
-use super::types::txn::{Txn, TxnOutcome};
 use crate::api::Api;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
+use rdb_json::txn::{Txn, TxnOutcome};
 use rdb_proto::kv::TxnRequest;
 use std::sync::Arc;
 

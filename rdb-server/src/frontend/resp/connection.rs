@@ -10,13 +10,13 @@
 
 use super::failure::Failure;
 use super::session::Session;
-use crate::client_buffers::Charge;
 use crate::clients::Gauges;
 use bytes::{Buf, BytesMut};
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Invalid, Parser};
+use rdb_request::client_buffers::Charge;
 use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;

@@ -8,13 +8,13 @@
 use super::atomic;
 use super::failure::{Failure, Outcome};
 use super::session::Session;
-use crate::api::Write;
 use crate::api::redis::Job;
 use rdb_proto::kv::{TxnOp, TxnRequest, TxnResult};
 use rdb_redis::commands::strings::{Set, increment_of};
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_redis::table;
+use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_types::Expiry;
 use std::collections::VecDeque;

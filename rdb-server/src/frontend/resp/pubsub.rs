@@ -5,15 +5,15 @@
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
 use crate::api::Subscriber;
-use crate::client_buffers::SMALL_BYTES;
 use crate::pubsub::{Mailbox, Topic};
-use crate::timeline::{Phase, Timing};
 use bytes::Bytes;
+use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;
 use rdb_redis::parse::Args;
 use rdb_redis::pubsub::{self, Kind, message_of};
 use rdb_redis::reply::Reply;
+use rdb_request::client_buffers::SMALL_BYTES;
 use rdb_runtime::tasks;
 use std::collections::VecDeque;
 use std::time::Duration;

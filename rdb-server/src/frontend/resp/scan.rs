@@ -3,13 +3,13 @@
 use super::databases;
 use super::failure::Outcome;
 use super::session::Session;
-use crate::api::Write;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::ScanRequest;
 use rdb_redis::commands::keyspace::{Scan, check_flush_options, unknown_cursor};
 use rdb_redis::glob::Glob;
 use rdb_redis::reply::Reply;
+use rdb_request::write::Write;
 use rdb_runtime::tasks;
 use rdb_types::collection::Kind;
 use rdb_types::key::prefix_end;

@@ -171,7 +171,7 @@ async fn config(session: &Session, args: &[Bytes]) -> Outcome {
         ("proto-max-bulk-len", config.limits.max_value.as_bytes().to_string()),
         ("save", String::new()),
         ("slowlog-log-slower-than", slower_than),
-        ("slowlog-max-len", crate::slow_log::MAX_REQUESTS.to_string()),
+        ("slowlog-max-len", rdb_diagnostics::slow_log::MAX_REQUESTS.to_string()),
         ("timeout", "0".to_owned()),
     ];
     let patterns = args[2..].iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));

@@ -2,11 +2,12 @@
 
 use super::failure::{Outcome, err};
 use super::session::Session;
-use crate::api::{Api, Copies, RequestContext};
+use crate::api::{Api, Copies};
 use bytes::Bytes;
 use futures::StreamExt;
 use rdb_redis::args::integer;
 use rdb_redis::reply::Reply;
+use rdb_request::context::RequestContext;
 use rdb_runtime::error::Error;
 use rdb_types::counter::parse_integer;
 use std::collections::BTreeSet;

@@ -16,7 +16,6 @@ pub(super) mod request_ids;
 
 use super::Shared;
 use super::writer::{Job, SyncPiece};
-use crate::peer::admission::AdmissionLimiter;
 use bytes::Bytes;
 use rdb_proto::convert::{vector, vector_to_wire};
 use rdb_proto::raft::{
@@ -26,6 +25,7 @@ use rdb_proto::raft::{
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_region::eventual::{EventualState, conflicts};
 use rdb_region::layout::data_range;
+use rdb_request::admission::AdmissionLimiter;
 use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;

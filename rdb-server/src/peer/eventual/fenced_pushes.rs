@@ -4,9 +4,9 @@
 
 use super::writer::Job;
 use super::{Shared, overloaded};
-use crate::peer::claims::Claims;
 use crate::peer::fences::MAX_DELAY;
 use parking_lot::Mutex;
+use rdb_request::claims::Claims;
 use rdb_runtime::tasks;
 use std::sync::Arc;
 

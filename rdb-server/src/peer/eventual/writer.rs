@@ -16,11 +16,11 @@ mod round;
 
 use super::Shared;
 use crate::peer::corruption::ReadKind;
-use crate::timeline::Phase;
 use inbox::{Inbox, SyncGuard};
 use job::PendingResponse;
 pub(super) use job::{Job, SealWork, SyncPiece};
 use parking_lot::Mutex;
+use rdb_diagnostics::timeline::Phase;
 use rdb_region::eventual::applier::RESERVED_NUMBERS;
 use rdb_region::eventual::checkpoints::Checkpoints;
 use rdb_region::eventual::state::load_ids;

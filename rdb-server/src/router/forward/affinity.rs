@@ -149,7 +149,7 @@ impl Affinities {
         Affinities { by_namespace: by_namespace.into(), is_used, initial }
     }
 
-    pub(super) fn is_used(&self) -> bool {
+    pub(in crate::router) fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Acquire)
     }
 

@@ -11,12 +11,13 @@
 
 use crate::peer_manager::watches::Watches;
 use crate::region::{Region, RegionWatch, WatchSpec};
-use crate::router::{Router, is_out_of_range};
+use crate::router::Router;
 use futures::FutureExt;
 use futures::future::select_all;
 use rdb_proto::kv::{WatchResponse, watch_response};
 use rdb_proto::raft::NamespaceRow;
 use rdb_region::history::ring::Keys;
+use rdb_request::locate::is_out_of_range;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{GlobalKey, NamespaceId, WatchToken};

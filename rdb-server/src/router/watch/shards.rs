@@ -8,7 +8,7 @@
 use super::ShardWatch;
 use super::local::PROGRESS;
 use crate::region::WatchSpec;
-use crate::router::{Router, give_up, is_out_of_range};
+use crate::router::{Router, give_up};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, ready};
 use futures::stream::FuturesUnordered;
@@ -20,6 +20,7 @@ use rdb_region::meta::MetaState;
 use rdb_region::meta::shards::{self, address, is_pending};
 use rdb_region::session::{self, Token};
 use rdb_region::sharding::{crossing_range, end_in, overlap};
+use rdb_request::locate::{Locate, is_out_of_range};
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, Reason, SessionToken, WatchCursor, WatchToken};

@@ -1,11 +1,11 @@
 //! Charges response bodies to their connection, and disposes of request bodies that are not wanted.
 
-use crate::client_buffers::{Account, SMALL_BYTES};
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use futures::StreamExt;
 use http_body::{Body as _, Frame, SizeHint};
+use rdb_request::client_buffers::{Account, SMALL_BYTES};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};

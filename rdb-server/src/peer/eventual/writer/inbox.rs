@@ -182,10 +182,10 @@ async fn join_replies(
 mod tests {
     use super::super::{SealWork, barrier_job};
     use super::*;
-    use crate::peer::admission::AdmissionLimiter;
     use bytes::Bytes;
     use futures::FutureExt;
     use rdb_proto::raft::{NamespaceVector, WriteOp};
+    use rdb_request::admission::AdmissionLimiter;
     use rdb_types::StoreId;
 
     const FLOODED: u32 = 1;
@@ -207,7 +207,7 @@ mod tests {
         Job::Writes {
             ops: vec![WriteOp { namespace_id, value, ..Default::default() }; count],
             entries: count as u64,
-            reply: crate::timeline::channel().0,
+            reply: rdb_diagnostics::timeline::channel().0,
             _permit: AdmissionLimiter::new(count).take(count, 0).unwrap(),
         }
     }

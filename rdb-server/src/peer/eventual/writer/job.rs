@@ -4,15 +4,15 @@
 //! reservation, so the number cannot be reused after a crash.
 
 use super::super::{Shared, shutting_down};
-use crate::peer::admission::AdmissionPermit;
-use crate::timeline::Responder;
 use bytes::Bytes;
 use prost::Message;
+use rdb_diagnostics::timeline::Responder;
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::{
     ConflictRow, NamespaceVector, OriginEntry, OriginRun, PushOriginsReply, StoredRecord, WriteOp,
     WriteResult, read_request_ids_reply,
 };
+use rdb_request::admission::AdmissionPermit;
 use rdb_runtime::error::Error;
 use rdb_types::{Epoch, GlobalKey, NamespaceId, StoreId, Timestamp, VersionVector};
 use std::collections::BTreeSet;

@@ -1,0 +1,16 @@
+//! What a store records about itself for the people who operate it.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`events`] | the cluster's event log |
+//! | [`timeline`] | where a request's time goes |
+//! | [`slow_log`], [`subject`] | the latest slow requests |
+//! | [`usage`] | recent operations, for the dry run of a switch |
+//!
+//! Invariant: nothing here can reach a replica or change stored data.
+
+pub mod events;
+pub mod slow_log;
+pub mod subject;
+pub mod timeline;
+pub mod usage;

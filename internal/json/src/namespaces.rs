@@ -1,0 +1,210 @@
+//! JSON types for namespaces and their policies.
+
+use super::regions::Replicas;
+use super::{Digits, Mode, Number, Object, mode_name, state_name};
+use rdb_proto::{convert, raft};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// When an eventual write is acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Durability {
+    /// After the disk sync.
+    Sync,
+    /// After the write, before the disk sync.
+    Relaxed,
+}
+
+/// What an eventual namespace does with conditions, increments and transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Atomics {
+    /// They fail with `WRONG_MODE`.
+    Reject,
+    /// They are atomic on the store that receives them.
+    Local,
+}
+
+/// Policies to set. An omitted or null policy keeps its value (PATCH) or gets its default (POST,
+/// PUT). PUT keeps `atomics` too.
+#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PoliciesChange {
+    durability: Option<Durability>,
+    /// The replication lag objective in milliseconds; 0 for none.
+    #[schema(value_type = Option<u64>, maximum = 2_592_000_000u64)]
+    max_lag_ms: Option<Number>,
+    /// The TTL of keys written without `ttl_ms`; 0 for no expiry.
+    #[schema(value_type = Option<u64>, maximum = 3_162_240_000_000u64)]
+    ttl_ms: Option<Number>,
+    /// The size limit of the conflict log; 0 for the default.
+    #[schema(value_type = Option<u64>, maximum = 1_099_511_627_776u64)]
+    conflict_log_bytes: Option<Number>,
+    atomics: Option<Atomics>,
+}
+
+impl PoliciesChange {
+    /// The given policies, with defaults for the others.
+    pub fn to_wire(&self) -> raft::Policies {
+        let signed = |number: Option<Number>| {
+            number.map_or(0, |number| i64::try_from(number.0).unwrap_or(i64::MAX))
+        };
+        raft::Policies {
+            durability: match self.durability {
+                None | Some(Durability::Sync) => "sync".to_owned(),
+                Some(Durability::Relaxed) => "relaxed".to_owned(),
+            },
+            max_lag_ms: signed(self.max_lag_ms),
+            ttl_ms: signed(self.ttl_ms),
+            conflict_log_bytes: self.conflict_log_bytes.map_or(0, |number| number.0),
+            atomics: match self.atomics {
+                None => String::new(),
+                Some(Atomics::Reject) => "reject".to_owned(),
+                Some(Atomics::Local) => "local".to_owned(),
+            },
+        }
+    }
+
+    /// The names of the given policies.
+    pub fn names(&self) -> Vec<String> {
+        let given = [
+            self.durability.map(|_| "durability"),
+            self.max_lag_ms.map(|_| "max_lag_ms"),
+            self.ttl_ms.map(|_| "ttl_ms"),
+            self.conflict_log_bytes.map(|_| "conflict_log_bytes"),
+            self.atomics.map(|_| "atomics"),
+        ];
+        given.into_iter().flatten().map(str::to_owned).collect()
+    }
+}
+
+/// A namespace to create.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewNamespace {
+    /// 1 to 64 of `a-z 0-9 _ . -`, starting with a letter.
+    #[schema(pattern = "^[a-z][a-z0-9_.-]{0,63}$", max_length = 64)]
+    pub name: String,
+    /// Defaults to the cluster's default mode.
+    pub mode: Option<Mode>,
+    #[schema(value_type = Option<PoliciesChange>)]
+    pub policies: Option<Object<PoliciesChange>>,
+    /// A number needs placement. Defaults to the cluster's default for the mode.
+    pub replicas: Option<Replicas>,
+    /// Lets it split by key range, which needs placement. A transaction must then stay in one key group.
+    pub sharded: Option<bool>,
+}
+
+/// Changes to a namespace.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NamespaceChange {
+    #[schema(value_type = PoliciesChange)]
+    pub policies: Object<PoliciesChange>,
+}
+
+/// Limits to set. 0 removes a limit.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QuotaChange {
+    /// The total size of keys and values.
+    #[schema(value_type = Option<u64>)]
+    max_bytes: Option<Number>,
+    #[schema(value_type = Option<u64>)]
+    max_keys: Option<Number>,
+    /// Key-value operations per second on each store.
+    #[schema(value_type = Option<u64>)]
+    max_rate: Option<Number>,
+}
+
+impl QuotaChange {
+    pub fn to_wire(&self, namespace: String) -> raft::SetQuota {
+        raft::SetQuota {
+            namespace,
+            max_bytes: self.max_bytes.map(|number| number.0),
+            max_keys: self.max_keys.map(|number| number.0),
+            max_rate: self.max_rate.map(|number| number.0),
+        }
+    }
+}
+
+/// Limits in force; 0 for none.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Quota {
+    max_bytes: Digits,
+    max_keys: Digits,
+    max_rate: Digits,
+}
+
+/// Policies in force.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Policies {
+    /// sync or relaxed
+    #[schema(example = "sync")]
+    durability: String,
+    max_lag_ms: Digits,
+    ttl_ms: Digits,
+    conflict_log_bytes: Digits,
+    /// reject or local
+    #[schema(example = "reject")]
+    atomics: &'static str,
+}
+
+/// A namespace. The counts come from one replica, and `regions` is 0 if none responds.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Namespace {
+    id: u32,
+    name: String,
+    #[schema(example = "strong")]
+    mode: &'static str,
+    /// stable, switching or sealing
+    #[schema(example = "stable")]
+    state: &'static str,
+    policies: Policies,
+    quota: Quota,
+    keys: Digits,
+    bytes: Digits,
+    regions: u32,
+    replicas: Replicas,
+    /// Whether it can split by key range.
+    sharded: bool,
+    /// A restore from a backup began and has not finished, so reads and writes are rejected.
+    restoring: bool,
+}
+
+impl From<raft::Namespace> for Namespace {
+    fn from(it: raft::Namespace) -> Namespace {
+        let (policies, quota) = (it.policies.unwrap_or_default(), it.quota.unwrap_or_default());
+        Namespace {
+            id: it.id,
+            name: it.name,
+            mode: mode_name(it.mode),
+            state: state_name(it.state),
+            policies: Policies {
+                atomics: convert::atomics(Some(&policies)).as_str(),
+                durability: policies.durability,
+                max_lag_ms: policies.max_lag_ms.into(),
+                ttl_ms: policies.ttl_ms.into(),
+                conflict_log_bytes: policies.conflict_log_bytes.into(),
+            },
+            quota: Quota {
+                max_bytes: quota.max_bytes.into(),
+                max_keys: quota.max_keys.into(),
+                max_rate: quota.max_rate.into(),
+            },
+            keys: it.keys.into(),
+            bytes: it.bytes.into(),
+            regions: it.regions,
+            replicas: Replicas(it.replicas),
+            sharded: it.sharded,
+            restoring: it.restoring,
+        }
+    }
+}
+
+/// All namespaces.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct NamespaceList {
+    pub namespaces: Vec<Namespace>,
+}

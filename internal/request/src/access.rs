@@ -1,0 +1,158 @@
+//! Callers, and the checks of their grants.
+
+use crate::context::RequestContext;
+use crate::operation::{Call, Need, Operation};
+use rdb_proto::raft::TokenRow;
+use rdb_region::meta::auth::Token;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Grant, Keys, Level, NamespaceName, Reason};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often the token of an idle stream or a blocked client is checked.
+pub const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// An authenticated caller.
+#[derive(Clone, Debug)]
+pub enum Principal {
+    /// Auth is off, or the caller is in this process.
+    Unrestricted,
+    /// The caller has this token's grants.
+    Token(Arc<Token>),
+}
+
+impl Principal {
+    /// The caller of a Redis job, which another store has authenticated.
+    pub fn of(row: TokenRow) -> Principal {
+        let grants = row.grants.iter().filter_map(|grant| grant.parse().ok()).collect();
+        Principal::Token(Arc::new(Token { row, grants }))
+    }
+
+    /// The inverse of [`Principal::of`]. `None` if the caller is unrestricted.
+    pub fn to_wire(&self) -> Option<TokenRow> {
+        let TokenRow { name, grants, .. } = &self.token()?.row;
+        Some(TokenRow { name: name.clone(), grants: grants.clone(), ..TokenRow::default() })
+    }
+
+    /// Returns `None` if the caller is unrestricted.
+    pub fn token(&self) -> Option<&Token> {
+        match self {
+            Principal::Unrestricted => None,
+            Principal::Token(token) => Some(token),
+        }
+    }
+
+    /// Whether the caller may make this call.
+    pub fn may(&self, call: &Call<'_>) -> bool {
+        let Principal::Token(token) = self else {
+            return true;
+        };
+        let name = call.name();
+        token.grants.iter().any(|grant| match call.operation.need() {
+            Need::Nothing | Need::AnyToken => true,
+            Need::Store => false,
+            Need::AnyGrant => {
+                *grant == Grant::Monitor || grant.prefix_for(Level::Read, name).is_some()
+            }
+            Need::Keys(level) => call.namespace.is_some() && grant.allows(level, name, call.keys),
+            Need::AdminOfAll => grant.allows(Level::Admin, "*", Keys::Prefix(&[])),
+            Need::Monitor => matches!(grant, Grant::Monitor | Grant::Root),
+            Need::Root => *grant == Grant::Root,
+        })
+    }
+
+    /// The prefixes that the caller's token may read in a namespace.
+    pub fn readable_prefixes(&self, name: &str) -> impl Iterator<Item = &[u8]> {
+        let grants = self.token().into_iter().flat_map(|token| &token.grants);
+        grants.filter_map(move |grant| grant.prefix_for(Level::Read, name))
+    }
+
+    /// Whether listings show this namespace to the caller.
+    pub fn can_list(&self, namespace: &str) -> bool {
+        self.may(&Operation::DescribeNamespace.on(namespace))
+    }
+}
+
+/// Identifies callers and checks their calls.
+pub trait Authorize: Send + Sync {
+    /// Whether the store has TLS, without which auth is off.
+    fn has_tls(&self) -> bool;
+
+    /// Identifies the caller.
+    fn authenticate(
+        &self,
+        context: &RequestContext,
+        operation: Operation,
+    ) -> Result<Principal, Error>;
+
+    /// Authenticates the caller and checks the call. Denials are audited.
+    fn authorize(&self, context: &RequestContext, call: &Call<'_>) -> Result<Principal, Error>;
+
+    /// Audits an error if it is a denial, and returns it.
+    fn deny(
+        &self,
+        context: &RequestContext,
+        token: Option<&Token>,
+        call: &Call<'_>,
+        error: Error,
+    ) -> Error;
+
+    /// Checks a call of an authenticated caller.
+    fn check(
+        &self,
+        context: &RequestContext,
+        principal: &Principal,
+        call: &Call<'_>,
+    ) -> Result<(), Error> {
+        let Some(token) = principal.token().filter(|_| !principal.may(call)) else {
+            return Ok(());
+        };
+        let name: String = call
+            .name()
+            .chars()
+            .take(NamespaceName::MAX_BYTES)
+            .flat_map(char::escape_default)
+            .collect();
+        let needed = match call.operation.need() {
+            Need::Keys(level) if call.keys == Keys::Prefix(&[]) => {
+                format!("the grant {}:{name}", level.as_str())
+            }
+            Need::Keys(level) => format!(
+                "the grant {}:{name}, or one with a prefix that covers the keys",
+                level.as_str()
+            ),
+            Need::AnyGrant => format!("a grant on namespace {name}, or monitor"),
+            Need::AdminOfAll => "the grant admin:*".to_owned(),
+            Need::Monitor => "the grant monitor".to_owned(),
+            Need::Nothing | Need::AnyToken | Need::Store | Need::Root => {
+                "the grant root".to_owned()
+            }
+        };
+        let text = format!(
+            "{} needs {needed}; token {} has {}",
+            call.operation.name(),
+            token.row.name,
+            token.row.grants.join(" ")
+        );
+        Err(self.deny(context, Some(token), call, Error::permission_denied(text)))
+    }
+
+    /// Fails unless the caller still has the grants of `opened_as`. A read calls it after any wait, before it returns data.
+    fn recheck(
+        &self,
+        context: &RequestContext,
+        operation: Operation,
+        opened_as: &Principal,
+    ) -> Result<(), Error> {
+        let current = self.authenticate(context, operation);
+        let current = current
+            .map_err(|error| self.deny(context, opened_as.token(), &operation.into(), error))?;
+        if current.token().map(|token| &token.grants)
+            == opened_as.token().map(|token| &token.grants)
+        {
+            return Ok(());
+        }
+        let text = "the caller's grants have changed; try again";
+        Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied))
+    }
+}

@@ -1,0 +1,118 @@
+//! Reader-writer locks on sets of keys, granted in the order of their requests.
+//!
+//! They only avoid conflicts between optimistic transactions. Correctness does not depend on them.
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// The claims that are held or awaited.
+#[derive(Clone, Default)]
+pub struct Claims(Arc<Mutex<Table>>);
+
+#[derive(Default)]
+struct Table {
+    shared: BTreeMap<u64, Entry>,
+    exclusive: BTreeMap<u64, Entry>,
+    last_id: u64,
+}
+
+struct Entry {
+    namespace: u32,
+    keys: BTreeSet<Bytes>,
+    released: CancellationToken,
+}
+
+/// A claim, which is released when it is dropped.
+pub struct Claim {
+    claims: Claims,
+    id: u64,
+    /// The earlier claims that it conflicts with.
+    earlier: Vec<CancellationToken>,
+}
+
+impl Claims {
+    /// Requests a claim. Shared claims conflict only with exclusive ones.
+    pub fn add(&self, namespace: u32, keys: BTreeSet<Bytes>, is_exclusive: bool) -> Claim {
+        let table = &mut *self.0.lock();
+        let rivals =
+            table.exclusive.values().chain(table.shared.values().take_while(|_| is_exclusive));
+        let earlier = rivals.filter(|it| it.namespace == namespace && !it.keys.is_disjoint(&keys));
+        let earlier = earlier.map(|entry| entry.released.clone()).collect();
+        table.last_id += 1;
+        let entries = if is_exclusive { &mut table.exclusive } else { &mut table.shared };
+        entries
+            .insert(table.last_id, Entry { namespace, keys, released: CancellationToken::new() });
+        Claim { claims: self.clone(), id: table.last_id, earlier }
+    }
+
+    /// Whether any claim is exclusive.
+    pub fn has_exclusive(&self) -> bool {
+        !self.0.lock().exclusive.is_empty()
+    }
+
+    /// Whether any claim in one of these namespaces is exclusive.
+    pub fn has_exclusive_in(&self, namespaces: &[u32]) -> bool {
+        self.0.lock().exclusive.values().any(|entry| namespaces.contains(&entry.namespace))
+    }
+
+    /// Waits for the exclusive claims that exist now and whose namespace and keys `overlaps` accepts.
+    pub async fn pass(&self, overlaps: impl Fn(u32, &BTreeSet<Bytes>) -> bool) {
+        let earlier: Vec<_> = {
+            let table = self.0.lock();
+            let entries = table.exclusive.values().filter(|it| overlaps(it.namespace, &it.keys));
+            entries.map(|entry| entry.released.clone()).collect()
+        };
+        for released in earlier {
+            released.cancelled().await;
+        }
+    }
+}
+
+impl Claim {
+    /// Whether the earlier claims that it conflicts with are released.
+    pub fn is_granted(&self) -> bool {
+        self.earlier.iter().all(CancellationToken::is_cancelled)
+    }
+
+    /// Waits until it is granted.
+    pub async fn granted(&self) {
+        for released in &self.earlier {
+            released.cancelled().await;
+        }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let table = &mut *self.claims.0.lock();
+        if let Some(entry) =
+            table.shared.remove(&self.id).or_else(|| table.exclusive.remove(&self.id))
+        {
+            entry.released.cancel();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claims_on_a_key_are_granted_in_order_and_leave_other_keys_alone() {
+        let claims = Claims::default();
+        let add = |namespace, key: &'static str, is_exclusive| {
+            claims.add(namespace, [key.into()].into(), is_exclusive)
+        };
+        let readers = [add(1, "k", false), add(1, "k", false)];
+        let (writer, late_reader) = (add(1, "k", true), add(1, "k", false));
+        assert!(readers.iter().all(Claim::is_granted) && !writer.is_granted());
+        assert!(add(1, "other", true).is_granted() && add(2, "k", true).is_granted());
+        drop(readers);
+        assert!(writer.is_granted() && !late_reader.is_granted());
+        drop(writer);
+        assert!(late_reader.is_granted() && !claims.has_exclusive());
+    }
+}

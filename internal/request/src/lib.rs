@@ -1,0 +1,20 @@
+//! The parts of a request that every protocol and every layer of a store share.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`context`], [`operation`], [`access`] | who asks for what, and whether they may |
+//! | [`mod@write`] | a write before it is checked |
+//! | [`locate`], [`retry`] | where a request goes, and when it goes again |
+//! | [`admission`], [`client_buffers`], [`read_budget`] | limits on queues, memory and time on a worker |
+//! | [`claims`] | locks that keep optimistic transactions from conflicting |
+
+pub mod access;
+pub mod admission;
+pub mod claims;
+pub mod client_buffers;
+pub mod context;
+pub mod locate;
+pub mod operation;
+pub mod read_budget;
+pub mod retry;
+pub mod write;

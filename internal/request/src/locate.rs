@@ -1,0 +1,64 @@
+//! Follows a key to its shard and to a store that has a replica.
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use rdb_region::meta::shards::SEPARATOR;
+use rdb_runtime::error::{Error, Kind};
+use tokio::time::Instant;
+
+/// A store's view of where keys are.
+pub trait Locate: Send + Sync {
+    /// The address of the shard that holds a key, or `name` itself if it names no sharded namespace.
+    fn address_of(&self, name: &str, key: &Bytes) -> String;
+
+    /// Learns of a split from the error of the shard at an address. Unless this fails, route the request again.
+    fn follow_split<'a>(
+        &'a self,
+        at: &'a str,
+        error: Error,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), Error>>;
+
+    /// Whether another store is known to serve the namespace for this one.
+    fn is_remote(&self, namespace: &str) -> bool;
+}
+
+/// Calls `run` with the address of a key's shard, and again if the key has moved on.
+pub async fn at_key<T, F: Future<Output = Result<T, Error>>>(
+    map: &dyn Locate,
+    (name, key): (&str, &Bytes),
+    deadline: Instant,
+    run: impl Fn(String) -> F,
+) -> Result<T, Error> {
+    loop {
+        let at = map.address_of(name, key);
+        match run(at.clone()).await {
+            Err(error) if !name.contains(SEPARATOR) => {
+                map.follow_split(&at, error, deadline).await?
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Runs `here` on this store's replica. Returns `None` if the request must be forwarded.
+pub async fn try_here<T>(
+    map: &dyn Locate,
+    namespace: &str,
+    here: impl Future<Output = Result<T, Error>>,
+) -> Option<Result<T, Error>> {
+    if map.is_remote(namespace) {
+        return None;
+    }
+    Some(here.await).filter(|it| !it.as_ref().is_err_and(|it| is_moved(it) && !it.is_unknown()))
+}
+
+/// Whether the error says that another store or region may serve the request.
+pub fn is_moved(error: &Error) -> bool {
+    error.kind == Some(Kind::Moved)
+}
+
+/// Whether a split has moved the key out of the shard.
+pub fn is_out_of_range(error: &Error) -> bool {
+    error.kind == Some(Kind::OutOfRange)
+}
