@@ -6,4 +6,3 @@
 pub(crate) mod candidate;
 pub(crate) mod grpc;
 pub(crate) mod http;
-pub(crate) mod resp;

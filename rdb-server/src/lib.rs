@@ -32,11 +32,9 @@ pub mod server;
 pub mod service_manager;
 pub mod version;
 
-mod clients;
 mod frontend;
 mod namespace;
 mod peer_manager;
-mod pubsub;
 mod raft_service;
 mod region;
 mod router;

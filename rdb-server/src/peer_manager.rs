@@ -5,12 +5,12 @@ mod heartbeats;
 mod replicas;
 pub(crate) mod watches;
 
-use crate::clients::Clients;
+use rdb_redis_server::clients::{Clients};
 use crate::cluster::Cluster;
 use crate::cluster::bootstrap::declared_namespaces;
 use crate::peer::resync::Sources;
 use crate::peer::{Peer, PeerContext};
-use crate::pubsub::Hub;
+use rdb_redis_server::pubsub::{Hub};
 use crate::reload::Reloader;
 use crate::scrub::{self, Scrubs};
 use crate::security::Security;

@@ -2,9 +2,8 @@
 //!
 //! Invariant: a caller sees a key only if it may read it, and other tokens' requests only with `monitor`.
 
-mod timer;
 
-pub(super) use timer::LogLines;
+pub(super) use crate::api::gate::timer::{LogLines};
 
 use super::{Api, ApiResult};
 use futures::future::join_all;

@@ -13,7 +13,8 @@ use crate::frontend::grpc::{
     CollectionsService, EventsService, JoinService, KvService, PlacementService, ScrubService,
     SlowLogService, health_service, join_client, report_health,
 };
-use crate::frontend::{http, resp};
+use crate::frontend::{http};
+use rdb_redis_server::{resp};
 use crate::raft_service::{self, ModeService};
 use crate::store::{StartError, StoreCore, StoreSetup};
 use futures::TryStreamExt;

@@ -1,10 +1,10 @@
 //! The store-wide services that the API uses.
 
 use super::{StoreCore, clocks};
-use crate::clients::Clients;
+use rdb_redis_server::clients::{Clients};
 use crate::peer::PeerContext;
 use crate::peer_manager::PeerManager;
-use crate::pubsub::Hub;
+use rdb_redis_server::pubsub::{Hub};
 use crate::security::Security;
 use rdb_diagnostics::slow_log::SlowLog;
 use rdb_diagnostics::usage::Usage;

@@ -1,7 +1,8 @@
 //! A snapshot of a namespace that checks the caller's grants on every access.
 
 use super::validate::check_key;
-use crate::api::{Api, Channels};
+use crate::api::{Api};
+use rdb_redis_server::channels::{Channels};
 use crate::config::LARGEST_KEY;
 use crate::region::{self, KeyMark};
 use crate::telemetry::metrics::Timed;

@@ -4,7 +4,7 @@ use super::mode_label;
 use crate::namespace::Namespaces;
 use crate::peer_manager::PeerManager;
 use crate::peer_manager::watches::Watches;
-use crate::pubsub;
+use rdb_redis_server::{pubsub};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;

@@ -1,6 +1,6 @@
 //! Reads the elements of a collection from a snapshot, and converts them to messages.
 
-use crate::api::redis::from_abort;
+use rdb_redis_server::jobs::{from_abort};
 use crate::api::walk::PAGE_BYTES;
 use crate::region::Snapshot;
 use bytes::Bytes;

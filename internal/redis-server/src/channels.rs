@@ -1,0 +1,210 @@
+//! Pub/sub under grants. A channel is treated like a key of its namespace, and a pattern like a scan of its literal prefix.
+
+use rdb_server::api::{Api};
+use crate::pubsub::{Hub, Mailbox, Topic};
+use bytes::Bytes;
+use rdb_redis::changes::Message;
+use rdb_redis::glob::Glob;
+use rdb_redis::pubsub::Kind;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
+use rdb_runtime::error::Error;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The most memory that the subscriptions of one connection take.
+const MAX_SUBSCRIPTION_BYTES: usize = 32 << 20;
+/// The approximate memory of a subscription, beyond its name.
+const SUBSCRIPTION_OVERHEAD_BYTES: usize = 512;
+
+/// The channels of one namespace, as one caller may see them.
+pub(crate) struct Channels<'a> {
+    pub(super) api: &'a Api,
+    pub(super) context: &'a RequestContext,
+    pub(super) caller: Principal,
+    pub(super) namespace: &'a str,
+}
+
+/// The subscriptions of one connection. They end when this is dropped.
+pub(crate) struct Subscriber {
+    api: Arc<Api>,
+    pub(crate) mailbox: Arc<Mailbox>,
+    /// By kind.
+    topics: [BTreeSet<Topic>; 3],
+    bytes: usize,
+    /// A caller that may read all of the topics.
+    checked_as: Principal,
+}
+
+impl Api {
+    pub(crate) fn hub(&self) -> &Hub {
+        self.store.hub()
+    }
+
+    /// Admits a caller with any grant on the namespace, which need not exist.
+    pub(crate) fn channels<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Result<Channels<'a>, Error> {
+        let (caller, _) = self.admit(context, &Operation::UseNamespace.on(namespace))?;
+        Ok(Channels { api: self, context, caller, namespace })
+    }
+
+    /// Sends the messages of a committed transaction at once. [`Channels::check_publish`] has accepted them.
+    ///
+    /// The client's own store must call it, so that all of a connection's messages pass through the same queues.
+    pub(crate) async fn send_published(&self, namespace: &str, messages: &[Message]) {
+        if !messages.is_empty() {
+            let hub = self.hub();
+            hub.matching(messages, || {
+                messages.iter().for_each(|it| _ = hub.publish(namespace, it))
+            });
+            hub.wait_for_capacity().await;
+        }
+    }
+}
+
+/// The prefix that a grant must cover.
+fn scope(kind: Kind, name: &Bytes) -> Bytes {
+    match kind {
+        Kind::Pattern => Glob::new(name).map(|pattern| pattern.prefix()).unwrap_or_default(),
+        Kind::Channel | Kind::Shard => name.clone(),
+    }
+}
+
+fn check_size(field: &'static str, bytes: &[u8], limit: u64) -> Result<(), Error> {
+    match bytes.len() as u64 {
+        size if size > limit => Err(Error::over_limit(field, limit, size)),
+        _ => Ok(()),
+    }
+}
+
+impl Channels<'_> {
+    fn check(&self, operation: Operation, kind: Kind, name: &Bytes) -> Result<(), Error> {
+        let prefix = scope(kind, name);
+        let call = operation.on(self.namespace).prefix(&prefix);
+        self.api.access.check(self.context, &self.caller, &call)?;
+        check_size("channel", name, self.api.config.load().limits.max_key.as_bytes())
+    }
+
+    fn check_message(&self, message: &Message) -> Result<(), Error> {
+        self.check(Operation::Publish, Kind::Channel, &message.channel)?;
+        check_size("message", &message.payload, self.api.max_value_bytes())
+    }
+
+    /// Checks a message without sending it, and counts its receivers.
+    pub(crate) fn check_publish(&self, message: &Message) -> Result<u64, Error> {
+        self.check_message(message).map(|()| self.api.hub().receivers(self.namespace, message))
+    }
+
+    /// Sends a message and returns the number of its receivers.
+    pub(crate) fn publish(&self, message: &Message) -> Result<u64, Error> {
+        self.check_message(message)?;
+        self.api.check_rate(self.namespace)?;
+        Ok(self.api.hub().publish(self.namespace, message))
+    }
+
+    /// A topic that the caller may read.
+    fn topic(&self, kind: Kind, name: &Bytes) -> Result<Topic, Error> {
+        self.check(Operation::Subscribe, kind, name)?;
+        // A slice would keep the connection's input buffer in memory.
+        Ok(Topic { kind, namespace: self.namespace.to_owned(), name: Bytes::copy_from_slice(name) })
+    }
+
+    pub(crate) fn subscribers(&self, kind: Kind, name: &Bytes) -> Result<u64, Error> {
+        Ok(self.api.hub().subscribers(&self.topic(kind, name)?))
+    }
+
+    /// The channels or patterns that have subscribers and that the caller may read.
+    pub(crate) fn names(&self, kind: Kind) -> Vec<Bytes> {
+        let mut names = self.api.hub().names(self.namespace, kind);
+        let call = || Operation::Subscribe.on(self.namespace);
+        names.retain(|name| self.caller.may(&call().prefix(&scope(kind, name))));
+        names
+    }
+}
+
+fn size_of_subscription(topic: &Topic) -> usize {
+    SUBSCRIPTION_OVERHEAD_BYTES + topic.name.len()
+}
+
+impl Subscriber {
+    pub(crate) fn new(api: Arc<Api>, mailbox: Arc<Mailbox>) -> Subscriber {
+        api.hub().count_subscriber(1);
+        let checked_as = Principal::Unrestricted;
+        Subscriber { api, mailbox, topics: Default::default(), bytes: 0, checked_as }
+    }
+
+    /// The memory of the subscriptions.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn topics(&self, kind: Kind) -> &BTreeSet<Topic> {
+        &self.topics[kind as usize]
+    }
+
+    /// Checks that the caller may add all of these subscriptions. [`Subscriber::add`] takes the results.
+    pub(crate) fn check_new(
+        &self,
+        channels: &Channels,
+        kind: Kind,
+        names: &[Bytes],
+    ) -> Result<Vec<Topic>, Error> {
+        let topics = names.iter().map(|name| channels.topic(kind, name));
+        let topics = topics.collect::<Result<Vec<_>, _>>()?;
+        let new = topics.iter().filter(|topic| !self.topics(kind).contains(topic));
+        if self.bytes + new.map(size_of_subscription).sum::<usize>() > MAX_SUBSCRIPTION_BYTES {
+            let text = format!(
+                "a connection may have {} MiB of subscriptions, counting {SUBSCRIPTION_OVERHEAD_BYTES} bytes more for each: use a pattern or another connection",
+                MAX_SUBSCRIPTION_BYTES >> 20
+            );
+            return Err(Error::invalid("channel", text));
+        }
+        Ok(topics)
+    }
+
+    pub(crate) fn add(&mut self, channels: &Channels, topic: Topic) {
+        if !self.topics(topic.kind).contains(&topic) {
+            if self.bytes == 0 {
+                self.checked_as = channels.caller.clone();
+            }
+            self.bytes += size_of_subscription(&topic);
+            self.api.hub().subscribe(&topic, &self.mailbox);
+            self.topics[topic.kind as usize].insert(topic);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, topic: &Topic) {
+        if self.topics[topic.kind as usize].remove(topic) {
+            self.bytes -= size_of_subscription(topic);
+            self.api.hub().unsubscribe(topic, &self.mailbox);
+        }
+    }
+
+    /// Fails unless the caller may still read all of its topics. Call it before each delivery and each command.
+    pub(crate) fn recheck(&mut self, context: &RequestContext) -> Result<(), Error> {
+        let access = &self.api.access;
+        let caller = access.authorize(context, &Operation::Connect.into())?;
+        if caller.token().map(|it| &it.grants) != self.checked_as.token().map(|it| &it.grants) {
+            for topic in self.topics.iter().flatten() {
+                let prefix = scope(topic.kind, &topic.name);
+                let call = Operation::Subscribe.on(&topic.namespace).prefix(&prefix);
+                access.check(context, &caller, &call)?;
+            }
+            self.checked_as = caller;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        self.api.hub().count_subscriber(-1);
+        for topic in self.topics.iter().flatten() {
+            self.api.hub().unsubscribe(topic, &self.mailbox);
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! Runs Redis commands. A *job* is a command, a transaction or a script. `docs/internals/redis.md` has the design.
+//!
+//! A job runs on a snapshot, and its writes commit in a transaction that compares everything it read. A job that may
+//! write in a strong namespace travels to the region's leader, which commits many at once. In an eventual namespace, its own
+//! store does that.
+//!
+//! | Module | Runs on | Purpose |
+//! |---|---|---|
+//! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
+//! | [`local`] | the client's store | runs a job by itself: reads, plain eventual writes and older clusters |
+//! | [`remote`] | the client's store, and a replica | does the same for a store that has no replica |
+//! | [`groups`] | the client's store | the rules of a sharded namespace |
+//! | [`load`] | the client's store | the job behind `flaredb import` |
+//! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
+//! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
+//! | [`blocked`] | the client's store | blocked clients |
+//! | [`executor`], [`batch`], [`evaluation`], [`limits`] | the leader, or the client's store | queues jobs, and runs them in batches |
+//! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
+//!
+//! # Invariants
+//!
+//! - A job is applied at most once: its commit records its id, and apply rejects an id that it knows. In an eventual
+//!   namespace, a job whose outcome is unknown does not run again.
+//! - A commit applies only in the epoch of its snapshot, because its form depends on the mode.
+//! - No reply is sent before a commit or a read barrier has validated what the job read. Correctness therefore does not
+//!   depend on the executor being the leader.
+
+mod batch;
+mod blocked;
+mod evaluation;
+mod executor;
+mod forward;
+mod groups;
+mod job;
+mod limits;
+mod load;
+mod local;
+mod outbox;
+mod queues;
+mod remote;
+mod reservation;
+mod storage;
+mod turns;
+mod usage;
+
+pub(crate) use job::{Done, Job, Watched, is_blocking};
+pub(crate) use local::is_contended;
+pub(crate) use reservation::Reservation;
+pub(crate) use storage::from_abort;
+
+use rdb_server::api::{Api, ApiError, ApiResult};
+use rdb_server::region::{Region};
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use rdb_proto::raft::forward::Request;
+use rdb_proto::raft::{self, RunJobs, RunJobsReply, SyncWaiters, peer_request, peer_response};
+use rdb_redis::reply::Reply;
+use rdb_redis::script_cache::Scripts;
+use rdb_redis::storage::Server;
+use rdb_redis::{script, table};
+use rdb_region::modes::data_regions;
+use rdb_request::context::RequestContext;
+use rdb_request::locate::is_moved;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
+use rdb_types::{Mode, Reason, StoreId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// The most scripts and large transactions that run concurrently, outside batches.
+const THREADS: usize = 8;
+/// A longer script is not compiled on a worker. Lua takes quadratic time for some expressions.
+pub(crate) const INLINE_SCRIPT_BYTES: usize = 4 << 10;
+
+/// The state of all jobs and blocked clients on a store.
+pub(super) struct Jobs {
+    locks: local::KeyLocks,
+    outbox: outbox::Outbox,
+    blocked: blocked::BlockedClients,
+    executor: executor::Executor,
+    turns: turns::Turns,
+    /// The scripts of jobs that came without a connection to this store.
+    scripts: Scripts,
+    /// Cloned by each request to the leader, to count those in flight.
+    requests: Arc<()>,
+    /// Limits the jobs on blocking threads.
+    threads: Semaphore,
+}
+
+impl Default for Jobs {
+    fn default() -> Jobs {
+        Jobs {
+            locks: Default::default(),
+            outbox: Default::default(),
+            blocked: Default::default(),
+            executor: Default::default(),
+            turns: Default::default(),
+            scripts: Default::default(),
+            requests: Arc::default(),
+            threads: Semaphore::new(THREADS),
+        }
+    }
+}
+
+/// The caller of a job.
+#[derive(Clone)]
+pub(crate) struct Client {
+    pub(crate) context: RequestContext,
+    /// The namespace's name, or while a job runs the address of its shard.
+    pub(crate) namespace: String,
+    /// The id for [`Api::unblock`].
+    pub(crate) id: i64,
+    pub(crate) server: Arc<dyn Server + Send + Sync>,
+    pub(crate) reservation: Arc<Reservation>,
+}
+
+impl Client {
+    /// Compiles and caches a script, and returns its digest. Running an invalid one gives its error.
+    fn load_script(&self, source: &Bytes) -> Option<String> {
+        let scripts = self.server.scripts();
+        let load = || script::load(scripts, source).ok();
+        scripts
+            .digest_of(source)
+            .or_else(|| tasks::in_place(source.len() > INLINE_SCRIPT_BYTES, load))
+    }
+}
+
+/// The store, as a job without a connection sees it.
+struct Host {
+    api: Arc<Api>,
+    /// Applies if it is shorter than `resp.script_timeout`.
+    script_timeout: Duration,
+}
+
+impl Server for Host {
+    fn unix_ms(&self) -> i64 {
+        self.api.unix_ms()
+    }
+
+    fn seed(&self) -> u64 {
+        rand::RngExt::random(&mut tasks::random())
+    }
+
+    fn max_value_bytes(&self) -> u64 {
+        self.api.max_value_bytes()
+    }
+
+    fn scripts(&self) -> &Scripts {
+        &self.api.jobs.scripts
+    }
+
+    fn script_timeout(&self) -> Duration {
+        self.api.config().resp.script_timeout.min(self.script_timeout)
+    }
+
+    fn info(&self) -> Vec<(&'static str, String)> {
+        Vec::new()
+    }
+}
+
+impl Api {
+    /// Runs Redis commands atomically, as `MULTI` and `EXEC` do, and returns a reply for each. A command's own error,
+    /// such as `WRONGTYPE`, is a reply. A blocking command waits if it is the only one, regardless of the deadline.
+    pub async fn run_redis(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+        commands: Vec<Vec<Bytes>>,
+    ) -> ApiResult<Vec<Reply>> {
+        let client = self.client_without_connection(context, namespace);
+        let run = async {
+            let job = Job::parse(commands)?;
+            let may_block = matches!(&job.commands[..], [(command, _)] if is_blocking(command));
+            let is_transaction = job.commands.len() > 1;
+            let done = self.run_job(&client, Job { may_block, is_transaction, ..job }).await?;
+            if done.blocked.is_none() {
+                return Ok(done.replies.unwrap_or_default());
+            }
+            let reply =
+                self.clone().wait_and_repeat(client.clone(), done, CancellationToken::new());
+            reply.await.into_iter().collect()
+        };
+        run.await.map_err(|error| ApiError::new(error, false))
+    }
+
+    fn client_without_connection(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespace: &str,
+    ) -> Client {
+        Client {
+            context: context.clone(),
+            namespace: rdb_request::operation::name_of(namespace).to_owned(),
+            id: 0,
+            server: Arc::new(Host { api: self.clone(), script_timeout: Duration::MAX }),
+            reservation: Arc::new(Reservation::open(self.buffers())),
+        }
+    }
+
+    /// Runs a job where it belongs, and sends the messages that it published.
+    pub(crate) async fn run_job(
+        self: &Arc<Self>,
+        client: &Client,
+        job: Job,
+    ) -> Result<Done, Error> {
+        let shape = usage::Shape::of(&job);
+        let mut crosses_groups =
+            !job.is_optional && job.separable().is_none() && job.crossing().is_some();
+        let across = match self.is_sharded(&client.namespace) {
+            true => Box::pin(self.run_across_groups(client, &job)).await?,
+            false => None,
+        };
+        let done = match across {
+            Some(done) => done,
+            None => self.run_in_shard(client, job).await?,
+        };
+        crosses_groups |= done.crosses_groups;
+        let kinds = shape
+            .kinds(&done)
+            .chain(crosses_groups.then_some(rdb_diagnostics::usage::Kind::CrossGroup));
+        self.count_usage_of(&client.context, &client.namespace, kinds);
+        self.send_published(&client.namespace, &done.published).await;
+        Ok(done)
+    }
+
+    async fn run_in_shard(self: &Arc<Self>, client: &Client, job: Job) -> Result<Done, Error> {
+        match self.leader_form(client, &job) {
+            Some(form) => Box::pin(self.forward(client, job, form)).await,
+            None => self.run_alone(client, job, None).await,
+        }
+    }
+
+    /// This store's replica of the region whose leader runs a namespace's jobs and queues its blocked clients. For a
+    /// namespace that does not exist, that is the first data region.
+    fn job_region(&self, namespace: &str) -> Result<Region, Error> {
+        let tables = self.namespaces.tables();
+        if let Some(row) = tables.namespace(namespace) {
+            return self.regions.serving(row);
+        }
+        let first =
+            data_regions(tables.cluster.as_ref()).first().and_then(|id| self.regions.get(*id));
+        first.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
+    }
+
+    /// Sends a request to the leader, which may be this store. An error says whether the request may have arrived.
+    async fn ask_leader(
+        self: &Arc<Self>,
+        namespace: &str,
+        request: peer_request::Body,
+        timeout: Duration,
+    ) -> Result<peer_response::Body, Error> {
+        let region = match self.job_region(namespace) {
+            Err(error) if is_moved(&error) => {
+                return Box::pin(self.find_leader(namespace, request, timeout)).await;
+            }
+            region => region?,
+        };
+        let in_flight = self.jobs.requests.clone();
+        let interval = limits::recheck_interval(Arc::strong_count(&in_flight));
+        let here = |request| self.handle_peer(self.store_id, request, timeout);
+        region.ask_leader(&self.regions.context().transport, request, timeout, interval, here).await
+    }
+
+    /// Like [`Api::ask_leader`], on a store without a replica.
+    async fn find_leader(
+        &self,
+        namespace: &str,
+        request: peer_request::Body,
+        timeout: Duration,
+    ) -> Result<peer_response::Body, Error> {
+        let forward =
+            |request| self.router.forward_to(namespace, request, Instant::now() + timeout);
+        match request {
+            peer_request::Body::RunJobs(jobs) => forward(Request::StrongJobs(jobs))
+                .await?
+                .only()
+                .await
+                .map(peer_response::Body::RunJobs),
+            peer_request::Body::SyncWaiters(sync) => forward(Request::SyncWaiters(sync))
+                .await?
+                .only()
+                .await
+                .map(peer_response::Body::Turns),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Handles a request of [`Api::ask_leader`], or a forwarded one.
+    pub(super) fn handle_peer(
+        self: &Arc<Self>,
+        from: StoreId,
+        request: peer_request::Body,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
+        let (api, tasks) = (self.clone(), self.regions.context().tasks.clone());
+        let answer = async move {
+            match request {
+                peer_request::Body::RunJobs(jobs) => {
+                    api.lead_jobs(from, jobs).await.map(peer_response::Body::RunJobs)
+                }
+                peer_request::Body::SyncWaiters(sync) => {
+                    api.lead_waiters(from, sync).await.map(peer_response::Body::Turns)
+                }
+                request => Box::pin(api.serve_forwarded(from, request, timeout)).await,
+            }
+        };
+        async move { tasks.enter(answer).await }.boxed()
+    }
+
+    fn check_leader(&self, namespace: &str) -> Result<(), Error> {
+        self.job_region(namespace)?.not_leader_error().map_or(Ok(()), Err)
+    }
+
+    pub(super) async fn lead_jobs(
+        self: &Arc<Self>,
+        from: StoreId,
+        jobs: RunJobs,
+    ) -> Result<RunJobsReply, Error> {
+        // In an eventual namespace, the batch tells the sender of the switch.
+        if let Err(error) = self.check_leader(&jobs.namespace)
+            && (is_moved(&error) || !self.is_eventual(&jobs.namespace))
+        {
+            return Err(error);
+        }
+        self.receive_jobs(from, Mode::Strong, jobs).await
+    }
+
+    pub(super) async fn lead_waiters(
+        self: &Arc<Self>,
+        from: StoreId,
+        sync: SyncWaiters,
+    ) -> Result<raft::Turns, Error> {
+        let namespace = sync.namespace.clone();
+        self.check_leader(&namespace)?;
+        let turns = self.sync_waiters(from, sync).await?;
+        // A poll can outlast the leadership, and the next leader would run these turns in any order.
+        self.check_leader(&namespace).map(|()| turns)
+    }
+}
+
+impl Job {
+    fn parse(commands: Vec<Vec<Bytes>>) -> Result<Job, Error> {
+        let find = |args: Vec<Bytes>| {
+            if args.is_empty() {
+                return Err(Error::invalid("command", "a command is empty"));
+            }
+            match table::find(&args) {
+                Ok(command) => Ok((command, args)),
+                Err(rdb_redis::reply::Failure::Command(text)) => {
+                    Err(Error::invalid("command", text))
+                }
+                Err(rdb_redis::reply::Failure::Abort(abort)) => Err(from_abort(abort)),
+            }
+        };
+        commands.into_iter().map(find).collect::<Result<_, _>>().map(Job::of)
+    }
+}
+
+fn unexpected() -> Error {
+    Error::new(Reason::OutcomeUnknown, "unexpected message from another store")
+        .outcome(Outcome::Unknown)
+}

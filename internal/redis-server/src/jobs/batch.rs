@@ -1,0 +1,305 @@
+//! Runs jobs in order on one snapshot and one set of changes, and commits them together.
+//!
+//! The first attempt needs no read barrier, because the commit compares everything that was read. After a conflict, the
+//! batch fences those keys against other writes and starts over. In an eventual namespace, the writes that other stores
+//! push are among those.
+//!
+//! # Invariants
+//!
+//! - A job that fails in company is rolled back and moved, so it affects no other job, and no other job causes its error.
+//! - A result is sent only after the commit, or after a snapshot behind a read barrier has confirmed the reads.
+
+use super::evaluation::{Evaluation, Verdict};
+use super::executor::{Queued, failed, moved};
+use super::job::too_late;
+use super::limits::{BATCH_CONFLICTS, JOB_TIME};
+use super::local::{commit_succeeded, panicked, too_contended};
+use super::storage::{Form, compares_of, writes_of};
+use super::{Host, Reservation};
+use rdb_server::api::{Api, Snapshot};
+use bytes::Bytes;
+use prost::Message;
+use rdb_diagnostics::timeline::{Phase, Timing};
+use rdb_proto::kv::TxnRequest;
+use rdb_proto::raft::job::Placement;
+use rdb_proto::raft::job_outcome::Outcome as Answer;
+use rdb_proto::raft::{JobRecord, JobResult};
+use rdb_redis::changes::{Changes, Read};
+use rdb_request::claims::Claim;
+use rdb_request::write::Write;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
+use rdb_types::{Mode, Reason};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+pub(super) struct Batch {
+    api: Arc<Api>,
+    jobs: Vec<Queued>,
+    /// The jobs that did not fit, in order.
+    unreached: Vec<Queued>,
+    /// Held by a job that runs alone.
+    claim: Option<Claim>,
+    fence: Option<Claim>,
+    reservation: Arc<Reservation>,
+    conflicts: u32,
+    needs_barrier: bool,
+    has_advanced_time: bool,
+    /// The mode and epoch of the current attempt's snapshot.
+    mode: Mode,
+    epoch: u64,
+}
+
+impl Batch {
+    pub(super) fn new(api: &Arc<Api>, jobs: Vec<Queued>, claim: Option<Claim>) -> Batch {
+        // These depend on more than a commit compares: an error, the request id table, or the history of a missing key.
+        let needs_barrier = claim.is_some()
+            || jobs.iter().any(|it| it.work.is_resent || !it.work.job.watched.is_empty());
+        // An eventual namespace has no barrier to save, except while it is being sealed.
+        let needs_barrier = needs_barrier || jobs.iter().any(|it| it.work.mode == Mode::Eventual);
+        Batch {
+            api: api.clone(),
+            jobs,
+            unreached: Vec::new(),
+            claim,
+            fence: None,
+            reservation: Arc::new(Reservation::open(api.buffers())),
+            conflicts: 0,
+            needs_barrier,
+            has_advanced_time: false,
+            mode: Mode::Strong,
+            epoch: 0,
+        }
+    }
+
+    /// Answers the jobs, except for those that it returns.
+    pub(super) async fn run(mut self) -> Vec<Queued> {
+        loop {
+            let now = Instant::now();
+            self.jobs.retain(|queued| !queued.is_abandoned());
+            self.jobs.iter_mut().for_each(|queued| queued.enter(Phase::Other, now));
+            let late = self.jobs.extract_if(.., |queued| queued.work.deadline <= now);
+            late.for_each(|queued| queued.answer(failed(&too_late())));
+            let Some(last) = self.jobs.iter().map(|it| &it.work).max_by_key(|it| it.deadline)
+            else {
+                return self.unreached;
+            };
+            let last = last.clone();
+            if let Err(error) = self.attempt(&last.namespace, last.deadline).await {
+                let answer = self.answer_to(error);
+                self.jobs.drain(..).for_each(|queued| queued.answer(answer.clone()));
+            }
+        }
+    }
+
+    /// An error that one job may have caused, such as an exceeded quota, is not given to all.
+    fn answer_to(&self, error: Error) -> Answer {
+        if error.is_unknown() {
+            failed(&error)
+        } else if error.is_denial() {
+            moved(Placement::Local, 0)
+        } else if error.is_transient()
+            || rdb_request::locate::is_out_of_range(&error)
+            || self.claim.is_some()
+        {
+            failed(&error.outcome(Outcome::NotApplied))
+        } else {
+            moved(Placement::Alone, 0)
+        }
+    }
+
+    /// Leaves the jobs that must run again.
+    async fn attempt(&mut self, namespace: &str, deadline: Instant) -> Result<(), Error> {
+        let api = self.api.clone();
+        let snapshot = api.leader_snapshot(namespace, self.needs_barrier, deadline).await?;
+        if !snapshot.exists() {
+            self.jobs.drain(..).for_each(|queued| queued.answer(moved(Placement::Local, 0)));
+            return Ok(());
+        }
+        let is_strong = snapshot.is_strong();
+        let mode = if is_strong { Mode::Strong } else { Mode::Eventual };
+        (self.mode, self.epoch) = (mode, snapshot.epoch(&[]));
+        let misplaced = self.jobs.extract_if(.., |queued| queued.work.mode != mode);
+        misplaced.for_each(|queued| queued.answer(failed(&has_switched())));
+        self.enter(Phase::Execution);
+        let evaluated = self.evaluate(snapshot, deadline).await;
+        self.enter(Phase::Other);
+        let (verdicts, changes) = evaluated?;
+        let mut unreached = self.jobs.split_off(verdicts.len());
+        unreached.iter_mut().for_each(|queued| queued.enter(Phase::Queue, Instant::now()));
+        self.unreached.splice(..0, unreached);
+        let mut results = Vec::new();
+        for (queued, verdict) in std::mem::take(&mut self.jobs).into_iter().zip(verdicts) {
+            match verdict {
+                Verdict::Final(answer) => queued.answer(answer),
+                Verdict::Tentative(result) => {
+                    self.jobs.push(queued);
+                    results.push(result);
+                }
+                Verdict::Failed(error) => {
+                    self.jobs.push(queued);
+                    drop(changes);
+                    return self.reservation.recover(error, api.last_start(deadline)).await;
+                }
+            }
+        }
+        if self.jobs.is_empty() {
+            return Ok(());
+        }
+        if let Some(key) = changes.overdue.as_ref().filter(|_| is_strong && !self.has_advanced_time)
+        {
+            self.has_advanced_time = true;
+            // If this fails, the key expires a little later.
+            api.flush_writes(namespace, key, true, deadline).await;
+            return Ok(());
+        }
+        if self.validate(namespace, changes, &results, deadline).await? {
+            for (queued, result) in self.jobs.drain(..).zip(results) {
+                queued.answer(Answer::Result(result));
+            }
+        }
+        Ok(())
+    }
+
+    fn enter(&mut self, phase: Phase) {
+        let now = Instant::now();
+        self.jobs.iter_mut().for_each(|queued| queued.enter(phase, now));
+    }
+
+    async fn evaluate(
+        &self,
+        snapshot: Snapshot,
+        deadline: Instant,
+    ) -> Result<(Vec<Verdict>, Changes), Error> {
+        let is_alone = self.claim.is_some();
+        let _permit = match is_alone {
+            true => {
+                let permit = timeout_at(deadline, self.api.jobs.threads.acquire());
+                Some(permit.during(Phase::Queue).await.map_err(|_| too_contended())?)
+            }
+            false => None,
+        };
+        let script_timeout = if is_alone { Duration::MAX } else { JOB_TIME };
+        let evaluation = Evaluation {
+            host: Host { api: self.api.clone(), script_timeout },
+            snapshot,
+            reservation: self.reservation.clone(),
+            changes: Changes::default(),
+            is_alone,
+            has_conflicted: self.conflicts > 0,
+        };
+        let works: Vec<_> = self.jobs.iter().map(|queued| queued.work.clone()).collect();
+        tasks::blocking(move || evaluation.run(&works))
+            .during(Phase::Execution)
+            .await
+            .map_err(panicked)
+    }
+
+    /// Commits the changes or confirms the reads. Returns false if the jobs must run again.
+    async fn validate(
+        &mut self,
+        namespace: &str,
+        changes: Changes,
+        results: &[JobResult],
+        deadline: Instant,
+    ) -> Result<bool, Error> {
+        let records = self.records(results);
+        if records.is_empty() {
+            if std::mem::replace(&mut self.needs_barrier, true) {
+                return Ok(true);
+            }
+            let now = self.api.leader_snapshot(namespace, true, deadline).await?;
+            return tasks::blocking(move || reads_hold(&changes, &now)).await.map_err(panicked)?;
+        }
+        if Instant::now() >= deadline {
+            return Err(too_late());
+        }
+        let bytes =
+            changes.written_bytes() + records.iter().map(|it| it.result.len()).sum::<usize>();
+        let _charge = self.reservation.account.charge(bytes);
+        let keys: BTreeSet<Bytes> = changes.reads.keys().cloned().collect();
+        let write = match changes.writes.is_empty() {
+            true => Some(Write::Txn(TxnRequest::when(compares_of(&changes), []))),
+            false if self.mode == Mode::Strong => writes_of(changes, Form::Strong).pop(),
+            false => writes_of(changes, Form::Merging).pop(),
+        };
+        let write = write.ok_or_else(super::unexpected)?;
+        let commit = (self.epoch, self.api.new_request_id());
+        let committed = self.api.commit_jobs(namespace, write, records, commit, deadline).await;
+        self.fence = None;
+        let is_switch = committed.as_ref().is_err_and(|error| error.reason == Reason::ModeChanged);
+        if commit_succeeded(vec![committed])? {
+            return Ok(true);
+        }
+        if is_switch {
+            self.needs_barrier = true;
+            return Ok(false);
+        }
+        self.protect(namespace, keys, deadline).await.map(|()| false)
+    }
+
+    /// The records that the commit carries. There are none if no commit is needed.
+    fn records(&self, results: &[JobResult]) -> Vec<JobRecord> {
+        if self.mode == Mode::Eventual {
+            return Vec::from_iter(
+                results.iter().any(|it| it.has_written).then(JobRecord::default),
+            );
+        }
+        // A job that was sent again is recorded even without writes, so that its earlier attempt cannot apply later.
+        let jobs = self.jobs.iter().map(|queued| &queued.work).zip(results);
+        jobs.filter(|(work, result)| result.has_written || work.is_resent)
+            .map(|(work, result)| JobRecord {
+                id: work.id.clone(),
+                result: result.encode_to_vec().into(),
+            })
+            .collect()
+    }
+
+    /// Keeps other writers away from the keys of a batch that has had a conflict.
+    async fn protect(
+        &mut self,
+        namespace: &str,
+        keys: BTreeSet<Bytes>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let (api, id) = (&self.api, self.api.namespace_id(namespace));
+        (self.conflicts, self.needs_barrier) = (self.conflicts + 1, true);
+        let last_start = api.last_start(deadline);
+        if Instant::now() >= last_start
+            || (self.claim.is_none() && self.conflicts >= BATCH_CONFLICTS)
+        {
+            return Err(too_contended());
+        }
+        if let Some(claim) = &mut self.claim {
+            // A script may have read keys that it did not name.
+            *claim = api.jobs.executor.claims.add(id, keys.clone(), true);
+            timeout_at(last_start, claim.granted()).await.map_err(|_| too_contended())?;
+        }
+        let Some(first) = keys.first().cloned() else {
+            return Ok(());
+        };
+        self.fence = Some(api.job_region(namespace)?.fence(id, keys));
+        api.flush_writes(namespace, &first, self.mode == Mode::Strong, deadline).await;
+        Ok(())
+    }
+}
+
+/// Makes a job's store send it to the place for the new mode.
+fn has_switched() -> Error {
+    Error::new(Reason::ModeChanged, "the namespace has switched its mode")
+        .outcome(Outcome::NotApplied)
+}
+
+fn reads_hold(changes: &Changes, now: &Snapshot) -> Result<bool, Error> {
+    for (key, read) in &changes.reads {
+        let version = now.get(key)?.map(|record| record.timestamp.0);
+        match *read {
+            Read::Version(seen) if seen == version.unwrap_or(0) => {}
+            Read::Exists(existed) if existed == version.is_some() => {}
+            _ => return Ok(false),
+        }
+    }
+    Ok(changes.counts.is_empty() && now.exists() && now.is_strong())
+}

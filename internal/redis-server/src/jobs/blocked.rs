@@ -1,0 +1,364 @@
+//! The blocked clients of this store. For each namespace, one task keeps them registered with its leader, and hands out
+//! that leader's turns.
+//!
+//! # Invariants
+//!
+//! - Only the client's own future repeats its command, so dropping that future starts no further pop.
+//! - A timeout ends only a wait, never a repetition that may have popped.
+
+use super::turns::POLL_TIME;
+use super::{Client, Done, Job};
+use rdb_server::api::{Api};
+use parking_lot::Mutex;
+use prost::Message;
+use rand::RngExt;
+use rdb_proto::raft::{self, SyncWaiters, peer_request, peer_response};
+use rdb_redis::reply::Reply;
+use rdb_request::access::{Authorize, RECHECK_INTERVAL};
+use rdb_request::context::RequestContext;
+use rdb_request::locate::Locate;
+use rdb_request::operation::Operation;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
+use rdb_types::Reason;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+/// The most memory that the leader uses for this store's waiters.
+const MAX_BYTES: usize = 32 << 20;
+/// The leader's memory for each key of a waiter, beyond the key itself.
+const KEY_OVERHEAD_BYTES: usize = 512;
+/// A request to the leader takes no more waiters once it has this size.
+const SYNC_BYTES: usize = 1 << 20;
+/// The pause after a failure that should pass.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a shutdown waits for a repetition that has started.
+const STOP_GRACE: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct BlockedClients {
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    waiters: BTreeMap<u64, Entry>,
+    /// By namespace. A task serves each.
+    sessions: BTreeMap<String, Session>,
+    bytes: usize,
+    last_id: u64,
+}
+
+#[derive(Default)]
+struct Session {
+    waiters: BTreeSet<u64>,
+    /// The waiters to add to the leader's queues, or to remove if they are gone.
+    unsent: BTreeSet<u64>,
+    changed: Arc<Notify>,
+}
+
+impl Session {
+    fn send(&mut self, waiter: u64) {
+        self.unsent.insert(waiter);
+        self.changed.notify_one();
+    }
+}
+
+struct Entry {
+    client: i64,
+    waiter: raft::Waiter,
+    /// `None` while it repeats its command.
+    wake: Option<oneshot::Sender<Wake>>,
+}
+
+enum Wake {
+    Turn,
+    Unblocked { is_error: bool },
+}
+
+/// Removes a waiter when it is dropped.
+struct Registration<'a> {
+    api: &'a Arc<Api>,
+    id: u64,
+    bytes: usize,
+}
+
+impl<'a> Registration<'a> {
+    fn new(api: &'a Arc<Api>, client: i64, mut waiter: raft::Waiter) -> Result<Self, Error> {
+        let keys = waiter.blocked.as_ref().map_or(0, |blocked| blocked.keys.len());
+        let bytes = waiter.encoded_len() + keys * KEY_OVERHEAD_BYTES;
+        let state = &mut *api.jobs.blocked.state.lock();
+        if state.bytes + bytes > MAX_BYTES {
+            let text = "this store's blocked clients wait for too many keys; try again, or use another store";
+            return Err(Error::new(Reason::Overloaded, text).outcome(Outcome::NotApplied));
+        }
+        (state.last_id, state.bytes) = (state.last_id + 1, state.bytes + bytes);
+        waiter.id = state.last_id;
+        let session =
+            state.sessions.entry(waiter.namespace.clone()).or_insert_with_key(|namespace| {
+                api.regions.context().tasks.spawn(api.clone().keep_registered(namespace.clone()));
+                Session::default()
+            });
+        session.waiters.insert(waiter.id);
+        state.waiters.insert(waiter.id, Entry { client, waiter, wake: None });
+        Ok(Registration { api, id: state.last_id, bytes })
+    }
+
+    /// Asks for a turn, having seen these versions of the keys.
+    fn wait(&self, keys: Vec<raft::blocked::Key>) -> oneshot::Receiver<Wake> {
+        let (wake, woken) = oneshot::channel();
+        let state = &mut *self.api.jobs.blocked.state.lock();
+        if let Some(entry) = state.waiters.get_mut(&self.id)
+            && let Some(session) = state.sessions.get_mut(&entry.waiter.namespace)
+        {
+            entry.wake = Some(wake);
+            entry.waiter.blocked.get_or_insert_default().keys = keys;
+            session.send(self.id);
+        }
+        woken
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        let state = &mut *self.api.jobs.blocked.state.lock();
+        state.bytes -= self.bytes;
+        if let Some(entry) = state.waiters.remove(&self.id)
+            && let Some(session) = state.sessions.get_mut(&entry.waiter.namespace)
+        {
+            session.waiters.remove(&self.id);
+            session.send(self.id);
+        }
+    }
+}
+
+impl State {
+    fn take_unsent(&mut self, sync: &mut SyncWaiters) {
+        let Some(session) = self.sessions.get_mut(&sync.namespace) else { return };
+        let mut bytes = 0;
+        while bytes < SYNC_BYTES
+            && let Some(id) = session.unsent.pop_first()
+        {
+            match self.waiters.get(&id) {
+                Some(Entry { waiter, wake: Some(_), .. }) => {
+                    bytes += waiter.encoded_len();
+                    sync.added.push(waiter.clone());
+                }
+                Some(_) => {}
+                None => sync.removed.push(id),
+            }
+        }
+    }
+}
+
+impl Api {
+    /// Waits until the command that `first` left blocked has a reply. Returns `None` if `stop` is cancelled first.
+    pub(crate) async fn wait_and_repeat(
+        self: Arc<Self>,
+        client: Client,
+        first: Done,
+        stop: CancellationToken,
+    ) -> Option<Result<Reply, Error>> {
+        let given_up = async {
+            stop.cancelled().await;
+            sleep(STOP_GRACE).await;
+        };
+        tokio::select! {
+            biased;
+            reply = self.repeat_in_turns(client, first, &stop) => reply.transpose(),
+            () = given_up => None,
+        }
+    }
+
+    async fn repeat_in_turns(
+        self: &Arc<Self>,
+        mut client: Client,
+        mut first: Done,
+        stop: &CancellationToken,
+    ) -> Result<Option<Reply>, Error> {
+        let Some(blocked) = first.blocked.take() else {
+            return Ok(Some(first.into_reply()));
+        };
+        // A copy, because slices would keep a whole message in memory.
+        let mut blocked =
+            raft::Blocked::decode(&{ blocked }.encode_to_vec()[..]).unwrap_or_default();
+        let timeout = blocked.timeout_us.map(Duration::from_micros);
+        let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let repeat = Job::parse(vec![blocked.repeat.take().unwrap_or_default().arguments])?;
+        let mut keys = blocked.keys.clone();
+        let is_reader = !repeat.commands.iter().any(|(command, _)| command.writes);
+        let (name, key) = (client.namespace.clone(), repeat.first_key().unwrap_or_default());
+        let (client_id, mut at) = (client.id, self.router.address_of(&name, &key));
+        let register = |at: &str| {
+            let waiter = raft::Waiter {
+                id: 0,
+                namespace: at.to_owned(),
+                blocked: Some(blocked.clone()),
+                is_reader,
+            };
+            Registration::new(self, client_id, waiter)
+        };
+        let mut registration = register(&at)?;
+        let mut repeat = Job { may_block: true, waiter: registration.id, ..repeat };
+        let mut may_outlast_type = repeat.commands.iter().all(|(it, _)| it.name != "xreadgroup");
+        loop {
+            // A split has moved the keys. The waiter keeps its place, which is its time of arrival.
+            if at != self.router.address_of(&name, &key) {
+                at = self.router.address_of(&name, &key);
+                registration = register(&at)?;
+                repeat.waiter = registration.id;
+            }
+            let timed_out = async {
+                match until {
+                    Some(until) => sleep_until(until).await,
+                    None => pending().await,
+                }
+            };
+            let wake = tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(None),
+                () = timed_out => Wake::Unblocked { is_error: false },
+                wake = registration.wait(keys.clone()) => wake.unwrap_or(Wake::Turn),
+                error = self.until_denied(&client) => return Err(error),
+            };
+            match wake {
+                Wake::Turn => {}
+                Wake::Unblocked { is_error: false } => return Ok(Some(first.into_reply())),
+                Wake::Unblocked { is_error: true } => {
+                    let text = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
+                    return Ok(Some(Reply::Error(text.to_owned())));
+                }
+            }
+            client.context.deadline = Some(self.default_deadline());
+            match Box::pin(self.run_job(&client, repeat.clone())).await {
+                Ok(Done { blocked: Some(blocked), .. }) => {
+                    keys.iter_mut()
+                        .zip(blocked.keys)
+                        .for_each(|(key, now)| key.version = now.version);
+                }
+                Ok(done) => match done.into_reply() {
+                    // The key may have changed its type since the turn was given. If not, the next turn comes at once.
+                    Reply::Error(text) if text.starts_with("WRONGTYPE") && may_outlast_type => {
+                        may_outlast_type = false;
+                    }
+                    reply => return Ok(Some(reply)),
+                },
+                Err(error) if error.is_unknown() || self.namespaces.is_store_leaving() => {
+                    return Err(error);
+                }
+                Err(error) if error.is_transient() || error.reason == Reason::DeadlineExceeded => {
+                    sleep(RETRY_INTERVAL).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Resolves once the client's token no longer lets it use the namespace.
+    async fn until_denied(&self, client: &Client) -> Error {
+        // Auth needs TLS.
+        while self.access.has_tls() {
+            sleep(RECHECK_INTERVAL).await;
+            let call = Operation::UseNamespace.on(&client.namespace);
+            if let Err(error) = self.access.authorize(&client.context, &call)
+                && error.is_denial()
+            {
+                return error;
+            }
+        }
+        pending().await
+    }
+
+    /// The number of this store's clients that are blocked.
+    pub(crate) fn blocked_clients(&self) -> usize {
+        self.jobs.blocked.state.lock().waiters.len()
+    }
+
+    /// Ends a client's wait, with an error or as after a timeout. Returns whether it did, which needs the grant to write
+    /// the keys that the client waits for.
+    pub(crate) fn unblock(
+        &self,
+        context: &RequestContext,
+        client: i64,
+        is_error: bool,
+    ) -> Result<bool, Error> {
+        let caller = self.access.authorize(context, &Operation::Connect.into())?;
+        let is_allowed = |raft::Waiter { namespace, blocked, .. }: &raft::Waiter| {
+            let mut keys = blocked.iter().flat_map(|blocked| &blocked.keys);
+            keys.all(|seen| caller.may(&Operation::Put.on(namespace).prefix(&seen.key)))
+        };
+        let state = &mut *self.jobs.blocked.state.lock();
+        let entry = state.waiters.values_mut().find(|entry| entry.client == client);
+        let wake = entry.filter(|it| is_allowed(&it.waiter)).and_then(|entry| entry.wake.take());
+        Ok(wake.is_some_and(|wake| wake.send(Wake::Unblocked { is_error }).is_ok()))
+    }
+
+    /// Runs while this store has waiters in the namespace.
+    async fn keep_registered(self: Arc<Self>, namespace: String) {
+        let mut is_resumed = false;
+        loop {
+            let changed = {
+                let sessions = &mut self.jobs.blocked.state.lock().sessions;
+                let Some(session) =
+                    sessions.get_mut(&namespace).filter(|it| !it.waiters.is_empty())
+                else {
+                    sessions.remove(&namespace);
+                    return;
+                };
+                session.unsent = session.waiters.clone();
+                session.changed.clone()
+            };
+            // Until the cluster is upgraded, no key can be a collection.
+            is_resumed = !self.leader_runs_jobs()
+                || self.run_session(&namespace, &changed, is_resumed).await.is_err();
+            if is_resumed {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Returns once there have been no waiters for a while, or fails when the leader may have lost them.
+    async fn run_session(
+        self: &Arc<Self>,
+        namespace: &str,
+        changed: &Notify,
+        is_resumed: bool,
+    ) -> Result<(), Error> {
+        let clients = &self.jobs.blocked;
+        let session = tasks::random().random();
+        let poll = SyncWaiters { session, namespace: namespace.to_owned(), ..Default::default() };
+        let mut sync = SyncWaiters { is_first: true, is_resumed, ..poll.clone() };
+        loop {
+            clients.state.lock().take_unsent(&mut sync);
+            let is_poll = !sync.is_first && sync.added.is_empty() && sync.removed.is_empty();
+            let next = SyncWaiters { received: sync.received, ..poll.clone() };
+            let request = peer_request::Body::SyncWaiters(std::mem::replace(&mut sync, next));
+            // A poll changes nothing, and the leader repeats a turn until it is confirmed.
+            let answer = tokio::select! {
+                biased;
+                answer = self.ask_leader(namespace, request, 3 * POLL_TIME) => answer?,
+                () = changed.notified(), if is_poll => continue,
+            };
+            let peer_response::Body::Turns(turns) = answer else {
+                return Err(super::unexpected());
+            };
+            sync.received = turns.through;
+            let state = &mut *clients.state.lock();
+            for id in turns.waiters {
+                if let Some(wake) = state.waiters.get_mut(&id).and_then(|it| it.wake.take()) {
+                    let _ = wake.send(Wake::Turn); // it may just have timed out
+                }
+            }
+            let is_idle =
+                |session: &Session| session.waiters.is_empty() && session.unsent.is_empty();
+            if is_poll && state.sessions.get(namespace).is_none_or(is_idle) {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Evaluates the jobs of a batch in order, each after a savepoint and with its own caller's grants.
+
+use super::executor::{Work, failed, moved};
+use super::job::{self, Setting, too_late};
+use super::limits::{JOB_TIME, MAX_JOB_BYTES, is_full, placement_for};
+use super::storage::{JobBudget, to_abort};
+use super::{Done, Host, Reservation};
+use rdb_server::api::{Snapshot};
+use bytes::Bytes;
+use prost::Message;
+use rdb_proto::raft::JobResult;
+use rdb_proto::raft::job::Placement;
+use rdb_proto::raft::job_outcome::Outcome as Answer;
+use rdb_redis::changes::Changes;
+use rdb_redis::reply::{Abort, Reply};
+use rdb_redis::storage::{Budget, MAX_BYTES};
+use rdb_runtime::error::{Error, Kind as ErrorKind};
+use rdb_types::Reason;
+use rdb_types::collection::{Header, Kind};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The metadata key of the error that stops a script whose reply is too large to travel.
+const OVERSIZED: &str = "oversized";
+
+/// The outcome of evaluating a job.
+pub(super) enum Verdict {
+    /// The result holds if the batch's reads do.
+    Tentative(JobResult),
+    Final(Answer),
+    /// The job runs alone, and failed.
+    Failed(Error),
+}
+
+/// One pass over the jobs of a batch. It blocks on disk I/O and on scripts.
+pub(super) struct Evaluation {
+    pub(super) host: Host,
+    pub(super) snapshot: Snapshot,
+    pub(super) reservation: Arc<Reservation>,
+    pub(super) changes: Changes,
+    pub(super) is_alone: bool,
+    /// The conflict may have been another attempt of one of the jobs.
+    pub(super) has_conflicted: bool,
+}
+
+impl Evaluation {
+    /// Returns a verdict for the first job, and for as many more as fit.
+    pub(super) fn run(mut self, works: &[Arc<Work>]) -> (Vec<Verdict>, Changes) {
+        let (started, mut verdicts, mut result_bytes) = (Instant::now(), Vec::new(), 0);
+        for work in works {
+            let verdict = self.verdict(work).unwrap_or_else(|error| match self.is_alone {
+                _ if error.is_unknown()
+                    || matches!(
+                        error.kind,
+                        Some(ErrorKind::OutOfRange | ErrorKind::CrossGroup)
+                    ) =>
+                {
+                    Verdict::Final(failed(&error))
+                }
+                // Its store then starts with the reservation that a large script needs.
+                _ if error.metadata.contains_key(OVERSIZED) => {
+                    Verdict::Final(moved(Placement::Local, MAX_BYTES))
+                }
+                // A job that runs by itself waits for a switch that has begun.
+                _ if error.reason == Reason::WrongMode => {
+                    Verdict::Final(moved(Placement::Local, 0))
+                }
+                true => Verdict::Failed(error),
+                false if error.is_denial() => Verdict::Final(moved(Placement::Local, 0)),
+                false => Verdict::Final(moved(Placement::Alone, 0)),
+            });
+            if let Verdict::Tentative(result) | Verdict::Final(Answer::Result(result)) = &verdict {
+                result_bytes += result.encoded_len();
+            }
+            verdicts.push(verdict);
+            let keys = self.changes.reads.len() + self.changes.writes.len();
+            if is_full(self.changes.written_bytes() + result_bytes, keys, started.elapsed()) {
+                break;
+            }
+        }
+        (verdicts, self.changes)
+    }
+
+    fn verdict(&mut self, work: &Work) -> Result<Verdict, Error> {
+        if (work.is_resent || self.has_conflicted)
+            && self.snapshot.is_strong()
+            && let Some(result) = job::recorded(&self.snapshot, &work.id)?
+        {
+            return Ok(Verdict::Final(Answer::Result(result)));
+        }
+        let mut by_digest = work.job.commands.iter().filter(|it| it.0.name.starts_with("evalsha"));
+        if by_digest.any(|(_, args)| self.host.api.jobs.scripts.find(&args[1]).is_none()) {
+            return Ok(Verdict::Final(Answer::NeedsScripts(true)));
+        }
+        self.snapshot.set_caller(work.caller.clone());
+        let written_before = self.changes.written_bytes();
+        let (mut done, is_behind_others) = match self.wait_behind_others(work) {
+            Some(done) => (done, true),
+            None => (self.evaluate(work)?, false),
+        };
+        self.host.api.set_arrival(&mut done);
+        let written = self.changes.written_bytes().saturating_sub(written_before);
+        let mut result_bytes: usize = done.replies.iter().flatten().map(Reply::size).sum();
+        // Encoding copies the replies, which the reservation does not cover if they are too large to travel.
+        if result_bytes <= MAX_JOB_BYTES {
+            let result = done.into_wire();
+            result_bytes = result.encoded_len();
+            if placement_for(result_bytes, written) <= work.placement {
+                return Ok(Verdict::Tentative(result));
+            }
+        }
+        if !is_behind_others {
+            self.changes.roll_back();
+        }
+        Ok(Verdict::Final(moved(placement_for(result_bytes, written), result_bytes)))
+    }
+
+    fn evaluate(&mut self, work: &Work) -> Result<Done, Error> {
+        let until = (!self.is_alone).then(|| Instant::now() + JOB_TIME);
+        let setting = Setting {
+            server: &self.host,
+            snapshot: &self.snapshot,
+            budget: &TimeBudget {
+                memory: JobBudget(&self.reservation, self.snapshot.as_ref()),
+                until,
+            },
+            deadline: work.deadline,
+        };
+        work.job.evaluate(setting, &mut self.changes).inspect_err(|_| self.changes.roll_back())
+    }
+
+    /// Blocks a new pop although its keys have elements, if earlier waiters are about to take all of them.
+    fn wait_behind_others(&mut self, work: &Work) -> Option<Done> {
+        if !work.job.may_block || work.job.waiter != 0 {
+            return None;
+        }
+        let mut emptied = Changes::default();
+        for key in work.job.keys() {
+            let waiters = self.host.api.waiting_pops(&work.namespace, &key);
+            if waiters > 0 && self.elements(&key)? <= waiters {
+                emptied.writes.insert(key, None);
+            } else if self.changes.writes.contains_key(&key) {
+                return None;
+            }
+        }
+        if emptied.writes.is_empty() {
+            return None;
+        }
+        let changes = std::mem::replace(&mut self.changes, emptied);
+        let done = self.evaluate(work);
+        self.changes = changes;
+        done.ok().filter(|done| done.blocked.is_some() && !done.has_written)
+    }
+
+    /// The size of a list or sorted set, which is 0 if it is missing. Returns `None` for any other type.
+    fn elements(&self, key: &Bytes) -> Option<u64> {
+        let value = match self.changes.writes.get(key) {
+            Some(value) => value.as_ref().map(|it| (it.kind, it.bytes.clone())),
+            None => self.snapshot.get(key).ok()?.map(|it| (it.kind, it.value)),
+        };
+        match value {
+            Some((Kind::List | Kind::SortedSet, header)) => Some(Header::decode(header)?.count),
+            Some(_) => None,
+            None => Some(0),
+        }
+    }
+}
+
+/// Stops a command that is slow for a batch when it next accounts for memory, and a script whose reply cannot travel.
+struct TimeBudget<'a> {
+    memory: JobBudget<'a>,
+    until: Option<Instant>,
+}
+
+impl Budget for TimeBudget<'_> {
+    fn reserved_bytes(&self) -> usize {
+        self.memory.reserved_bytes()
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<(), Abort> {
+        match self.until.is_some_and(|until| Instant::now() >= until) {
+            true => Err(to_abort(too_late())),
+            false => self.memory.reserve(bytes),
+        }
+    }
+
+    fn demand(&self, bytes: usize) -> Abort {
+        self.memory.demand(bytes)
+    }
+
+    fn check_reply(&self, bytes: usize) -> Result<(), Abort> {
+        if bytes <= MAX_JOB_BYTES {
+            return Ok(());
+        }
+        let error = Error::new(Reason::Refused, "the reply is too large to travel between stores");
+        Err(to_abort(error.with(OVERSIZED, true)))
+    }
+}

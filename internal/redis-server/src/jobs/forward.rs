@@ -1,0 +1,285 @@
+//! Sends a job to the leader, and again until its outcome is known. In an eventual namespace, the replica that serves
+//! this store's clients stands in for the leader.
+//!
+//! Admission, the rate quota, metrics and the audit log stay on this store. The leader sends back a job that it would
+//! deny, so that the denial happens here.
+//!
+//! Invariant: every attempt has the same id, and a job is reported as not applied only if no attempt can have been.
+
+use super::limits::{MAX_JOB_BYTES, SHARED_BYTES};
+use super::{Client, Done, Job};
+use rdb_server::api::{Api};
+use rdb_server::telemetry::metrics::{Timed};
+use bytes::Bytes;
+use prost::Message;
+use rdb_diagnostics::timeline::{self, Phase};
+use rdb_proto::WIRE_MINOR_COLLECTIONS;
+use rdb_proto::raft::job::{Placement, Watched};
+use rdb_proto::raft::job_outcome::Outcome as Answer;
+use rdb_proto::raft::{self, Arguments};
+use rdb_redis::command::{Command, Handler};
+use rdb_request::access::Authorize;
+use rdb_request::locate::{Locate, is_out_of_range};
+use rdb_request::operation::Operation;
+use rdb_request::retry::Backoff;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Atomics, Reason};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long after a job's deadline the leader's own answer is still awaited.
+pub(super) const ANSWER_GRACE: Duration = Duration::from_millis(500);
+
+/// A job as the leader gets it.
+pub(super) struct LeaderForm {
+    /// Each script is called by its digest.
+    job: raft::Job,
+    /// The source of each script, by the position of its command.
+    sources: Vec<(usize, Bytes)>,
+    /// Decides the shard.
+    key: Bytes,
+}
+
+/// Whether the command gives the same reply on any store.
+fn is_portable(command: &Command) -> bool {
+    match command.handler {
+        // A command travels by its name.
+        Handler::Data(_) | Handler::Whole(_) => {
+            rdb_redis::table::named(command.name.as_bytes()).is_some()
+        }
+        _ => matches!(command.name, "echo" | "ping" | "time" | "unwatch"),
+    }
+}
+
+/// Whether the command can be no more than puts and deletes in an eventual namespace that rejects atomics.
+fn is_blind(command: &Command) -> bool {
+    !command.writes
+        || matches!(
+            command.name,
+            "set" | "setex" | "psetex" | "mset" | "del" | "unlink" | "flushdb"
+        )
+}
+
+impl LeaderForm {
+    /// Returns `None` if a script is unknown or invalid. Running the job locally then gives the error.
+    fn of(client: &Client, job: &Job) -> Option<LeaderForm> {
+        let (mut commands, mut sources) = (Vec::new(), Vec::new());
+        for (at, (command, args)) in job.commands.iter().enumerate() {
+            let mut arguments = args.clone();
+            if command.name.starts_with("evalsha") {
+                sources.push((at, client.server.scripts().find(&args[1])?));
+            } else if command.is_script() {
+                arguments[0] = command.name.replace("eval", "evalsha").into();
+                arguments[1] = client.load_script(&args[1])?.into();
+                sources.push((at, args[1].clone()));
+            }
+            commands.push(Arguments { arguments });
+        }
+        let (watched, key) = (job.watched.iter(), job.first_key().unwrap_or_default());
+        let job = raft::Job {
+            commands,
+            watched: watched.map(|(key, mark)| Watched { key: key.clone(), mark: *mark }).collect(),
+            may_block: job.may_block,
+            waiter: job.waiter,
+            ..raft::Job::default()
+        };
+        Some(LeaderForm { job, sources, key })
+    }
+
+    fn attach_sources(&mut self) {
+        for (at, source) in self.sources.drain(..) {
+            let arguments = &mut self.job.commands[at].arguments;
+            let name = String::from_utf8_lossy(&arguments[0]).to_ascii_lowercase();
+            (arguments[0], arguments[1]) = (name.replace("evalsha", "eval").into(), source);
+        }
+    }
+
+    /// Moves a job that would delay the others in its message.
+    fn place(&mut self) {
+        let least = match self.job.encoded_len() {
+            bytes if bytes > MAX_JOB_BYTES => Placement::Local,
+            bytes if bytes > SHARED_BYTES || self.job.waiter != 0 => Placement::Separate,
+            _ => Placement::Shared,
+        };
+        self.job.set_placement(self.job.placement().max(least));
+    }
+}
+
+impl Api {
+    /// Returns `None` if the job runs by itself on this store.
+    pub(super) fn leader_form(&self, client: &Client, job: &Job) -> Option<LeaderForm> {
+        let commands = || job.commands.iter().map(|(command, _)| *command);
+        if !commands().any(|command| command.writes) || !commands().all(is_portable) {
+            return None;
+        }
+        let tables = self.namespaces.tables();
+        let row = tables.namespace(&client.namespace)?;
+        let is_batched = !commands().all(is_blind)
+            || row.atomics() == Atomics::Local
+            || !self.is_eventual(&client.namespace);
+        (is_batched && self.has_batches()).then(|| LeaderForm::of(client, job))?
+    }
+
+    /// Whether each namespace is in one region, and all stores support jobs and merging.
+    pub(super) fn has_batches(&self) -> bool {
+        let is_split = |cluster: &raft::ClusterRow| cluster.regions.len() > 2;
+        !self.namespaces.tables().cluster.as_ref().is_some_and(is_split) && self.leader_runs_jobs()
+    }
+
+    pub(super) fn is_eventual(&self, namespace: &str) -> bool {
+        let tables = self.namespaces.tables();
+        let row = tables.namespace(namespace);
+        row.is_some_and(|row| !self.router.is_strong(row))
+    }
+
+    pub(super) fn leader_runs_jobs(&self) -> bool {
+        let tables = self.namespaces.tables();
+        tables.cluster.is_some()
+            && tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "forward").is_ok()
+    }
+
+    pub(super) async fn forward(
+        self: &Arc<Self>,
+        client: &Client,
+        job: Job,
+        mut form: LeaderForm,
+    ) -> Result<Done, Error> {
+        form.job.id = self.new_request_id();
+        let started = Instant::now();
+        let result = match self.ask_until_known(client, &mut form).await.transpose() {
+            Some(result) => {
+                self.count_job(&client.namespace, started, &result);
+                result
+            }
+            None => {
+                let mut client = client.clone();
+                if job.waiter != 0 {
+                    client.context.deadline = None;
+                }
+                let sent_as = form.job.is_resent.then_some(form.job.id);
+                self.run_alone(&client, job, sent_as).await
+            }
+        };
+        result.map_err(|error| match form.job.is_resent {
+            // `WRONG_MODE` comes only after a search for the earlier attempt.
+            true if error.reason != Reason::WrongMode => error.outcome(Outcome::Unknown),
+            _ => error,
+        })
+    }
+
+    /// Returns `None` if the job must run on this store.
+    async fn ask_until_known(
+        self: &Arc<Self>,
+        client: &Client,
+        form: &mut LeaderForm,
+    ) -> Result<Option<Done>, Error> {
+        let Client { context, namespace, reservation, .. } = client;
+        let (caller, mut deadline) = self.admit_retrying(context, namespace).await?;
+        self.check_rate(namespace)?;
+        form.job.caller = caller.to_wire();
+        let mut backoff = Backoff::until(deadline);
+        loop {
+            let namespace = &self.router.address_of(namespace, &form.key);
+            form.place();
+            let left = deadline.saturating_duration_since(Instant::now());
+            form.job.timeout_ms = left.as_millis() as u64;
+            let grace = match form.job.placement() {
+                Placement::Local => return Ok(None),
+                Placement::Alone => ANSWER_GRACE + self.config().resp.script_timeout,
+                Placement::Shared | Placement::Separate => ANSWER_GRACE,
+            };
+            // An earlier attempt may have used some of the grace.
+            let timeout = (deadline + grace).saturating_duration_since(Instant::now());
+            let is_eventual = self.is_eventual(namespace);
+            let answer = match is_eventual {
+                // A batch here would neither find an earlier attempt nor take a turn.
+                true if form.job.is_resent || form.job.waiter != 0 => return Ok(None),
+                true => self.run_eventual_job(namespace, form.job.clone(), timeout).await,
+                false => self.send_job(namespace, form.job.clone(), timeout).await,
+            };
+            let error = match answer {
+                Ok(Answer::Result(result)) => return Done::from_wire(result).map(Some),
+                Ok(Answer::NeedsScripts(_)) if !form.sources.is_empty() => {
+                    form.attach_sources();
+                    continue;
+                }
+                Ok(Answer::Moved(moved)) if moved.placement() > form.job.placement() => {
+                    form.job.placement = moved.placement;
+                    if let Err(error) = reservation.cover(moved.result_bytes as usize) {
+                        reservation.recover(error, self.last_start(deadline)).await?;
+                    }
+                    continue;
+                }
+                Ok(Answer::NeedsScripts(_) | Answer::Moved(_)) => super::unexpected(),
+                Ok(Answer::Error(error)) => Error::from_wire(error),
+                Err(error) => error,
+            };
+            // The namespace was deleted, so it reads as empty.
+            if error.reason == Reason::NamespaceNotFound && !error.is_unknown() {
+                return Ok(None);
+            }
+            // The child knows the job's id, if an earlier attempt was applied.
+            if is_out_of_range(&error) {
+                self.router.follow_split(namespace, error, deadline).await?;
+                continue;
+            }
+            if is_eventual && error.is_unknown() {
+                return Err(error);
+            }
+            form.job.is_resent |= error.is_unknown();
+            let pause = match error.reason {
+                Reason::NotLeader
+                | Reason::NotReady
+                | Reason::NoQuorum
+                | Reason::OutcomeUnknown
+                    if !is_eventual =>
+                {
+                    timeline::reassign(Phase::Unanswered, Phase::Leader);
+                    Phase::Leader
+                }
+                Reason::ModeChanged | Reason::ModeSwitching => Phase::Switch,
+                _ => Phase::Retry,
+            };
+            if error.reason == Reason::ModeChanged && Instant::now() < self.last_start(deadline) {
+                // The read barrier brings the switch to this replica. If it fails, the next attempt shows why.
+                drop(self.leader_snapshot(namespace, true, deadline).await);
+                if self.is_eventual(namespace) == is_eventual {
+                    backoff.wait_as(pause).await;
+                }
+                continue;
+            }
+            let error = if form.job.is_resent { error.outcome(Outcome::Unknown) } else { error };
+            let may_pass = error.is_transient() || error.reason == Reason::DeadlineExceeded;
+            if form.job.waiter != 0 && form.job.is_resent && may_pass {
+                // It may have popped an element, so a blocked client asks for as long as it takes.
+                self.access.recheck(context, Operation::UseNamespace, &caller)?;
+                deadline = self.default_deadline();
+            } else if !backoff.may_retry(&error) {
+                return Err(error);
+            }
+            backoff.wait_as(pause).await;
+        }
+    }
+
+    /// Counts a job as a local one is counted: a `Get`, and a `Txn` if it writes.
+    pub(super) fn count_job(
+        &self,
+        namespace: &str,
+        started: Instant,
+        result: &Result<Done, Error>,
+    ) {
+        let timed = |kind: Operation| Timed::since(&self.metrics, kind.name(), namespace, started);
+        match result {
+            Ok(done) => {
+                timed(Operation::Get).done(None);
+                if done.has_written {
+                    timed(Operation::Txn).done(None);
+                    // It has been applied, so an exceeded rate affects only the next job.
+                    let _ = self.check_rate(namespace);
+                }
+            }
+            Err(error) => timed(Operation::Txn).done(Some(error)),
+        }
+    }
+}

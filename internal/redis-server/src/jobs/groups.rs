@@ -1,0 +1,131 @@
+//! Keeps the jobs of a sharded namespace within one key group, and runs the commands that may span several.
+
+use super::local::too_contended;
+use super::{Client, Done, Job};
+use rdb_server::api::{Api};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use rand::seq::SliceRandom;
+use rdb_diagnostics::timeline::keeping_label;
+use rdb_redis::command::Command;
+use rdb_redis::parse::Args;
+use rdb_redis::reply::Reply;
+use rdb_region::meta::shards::address;
+use rdb_region::sharding::cross_group;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
+use rdb_storage::KeyRange;
+use rdb_types::group;
+use std::sync::Arc;
+
+/// The keys of one command that are handled at a time.
+const CONCURRENT_KEYS: usize = 64;
+
+impl Job {
+    /// The key that decides the job's shard.
+    pub(super) fn first_key(&self) -> Option<Bytes> {
+        let named = || {
+            self.commands.iter().find_map(|(command, args)| command.keys_of(args).first().cloned())
+        };
+        self.watched.keys().next().cloned().or_else(named)
+    }
+
+    /// Two keys in different groups that the job names, if there are any.
+    pub(super) fn crossing(&self) -> Option<(Bytes, Bytes)> {
+        let first = self.first_key()?;
+        let differs = |key: &&Bytes| group::of(key) != group::of(&first);
+        let named = || {
+            self.commands
+                .iter()
+                .find_map(|(command, args)| command.keys_of(args).iter().find(differs).cloned())
+        };
+        let other = self.watched.keys().find(differs).cloned().or_else(named)?;
+        Some((first, other))
+    }
+
+    /// The job's only command, if it is one of these, and not in a transaction.
+    pub(super) fn only(&self, names: &[&str]) -> Option<&(&'static Command, Args)> {
+        let [only] = &self.commands[..] else { return None };
+        (!self.is_transaction && names.contains(&only.0.name)).then_some(only)
+    }
+
+    /// The job's only command, if its reply can be combined from one for each key.
+    pub(super) fn separable(&self) -> Option<&(&'static Command, Args)> {
+        self.only(&["mget", "exists", "touch", "del", "unlink"])
+    }
+}
+
+impl Api {
+    /// Runs a job of a sharded namespace, unless it is in one group. Then the result is `None`.
+    pub(super) async fn run_across_groups(
+        self: &Arc<Self>,
+        client: &Client,
+        job: &Job,
+    ) -> Result<Option<Done>, Error> {
+        if job.only(&["randomkey"]).is_some() {
+            return self.random_key(client, job).await.map(Some);
+        }
+        let is_scan = |(command, _): &(&Command, Args)| command.name == "randomkey";
+        let crossing = job.crossing();
+        // The caller then runs the commands one by one.
+        if job.is_optional && (crossing.is_some() || job.commands.iter().any(is_scan)) {
+            return Err(too_contended());
+        }
+        let Some((one, other)) = crossing else { return Ok(None) };
+        match job.separable() {
+            Some((command, args)) => self.run_separately(client, command, args).await.map(Some),
+            None => Err(cross_group("a command, MULTI or script", &one, &other)),
+        }
+    }
+
+    async fn run_separately(
+        self: &Arc<Self>,
+        client: &Client,
+        command: &'static Command,
+        args: &Args,
+    ) -> Result<Done, Error> {
+        let job_of = |key: &Bytes| Job::of(vec![(command, vec![args[0].clone(), key.clone()])]);
+        let runs =
+            Vec::from_iter(args[1..].iter().map(|key| self.run_in_shard(client, job_of(key))));
+        let (mut runs, mut all) = (stream::iter(runs).buffered(CONCURRENT_KEYS), Done::default());
+        let (mut count, mut values, mut bytes) = (0, Vec::new(), 0);
+        while let Some(done) = keeping_label(runs.next()).await {
+            let done =
+                done.map_err(
+                    |error| if command.writes { error.outcome(Outcome::Unknown) } else { error },
+                )?;
+            all.has_written |= done.has_written;
+            let reply = done.into_reply();
+            bytes += reply.size();
+            client.reservation.cover(bytes)?;
+            match reply {
+                Reply::Integer(more) => count += more,
+                Reply::Array(more) => values.extend(more),
+                error => return Ok(Done { replies: Some(vec![error]), ..all }),
+            }
+        }
+        let reply = if values.is_empty() { Reply::Integer(count) } else { Reply::Array(values) };
+        Ok(Done { replies: Some(vec![reply]), ..all })
+    }
+
+    /// Takes a key of the first shard that has one, in a random order.
+    async fn random_key(self: &Arc<Self>, client: &Client, job: &Job) -> Result<Done, Error> {
+        let root = self.namespaces.find(&client.namespace, self.deadline_of(client)).await?;
+        let mut shards = self.router.shards_in(&root, &KeyRange::all());
+        shards.shuffle(&mut tasks::random());
+        let mut done = Done::default();
+        for shard in shards {
+            done = self
+                .run_alone(
+                    &Client { namespace: address(&shard), ..client.clone() },
+                    job.clone(),
+                    None,
+                )
+                .await?;
+            if !matches!(done.replies.as_deref(), Some([Reply::Nil])) {
+                break;
+            }
+        }
+        Ok(done)
+    }
+}

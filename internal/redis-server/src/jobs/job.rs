@@ -1,0 +1,230 @@
+//! A job, its evaluation on a snapshot, and its result.
+
+use super::storage::from_abort;
+use rdb_server::api::{Snapshot};
+use rdb_server::region::{KeyMark};
+use bytes::Bytes;
+use prost::Message as _;
+use rdb_proto::raft::{self, JobResult, job_result::Published};
+use rdb_redis::changes::{Changes, Message, Needs};
+use rdb_redis::command::Command;
+use rdb_redis::db::{Db, Wait};
+use rdb_redis::packed;
+use rdb_redis::parse::Args;
+use rdb_redis::reply::Reply;
+use rdb_redis::storage::{Budget, Server};
+use rdb_request::write::Write;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks::in_place;
+use rdb_types::Reason;
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
+
+/// Differs from every version. It stands for that of a write that is not committed yet.
+const UNCOMMITTED: u64 = u64::MAX;
+/// Longer replies from another store are not decoded on a worker.
+const INLINE_PACKED_BYTES: usize = 256 << 10;
+
+pub(crate) type Watched = BTreeMap<Bytes, Option<KeyMark>>;
+
+#[derive(Clone, Default)]
+pub(crate) struct Job {
+    pub(crate) commands: Vec<(&'static Command, Args)>,
+    pub(crate) watched: Watched,
+    /// Whether a conflict or a lack of memory may be an error, because the caller can run the commands one by one.
+    pub(crate) is_optional: bool,
+    /// Whether it is a `MULTI`.
+    pub(crate) is_transaction: bool,
+    /// Whether the caller waits if its only command blocks.
+    pub(crate) may_block: bool,
+    /// The blocked client whose turn this is, or 0.
+    pub(crate) waiter: u64,
+    /// In an eventual namespace, the request id of its commit. That commit compares nothing, because a failed compare
+    /// would use up the id.
+    pub(crate) request_id: Option<Bytes>,
+}
+
+/// The result of a job.
+#[derive(Default)]
+pub(crate) struct Done {
+    /// `None` if a watched key has changed.
+    pub(crate) replies: Option<Vec<Reply>>,
+    /// The messages that the client's store must send.
+    pub(super) published: Vec<Message>,
+    /// Set if the caller must wait. The reply is then that of a timeout.
+    pub(crate) blocked: Option<raft::Blocked>,
+    pub(super) has_written: bool,
+    /// The highest level that its commands asked for.
+    pub(crate) needs: Needs,
+    /// Whether it has used keys outside the group of its first. That is known only for a script or a command without keys.
+    pub(super) crosses_groups: bool,
+}
+
+/// The surroundings of one evaluation.
+#[derive(Clone, Copy)]
+pub(super) struct Setting<'a> {
+    pub(super) server: &'a dyn Server,
+    pub(super) snapshot: &'a Snapshot,
+    pub(super) budget: &'a dyn Budget,
+    pub(super) deadline: Instant,
+}
+
+/// Whether the command can wait for data.
+pub(crate) fn is_blocking(command: &Command) -> bool {
+    matches!(command.name, "blpop" | "brpop" | "blmove" | "brpoplpush" | "blmpop")
+        || matches!(command.name, "bzpopmin" | "bzpopmax" | "bzmpop" | "xread" | "xreadgroup")
+}
+
+pub(super) fn too_late() -> Error {
+    let text = "the transaction ran past the request timeout; nothing was applied";
+    Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::NotApplied)
+}
+
+impl Job {
+    pub(crate) fn of(commands: Vec<(&'static Command, Args)>) -> Job {
+        Job { commands, ..Job::default() }
+    }
+
+    /// The keys that the arguments name. A script may use others too.
+    pub(super) fn keys(&self) -> BTreeSet<Bytes> {
+        let named = self.commands.iter().map(|(command, args)| command.keys_of(args));
+        named.flat_map(|keys| keys.into_owned()).collect()
+    }
+
+    /// Runs the job after those that made `changes`. After an error, the caller must roll them back.
+    pub(super) fn evaluate(&self, setting: Setting, changes: &mut Changes) -> Result<Done, Error> {
+        let may_stray =
+            |(command, _): &(&Command, Args)| command.is_script() || command.keys[0] == 0;
+        if !self.commands.iter().any(may_stray) || self.only(&["randomkey"]).is_some() {
+            return self.run(setting, changes);
+        }
+        let (done, has_strayed) =
+            setting.snapshot.within_group(self.first_key(), || self.run(setting, changes));
+        done.map(|done| Done { crosses_groups: has_strayed && !self.is_optional, ..done })
+    }
+
+    fn run(&self, setting: Setting, changes: &mut Changes) -> Result<Done, Error> {
+        let Setting { server, snapshot, budget, deadline } = setting;
+        let is_overwritten = self.watched.keys().any(|key| changes.writes.contains_key(key));
+        let channels = snapshot.channels();
+        let mut db = Db::new(server, snapshot, budget, changes);
+        db.channels = Some(&channels);
+        for (key, mark) in &self.watched {
+            db.read(key).map_err(from_abort)?;
+            if is_overwritten
+                || !snapshot.offers(Needs::Atomics)
+                || snapshot.has_changed(key, *mark)?
+            {
+                return Ok(Done::default());
+            }
+        }
+        let replies = self.commands.iter().map(|(command, args)| {
+            if Instant::now() >= deadline {
+                return Err(too_late());
+            }
+            let reply = command.run(&mut db, args).map_err(from_abort)?;
+            db.hold(reply.size()).map(|()| reply).map_err(from_abort)
+        });
+        let replies = Some(replies.collect::<Result<_, _>>()?);
+        let wait = db.wait.take().filter(|_| self.may_block);
+        // A missing grant must show now, and not when the first element arrives.
+        if wait.is_some() && self.commands.iter().any(|(command, _)| command.writes) {
+            self.keys().into_iter().try_for_each(|key| snapshot.check_write(Write::Delete(key)))?;
+        }
+        // Otherwise the waiters of a consumer group would wake each other forever.
+        if wait.is_some() && self.waiter != 0 {
+            changes.roll_back();
+        }
+        Ok(Done {
+            replies,
+            blocked: wait.map(|wait| blocked(wait, snapshot, changes)).transpose()?,
+            has_written: changes.has_new_writes(),
+            needs: changes.needs,
+            crosses_groups: false,
+            published: std::mem::take(&mut changes.published),
+        })
+    }
+}
+
+/// The caller sets the arrival.
+fn blocked(wait: Wait, snapshot: &Snapshot, changes: &Changes) -> Result<raft::Blocked, Error> {
+    snapshot.require(Needs::Strong)?;
+    let seen = |key: Bytes| {
+        let version = match changes.writes.contains_key(&key) {
+            true => UNCOMMITTED,
+            false => snapshot.get(&key)?.map_or(0, |record| record.timestamp.0),
+        };
+        Ok(raft::blocked::Key { key, version })
+    };
+    Ok(raft::Blocked {
+        keys: wait.keys.into_iter().map(seen).collect::<Result<_, Error>>()?,
+        r#type: wait.kind as i32,
+        timeout_us: wait.timeout.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX)),
+        repeat: Some(raft::Arguments { arguments: wait.repeat }),
+        arrival: 0,
+    })
+}
+
+impl Done {
+    /// The reply of a job with one command.
+    pub(crate) fn into_reply(self) -> Reply {
+        self.replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil)
+    }
+
+    pub(super) fn into_wire(self) -> JobResult {
+        let published = self.published.into_iter();
+        let pack =
+            |all: Vec<Reply>| in_place(Reply::are_large(&all), || packed::pack(&Reply::Array(all)));
+        JobResult {
+            replies: self.replies.map(pack).unwrap_or_default(),
+            has_written: self.has_written,
+            needs: self.needs as u32,
+            crosses_groups: self.crosses_groups,
+            published: published
+                .map(|Message { is_shard, channel, payload }| Published {
+                    is_shard,
+                    channel,
+                    payload,
+                })
+                .collect(),
+            blocked: self.blocked,
+        }
+    }
+
+    pub(super) fn from_wire(result: JobResult) -> Result<Done, Error> {
+        let is_large = result.replies.len() > INLINE_PACKED_BYTES;
+        let replies = match in_place(is_large, || packed::unpack(result.replies.clone())) {
+            Some(Reply::Array(replies)) => Some(replies),
+            None if result.replies.is_empty() => None,
+            _ => return Err(super::unexpected()),
+        };
+        let published = result.published.into_iter();
+        Ok(Done {
+            replies,
+            has_written: result.has_written,
+            needs: Needs::from_number(result.needs),
+            crosses_groups: result.crosses_groups,
+            published: published
+                .map(|Published { is_shard, channel, payload }| Message {
+                    is_shard,
+                    channel,
+                    payload,
+                })
+                .collect(),
+            blocked: result.blocked,
+        })
+    }
+}
+
+/// The result of a job that has been applied, or `None` if it has not.
+pub(super) fn recorded(snapshot: &Snapshot, id: &Bytes) -> Result<Option<JobResult>, Error> {
+    let lost = || {
+        let text = "the command was applied, but its reply was lost in a leader change";
+        Error::new(Reason::RequestIdExpired, text).outcome(Outcome::Unknown)
+    };
+    let decode = |result: Bytes| match result.is_empty() {
+        true => Err(lost()),
+        false => JobResult::decode(result).map_err(|_| lost()),
+    };
+    snapshot.job_result(id)?.map(decode).transpose()
+}

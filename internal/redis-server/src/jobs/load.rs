@@ -1,0 +1,185 @@
+//! Loads elements into a collection, as a job whose command is in no table.
+//!
+//! Invariant: the job's id is a digest of the whole request, so a retry is applied at most once. In an eventual
+//! namespace, that holds on the stores that have received the first attempt.
+
+use super::{Client, Done, Job};
+use rdb_server::api::{Api, ApiError, ApiResult};
+use bytes::Bytes;
+use prost::Message;
+use rdb_diagnostics::timeline::Timing;
+use rdb_proto::collections::element::{self, Kind as Contents};
+use rdb_proto::collections::{self, LoadRequest};
+use rdb_redis::command::{Command, Handler};
+use rdb_redis::db::Db;
+use rdb_redis::elements::{self, Batch, Element, StreamId};
+use rdb_redis::reply::{self, Abort, Reply};
+use rdb_request::access::Principal;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::Operation;
+use rdb_runtime::error::{Error, Kind as ErrorKind, Outcome};
+use rdb_types::collection::Kind;
+use rdb_types::{Expiry, Mode, Reason, request_id};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Its arguments are the key and an encoded request. Without fixed keys, it runs on a blocking thread.
+pub(super) static LOAD: Command = Command {
+    name: "load",
+    arity: 3,
+    keys: [0; 3],
+    find_keys: Some(|args| &args[1..2]),
+    writes: true,
+    handler: Handler::Data(run),
+};
+
+impl Api {
+    /// Writes elements to one key, atomically.
+    pub(crate) async fn load_collection(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        request: LoadRequest,
+    ) -> ApiResult<()> {
+        let call = Operation::Put.on(&request.namespace).prefix(&request.key);
+        let mut timer = self.timer(context, &call);
+        let result = self.load_elements(context, request).recorded(&mut timer.timeline).await;
+        timer.finish(result.as_ref().err().map(|failed| &failed.error));
+        result
+    }
+
+    async fn load_elements(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        request: LoadRequest,
+    ) -> ApiResult<()> {
+        let client = self.client_without_connection(context, &request.namespace);
+        let prepare = async {
+            let call = Operation::Put.on(&request.namespace).prefix(&request.key);
+            let (caller, deadline) = self.admit(context, &call)?;
+            self.check_new_record(&request.key, &[])?;
+            let (limit, given) = (request_id::MAX_BYTES as u64, request.request_id.len() as u64);
+            if given > limit {
+                return Err(Error::over_limit("request_id", limit, given));
+            }
+            if request.expires_at_ms < 0 {
+                return Err(Error::invalid("expires_at_ms", "expires_at_ms is negative"));
+            }
+            let kind = kind_of(&request).map_err(|text| Error::invalid("type", text))?;
+            self.create_if_missing(context, &caller, &client.namespace, kind, deadline).await
+        };
+        prepare.await.map_err(|error| ApiError::new(error.outcome(Outcome::NotApplied), false))?;
+
+        let encoded = Bytes::from(request.encode_to_vec());
+        let id = (!request.request_id.is_empty()).then(|| {
+            Bytes::copy_from_slice(ring::digest::digest(&ring::digest::SHA256, &encoded).as_ref())
+        });
+        let job = Job::of(vec![(&LOAD, vec![LOAD.name.into(), request.key, encoded])]);
+        let job = Job { request_id: id.clone(), ..job };
+        let loaded = self.run_alone(&client, job, id.clone()).await;
+        let loaded = loaded.and_then(|done| match done.into_reply() {
+            Reply::Error(_) => {
+                let text = format!("the key holds another type than {}", request.r#type);
+                Err(Error::invalid("key", text).kind(ErrorKind::WrongType))
+            }
+            _ => Ok(()),
+        });
+        loaded.map_err(|error| match error.is_unknown() {
+            true => ApiError::new(error, id.is_some()),
+            false => ApiError::new(error.outcome(Outcome::NotApplied), id.is_some()),
+        })
+    }
+
+    /// Succeeds if `error` only shows that an earlier attempt of the load with this id was applied.
+    pub(super) async fn find_earlier_load(
+        self: &Arc<Self>,
+        client: &Client,
+        id: &Bytes,
+        error: Error,
+    ) -> Result<Done, Error> {
+        let is_applied = match error.reason {
+            // A local job records no reply, so this is how an earlier attempt shows.
+            Reason::RequestIdExpired => {
+                let snapshot = self.snapshot(&client.context, &client.namespace, false).await;
+                snapshot.and_then(|it| it.job_result(id)).is_ok_and(|result| result.is_some())
+            }
+            // In an eventual namespace, an earlier attempt has used the id for a commit with another header.
+            Reason::InvalidArgument => {
+                error.metadata.get("field").is_some_and(|it| it == "request_id")
+            }
+            _ => false,
+        };
+        if is_applied { Ok(Done::default()) } else { Err(error) }
+    }
+
+    /// Creates the namespace as a first write does. The commit of a job with an id never does.
+    async fn create_if_missing(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        name: &str,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let tables = self.namespaces.tables();
+        let call = Operation::CreateNamespace.on(name).detail("by its first write".to_owned());
+        if tables.namespace(name).is_some() || !caller.may(&call) {
+            return self.namespaces.find(name, deadline).await.map(drop);
+        }
+        let is_writable = kind.merges() || tables.mode_of_new(name) == Mode::Strong;
+        self.namespaces.find_or_create(name, |_| is_writable, deadline).await?;
+        if self.namespaces.tables().namespace(name).is_some_and(|row| row.from_default) {
+            self.access.audit.begin(context, caller.token(), &call).finish(None);
+        }
+        Ok(())
+    }
+}
+
+fn kind_of(request: &LoadRequest) -> Result<Kind, String> {
+    let kind = Kind::ALL.into_iter().find(|it| it.is_collection() && it.as_str() == request.r#type);
+    kind.ok_or_else(|| "the type must be hash, list, set, zset or stream".to_owned())
+}
+
+fn run(db: &mut Db, args: &[Bytes]) -> reply::Outcome {
+    let request = LoadRequest::decode(args[2].clone());
+    let request = request.map_err(|error| Abort::Rejected(error.to_string()))?;
+    let kind = kind_of(&request).map_err(Abort::Rejected)?;
+    let elements: Option<Vec<_>> = request.elements.into_iter().map(from_message).collect();
+    let elements = elements.ok_or_else(|| Abort::Rejected("an element is empty".to_owned()))?;
+    db.hold(elements.iter().map(Element::size).sum())?;
+    let expiry = (request.expires_at_ms > 0).then_some(Expiry::At(request.expires_at_ms));
+    let batch = Batch { kind, elements: &elements, is_replacing: request.replace, expiry };
+    elements::load(db, &args[1], batch).map(|()| Reply::ok())
+}
+
+fn from_message(message: collections::Element) -> Option<Element> {
+    let id_of = |id: Option<element::StreamId>| {
+        id.map_or_else(StreamId::default, |id| StreamId { ms: id.ms, sequence: id.sequence })
+    };
+    Some(match message.kind? {
+        Contents::Field(element::Field { name, value }) => Element::Field { name, value },
+        Contents::Item(item) => Element::Item(item),
+        Contents::Member(member) => Element::Member(member),
+        Contents::Scored(element::Scored { member, score }) => Element::Scored { member, score },
+        Contents::State(element::StreamState { last_id, max_deleted_id, entries_added }) => {
+            let (last_id, max_deleted_id) = (id_of(last_id), id_of(max_deleted_id));
+            Element::State { last_id, max_deleted_id, entries_added }
+        }
+        Contents::Entry(element::Entry { id, fields }) => {
+            let fields = fields.into_iter().map(|field| (field.name, field.value)).collect();
+            Element::Entry { id: id_of(id), fields }
+        }
+        Contents::Group(element::Group { name, last_delivered_id, entries_read }) => {
+            Element::Group { name, last_delivered_id: id_of(last_delivered_id), entries_read }
+        }
+        Contents::Consumer(element::Consumer { group, name, seen_at_ms, active_at_ms }) => {
+            Element::Consumer { group, name, seen_at_ms, active_at_ms }
+        }
+        Contents::Pending(element::Pending {
+            group,
+            id,
+            consumer,
+            delivered_at_ms,
+            deliveries,
+        }) => Element::Pending { group, id: id_of(id), consumer, delivered_at_ms, deliveries },
+    })
+}

@@ -1,0 +1,254 @@
+//! Runs a job on this store's replica: on a snapshot, then as a commit that fails if anything it read has changed.
+//!
+//! Jobs that write the same keys queue on this store, so they conflict only with other stores and with direct writes.
+//!
+//! Invariant: a job is run again only if its commit was certainly not applied.
+
+use super::job::{self, Setting};
+use super::storage::{Form, JobBudget, writes_of};
+use super::{Client, Done, Job};
+use rdb_server::api::{Api, Snapshot};
+use bytes::Bytes;
+use rand::RngExt;
+use rdb_diagnostics::timeline::{Phase, Timing};
+use rdb_proto::kv::TxnResponse;
+use rdb_proto::raft::JobRecord;
+use rdb_redis::changes::Changes;
+use rdb_redis::command::Command;
+use rdb_redis::parse::Args;
+use rdb_request::context::MAX_TIMEOUT;
+use rdb_request::read_budget::evaluate_within_budget;
+use rdb_request::write::{Write, no_op};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::tasks;
+use rdb_types::Reason;
+use std::collections::BTreeSet;
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep, timeout_at};
+
+const LOCKS: usize = 4096;
+/// The backoff after a conflict is random, up to this duration per conflict so far.
+const BACKOFF_STEP: Duration = Duration::from_millis(2);
+/// A job with more arguments than this runs on a blocking thread.
+const INLINE_ARGUMENTS: usize = 256;
+/// So does a scan of a collection with a longer pattern. Matching can take its length times that of the members.
+const INLINE_PATTERN_BYTES: usize = 16;
+/// The metadata key that marks [`too_contended`].
+const CONTENDED: &str = "contended";
+
+/// Locks by key hash. They only avoid conflicts; correctness does not depend on them.
+pub(super) struct KeyLocks(Vec<Mutex<()>>);
+
+impl Default for KeyLocks {
+    fn default() -> KeyLocks {
+        KeyLocks((0..LOCKS).map(|_| Mutex::new(())).collect())
+    }
+}
+
+impl KeyLocks {
+    async fn lock(&self, namespace: &str, job: &Job) -> Vec<MutexGuard<'_, ()>> {
+        // A write that reads nothing cannot conflict.
+        let is_blind = |name, args: &Args| {
+            matches!(name, "mset" | "setex" | "psetex") || (name == "set" && args.len() == 3)
+        };
+        let updates = job
+            .commands
+            .iter()
+            .filter(|(command, args)| command.writes && !is_blind(command.name, args));
+        let keys = updates.flat_map(|(command, args)| command.keys_of(args).into_owned());
+        // A fixed hash keeps simulations repeatable.
+        let hasher = std::hash::BuildHasherDefault::<std::hash::DefaultHasher>::default();
+        let in_order: BTreeSet<usize> =
+            keys.map(|key| hasher.hash_one((namespace, key)) as usize % LOCKS).collect();
+        let mut guards = Vec::with_capacity(in_order.len());
+        for at in in_order {
+            guards.push(self.0[at].lock().await);
+        }
+        guards
+    }
+}
+
+impl Job {
+    /// Whether it can be slow without reading much.
+    fn may_be_slow(&self) -> bool {
+        let arguments: usize = self.commands.iter().map(|(_, args)| args.len()).sum();
+        let computes = |(command, args): &(&Command, Args)| match command.name {
+            "hscan" | "sscan" | "zscan" => {
+                args.iter().skip(3).any(|it| it.len() > INLINE_PATTERN_BYTES)
+            }
+            name => name == "lcs" || command.keys[0] == 0,
+        };
+        arguments + self.watched.len() > INLINE_ARGUMENTS || self.commands.iter().any(computes)
+    }
+}
+
+pub(super) fn too_contended() -> Error {
+    let text =
+        "other clients kept changing these keys until the request timed out; nothing was applied";
+    Error::new(Reason::DeadlineExceeded, text).with(CONTENDED, true).outcome(Outcome::NotApplied)
+}
+
+/// Whether a job failed because its keys kept changing.
+pub(crate) fn is_contended(error: &Error) -> bool {
+    error.metadata.contains_key(CONTENDED)
+}
+
+pub(super) fn panicked(error: std::io::Error) -> Error {
+    Error::new(Reason::Refused, format!("the command failed: {error}"))
+}
+
+impl Api {
+    /// `sent_as` is the job's id if the leader may have applied it, or may still.
+    pub(super) async fn run_locally(
+        self: &Arc<Self>,
+        client: &Client,
+        job: &Arc<Job>,
+        sent_as: Option<Bytes>,
+    ) -> Result<Done, Error> {
+        let Client { context, namespace, reservation, .. } = client;
+        let deadline = self.deadline_of(client);
+        let _guards = timeout_at(deadline, self.jobs.locks.lock(namespace, job))
+            .during(Phase::Queue)
+            .await
+            .map_err(|_| too_contended())?;
+        let (mut has_advanced_time, mut conflicts) = (false, 0);
+        let mut rejection: Option<Error> = None;
+        loop {
+            let snapshot = self.snapshot(context, namespace, rejection.is_some()).await;
+            // The command's own error has the remedy.
+            let snapshot = snapshot.map_err(|error| {
+                rejection.clone().filter(|_| error.reason == Reason::WrongMode).unwrap_or(error)
+            })?;
+            if let Some(id) = &sent_as
+                && let Some(result) = job::recorded(&snapshot, id)?
+            {
+                return Done::from_wire(result);
+            }
+            // A strong commit has another request id, so the region would not recognize the retry.
+            if let Some(id) = &job.request_id
+                && snapshot.is_strong()
+                && snapshot.was_applied_while_eventual(id)?
+            {
+                return Ok(Done::default());
+            }
+            let (snapshot, evaluated) = self.evaluate(client, job, snapshot, deadline).await?;
+            let (mut done, mut changes) = match evaluated {
+                // The router can tell an eventual namespace from one that is about to be strong.
+                Err(error) if error.reason == Reason::WrongMode && rejection.is_none() => {
+                    rejection = Some(error);
+                    continue;
+                }
+                Err(error) if !job.is_optional => {
+                    drop(snapshot);
+                    reservation.recover(error, self.last_start(deadline)).await?;
+                    continue;
+                }
+                evaluated => evaluated?,
+            };
+            let is_strong = snapshot.is_strong();
+            if let Some(key) = changes.overdue.as_ref().filter(|_| !has_advanced_time && is_strong)
+            {
+                has_advanced_time = true;
+                // An idle region expires keys up to 100 ms late, and Redis clients expect better. Any log entry advances
+                // its time. If this fails, the key expires a little later.
+                self.write_in_epochs(context, namespace, vec![(Write::Txn(no_op(key)), 0)]).await;
+                continue;
+            }
+            let request_id = job.request_id.clone().filter(|_| !is_strong);
+            if request_id.is_some() {
+                changes.reads.clear();
+            }
+            let epoch = changes.writes.keys().next().map_or(0, |key| snapshot.epoch(key));
+            let form = Form::of(&changes, &snapshot, self.has_batches());
+            let mut writes = writes_of(changes, form);
+            let has_id = sent_as.is_some() && (is_strong || request_id.is_some());
+            let results = match (&sent_as, writes.pop_if(|_| has_id)) {
+                (Some(id), Some(write)) => {
+                    drop(snapshot);
+                    let records = vec![JobRecord { id: id.clone(), result: Bytes::new() }];
+                    let commit = (epoch, request_id.unwrap_or_else(|| self.new_request_id()));
+                    vec![self.commit_jobs(namespace, write, records, commit, deadline).await]
+                }
+                _ if writes.is_empty() => Vec::new(),
+                _ => snapshot.commit(writes).await,
+            };
+            let mut errors = results.iter().filter_map(|result| result.as_ref().err());
+            let has_switched = errors.any(|error| error.reason == Reason::ModeChanged);
+            if results.is_empty() || commit_succeeded(results)? {
+                self.set_arrival(&mut done);
+                return Ok(done);
+            }
+            // A switch is not contention, and the region has already waited for it.
+            if has_switched && Instant::now() < self.last_start(deadline) {
+                continue;
+            }
+            conflicts += 1;
+            let pause = (BACKOFF_STEP * conflicts.min(10)).mul_f64(tasks::random().random());
+            if job.is_optional || Instant::now() + pause >= self.last_start(deadline) {
+                return Err(too_contended());
+            }
+            sleep(pause).during(Phase::Retry).await;
+        }
+    }
+
+    async fn evaluate(
+        &self,
+        client: &Client,
+        job: &Arc<Job>,
+        snapshot: Snapshot,
+        deadline: Instant,
+    ) -> Result<(Snapshot, Result<(Done, Changes), Error>), Error> {
+        let (server, reservation) = (client.server.clone(), client.reservation.clone());
+        let (may_be_slow, job) = (job.may_be_slow(), job.clone());
+        let evaluate = move |snapshot: &Snapshot| {
+            let (budget, mut changes) =
+                (&JobBudget(&reservation, snapshot.as_ref()), Changes::default());
+            let setting = Setting { server: &*server, snapshot, budget, deadline };
+            job.evaluate(setting, &mut changes).map(|done| (done, changes))
+        };
+        if !may_be_slow {
+            return evaluate_within_budget(snapshot, deadline, evaluate).await;
+        }
+        let work = move || {
+            let evaluated = evaluate(&snapshot);
+            (snapshot, evaluated)
+        };
+        let _permit = timeout_at(deadline, self.jobs.threads.acquire())
+            .during(Phase::Queue)
+            .await
+            .map_err(|_| too_contended())?;
+        tasks::blocking(work).during(Phase::Execution).await.map_err(panicked)
+    }
+
+    pub(super) fn deadline_of(&self, client: &Client) -> Instant {
+        client.context.deadline.unwrap_or_else(|| self.default_deadline())
+    }
+
+    /// The last time to start another attempt. It needs time to finish, or its outcome would be unknown.
+    pub(super) fn last_start(&self, deadline: Instant) -> Instant {
+        let margin = self.config().consistency.request_timeout.min(MAX_TIMEOUT) / 10;
+        deadline.checked_sub(margin).unwrap_or(deadline)
+    }
+}
+
+/// Returns false if the job must run again.
+pub(super) fn commit_succeeded(results: Vec<Result<TxnResponse, Error>>) -> Result<bool, Error> {
+    let is_stale = |result: &Result<TxnResponse, Error>| match result {
+        Ok(response) => !response.succeeded,
+        Err(error) => {
+            !error.is_unknown() && matches!(error.reason, Reason::WrongMode | Reason::ModeChanged)
+        }
+    };
+    if results.iter().all(is_stale) {
+        return Ok(false);
+    }
+    let is_partial = results.iter().any(Result::is_ok);
+    match results.into_iter().find_map(Result::err) {
+        Some(error) if is_partial => Err(error.outcome(Outcome::Unknown)),
+        Some(error) => Err(error),
+        None => Ok(true),
+    }
+}

@@ -1,0 +1,163 @@
+//! Combines the jobs that a store sends to the leader into messages.
+//!
+//! The queues are bounded by the number of clients, because each has one job at a time.
+
+use super::limits::{MESSAGE_BYTES, MESSAGE_JOBS, prefix_within};
+use rdb_server::api::{Api};
+use parking_lot::Mutex;
+use prost::Message;
+use rdb_diagnostics::timeline::{self, Phase, Phases, Timing};
+use rdb_proto::raft::forward::Request;
+use rdb_proto::raft::job::Placement;
+use rdb_proto::raft::job_outcome::Outcome as Answer;
+use rdb_proto::raft::{self, JobOutcome, RunJobs, RunJobsReply, peer_request, peer_response};
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::{Mode, Reason};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// The most shared messages in flight for one namespace.
+const IN_FLIGHT: usize = 8;
+
+/// By namespace.
+#[derive(Default)]
+pub(super) struct Outbox(Mutex<BTreeMap<String, Queue>>);
+
+#[derive(Default)]
+struct Queue {
+    jobs: VecDeque<Unsent>,
+    /// The number of tasks that send its jobs.
+    senders: usize,
+}
+
+struct Unsent {
+    job: raft::Job,
+    since: Instant,
+    timeout: Duration,
+    answer: oneshot::Sender<Result<JobOutcome, Error>>,
+}
+
+impl Outbox {
+    /// Takes the jobs of the next message. If there are none, the sender must end.
+    fn take(&self, namespace: &str) -> Option<Vec<Unsent>> {
+        let mut queues = self.0.lock();
+        let queue = queues.get_mut(namespace)?;
+        queue.jobs.retain(|unsent| !unsent.answer.is_closed());
+        let sizes = queue.jobs.iter().map(|unsent| unsent.job.encoded_len());
+        let count = prefix_within(sizes, MESSAGE_JOBS, MESSAGE_BYTES);
+        if count > 0 {
+            return Some(queue.jobs.drain(..count).collect());
+        }
+        queue.senders -= 1;
+        if queue.senders == 0 {
+            queues.remove(namespace);
+        }
+        None
+    }
+}
+
+impl Api {
+    /// Makes one attempt.
+    pub(super) async fn send_job(
+        self: &Arc<Self>,
+        namespace: &str,
+        job: raft::Job,
+        timeout: Duration,
+    ) -> Result<Answer, Error> {
+        if job.placement() != Placement::Shared
+            || self.job_region(namespace).is_ok_and(|it| it.is_leader())
+        {
+            let mut outcomes =
+                self.send_jobs(namespace, vec![job], timeout).during(Phase::Unanswered).await?;
+            return answer_of(outcomes.pop(), Phase::Replication);
+        }
+        let (answer, answered) = oneshot::channel();
+        {
+            let mut queues = self.jobs.outbox.0.lock();
+            let queue = queues.entry(namespace.to_owned()).or_default();
+            queue.jobs.push_back(Unsent { job, since: Instant::now(), timeout, answer });
+            if queue.jobs.len() % MESSAGE_JOBS == 1 && queue.senders < IN_FLIGHT {
+                queue.senders += 1;
+                self.regions.context().tasks.spawn(self.clone().send_queued(namespace.to_owned()));
+            }
+        }
+        let answered = tokio::time::timeout(timeout, answered).during(Phase::Unanswered).await;
+        let outcome =
+            answered.ok().and_then(Result::ok).ok_or_else(rdb_request::retry::no_answer)??;
+        answer_of(Some(outcome), Phase::Replication)
+    }
+
+    /// Makes one attempt in the batches of the replica that serves an eventual namespace.
+    pub(super) async fn run_eventual_job(
+        self: &Arc<Self>,
+        namespace: &str,
+        job: raft::Job,
+        timeout: Duration,
+    ) -> Result<Answer, Error> {
+        let request = RunJobs { namespace: namespace.to_owned(), jobs: vec![job] };
+        let tables = self.namespaces.tables();
+        if let Some(row) = tables.namespace(namespace).filter(|row| !self.router.is_local(row)) {
+            let (request, deadline) = (Request::EventualJobs(request), Instant::now() + timeout);
+            let answer = Box::pin(self.router.forward(row, request, deadline)).await?;
+            return answer_of(answer.only::<RunJobsReply>().await?.outcomes.pop(), Phase::Disk);
+        }
+        // A batch runs until the latest deadline of its jobs.
+        let running =
+            self.receive_jobs(self.store_id, Mode::Eventual, request).during(Phase::Unanswered);
+        let mut reply = tokio::time::timeout(timeout, running).await.map_err(|_| {
+            let text = "the command ran past the request timeout";
+            Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::Unknown)
+        })??;
+        answer_of(reply.outcomes.pop(), Phase::Disk)
+    }
+
+    async fn send_queued(self: Arc<Self>, namespace: String) {
+        loop {
+            // Let the jobs that have already arrived join this message.
+            tokio::task::yield_now().await;
+            let Some(unsent) = self.jobs.outbox.take(&namespace) else {
+                return;
+            };
+            let timeout = unsent.iter().map(|it| it.timeout).max().unwrap_or_default();
+            let split = |Unsent { mut job, since, answer, .. }| {
+                job.timeout_ms = job.timeout_ms.saturating_sub(since.elapsed().as_millis() as u64);
+                (job, answer)
+            };
+            let (jobs, callers): (Vec<_>, Vec<_>) = unsent.into_iter().map(split).unzip();
+            let answers = match self.send_jobs(&namespace, jobs, timeout).await {
+                Ok(answers) => answers.into_iter().map(Ok).collect(),
+                Err(error) => vec![Err(error); callers.len()],
+            };
+            for (caller, answer) in callers.into_iter().zip(answers) {
+                let _ = caller.send(answer); // it may have disconnected
+            }
+        }
+    }
+
+    async fn send_jobs(
+        self: &Arc<Self>,
+        namespace: &str,
+        jobs: Vec<raft::Job>,
+        timeout: Duration,
+    ) -> Result<Vec<JobOutcome>, Error> {
+        let request =
+            peer_request::Body::RunJobs(RunJobs { namespace: namespace.to_owned(), jobs });
+        let peer_response::Body::RunJobs(reply) =
+            self.ask_leader(namespace, request, timeout).await?
+        else {
+            return Err(super::unexpected());
+        };
+        Ok(reply.outcomes)
+    }
+}
+
+/// Takes a job's answer. The part of its wait that the executor does not report belongs to `commit`.
+fn answer_of(outcome: Option<JobOutcome>, commit: Phase) -> Result<Answer, Error> {
+    let JobOutcome { outcome, queue_us, execution_us } = outcome.unwrap_or_default();
+    let parts = Phases::default().with(Phase::Queue, queue_us).with(Phase::Execution, execution_us);
+    timeline::divide(Phase::Unanswered, parts, commit);
+    outcome.ok_or_else(super::unexpected)
+}

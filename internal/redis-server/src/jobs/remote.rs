@@ -1,0 +1,188 @@
+//! Runs a job by itself, as [`super::local`] does, on whichever store has a replica of its namespace.
+//!
+//! The job travels with its caller's grants and its scripts. Admission, the rate quota, metrics and the audit log stay
+//! on the client's store.
+//!
+//! Invariant: a job that may write is sent again only if it was certainly not applied.
+
+use super::forward::ANSWER_GRACE;
+use super::{Client, Done, Job, load};
+use rdb_server::api::{Api};
+use bytes::Bytes;
+use rdb_diagnostics::timeline::{Phase, Timing};
+use rdb_proto::raft::forward::{LocalJob, Request};
+use rdb_proto::raft::job::Watched;
+use rdb_proto::raft::{self, Arguments, JobResult};
+use rdb_redis::command::Command;
+use rdb_redis::commands::keys::across;
+use rdb_redis::parse::Args;
+use rdb_redis::reply::Reply;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::context::{MAX_TIMEOUT, RequestContext};
+use rdb_request::locate::{at_key, try_here};
+use rdb_request::operation::Operation;
+use rdb_runtime::error::Error;
+use rdb_types::Reason;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The commands that are in no table, because clients cannot call them.
+static INTERNAL: [&Command; 3] = [&load::LOAD, &across::READ, &across::WRITE];
+
+/// The arguments with which a command gives the same reply on a store that has other scripts.
+fn portable_arguments(client: &Client, command: &Command, args: &Args) -> Arguments {
+    let (scripts, mut arguments) = (client.server.scripts(), args.clone());
+    arguments[0] = command.name.into();
+    if command.name.starts_with("evalsha") {
+        // No store knows the empty digest.
+        arguments[1] = Bytes::new();
+        if let Some(source) = scripts.find(&args[1]) {
+            (arguments[0], arguments[1]) = (command.name.replace("evalsha", "eval").into(), source);
+        }
+    } else if command.is_script() {
+        client.load_script(&args[1]);
+    }
+    Arguments { arguments }
+}
+
+impl Api {
+    /// `sent_as` is the job's id if the leader may have applied it, or may still.
+    pub(super) async fn run_alone(
+        self: &Arc<Self>,
+        client: &Client,
+        job: Job,
+        sent_as: Option<Bytes>,
+    ) -> Result<Done, Error> {
+        let (key, job, sent_as) = (job.first_key().unwrap_or_default(), &Arc::new(job), &sent_as);
+        let run = |at: String| async move {
+            if at == client.namespace {
+                return self.run_at_replica(client, job, sent_as).await;
+            }
+            Box::pin(self.run_at_replica(&Client { namespace: at, ..client.clone() }, job, sent_as))
+                .await
+        };
+        at_key(&self.router, (&client.namespace, &key), self.deadline_of(client), run).await
+    }
+
+    async fn run_at_replica(
+        self: &Arc<Self>,
+        client: &Client,
+        job: &Arc<Job>,
+        sent_as: &Option<Bytes>,
+    ) -> Result<Done, Error> {
+        let here = || self.run_here(client, job, sent_as.clone());
+        if let Some(result) = try_here(&self.router, &client.namespace, here()).await {
+            return result;
+        }
+        let started = Instant::now();
+        match Box::pin(self.run_remotely(client, job, sent_as.clone())).await {
+            // A deleted namespace reads as empty.
+            Err(error) if error.reason == Reason::NamespaceNotFound && !error.is_unknown() => {
+                Box::pin(here()).await
+            }
+            Err(error) if rdb_request::locate::is_out_of_range(&error) => Err(error),
+            result => {
+                self.count_job(
+                    rdb_request::operation::name_of(&client.namespace),
+                    started,
+                    &result,
+                );
+                result
+            }
+        }
+    }
+
+    async fn run_here(
+        self: &Arc<Self>,
+        client: &Client,
+        job: &Arc<Job>,
+        sent_as: Option<Bytes>,
+    ) -> Result<Done, Error> {
+        match (self.run_locally(client, job, sent_as).await, &job.request_id) {
+            (Err(error), Some(id)) => Box::pin(self.find_earlier_load(client, id, error)).await,
+            (result, _) => result,
+        }
+    }
+
+    async fn run_remotely(
+        &self,
+        client: &Client,
+        job: &Job,
+        sent_as: Option<Bytes>,
+    ) -> Result<Done, Error> {
+        let Client { context, namespace, reservation, .. } = client;
+        let (caller, deadline) = self.admit_retrying(context, namespace).await?;
+        self.check_rate(namespace)?;
+        let (commands, watched) = (job.commands.iter(), job.watched.iter());
+        let may_write = commands.clone().any(|(command, _)| command.writes);
+        let sent = raft::Job {
+            is_resent: sent_as.is_some(),
+            id: sent_as.or_else(|| may_write.then(|| self.new_request_id())).unwrap_or_default(),
+            commands: commands.map(|(it, args)| portable_arguments(client, it, args)).collect(),
+            watched: watched.map(|(key, mark)| Watched { key: key.clone(), mark: *mark }).collect(),
+            caller: caller.to_wire(),
+            timeout_ms: deadline.saturating_duration_since(Instant::now()).as_millis() as u64,
+            may_block: job.may_block,
+            waiter: job.waiter,
+            ..raft::Job::default()
+        };
+        let (is_optional, request_id) = (job.is_optional, job.request_id.clone());
+        let request = Request::LocalJob(LocalJob { job: Some(sent), is_optional, request_id });
+        let has_script = job.commands.iter().any(|(command, _)| command.is_script());
+        let grace = if has_script { self.config().resp.script_timeout } else { Duration::ZERO };
+        let until = deadline + ANSWER_GRACE + grace.min(MAX_TIMEOUT);
+        let answer = self.router.forward_to(namespace, request, until).await.map_err(|error| {
+            self.access.deny(context, caller.token(), &Operation::Txn.on(namespace), error)
+        })?;
+        let result = answer.only().during(Phase::Forward).await;
+        let done = Done::from_wire(
+            result.map_err(|it| if may_write { it } else { it.without_outcome() })?,
+        )?;
+        if !done.has_written {
+            self.access.recheck(context, Operation::Get, &caller)?;
+            if let Err(error) =
+                reservation.cover(done.replies.iter().flatten().map(Reply::size).sum())
+            {
+                reservation.recover(error, deadline).await?;
+            }
+        }
+        Ok(done)
+    }
+
+    /// Runs another store's job on this store's replica.
+    pub(in rdb_server::api) async fn serve_job(
+        self: &Arc<Self>,
+        namespace: &str,
+        request: LocalJob,
+        deadline: Instant,
+    ) -> Result<JobResult, Error> {
+        let sent = request.job.unwrap_or_default();
+        let mut job = Job {
+            commands: Vec::with_capacity(sent.commands.len()),
+            watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
+            is_optional: request.is_optional,
+            is_transaction: false,
+            may_block: sent.may_block,
+            waiter: sent.waiter,
+            request_id: request.request_id,
+        };
+        for Arguments { arguments } in sent.commands {
+            let is_named = |it: &&&Command| it.accepts(&arguments) && arguments[0] == it.name;
+            match INTERNAL.iter().find(is_named) {
+                Some(command) => job.commands.push((command, arguments)),
+                None => job.commands.extend(Job::parse(vec![arguments])?.commands),
+            }
+        }
+        let timeout = Duration::from_millis(sent.timeout_ms).min(MAX_TIMEOUT);
+        let mut context = RequestContext::forwarded(deadline.min(Instant::now() + timeout));
+        context.principal = sent.caller.map(Principal::of);
+        let client = Client {
+            namespace: namespace.to_owned(),
+            ..self.client_without_connection(&context, namespace)
+        };
+        let done =
+            self.run_here(&client, &Arc::new(job), sent.is_resent.then_some(sent.id)).await?;
+        Ok(done.into_wire())
+    }
+}

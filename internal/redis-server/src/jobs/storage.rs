@@ -1,0 +1,224 @@
+//! Connects the commands to this store: implements their traits, and turns their changes into writes.
+
+use super::reservation::Reservation;
+use crate::channels::{Channels};
+use rdb_server::api::{Snapshot};
+use bytes::Bytes;
+use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
+use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
+use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, collection_write};
+use rdb_redis::changes::{Changes, Message, Needs, Read, Rows};
+use rdb_redis::pubsub;
+use rdb_redis::reply::Abort;
+use rdb_redis::storage::{Budget, MAX_COMMIT_BYTES, Records, Storage, Value};
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
+use rdb_runtime::error::Error;
+use rdb_types::collection::{Kind, SORTED_BY_SCORE};
+use rdb_types::{Expiry, Record};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Wraps an error so that it passes through the commands unchanged.
+pub(crate) fn to_abort(error: Error) -> Abort {
+    Abort::Storage(Arc::new(error))
+}
+
+/// The inverse of [`to_abort`].
+pub(crate) fn from_abort(abort: Abort) -> Error {
+    let wrapped = match &abort {
+        Abort::Storage(error) => error.downcast_ref::<Error>().cloned(),
+        Abort::Rejected(_) | Abort::TimeLimit(_) => None,
+    };
+    wrapped.unwrap_or_else(|| Error::invalid("command", abort.to_string()))
+}
+
+impl Storage for Snapshot {
+    fn is_strong(&self) -> bool {
+        self.is_strong()
+    }
+
+    fn require(&self, needs: Needs) -> Result<(), Abort> {
+        self.require(needs).map_err(to_abort)
+    }
+
+    fn default_ttl_ms(&self) -> Option<i64> {
+        self.default_ttl_ms()
+    }
+
+    fn check_read(&self, key: &[u8]) -> Result<(), Abort> {
+        self.check_read(key).map_err(to_abort)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort> {
+        self.get(key).map_err(to_abort)
+    }
+
+    fn scan(&self, prefix: &[u8]) -> Result<Records<'_>, Abort> {
+        Ok(Box::new(self.scan(prefix).map_err(to_abort)?.map(|found| found.map_err(to_abort))))
+    }
+
+    fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {
+        self.seek(from).map_err(to_abort)
+    }
+
+    fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort> {
+        self.row(owner, subkey).map_err(to_abort)
+    }
+
+    fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_> {
+        Box::new(self.rows(owner, subkeys, is_reverse).map(|found| found.map_err(to_abort)))
+    }
+
+    fn check_write(&self, key: &Bytes, value: Option<&Value>) -> Result<(), Abort> {
+        self.check_write(write_of(key.clone(), value.cloned())).map_err(to_abort)
+    }
+}
+
+impl pubsub::Channels for Channels<'_> {
+    fn check_publish(&self, message: &Message) -> Result<u64, Abort> {
+        self.check_publish(message).map_err(to_abort)
+    }
+
+    fn subscribers(&self, kind: pubsub::Kind, name: &Bytes) -> Result<u64, Abort> {
+        self.subscribers(kind, name).map_err(to_abort)
+    }
+
+    fn names(&self, kind: pubsub::Kind) -> Vec<Bytes> {
+        self.names(kind)
+    }
+}
+
+/// A job's reservation, which also counts against the read budget of its snapshot.
+pub(super) struct JobBudget<'a>(pub(super) &'a Reservation, pub(super) &'a ReadBudget);
+
+impl Budget for JobBudget<'_> {
+    fn reserved_bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<(), Abort> {
+        self.1.check_held(bytes).and_then(|()| self.0.cover(bytes)).map_err(to_abort)
+    }
+
+    fn demand(&self, bytes: usize) -> Abort {
+        to_abort(self.0.demand(bytes))
+    }
+}
+
+/// The conditions under which every read would give the same result.
+pub(super) fn compares_of(changes: &Changes) -> Vec<Compare> {
+    let reads = changes.reads.iter().map(|(key, read)| match *read {
+        Read::Version(version) => Compare::version(key.clone(), version),
+        Read::Exists(exists) => Compare::exists(key.clone(), exists),
+    });
+    let counts =
+        changes.counts.iter().map(|(prefix, count)| Compare::count(prefix.clone(), *count));
+    reads.chain(counts).collect()
+}
+
+/// How changes are committed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// As one transaction in a strong namespace.
+    Strong,
+    /// As one transaction on this replica of an eventual namespace.
+    Merging,
+    /// Like `Merging`, in a namespace that does not exist. Someone may still create it as strong.
+    EitherMode,
+    /// As a put or delete for each key, which every release can replicate.
+    Separate,
+}
+
+impl Form {
+    /// The form for one job. `has_transactions` says whether the cluster can commit one in an eventual namespace.
+    pub(super) fn of(changes: &Changes, snapshot: &Snapshot, has_transactions: bool) -> Form {
+        let has_edits = !changes.edits.is_empty() && changes.written_bytes() <= MAX_COMMIT_BYTES;
+        let is_atomic = changes.needs > Needs::Nothing
+            || (has_transactions && (has_edits || snapshot.offers(Needs::Atomics)));
+        match is_atomic {
+            _ if snapshot.is_strong() => Form::Strong,
+            true if snapshot.exists() => Form::Merging,
+            true => Form::EitherMode,
+            false => Form::Separate,
+        }
+    }
+}
+
+/// The writes to make. There is at most one, unless the form is `Separate`.
+pub(super) fn writes_of(mut changes: Changes, form: Form) -> Vec<Write> {
+    if form == Form::Separate || changes.writes.is_empty() {
+        return changes.writes.into_iter().map(|(key, value)| write_of(key, value)).collect();
+    }
+    let compares = compares_of(&changes);
+    let mut edits = Vec::new();
+    if form != Form::Strong {
+        changes.prepare_to_merge();
+        edits.extend(changes.writes.keys().filter_map(|key| edit_of(&changes, key)));
+    }
+    let collections = changes.writes.iter().filter_map(|(key, value)| {
+        let kind = value.as_ref().map(|value| value.kind);
+        let mut rows = changes.rows.remove(key).unwrap_or_default();
+        if form == Form::Merging {
+            rows.writes.retain(|subkey, _| subkey.first() != Some(&SORTED_BY_SCORE));
+        }
+        collection_write(key, kind, rows)
+    });
+    let writes: Vec<_> = collections.collect();
+    let ops = changes.writes.into_iter().flat_map(|(key, value)| ops_of(key, value));
+    let txn = TxnRequest::when(compares, ops);
+    vec![match writes.is_empty() && form == Form::Strong {
+        true => Write::Txn(txn),
+        false => Write::Collections(txn, CollectionWrites { writes, edits }),
+    }]
+}
+
+fn edit_of(changes: &Changes, key: &Bytes) -> Option<Edit> {
+    let rows = changes.rows.get(key).into_iter();
+    let incremented: Vec<_> = rows.flat_map(|rows| rows.incremented.iter().cloned()).collect();
+    let edit = changes.edits.get(key).copied();
+    let edit = edit.or_else(|| (!incremented.is_empty()).then(Default::default))?;
+    let (increments, sets_expiry) = (edit.increments, edit.sets_expiry);
+    Some(Edit { key: key.clone(), increments, sets_expiry, incremented })
+}
+
+/// `kind` is `None` for a delete. Returns `None` if an ordinary put or delete does all that is needed.
+fn collection_write(key: &Bytes, kind: Option<Kind>, rows: Rows) -> Option<CollectionWrite> {
+    let Rows { is_new, is_emptied, discarded, writes, .. } = rows;
+    let discarded =
+        discarded.into_iter().map(|Range { start, end }| collection_write::Range { start, end });
+    kind.map_or(is_emptied, Kind::is_collection).then(|| CollectionWrite {
+        key: key.clone(),
+        r#type: kind.unwrap_or_default() as i32,
+        is_new,
+        is_emptied,
+        discarded: discarded.collect(),
+        rows: writes
+            .into_iter()
+            .map(|(subkey, value)| collection_write::Row { subkey, value })
+            .collect(),
+    })
+}
+
+fn write_of(key: Bytes, value: Option<Value>) -> Write {
+    match value {
+        Some(value) => Write::Put(key, value.bytes, value.expiry),
+        None => Write::Delete(key),
+    }
+}
+
+fn ops_of(key: Bytes, value: Option<Value>) -> Vec<TxnOp> {
+    let Some(Value { bytes: value, expiry, .. }) = value else {
+        return vec![TxnOp::delete(key)];
+    };
+    let put = |ttl_ms| Op::Put(Put { key: key.clone(), value, ttl_ms }).into();
+    let set_expiry = |expires_at_ms| {
+        Op::SetExpiry(SetExpiry { key: key.clone(), ttl_ms: 0, expires_at_ms }).into()
+    };
+    match expiry {
+        Expiry::Default => vec![put(0)],
+        Expiry::After(ttl_ms) => vec![put(ttl_ms)],
+        Expiry::Never => vec![put(0), set_expiry(0)],
+        Expiry::At(at_ms) => vec![put(0), set_expiry(at_ms)],
+    }
+}

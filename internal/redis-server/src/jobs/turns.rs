@@ -1,0 +1,219 @@
+//! Drives the [`Queues`] of the namespaces that this store leads: serves the stores' sessions, and reads the keys
+//! that applied writes have changed.
+//!
+//! Invariant: a namespace's changes are followed from before its keys are read, so no write falls between the two.
+
+use super::Done;
+use super::executor::Queued;
+use super::queues::{Found, Queues, WaiterId};
+use rdb_server::api::{Api};
+use rdb_server::region::{ChangedKeys, Region};
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use rdb_proto::kv::ValueType;
+use rdb_proto::raft::{self, SyncWaiters};
+use rdb_request::context::MAX_TIMEOUT;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::{tasks, watch};
+use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// The longest that a store's request waits for a turn.
+pub(super) const POLL_TIME: Duration = Duration::from_secs(1);
+/// How often timeouts are checked.
+const TICK: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(super) struct Turns {
+    /// The namespaces in which a store has a session. A task drives each.
+    namespaces: Mutex<BTreeMap<String, Driven>>,
+    last_arrival: AtomicU64,
+}
+
+struct Driven {
+    queues: Queues<Queued>,
+    /// Tells the driver that there may be keys to read.
+    changed: Arc<Notify>,
+    /// Tells the waiting requests that there are new turns.
+    offered: watch::Sender<()>,
+}
+
+/// The changes of a namespace.
+#[derive(Default)]
+struct Followed {
+    /// Its id, or 0 if it does not exist, its first region and the end of its shard.
+    source: (u32, Option<(RegionId, Bytes)>),
+    applied: Vec<watch::Receiver<u64>>,
+    feeds: Vec<ChangedKeys>,
+}
+
+impl Api {
+    /// Changes a namespace's queues, and starts the jobs that this releases.
+    fn with_queues<T>(
+        self: &Arc<Self>,
+        namespace: &str,
+        change: impl FnOnce(&mut Driven) -> T,
+    ) -> T {
+        let namespaces = &mut *self.jobs.turns.namespaces.lock();
+        let mut new = None;
+        let driven = namespaces.get_mut(namespace).unwrap_or_else(|| {
+            let (changed, offered) = (Arc::default(), watch::channel(()).0);
+            new.insert(Driven { queues: Queues::default(), changed, offered })
+        });
+        let result = change(driven);
+        driven.queues.released.drain(..).for_each(|queued| self.enqueue(queued));
+        if let Some(driven) = new.filter(|it| !it.queues.is_idle()) {
+            let driver = self.clone().drive_turns(namespace.to_owned(), driven.changed.clone());
+            self.regions.context().tasks.spawn(driver);
+            namespaces.insert(namespace.to_owned(), driven);
+        }
+        result
+    }
+
+    /// Gives a newly blocked command its place in the order of arrival.
+    pub(super) fn set_arrival(&self, done: &mut Done) {
+        if let Some(blocked) = &mut done.blocked {
+            let last = &self.jobs.turns.last_arrival;
+            last.fetch_max(self.router.unix_ms().saturating_mul(1000), Ordering::Relaxed);
+            blocked.arrival = last.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn waiting_pops(&self, namespace: &str, key: &[u8]) -> u64 {
+        let namespaces = self.jobs.turns.namespaces.lock();
+        namespaces.get(namespace).map_or(0, |it| it.queues.pops(namespace, key) as u64)
+    }
+
+    pub(super) fn take_turn(self: &Arc<Self>, waiter: WaiterId, queued: Queued) {
+        let work = queued.work.clone();
+        self.with_queues(&work.namespace, |it| it.queues.arrive(waiter, queued));
+    }
+
+    /// Removes a waiter that has been served, without waiting for its store to do so.
+    pub(super) fn end_turn(self: &Arc<Self>, namespace: &str, waiter: WaiterId) {
+        self.with_queues(namespace, |it| {
+            it.queues.remove(waiter);
+            it.changed.notify_one();
+        });
+    }
+
+    pub(super) async fn sync_waiters(
+        self: &Arc<Self>,
+        from: StoreId,
+        sync: SyncWaiters,
+    ) -> Result<raft::Turns, Error> {
+        let (namespace, session, now) = (sync.namespace.clone(), sync.session, Instant::now());
+        let is_poll = !sync.is_first && sync.added.is_empty() && sync.removed.is_empty();
+        let mut offered = self.with_queues(&namespace, |it| {
+            it.queues.sync(from, sync, now);
+            if !is_poll {
+                it.changed.notify_one();
+            }
+            it.offered.subscribe()
+        });
+        loop {
+            let turns = self.with_queues(&namespace, |it| it.queues.turns(from, session));
+            let ended = || Error::new(Reason::Refused, "the session has ended");
+            let turns = turns.ok_or_else(|| ended().outcome(Outcome::NotApplied))?;
+            if !is_poll
+                || !turns.waiters.is_empty()
+                || timeout_at(now + POLL_TIME, offered.changed()).await.is_err()
+            {
+                return Ok(turns);
+            }
+        }
+    }
+
+    /// Runs while any store has a session in the namespace. It ends them all if this store no longer leads its region.
+    async fn drive_turns(self: Arc<Self>, namespace: String, changed: Arc<Notify>) {
+        let (mut followed, mut next_tick) = (Followed::default(), Instant::now());
+        loop {
+            let (catalog, now) = (self.namespaces.applied_index(), Instant::now());
+            let leads = self.check_leader(&namespace).is_ok();
+            if now >= next_tick || !leads {
+                next_tick = now + TICK;
+                self.with_queues(&namespace, |it| {
+                    it.queues.expire(if leads { now } else { now + MAX_TIMEOUT })
+                });
+                let namespaces = &mut *self.jobs.turns.namespaces.lock();
+                if namespaces.get(&namespace).is_none_or(|it| it.queues.is_idle()) {
+                    namespaces.remove(&namespace);
+                    return;
+                }
+            }
+            self.follow(&namespace, &mut followed);
+            let stale = self.with_queues(&namespace, |it| it.queues.take_stale(Instant::now()));
+            let keys = Vec::from_iter(stale.into_iter().map(|(_, key)| key));
+            if !keys.is_empty() && self.offer_turns(&namespace, keys).await.is_err() {
+                self.with_queues(&namespace, |it| it.queues.touch_all(&namespace));
+                tokio::time::sleep(TICK).await;
+            }
+            let mut writes =
+                FuturesUnordered::from_iter(followed.applied.iter_mut().map(|it| it.changed()));
+            tokio::select! {
+                biased;
+                Some(_) = writes.next() => {}
+                () = changed.notified() => {}
+                () = self.namespaces.changed(catalog, TICK) => {}
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    /// Marks the keys that have changed since the last call.
+    fn follow(self: &Arc<Self>, namespace: &str, followed: &mut Followed) {
+        let tables = self.namespaces.tables();
+        let row = tables.namespace(namespace);
+        let regions = row.and_then(|row| self.regions.of_namespace(row)).unwrap_or_default();
+        let id = row.map_or(0, |row| row.id);
+        let source = (id, regions.first().map(|it| (it.id(), it.end(NamespaceId(id)))));
+        let touch = |key: &[u8]| self.with_queues(namespace, |it| it.queues.touch(namespace, key));
+        if followed.source == source && followed.feeds.iter_mut().all(|feed| feed.read(touch)) {
+            return;
+        }
+        *followed = Followed {
+            source,
+            applied: regions.iter().map(Region::subscribe).collect(),
+            feeds: regions.iter().filter_map(|it| it.changed_keys(NamespaceId(id))).collect(),
+        };
+        self.with_queues(namespace, |it| it.queues.touch_all(namespace));
+    }
+
+    async fn offer_turns(self: &Arc<Self>, namespace: &str, keys: Vec<Bytes>) -> Result<(), Error> {
+        let snapshot = self.leader_snapshot(namespace, false, Instant::now() + POLL_TIME).await?;
+        let read = move || {
+            let state_of = |key: Bytes| {
+                let found = match snapshot.get(&key) {
+                    Err(error) if !rdb_request::locate::is_out_of_range(&error) => {
+                        return Err(error);
+                    }
+                    Err(_) => Found::Elsewhere,
+                    _ if !snapshot.is_strong() => Found::Elsewhere,
+                    Ok(None) => Found::Missing,
+                    Ok(Some(record)) => Found::Value {
+                        kind: ValueType::try_from(record.kind as i32).unwrap_or_default(),
+                        elements: record.header().map_or(0, |header| header.count),
+                        version: record.timestamp.0,
+                    },
+                };
+                Ok((key, found))
+            };
+            keys.into_iter().map(state_of).collect::<Result<Vec<_>, Error>>()
+        };
+        for (key, found) in tasks::blocking(read).await.map_err(super::local::panicked)?? {
+            let line = (namespace.to_owned(), key);
+            self.with_queues(namespace, |it| {
+                let has_offered = it.queues.offer(&line, found, Instant::now());
+                it.offered.send_if_modified(|()| has_offered);
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,143 @@
+//! The Redis front end: RESP2 and RESP3 over [`Api`]. `docs/redis.md` lists the commands.
+//!
+//! The commands themselves are in [`rdb_redis`]. [`atomic`] submits one command, a `MULTI` or a script to
+//! [`crate::jobs`]. The commonest commands need no snapshot, and [`direct`] batches them.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`connection`] | socket I/O |
+//! | [`session`], [`server_commands`] | per-connection state and the commands about it |
+//! | [`clients`], [`databases`], [`wait`] | `CLIENT`, `SELECT` and `WAIT` |
+//! | [`info`], [`stats`], [`slow_log`] | `INFO`, its counters, and `SLOWLOG` |
+//! | [`pubsub`] | subscriptions and messages |
+//! | [`failure`] | errors and their replies |
+//! | [`scan`] | commands on all keys |
+//!
+//! Invariant: a connection's commands take effect in the order in which they were sent.
+
+mod atomic;
+mod clients;
+mod connection;
+mod databases;
+mod direct;
+mod failure;
+mod info;
+mod pubsub;
+mod scan;
+mod server_commands;
+mod session;
+mod slow_log;
+mod stats;
+mod wait;
+
+use rdb_server::api::{Api};
+use rdb_redis::script_cache::Scripts;
+use rdb_redis::storage::Server;
+use rdb_runtime::permits::Permits;
+use rdb_runtime::tasks;
+use rdb_tls::{Protocol, Stream, Tls};
+use socket2::{SockRef, TcpKeepalive};
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// After this long without traffic, the kernel checks that the client still exists.
+const KEEPALIVE: Duration = Duration::from_secs(300);
+
+/// State shared by all connections.
+struct Shared {
+    api: Arc<Api>,
+    permits: Arc<Permits>,
+    cursors: scan::Cursors,
+    scripts: Scripts,
+    stats: stats::Stats,
+    started: Instant,
+    /// Identifies this run of the store.
+    run_id: String,
+    port: u16,
+    memory_limit_bytes: Option<u64>,
+}
+
+impl Server for Shared {
+    fn unix_ms(&self) -> i64 {
+        self.api.unix_ms()
+    }
+
+    fn seed(&self) -> u64 {
+        rand::RngExt::random(&mut tasks::random())
+    }
+
+    fn max_value_bytes(&self) -> u64 {
+        self.api.max_value_bytes()
+    }
+
+    fn scripts(&self) -> &Scripts {
+        &self.scripts
+    }
+
+    fn script_timeout(&self) -> Duration {
+        self.api.config().resp.script_timeout
+    }
+
+    fn info(&self) -> Vec<(&'static str, String)> {
+        info::for_any_caller(self)
+    }
+}
+
+/// Serves connections until `stop` is cancelled, then lets each finish its current commands.
+pub(crate) async fn serve(
+    mut listener: TcpListener,
+    api: Arc<Api>,
+    permits: Arc<Permits>,
+    tls: Option<Arc<Tls>>,
+    stop: CancellationToken,
+) {
+    let shared = Arc::new(Shared {
+        api,
+        permits,
+        cursors: Default::default(),
+        scripts: Default::default(),
+        stats: Default::default(),
+        started: Instant::now(),
+        run_id: rand::random::<[u8; 20]>().map(|byte| format!("{byte:02x}")).concat(),
+        port: listener.local_addr().map_or(0, |address| address.port()),
+        memory_limit_bytes: rdb_runtime::host::memory_limit_bytes(),
+    });
+    let mut connections = JoinSet::new();
+    let (sampled, until) = (shared.clone(), stop.clone());
+    connections.spawn(async move {
+        until.run_until_cancelled(sampled.stats.sample(&sampled.api)).await;
+    });
+    loop {
+        // axum's `accept` logs errors and retries.
+        let accepted = stop.run_until_cancelled(axum::serve::Listener::accept(&mut listener));
+        let Some((socket, from)) = accepted.await else {
+            break;
+        };
+        while connections.try_join_next().is_some() {}
+        let options = SockRef::from(&socket);
+        let Some(permit) = shared.permits.admit_client() else {
+            let _ = options.send(b"-ERR max number of clients reached\r\n"); // it is closed anyway
+            continue;
+        };
+        // The connection works without these.
+        let _ = options.set_tcp_nodelay(true);
+        let _ = options.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE));
+        let local = socket.local_addr().map(|address| address.to_string()).unwrap_or_default();
+        let fields = format!("addr={from} laddr={local} fd={}", socket.as_raw_fd());
+        let (stream, origin) = Stream::accept(socket, from, tls.as_ref(), Protocol::Resp);
+        let (session, stop) = (session::Session::new(shared.clone(), origin, fields), stop.clone());
+        connections.spawn(tasks::inherit(async move {
+            if let Err(error) = connection::serve(stream, session, stop).await {
+                tracing::debug!(%from, %error, "a Redis connection failed");
+            }
+            drop(permit);
+        }));
+    }
+    drop(listener);
+    while connections.join_next().await.is_some() {}
+}

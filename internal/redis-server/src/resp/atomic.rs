@@ -1,0 +1,67 @@
+//! Submits a session's commands as a job, which [`crate::jobs`] runs atomically.
+
+use super::failure::Outcome;
+use super::session::Session;
+use super::wait::Wait;
+use crate::jobs::{Client, Done, Job, is_blocking};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use rdb_redis::command::Command;
+use rdb_redis::parse::Args;
+use rdb_redis::reply::Reply;
+use rdb_runtime::error::Error;
+use tokio_util::sync::CancellationToken;
+
+/// A command that must wait for its reply.
+pub(super) enum Blocked {
+    /// The result of a blocking command's first attempt.
+    Job(Done),
+    Copies(Wait),
+}
+
+impl Blocked {
+    /// Resolves to `None` if the connection must close without a reply.
+    pub(super) fn wait(
+        self,
+        session: &Session,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, Option<Result<Reply, Error>>> {
+        match self {
+            Blocked::Job(first) => {
+                session.shared.api.clone().wait_and_repeat(client(session), first, stop).boxed()
+            }
+            Blocked::Copies(wait) => wait.run(stop).map(Some).boxed(),
+        }
+    }
+}
+
+/// The caller of a job that starts now.
+pub(super) fn client(session: &Session) -> Client {
+    Client {
+        context: session.context(),
+        namespace: session.namespace.clone(),
+        id: session.id,
+        server: session.shared.clone(),
+        reservation: session.reservation.clone(),
+    }
+}
+
+/// Returns the replies, or `None` if a watched key has changed.
+pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply>>> {
+    Ok(session.shared.api.run_job(&client(session), job).await?.replies)
+}
+
+/// Runs a command outside a transaction. If that sets [`Session::blocked`], the result is not its reply.
+pub(super) async fn run_one(
+    session: &mut Session,
+    command: &'static Command,
+    args: Args,
+) -> Outcome {
+    let job = Job { may_block: is_blocking(command), ..Job::of(vec![(command, args)]) };
+    let done = session.shared.api.run_job(&client(session), job).await?;
+    if done.blocked.is_none() {
+        return Ok(done.into_reply());
+    }
+    session.blocked = Some(Box::new(Blocked::Job(done)));
+    Ok(Reply::Nil)
+}

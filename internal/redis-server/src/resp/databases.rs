@@ -1,0 +1,118 @@
+//! Maps database numbers to namespaces, and runs `SELECT` and `COPY` with `DB`.
+
+use super::atomic;
+use super::failure::{Outcome, err};
+use super::session::Session;
+use rdb_server::api::{Api};
+use crate::jobs::{Client, Job};
+use rdb_redis::command::Command;
+use rdb_redis::commands::keys::across;
+use rdb_redis::parse::Args;
+use rdb_redis::reply::Reply;
+use rdb_runtime::error::Error;
+use rdb_types::NamespaceName;
+use rdb_types::counter::parse_integer;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The databases that `resp.numbered_databases` adds.
+const NUMBERED: RangeInclusive<u32> = 1..=15;
+/// How often a store that is starting checks for the cluster's metadata.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The namespace of each database, as far as this store knows.
+pub(super) fn known(api: &Api) -> BTreeMap<u32, String> {
+    let mut databases = BTreeMap::from([(0, NamespaceName::DEFAULT.to_owned())]);
+    if api.has_numbered_databases() == Some(true) {
+        databases.extend(NUMBERED.map(|number| (number, format!("db{number}"))));
+    }
+    databases.extend(api.config().resp.databases.clone());
+    databases
+}
+
+/// Like [`known`], but waits for a store that is starting. Some clients ignore a failed `SELECT` and use database 0.
+pub(super) async fn all(api: &Api) -> Result<BTreeMap<u32, String>, Error> {
+    let deadline = api.default_deadline();
+    while api.has_numbered_databases().is_none() {
+        if Instant::now() >= deadline {
+            return Err(Error::joining());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(known(api))
+}
+
+/// The namespace of a database number.
+async fn namespace_of(api: &Api, number: i64) -> Outcome<String> {
+    let number = u32::try_from(number).ok();
+    let mut found = number.and_then(|number| known(api).remove(&number));
+    if let Some(number) = number.filter(|number| found.is_none() && NUMBERED.contains(number)) {
+        found = all(api).await?.remove(&number);
+        if found.is_none() {
+            return err(format_args!(
+                "DB index is out of range: start the stores with --numbered-databases true to use the namespaces db1 to db15, or map it with --resp-db {number}=NAMESPACE"
+            ));
+        }
+    }
+    let advice = "map it to a namespace with --resp-db, or SELECT a namespace by name";
+    found.map_or_else(|| err(format_args!("DB index is out of range: {advice}")), Ok)
+}
+
+impl Session {
+    /// Whether this argument of `SELECT` names the current database.
+    pub(super) fn is_selected(&self, database: &[u8]) -> bool {
+        match parse_integer(database).and_then(|number| u32::try_from(number).ok()) {
+            Some(number) => known(&self.shared.api).get(&number) == Some(&self.namespace),
+            None => database == self.namespace.as_bytes(),
+        }
+    }
+
+    /// Runs a `COPY` that may name a database. Another database gets the value that the source had at one moment.
+    pub(super) async fn copy(&mut self, command: &'static Command, mut args: Args) -> Outcome {
+        let across::Options { replaces, database } = across::Options::parse(&args)?;
+        let namespace = match database {
+            Some(number) => namespace_of(&self.shared.api, number).await?,
+            None => self.namespace.clone(),
+        };
+        args.truncate(3);
+        if namespace == self.namespace {
+            args.extend(replaces.then(|| "replace".into()));
+            return atomic::run_one(self, command, args).await;
+        }
+        let to = args[2].clone();
+        let source = atomic::run_one(self, &across::READ, args).await?;
+        let Some(args) = across::write_args(&to, replaces, &source) else {
+            return Ok(if source == Reply::Nil { false.into() } else { source });
+        };
+        drop(source);
+        let client = Client { namespace, ..atomic::client(self) };
+        let done = self.shared.api.run_job(&client, Job::of(vec![(&across::WRITE, args)])).await?;
+        self.used_namespaces.insert(client.namespace);
+        Ok(done.replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
+    }
+
+    pub(super) async fn select(&mut self, database: &[u8]) -> Outcome {
+        let api = &self.shared.api;
+        let (number, namespace) = match parse_integer(database) {
+            Some(number) => (number, namespace_of(api, number).await?),
+            None if database.is_empty() => return err("value is not an integer or out of range"),
+            None => {
+                let name = String::from_utf8_lossy(database).into_owned();
+                api.check_namespace(&self.context(), &name).await?;
+                let mapped = known(api).into_iter().find(|(_, it)| *it == name);
+                (mapped.map_or(0, |(number, _)| number.into()), name)
+            }
+        };
+        if namespace != self.namespace && self.is_watching() {
+            return err("a transaction uses one database: UNWATCH before SELECT");
+        }
+        if namespace != self.namespace && self.subscriber.is_some() {
+            return err("channels belong to a database: unsubscribe before SELECT");
+        }
+        self.note_namespace();
+        (self.database, self.namespace) = (number, namespace);
+        Ok(Reply::ok())
+    }
+}

@@ -1,0 +1,116 @@
+//! Runs the commands that are a single API operation, and batches neighbours in a pipeline.
+//!
+//! They read no snapshot and never conflict, so a hot counter needs no retries. The API combines the writes with those of
+//! other connections.
+//!
+//! Invariant: a batch holds only reads or only writes, and its replies equal those of [`super::atomic`].
+
+use super::atomic;
+use super::failure::{Failure, Outcome};
+use super::session::Session;
+use crate::jobs::{Job};
+use rdb_proto::kv::{TxnOp, TxnRequest, TxnResult};
+use rdb_redis::commands::strings::{Set, increment_of};
+use rdb_redis::parse::Args;
+use rdb_redis::reply::Reply;
+use rdb_redis::table;
+use rdb_request::write::Write;
+use rdb_runtime::error::Error;
+use rdb_types::Expiry;
+use std::collections::VecDeque;
+
+const MAX_WRITES: usize = 512;
+/// The total size of the values in a batch of reads, assuming the largest allowed value. The router allows no more.
+const MAX_READ_BYTES: u64 = 32 << 20;
+
+type ToReply = fn(&TxnResult) -> Reply;
+
+/// Runs a batch from the front of `commands`. Returns no replies if the first command is of another kind.
+pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec<Reply> {
+    let api = &session.shared.api;
+    let most_reads = (MAX_READ_BYTES / api.max_value_bytes().max(1)).clamp(1, 512) as usize;
+    let is_get = |args: &&Args| args.len() == 2 && args[0].eq_ignore_ascii_case(b"get");
+    let reads = commands.iter().take(most_reads).take_while(is_get).count();
+    if reads > 0 {
+        return get_all(session, commands.drain(..reads).collect()).await;
+    }
+    let now_ms = api.unix_ms();
+    let writes = commands.iter().take(MAX_WRITES).map_while(|args| write_of(args, now_ms));
+    let (writes, to_replies): (Vec<Write>, Vec<ToReply>) = writes.unzip();
+    if writes.is_empty() {
+        return Vec::new();
+    }
+    commands.drain(..writes.len());
+    let results = api.write_all(&session.context(), &session.namespace, writes).await;
+    let replies = results.into_iter().zip(to_replies).map(|(result, to_reply)| match result {
+        Ok(result) => to_reply(&result),
+        Err(error) => Failure::Api(error).into(),
+    });
+    replies.collect()
+}
+
+async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
+    let api = &session.shared.api;
+    let keys: Vec<_> = gets.iter().map(|args| args[1].clone()).collect();
+    let records = loop {
+        let records = api.get_all(&session.context(), &session.namespace, &keys).await;
+        let found = records.iter().flatten().flatten();
+        let bytes = found.map(|record| record.value.len()).sum();
+        let Err(error) = session.reservation.cover(bytes) else {
+            break records;
+        };
+        drop(records);
+        let recovery = session.reservation.recover(error, api.default_deadline());
+        if let Err(error) = Box::pin(recovery).await {
+            return vec![Failure::Api(error).into(); keys.len()];
+        }
+    };
+    let now_ms = api.unix_ms().unsigned_abs();
+    if records.iter().flatten().flatten().any(|record| (1..=now_ms).contains(&record.expires_at_ms))
+    {
+        let commands =
+            gets.into_iter().filter_map(|args| Some((table::named(&args[0])?, args))).collect();
+        if let Ok(Some(replies)) = Box::pin(atomic::run(session, Job::of(commands))).await {
+            return replies;
+        }
+    }
+    let values = records.into_iter().map(|record| match record? {
+        Some(record) if record.kind.is_collection() => Err(Error::wrong_type(record.kind).into()),
+        record => Ok(record.map(|record| record.value).into()),
+    });
+    values.map(|outcome: Outcome| outcome.unwrap_or_else(Reply::from)).collect()
+}
+
+/// Whether [`run`] takes this command.
+pub(super) fn takes(args: &Args, now_ms: i64) -> bool {
+    args[0].eq_ignore_ascii_case(b"get") || write_of(args, now_ms).is_some()
+}
+
+fn write_of(args: &Args, now_ms: i64) -> Option<(Write, ToReply)> {
+    // The commonest write needs no lookup and has no options.
+    if let [name, key, value] = &args[..]
+        && name.eq_ignore_ascii_case(b"set")
+    {
+        return Some((Write::Put(key.clone(), value.clone(), Expiry::Default), |_| Reply::ok()));
+    }
+    let name = table::find(args).ok()?.name;
+    let key = args.get(1)?.clone();
+    let txn = |op| Write::Txn(TxnRequest::of([op]));
+    Some(match name {
+        "set" | "setex" | "psetex" => {
+            let set = Set::parse(args, now_ms).ok().filter(Set::is_unconditional)?;
+            let expiry = set.expiry.filter(|expiry| !matches!(expiry, Expiry::At(_)))?;
+            (Write::Put(key, set.value, expiry), |_| Reply::ok())
+        }
+        "del" | "unlink" if args.len() == 2 => (Write::Delete(key), |result| result.existed.into()),
+        "incr" | "decr" | "incrby" | "decrby" => {
+            (txn(TxnOp::increment(key, increment_of(args).ok()?)), |result| {
+                Reply::Integer(result.value)
+            })
+        }
+        "append" => (txn(TxnOp::append(key, args[2].clone())), |result| {
+            Reply::Integer(result.length as i64)
+        }),
+        _ => return None,
+    })
+}

@@ -1,0 +1,139 @@
+//! The sections of `INFO`, for this store. A field that the store does not measure is left out.
+//!
+//! Every caller gets the fields that client libraries and job queues read. Those about the machine and about other
+//! clients' traffic need `monitor`, and the keyspace section has only what the caller may read.
+
+use super::session::Session;
+use super::{Shared, databases};
+use rdb_server::config::{EngineKind};
+use bytes::Bytes;
+use futures::future::join_all;
+use rdb_redis::commands::server::select_sections;
+use rdb_redis::reply::Reply;
+use rdb_runtime::host;
+use rdb_runtime::permits::Kind;
+use std::fmt::Display;
+
+/// The Redis release whose commands these are. Clients choose features by it.
+pub(super) const REDIS_VERSION: &str = "7.2.4";
+
+/// Titles, and the lines under each.
+type Sections = Vec<(&'static str, String)>;
+
+/// Formats `name: value` pairs as lines.
+macro_rules! lines {
+    ($($name:ident: $value:expr),* $(,)?) => {
+        [$(line(stringify!($name), $value)),*].concat()
+    };
+}
+
+fn line(name: &str, value: impl Display) -> String {
+    format!("{name}:{value}\n")
+}
+
+fn size(name: &str, bytes: Option<u64>) -> String {
+    let human = |bytes| format!("{:.2}M", bytes as f64 / f64::from(1 << 20));
+    let lines = bytes.map(|it| line(name, it) + &line(&format!("{name}_human"), human(it)));
+    lines.unwrap_or_default()
+}
+
+pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
+    let (api, context) = (&session.shared.api, &session.context());
+    let mut sections = for_any_caller(&session.shared);
+    if api.may_monitor(context) {
+        for (title, lines) in for_monitors(&session.shared) {
+            match sections.iter_mut().find(|section| section.0 == title) {
+                Some(section) => section.1 += &lines,
+                // Redis lists the cluster last.
+                None => sections.insert(sections.len() - 1, (title, lines)),
+            }
+        }
+    }
+    let keyspace = databases::known(api).into_iter().map(|(number, namespace)| async move {
+        let keys = api.visible_keys(context, &namespace).await.filter(|keys| *keys > 0)?;
+        Some(format!("db{number}:keys={keys}\n"))
+    });
+    sections.push(("Keyspace", join_all(keyspace).await.into_iter().flatten().collect()));
+    select_sections(&sections, args)
+}
+
+/// The resident memory of the process and its peak, where the system reports them.
+fn memory() -> String {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let fields =
+        [("used_memory", "VmRSS:"), ("used_memory_rss", "VmRSS:"), ("used_memory_peak", "VmHWM:")];
+    let sizes = fields.map(|(name, field)| {
+        let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
+        size(name, kib.and_then(|kib| kib.trim().parse().ok()).map(|kib: u64| kib << 10))
+    });
+    sizes.concat() + &lines! { maxmemory: 0, maxmemory_human: "0B", maxmemory_policy: "noeviction" }
+}
+
+/// The sections of a caller without `monitor`, and of a script.
+pub(super) fn for_any_caller(shared: &Shared) -> Sections {
+    let (api, uptime) = (&shared.api, shared.started.elapsed().as_secs());
+    let [channels, patterns, shards] = api.hub().local_topics();
+    let server = lines! {
+        redis_version: REDIS_VERSION,
+        redis_mode: "standalone",
+        server_name: "flaredb",
+        flaredb_version: rdb_server::version::VERSION,
+        flaredb_store_id: api.store_id(),
+        arch_bits: usize::BITS,
+        run_id: &shared.run_id,
+        tcp_port: shared.port,
+        server_time_usec: api.unix_ms().saturating_mul(1000),
+        uptime_in_seconds: uptime,
+        uptime_in_days: uptime / 86_400,
+    };
+    let clients = lines! {
+        connected_clients: shared.permits.open(Kind::Client),
+        maxclients: shared.permits.max_clients(),
+        blocked_clients: api.blocked_clients(),
+        pubsub_clients: api.hub().stats().subscribers,
+    };
+    let is_durable = api.config().store.engine == EngineKind::Rocksdb;
+    let persistence = lines! { loading: 0, async_loading: 0, aof_enabled: u8::from(is_durable) };
+    let stats = lines! {
+        pubsub_channels: channels,
+        pubsub_patterns: patterns,
+        pubsubshard_channels: shards,
+        evicted_keys: 0,
+    };
+    vec![
+        ("Server", server),
+        ("Clients", clients),
+        ("Memory", memory()),
+        ("Persistence", persistence),
+        ("Stats", stats),
+        ("Replication", lines! { role: "master", connected_slaves: 0 }),
+        ("Modules", String::new()),
+        ("Cluster", lines! { cluster_enabled: 0 }),
+    ]
+}
+
+/// The further lines for a caller with `monitor`.
+fn for_monitors(shared: &Shared) -> Sections {
+    let (totals, errors) = (shared.api.client_totals(), Vec::from_iter(shared.stats.errors()));
+    let os = format!("{} {}", std::env::consts::OS, std::env::consts::ARCH);
+    let stats = lines! {
+        total_connections_received: totals.connections,
+        total_commands_processed: totals.commands,
+        instantaneous_ops_per_sec: shared.stats.commands_per_second(),
+        total_net_input_bytes: totals.received_bytes,
+        total_net_output_bytes: totals.sent_bytes,
+        rejected_connections: shared.permits.refused(),
+        total_error_replies: errors.iter().map(|(_, count)| count).sum::<u64>(),
+    };
+    let cpu = host::cpu_seconds().map(|[user, system]| {
+        lines! { used_cpu_sys: format!("{system:.6}"), used_cpu_user: format!("{user:.6}") }
+    });
+    let errors = errors.iter().map(|(code, count)| format!("errorstat_{code}:count={count}\n"));
+    vec![
+        ("Server", lines! { os: os, process_id: std::process::id() }),
+        ("Memory", size("total_system_memory", shared.memory_limit_bytes)),
+        ("Stats", stats),
+        ("CPU", cpu.unwrap_or_default()),
+        ("Errorstats", errors.collect()),
+    ]
+}

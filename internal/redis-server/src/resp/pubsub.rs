@@ -1,0 +1,187 @@
+//! The pub/sub commands outside a transaction, and the delivery of messages to a connection.
+//!
+//! Invariant: messages that arrived before a command are sent before its reply, so none follows its `UNSUBSCRIBE`.
+
+use super::failure::{Failure, Outcome, err};
+use super::session::Session;
+use crate::channels::{Subscriber};
+use crate::pubsub::{Mailbox, Topic};
+use bytes::Bytes;
+use rdb_diagnostics::timeline::{Phase, Timing};
+use rdb_redis::changes::Message;
+use rdb_redis::glob::Glob;
+use rdb_redis::parse::Args;
+use rdb_redis::pubsub::{self, Kind, message_of};
+use rdb_redis::reply::Reply;
+use rdb_request::client_buffers::SMALL_BYTES;
+use rdb_runtime::tasks;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// The most messages of a pipeline that are published before their subscribers get a turn.
+const MAX_BATCH: usize = 256;
+/// How often the token of an idle subscriber is checked.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number in a confirmation. Shard channels are counted apart from the others.
+fn count(subscriber: &Subscriber, kind: Kind) -> usize {
+    match kind {
+        Kind::Shard => subscriber.topics(kind).len(),
+        _ => subscriber.topics(Kind::Channel).len() + subscriber.topics(Kind::Pattern).len(),
+    }
+}
+
+impl Session {
+    /// Whether only the commands of a RESP2 subscriber are allowed.
+    pub(super) fn is_in_subscriber_mode(&self) -> bool {
+        !self.is_resp3 && self.subscriber.is_some()
+    }
+
+    pub(super) fn check_subscriber_mode(&self, name: &str) -> Outcome<()> {
+        let is_allowed = name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset");
+        if self.is_in_subscriber_mode() && !is_allowed {
+            return err(format_args!(
+                "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Runs the `PUBLISH` commands at the front of `commands`.
+    pub(super) async fn publish_all(&self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
+        let messages = commands.iter().take(MAX_BATCH).map_while(|args| message_of(args));
+        let messages: Vec<Message> = messages.collect();
+        commands.drain(..messages.len());
+        let api = &self.shared.api;
+        api.hub().wait_for_capacity().during(Phase::Admission).await;
+        let context = self.context();
+        let channels = api.channels(&context, &self.namespace);
+        let replies = messages.iter().map(|message| {
+            let receivers = channels.as_ref().map_err(Clone::clone);
+            let receivers = receivers.and_then(|it| it.publish(message));
+            receivers.map_or_else(|error| Failure::Api(error).into(), Reply::from)
+        });
+        let replies = api.hub().matching(&messages, || replies.collect());
+        if !commands.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        replies
+    }
+
+    /// Runs `PUBSUB`, or a command that changes the subscriptions. Of several replies, it returns the last.
+    pub(super) async fn run_pubsub(&mut self, name: &str, args: &[Bytes]) -> Outcome {
+        let (api, context) = (self.shared.api.clone(), self.context());
+        if name == "pubsub" {
+            let channels = api.channels(&context, &self.namespace)?;
+            // The other subcommands visit every channel.
+            let is_costly = !args.get(1).is_some_and(|it| it.eq_ignore_ascii_case(b"numsub"));
+            return Ok(tasks::in_place(is_costly, || pubsub::inspect(&channels, args))?);
+        }
+        let kind = match name {
+            "psubscribe" | "punsubscribe" => Kind::Pattern,
+            "ssubscribe" | "sunsubscribe" => Kind::Shard,
+            _ => Kind::Channel,
+        };
+        let mut subscriber = self.subscriber.take().unwrap_or_else(|| {
+            let mailbox = Mailbox::new(self.id.unsigned_abs(), &self.reservation.account);
+            Subscriber::new(api.clone(), mailbox)
+        });
+        let changed = match name.ends_with("unsubscribe") {
+            true => Ok(self.unsubscribe(&mut subscriber, kind, &args[1..])),
+            false => self.subscribe(&mut subscriber, kind, &args[1..]),
+        };
+        self.subscriber = Some(subscriber).filter(|subscriber| subscriber.bytes() > 0);
+        let confirm = |(channel, count): (Option<Bytes>, usize)| {
+            Reply::Push(vec![Reply::text(name), channel.into(), count.into()])
+        };
+        let mut changed = changed?;
+        api.hub().announce().await;
+        let last = changed.pop().map_or(Reply::Nil, confirm);
+        changed.into_iter().for_each(|it| confirm(it).encode(self.is_resp3, &mut self.output));
+        Ok(last)
+    }
+
+    /// Returns the channel and the count of each confirmation.
+    fn subscribe(
+        &self,
+        subscriber: &mut Subscriber,
+        kind: Kind,
+        names: &[Bytes],
+    ) -> Outcome<Vec<(Option<Bytes>, usize)>> {
+        for pattern in names.iter().filter(|_| kind == Kind::Pattern) {
+            Glob::new(pattern)?;
+        }
+        let context = self.context();
+        let channels = self.shared.api.channels(&context, &self.namespace)?;
+        let added = subscriber.check_new(&channels, kind, names)?.into_iter().map(|topic| {
+            let name = topic.name.clone();
+            subscriber.add(&channels, topic);
+            (Some(name), count(subscriber, kind))
+        });
+        Ok(added.collect())
+    }
+
+    /// Like [`Session::subscribe`]. Without names, it removes all subscriptions of the kind.
+    fn unsubscribe(
+        &mut self,
+        subscriber: &mut Subscriber,
+        kind: Kind,
+        names: &[Bytes],
+    ) -> Vec<(Option<Bytes>, usize)> {
+        let named =
+            |name: &Bytes| Topic { kind, namespace: self.namespace.clone(), name: name.clone() };
+        let topics: Vec<Topic> = match names {
+            [] => subscriber.topics(kind).iter().cloned().collect(),
+            names => names.iter().map(named).collect(),
+        };
+        let mut removed = Vec::new();
+        for topic in topics {
+            subscriber.remove(&topic);
+            removed.push((Some(topic.name), count(subscriber, kind)));
+        }
+        if removed.is_empty() {
+            removed.push((None, count(subscriber, kind)));
+        }
+        subscriber.mailbox.take(usize::MAX, |it| self.output.push_message(it, self.is_resp3));
+        removed
+    }
+
+    /// Moves about `max_bytes` of messages to the output. Ends the connection if the caller may no longer read them.
+    pub(super) fn take_messages(&mut self, max_bytes: usize) {
+        // Auth requires TLS.
+        let context =
+            (self.subscriber.is_some() && self.origin.is_encrypted()).then(|| self.context());
+        let Some(subscriber) = &mut self.subscriber else {
+            return;
+        };
+        match context.map_or(Ok(()), |context| subscriber.recheck(&context)) {
+            Ok(()) => {
+                subscriber.mailbox.take(max_bytes, |it| self.output.push_message(it, self.is_resp3))
+            }
+            Err(error) => {
+                Reply::from(Failure::Api(error)).encode(self.is_resp3, &mut self.output);
+                (self.subscriber, self.is_closing) = (None, true);
+            }
+        }
+    }
+
+    /// Takes the next messages. The connection calls it whenever it has sent everything that it took.
+    pub(super) fn refill(&mut self) {
+        if let Some(subscriber) = self.subscriber.as_ref().filter(|_| !self.is_closing) {
+            subscriber.mailbox.release();
+            self.take_messages(SMALL_BYTES / 2);
+        }
+    }
+
+    /// Resolves when [`Session::refill`] may have work.
+    pub(super) async fn message_arrived(&self) {
+        match &self.subscriber {
+            Some(subscriber) if self.origin.is_encrypted() => {
+                let _ = timeout(RECHECK_INTERVAL, subscriber.mailbox.arrived()).await; // the token may have expired
+            }
+            Some(subscriber) => subscriber.mailbox.arrived().await,
+            None => std::future::pending().await,
+        }
+    }
+}

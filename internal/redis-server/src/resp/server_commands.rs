@@ -1,0 +1,183 @@
+//! The commands that clients use to connect and to learn about the server.
+
+use super::clients::parse_name;
+use super::failure::{Failure, Outcome, err};
+use super::session::Session;
+use super::{databases, info};
+use crate::jobs::{INLINE_SCRIPT_BYTES, is_blocking};
+use bytes::Bytes;
+use rdb_redis::args::word;
+use rdb_redis::command::{Command, Handler};
+use rdb_redis::glob::Glob;
+use rdb_redis::reply::{Reply, quoted, syntax_error, unknown_subcommand};
+use rdb_redis::{pubsub, script, table};
+use rdb_runtime::tasks;
+use rdb_types::counter::parse_integer;
+
+/// The most names in one `COMMAND INFO`. A description is a hundred times larger than a name.
+const MAX_DESCRIBED: usize = 1024;
+
+/// Runs `INFO`, or a command whose handler is `Session`.
+pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Outcome {
+    match name {
+        "auth" => auth(session, args),
+        "client" => session.client(args).await,
+        "command" => command(args),
+        "config" => config(session, args).await,
+        "flushall" => session.flush_all(args).await,
+        "hello" => hello(session, args),
+        "info" => Ok(info::run(session, args).await),
+        "script" if args.iter().any(|arg| arg.len() > INLINE_SCRIPT_BYTES) => {
+            let (shared, args) = (session.shared.clone(), args.to_vec());
+            let deadline = shared.api.default_deadline();
+            Ok(tasks::costly(deadline, move || script::manage(&shared.scripts, &args)).await??)
+        }
+        "script" => Ok(script::manage(&session.shared.scripts, args)?),
+        "select" => session.select(&args[1]).await,
+        "slowlog" => session.slow_log(args).await,
+        _ => unreachable!("{name} is not a session command"),
+    }
+}
+
+/// The user name is ignored: a secret identifies its token.
+fn log_in(session: &mut Session, secret: &[u8]) -> Outcome<()> {
+    let credentials = session.credentials.with_secret(secret);
+    match session.shared.api.connect(&session.context().with_credentials(credentials.clone())) {
+        Ok(()) => session.credentials = credentials,
+        Err(error) if error.is_denial() => {
+            return Err(Failure::Command(format!(
+                "WRONGPASS invalid username-password pair: {}",
+                error.message
+            )));
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+fn auth(session: &mut Session, args: &[Bytes]) -> Outcome {
+    match args {
+        [_, secret] | [_, _, secret] => log_in(session, secret).map(|()| Reply::ok()),
+        _ => Ok(syntax_error()?),
+    }
+}
+
+fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
+    let is_resp3 = match args.get(1).map(|version| parse_integer(version)) {
+        None => session.is_resp3,
+        Some(Some(version @ 2..=3)) => version == 3,
+        Some(Some(_)) => {
+            return Err(Failure::Command("NOPROTO unsupported protocol version".to_owned()));
+        }
+        Some(None) => return err("Protocol version is not an integer or out of range"),
+    };
+    let (mut options, mut name) = (args.get(2..).unwrap_or_default(), session.names.client.clone());
+    while let [option, rest @ ..] = options {
+        options = match (&*word(option), rest) {
+            ("auth", [_, secret, rest @ ..]) => log_in(session, secret).map(|()| rest)?,
+            ("setname", [given, rest @ ..]) => {
+                name = parse_name("Client names", given)?;
+                rest
+            }
+            _ => {
+                return err(format_args!("Syntax error in HELLO option {}", quoted(option)));
+            }
+        };
+    }
+    session.shared.api.connect(&session.context())?;
+    (session.is_resp3, session.names.client) = (is_resp3, name);
+    Ok(Reply::named([
+        ("server", Reply::text("redis")),
+        ("version", Reply::text(info::REDIS_VERSION)),
+        ("proto", Reply::Integer(2 + i64::from(is_resp3))),
+        ("id", Reply::Integer(session.id)),
+        ("mode", Reply::text("standalone")),
+        ("role", Reply::text("master")),
+        ("modules", Reply::Array(Vec::new())),
+    ]))
+}
+
+fn flags(command: &Command) -> Vec<Reply> {
+    let has_data = matches!(command.handler, Handler::Data(_) | Handler::Whole(_));
+    let has_keys = has_data && !pubsub::has(command);
+    let flags = [
+        ("write", has_keys && command.writes),
+        ("readonly", has_keys && !command.writes),
+        ("blocking", is_blocking(command)),
+        ("pubsub", pubsub::has(command)),
+        (
+            "noscript",
+            command.is_script() || matches!(command.handler, Handler::Session | Handler::Control),
+        ),
+        ("movablekeys", command.find_keys.is_some()),
+    ];
+    flags.into_iter().filter(|flag| flag.1).map(|flag| Reply::Status(flag.0.to_owned())).collect()
+}
+
+fn command(args: &[Bytes]) -> Outcome {
+    let describe = |command: &Command| {
+        let head = [
+            Reply::text(command.name),
+            Reply::Integer(command.arity),
+            Reply::Array(flags(command)),
+        ];
+        // ACL categories, tips, key specifications and subcommands.
+        let lists = vec![Reply::Array(Vec::new()); 4];
+        Reply::Array(
+            head.into_iter().chain(command.keys.map(Reply::Integer)).chain(lists).collect(),
+        )
+    };
+    match (args.get(1).map(|it| word(it)).as_deref(), args.get(2..).unwrap_or_default()) {
+        (None | Some("info"), []) => Ok(Reply::Array(table::all().map(describe).collect())),
+        (Some("info"), names) if names.len() > MAX_DESCRIBED => {
+            err(format_args!("COMMAND INFO takes at most {MAX_DESCRIBED} names"))
+        }
+        (Some("info"), names) => Ok(Reply::Array(
+            names.iter().map(|name| table::named(name).map_or(Reply::Nil, describe)).collect(),
+        )),
+        (Some("count"), []) => Ok(table::all().count().into()),
+        (Some("list"), []) => Ok(Reply::bulks(table::all().map(|command| command.name.into()))),
+        (Some("getkeys"), call @ [_, ..]) => {
+            Ok(Reply::bulks(table::find(call)?.keys_of(call).iter().cloned()))
+        }
+        // Without `COMMAND DOCS`, redis-cli uses its built-in help.
+        _ => Ok(unknown_subcommand(args)?),
+    }
+}
+
+async fn config(session: &Session, args: &[Bytes]) -> Outcome {
+    if word(&args[1]) == "set" && args.get(2).is_some_and(|it| word(it) == "notify-keyspace-events")
+    {
+        return err("FlareDB does not support keyspace notifications; use pub/sub, or a watch");
+    }
+    if word(&args[1]) != "get" || args.len() < 3 {
+        return err("only CONFIG GET is supported; configure FlareDB with its flags or file");
+    }
+    let config = session.shared.api.config();
+    let databases = databases::all(&session.shared.api).await?;
+    let databases = databases.last_key_value().map_or(1, |(last, _)| u64::from(*last) + 1);
+    // In Redis, 0 records every command and a negative number none.
+    let slower_than = match config.slowlog.threshold.as_micros() {
+        0 => "-1".to_owned(),
+        micros => micros.to_string(),
+    };
+    let settings = [
+        ("appendonly", "yes".to_owned()),
+        ("databases", databases.to_string()),
+        ("maxclients", config.limits.max_connections.to_string()),
+        ("maxmemory", "0".to_owned()),
+        ("maxmemory-policy", "noeviction".to_owned()),
+        ("notify-keyspace-events", String::new()),
+        ("proto-max-bulk-len", config.limits.max_value.as_bytes().to_string()),
+        ("save", String::new()),
+        ("slowlog-log-slower-than", slower_than),
+        ("slowlog-max-len", rdb_diagnostics::slow_log::MAX_REQUESTS.to_string()),
+        ("timeout", "0".to_owned()),
+    ];
+    let patterns = args[2..].iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
+    let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
+    let wanted = settings
+        .into_iter()
+        .filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
+    Ok(Reply::named(wanted.map(|(name, value)| (name, Reply::text(value)))))
+}

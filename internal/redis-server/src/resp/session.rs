@@ -1,0 +1,382 @@
+//! The state of one connection: its token, database, protocol version, subscriptions and open transaction.
+
+mod multi;
+
+use super::atomic::{self, Blocked};
+use super::clients::Names;
+use super::failure::{Failure, Outcome, err};
+use super::wait::Wait;
+use super::{Shared, direct, server_commands};
+use crate::channels::{Subscriber};
+use crate::jobs::{Job, Reservation, Watched, is_blocking};
+use crate::clients::Listing;
+use bytes::Bytes;
+use multi::Multi;
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::{Timeline, Timing};
+use rdb_redis::command::{Command, Handler};
+use rdb_redis::output::Output;
+use rdb_redis::parse::{self, Args, Invalid};
+use rdb_redis::reply::Reply;
+use rdb_redis::{pubsub, table};
+use rdb_request::context::{Caller, Credentials, RequestContext};
+use rdb_runtime::tasks;
+use rdb_tls::Origin;
+use rdb_types::NamespaceName;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The most commands of a pipeline that share a transaction.
+const MAX_MERGED: usize = 64;
+const MAX_ANONYMOUS_COMMAND_BYTES: usize = 16 << 10;
+
+pub(super) struct Session {
+    pub(super) shared: Arc<Shared>,
+    pub(super) id: i64,
+    pub(super) origin: Arc<Origin>,
+    pub(super) credentials: Credentials,
+    pub(super) namespace: String,
+    /// The number of `namespace`, or 0 if it has none.
+    pub(super) database: i64,
+    /// The namespaces that the connection may have written to, as of [`Session::note_namespace`].
+    pub(super) used_namespaces: BTreeSet<String>,
+    pub(super) names: Names,
+    pub(super) listing: Arc<Listing>,
+    /// `None` without subscriptions.
+    pub(super) subscriber: Option<Subscriber>,
+    pub(super) is_resp3: bool,
+    /// Encoded replies that the connection has not taken yet.
+    pub(super) output: Output,
+    pub(super) reservation: Arc<Reservation>,
+    /// A command that must wait for its reply, until the connection takes it.
+    pub(super) blocked: Option<Box<Blocked>>,
+    pub(super) is_closing: bool,
+    /// Whether the caller had a valid token when last asked, or needed none. Every command is checked again.
+    has_logged_in: bool,
+    /// Whether a command may have written since [`Session::note_namespace`].
+    may_have_written: bool,
+    /// Whether `listing` is up to date.
+    is_described: bool,
+    multi: Option<Multi>,
+    watched: Watched,
+    queued_bytes: usize,
+    /// The number of upcoming commands that failed as a merged transaction and must run one by one.
+    unmerged: usize,
+    /// The command that started the last batch. The next often starts with the same.
+    last_command: Option<&'static Command>,
+    /// The code of the current batch's first error.
+    error_code: Option<&'static str>,
+}
+
+fn may_name_database(command: &Command, args: &[Bytes]) -> bool {
+    command.name == "copy" && args.len() > 4
+}
+
+impl Session {
+    /// `socket` has the fields of `CLIENT LIST` that describe it.
+    pub(super) fn new(shared: Arc<Shared>, origin: Arc<Origin>, socket: String) -> Session {
+        let reservation = Arc::new(Reservation::open(shared.api.buffers()));
+        let listing = Arc::new(shared.api.add_client(socket, reservation.account.clone()));
+        let session = Session::listed_as(listing, reservation, shared, origin);
+        session.describe();
+        session
+    }
+
+    fn listed_as(
+        listing: Arc<Listing>,
+        reservation: Arc<Reservation>,
+        shared: Arc<Shared>,
+        origin: Arc<Origin>,
+    ) -> Session {
+        let first = shared.api.config().resp.databases.get(&0).cloned();
+        Session {
+            id: listing.id(),
+            credentials: Credentials::new(Some(origin.clone()), None),
+            origin,
+            namespace: first.unwrap_or_else(|| NamespaceName::DEFAULT.to_owned()),
+            database: 0,
+            used_namespaces: BTreeSet::new(),
+            names: Names::default(),
+            listing,
+            subscriber: None,
+            may_have_written: false,
+            is_described: false,
+            is_resp3: false,
+            output: Output::default(),
+            reservation,
+            blocked: None,
+            is_closing: false,
+            has_logged_in: false,
+            multi: None,
+            watched: Watched::new(),
+            queued_bytes: 0,
+            unmerged: 0,
+            last_command: None,
+            error_code: None,
+            shared,
+        }
+    }
+
+    /// The context of a command that starts now.
+    pub(super) fn context(&self) -> RequestContext {
+        RequestContext::new(Caller::Resp, Some(self.shared.api.default_deadline()))
+            .with_credentials(self.credentials.clone())
+    }
+
+    pub(super) fn is_logged_in(&mut self) -> bool {
+        // Auth requires TLS, so a plaintext login never expires.
+        let is_permanent = self.has_logged_in && !self.origin.is_encrypted();
+        self.has_logged_in = is_permanent || self.shared.api.is_authenticated(&self.context());
+        self.has_logged_in
+    }
+
+    pub(super) fn max_command_bytes(&mut self) -> usize {
+        match self.is_logged_in() {
+            true => self.shared.api.config().limits.max_request.as_bytes() as usize,
+            false => MAX_ANONYMOUS_COMMAND_BYTES,
+        }
+    }
+
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.queued_bytes + self.subscriber.as_ref().map_or(0, Subscriber::bytes)
+    }
+
+    pub(super) fn is_watching(&self) -> bool {
+        !self.watched.is_empty()
+    }
+
+    /// Brings `used_namespaces` up to date.
+    pub(super) fn note_namespace(&mut self) {
+        if std::mem::take(&mut self.may_have_written) {
+            self.used_namespaces.insert(self.namespace.clone());
+        }
+    }
+
+    pub(super) fn send(&mut self, reply: Reply) {
+        if let Reply::Error(text) = &reply {
+            self.error_code = self.error_code.or(Some(self.shared.stats.count_error(text)));
+        }
+        let is_large = Reply::are_large(std::slice::from_ref(&reply));
+        // Dropping it takes as long as encoding it.
+        tasks::in_place(is_large, move || reply.encode(self.is_resp3, &mut self.output));
+    }
+
+    /// Ends the connection after invalid input.
+    pub(super) fn reject(&mut self, invalid: Invalid) {
+        match invalid {
+            Invalid::Protocol(text) => {
+                self.send(Reply::Error(format!("ERR Protocol error: {text}")))
+            }
+            Invalid::Http => {
+                tracing::debug!(from = %self.origin.address, "closing a Redis connection that sent an HTTP request")
+            }
+        }
+        self.is_closing = true;
+    }
+
+    /// Runs the first of `commands`, together with those that can share its batch.
+    pub(super) async fn run(&mut self, commands: &mut VecDeque<Args>) {
+        if self.shared.api.check_encrypted(Some(&self.origin)).is_err() {
+            self.is_closing = true;
+            return self.send(Reply::Error(
+                "ERR this port requires TLS: use rediss://, or give redis-cli --tls".to_owned(),
+            ));
+        }
+        let (now, pending) = (Instant::now(), commands.len());
+        let mut subject = self.begin(commands.front().map_or(&[], Vec::as_slice), now);
+        // A blocked command waits outside this function, so its wait is not timed.
+        let mut timeline = Timeline::start(now);
+        self.take_messages(usize::MAX);
+        if !self.is_closing {
+            self.run_next(commands).recorded(&mut timeline).await;
+        }
+        subject.operations = pending - commands.len();
+        if self.shared.api.is_slow(&timeline) {
+            let (context, result) = (self.context(), self.error_code.unwrap_or("OK"));
+            self.shared.api.log_slow(&context, &subject, &timeline, result, &self.names.client);
+        }
+        let gauges = self.listing.gauges();
+        gauges.commands.add(subject.operations);
+        gauges.transaction_commands.set(self.multi.as_ref().map_or(0, |multi| 1 + multi.len()));
+        gauges.transaction_bytes.set(self.queued_bytes);
+        gauges.watched_keys.set(self.watched.len());
+        if !std::mem::replace(&mut self.is_described, true) {
+            self.describe();
+        }
+    }
+
+    /// Notes the first command of a batch for `CLIENT LIST`, and describes it for the slow log.
+    fn begin(&mut self, args: &[Bytes], now: Instant) -> Subject {
+        let given = args.first().map_or(&[][..], |name| name);
+        let repeated =
+            self.last_command.filter(|it| given.eq_ignore_ascii_case(it.name.as_bytes()));
+        let command = repeated.or_else(|| table::named(given));
+        (self.last_command, self.error_code) = (command, None);
+        let name = command.map_or("NULL", |command| command.name);
+        let key = command.filter(|it| it.accepts(args)).and_then(|it| it.first_key(args));
+        let mut subject = Subject::new(name, &self.namespace, key.map_or(&[], |key| key));
+        subject.subcommand = command.and_then(|it| table::subcommand(it, args)).unwrap_or_default();
+        self.listing.touch([name, subject.subcommand], now);
+        subject
+    }
+
+    async fn run_next(&mut self, commands: &mut VecDeque<Args>) {
+        if self.multi.is_none() && !self.is_in_subscriber_mode() {
+            if commands.front().is_some_and(|args| pubsub::message_of(args).is_some()) {
+                let replies = Box::pin(self.publish_all(commands)).await;
+                return replies.into_iter().for_each(|reply| self.send(reply));
+            }
+            let mut replies = direct::run(self, commands).await;
+            if replies.is_empty() && commands.len() > 1 && self.unmerged == 0 {
+                replies = Box::pin(self.run_merged(commands)).await;
+            }
+            if !replies.is_empty() {
+                self.may_have_written = true;
+                return replies.into_iter().for_each(|reply| self.send(reply));
+            }
+        }
+        if let Some(args) = commands.pop_front() {
+            self.unmerged = self.unmerged.saturating_sub(1);
+            let outcome = Box::pin(self.dispatch(args)).await;
+            if self.blocked.is_none() {
+                self.send(outcome.unwrap_or_else(Reply::from));
+            }
+        }
+    }
+
+    /// Tries neighbouring data commands and scripts as one transaction. Returns no replies if they must run one by one.
+    async fn run_merged(&mut self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
+        let now_ms = self.shared.api.unix_ms();
+        let merged = commands.iter().take(MAX_MERGED).map_while(|args| {
+            let command = table::find(args).ok()?;
+            let is_data = matches!(command.handler, Handler::Data(_)) && !is_blocking(command);
+            (is_data
+                && !pubsub::has(command)
+                && !may_name_database(command, args)
+                && !direct::takes(args, now_ms))
+            .then(|| (command, args.clone()))
+        });
+        let job = Job { is_optional: true, ..Job::of(merged.collect()) };
+        let count = job.commands.len();
+        if count < 2 {
+            return Vec::new();
+        }
+        let replies = match atomic::run(self, job).await {
+            Ok(Some(replies)) => replies,
+            Err(Failure::Api(error)) if error.is_unknown() => {
+                vec![Failure::Api(error).into(); count]
+            }
+            _ => {
+                self.unmerged = count;
+                return Vec::new();
+            }
+        };
+        commands.drain(..count);
+        replies
+    }
+
+    async fn dispatch(&mut self, args: Args) -> Outcome {
+        let command = self.check(&args).inspect_err(|_| {
+            if let Some(multi) = &mut self.multi {
+                multi.has_error = true;
+            }
+            // AUTH is not allowed in a transaction, so EXEC and DISCARD must end it even if the token is no longer
+            // valid.
+            if table::find(&args).is_ok_and(|it| matches!(it.name, "exec" | "discard")) {
+                self.end_transaction();
+            }
+        })?;
+        self.may_have_written |= command.writes;
+        let is_subscriber_mode = self.is_in_subscriber_mode();
+        match (command.handler, &mut self.multi) {
+            (Handler::Control, _) => self.control(command.name, &args).await,
+            (_, Some(multi)) => {
+                self.queued_bytes += parse::size(&args);
+                multi.push(command, args);
+                Ok(Reply::Status("QUEUED".to_owned()))
+            }
+            (_, None) if pubsub::has(command) => {
+                self.is_described = false;
+                self.run_pubsub(command.name, &args).await
+            }
+            (Handler::Session, None) => self.run_on_session(command, &args, true).await,
+            (_, None) if command.name == "info" => self.run_on_session(command, &args, true).await,
+            (Handler::Plain(_), None) if is_subscriber_mode && args.len() <= 2 => {
+                Ok(Reply::bulks(["pong".into(), args.get(1).cloned().unwrap_or_default()]))
+            }
+            (Handler::Plain(_), None) if command.name == "unwatch" => {
+                self.end_transaction();
+                Ok(Reply::ok())
+            }
+            (Handler::Plain(run), None) => Ok(run(&*self.shared, &args)?),
+            (Handler::Whole(_), None) => self.run_on_all_keys(command.name, &args).await,
+            (_, None) if may_name_database(command, &args) => self.copy(command, args).await,
+            (Handler::Data(_), None) => atomic::run_one(self, command, args).await,
+        }
+    }
+
+    async fn run_on_session(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+        may_block: bool,
+    ) -> Outcome {
+        self.is_described = false;
+        match command.name {
+            "wait" | "waitaof" if may_block => {
+                self.blocked = Some(Box::new(Blocked::Copies(Wait::parse(self, args)?)));
+                Ok(Reply::Nil)
+            }
+            "wait" | "waitaof" => {
+                let wait = Wait::parse(self, args)?.without_blocking();
+                Ok(wait.run(Default::default()).await?)
+            }
+            name => server_commands::run(self, name, args).await,
+        }
+    }
+
+    /// Finds the command, and checks that it may run or be queued.
+    fn check(&self, args: &Args) -> Outcome<&'static Command> {
+        let command = table::find(args)?;
+        if !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
+            self.shared.api.connect(&self.context())?;
+        }
+        self.check_subscriber_mode(command.name)?;
+        self.check_in_multi(command, args).map(|()| command)
+    }
+
+    async fn control(&mut self, name: &str, args: &[Bytes]) -> Outcome {
+        match (name, self.multi.is_some()) {
+            ("quit", _) => self.is_closing = true,
+            ("reset", _) => {
+                let fresh = Session::listed_as(
+                    self.listing.clone(),
+                    self.reservation.clone(),
+                    self.shared.clone(),
+                    self.origin.clone(),
+                );
+                let was_subscribed = self.subscriber.is_some();
+                self.note_namespace();
+                *self = Session {
+                    output: std::mem::take(&mut self.output),
+                    has_logged_in: self.has_logged_in,
+                    used_namespaces: std::mem::take(&mut self.used_namespaces),
+                    ..fresh
+                };
+                if was_subscribed {
+                    self.shared.api.hub().announce().await;
+                }
+                return Ok(Reply::Status("RESET".to_owned()));
+            }
+            ("multi", false) => self.multi = Some(Multi::default()),
+            ("multi", true) => return err("MULTI calls can not be nested"),
+            ("watch", false) => self.watch(&args[1..]).await?,
+            ("watch", true) => return err("WATCH inside MULTI is not allowed"),
+            ("exec", true) => return self.exec().await,
+            (_, true) => drop(self.end_transaction()),
+            (_, false) => return err(format_args!("{} without MULTI", name.to_uppercase())),
+        }
+        Ok(Reply::ok())
+    }
+}

@@ -1,0 +1,124 @@
+//! `MULTI`, `WATCH` and `EXEC`: what may be queued, and how the queue runs.
+
+use super::Session;
+use crate::jobs::{Job, Watched};
+use crate::resp::{atomic};
+use crate::resp::failure::{Failure, Outcome, err};
+use bytes::Bytes;
+use rdb_redis::args::word;
+use rdb_redis::command::{Command, Handler};
+use rdb_redis::parse::{self, Args};
+use rdb_redis::reply::Reply;
+use rdb_redis::storage::MAX_KEYS;
+
+/// The most bytes of queued commands and watched keys.
+const MAX_QUEUED_BYTES: usize = 16 << 20;
+/// The most commands of a transaction that run on the session. Their replies are outside its memory limit.
+const MAX_DEFERRED: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct Multi {
+    queue: Vec<(&'static Command, Args)>,
+    /// Commands about the connection, with their positions in the reply. They run after the commit.
+    deferred: Vec<(usize, &'static Command, Args)>,
+    pub(super) has_error: bool,
+}
+
+impl Multi {
+    pub(super) fn len(&self) -> usize {
+        self.queue.len() + self.deferred.len()
+    }
+
+    pub(super) fn push(&mut self, command: &'static Command, args: Args) {
+        match runs_on_session(command) {
+            true => self.deferred.push((self.len(), command, args)),
+            false => self.queue.push((command, args)),
+        }
+    }
+}
+
+/// `INFO` is among these because only the connection's own store knows its clients and its caller's databases.
+fn runs_on_session(command: &Command) -> bool {
+    matches!(command.handler, Handler::Session) || command.name == "info"
+}
+
+impl Session {
+    /// Checks that a command may be queued, if a transaction is open.
+    pub(super) fn check_in_multi(&self, command: &Command, args: &[Bytes]) -> Outcome<()> {
+        match command.handler {
+            _ if self.multi.is_none() => {}
+            Handler::Control => {}
+            _ if self.multi.as_ref().is_some_and(|it| it.deferred.len() >= MAX_DEFERRED)
+                && runs_on_session(command) =>
+            {
+                return err(format_args!(
+                    "a transaction may have {MAX_DEFERRED} commands about the server"
+                ));
+            }
+            Handler::Session if !self.is_deferrable(command.name, args) => {
+                return err("Command not allowed inside a transaction");
+            }
+            _ => self.check_queue(args)?,
+        }
+        Ok(())
+    }
+
+    /// Whether a session command gives the same result after the transaction as inside it.
+    fn is_deferrable(&self, name: &str, args: &[Bytes]) -> bool {
+        match name {
+            "client" => word(&args[1]) != "list",
+            "slowlog" => word(&args[1]) != "get",
+            "select" => self.is_selected(&args[1]),
+            _ => matches!(name, "config" | "wait" | "waitaof"),
+        }
+    }
+
+    fn check_queue(&self, args: &[Bytes]) -> Outcome<()> {
+        if self.queued_bytes + parse::size(args) > MAX_QUEUED_BYTES
+            || self.watched.len() + args.len() > MAX_KEYS
+        {
+            return err(format_args!(
+                "a transaction may queue {} MiB and watch {MAX_KEYS} keys: split it",
+                MAX_QUEUED_BYTES >> 20
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn end_transaction(&mut self) -> (Option<Multi>, Watched) {
+        self.queued_bytes = 0;
+        (self.multi.take(), std::mem::take(&mut self.watched))
+    }
+
+    pub(super) async fn watch(&mut self, keys: &[Bytes]) -> Outcome<()> {
+        self.check_queue(keys)?;
+        let marks = self.shared.api.mark(&self.context(), &self.namespace, keys).await?;
+        for (key, mark) in keys.iter().zip(marks) {
+            self.watched.entry(key.clone()).or_insert(mark);
+        }
+        self.queued_bytes += parse::size(keys);
+        Ok(())
+    }
+
+    pub(super) async fn exec(&mut self) -> Outcome {
+        let (multi, watched) = self.end_transaction();
+        let Some(Multi { queue: commands, deferred, has_error: false }) = multi else {
+            return Err(Failure::Command(
+                "EXECABORT Transaction discarded because of previous errors.".to_owned(),
+            ));
+        };
+        let replies =
+            atomic::run(self, Job { watched, is_transaction: true, ..Job::of(commands) }).await?;
+        let Some(mut committed) = replies.map(Vec::into_iter) else {
+            return Ok(Reply::NilArray);
+        };
+        let mut replies = Vec::new();
+        for (position, command, args) in deferred {
+            replies.extend(committed.by_ref().take(position - replies.len()));
+            let outcome = self.run_on_session(command, &args, false).await;
+            replies.push(outcome.unwrap_or_else(Reply::from));
+        }
+        replies.extend(committed);
+        Ok(Reply::Array(replies))
+    }
+}

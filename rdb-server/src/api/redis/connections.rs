@@ -1,0 +1,112 @@
+//! Operations behind the Redis commands about the server: its connections and its numbered databases.
+
+use crate::api::{Api};
+use rdb_redis_server::clients::{Listing, Totals};
+use futures::future::join_all;
+use rdb_proto::raft::{
+    ClientFilter, ListClientsReply, ListClientsRequest, peer_request, peer_response,
+};
+use rdb_raft::transport::Lane;
+use rdb_request::access::Authorize;
+use rdb_request::client_buffers::Account;
+use rdb_request::context::RequestContext;
+use rdb_request::operation::{Call, Operation};
+use rdb_runtime::error::Error;
+use rdb_types::RegionId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A store that takes longer to list its connections is left out.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Api {
+    /// Adds a connection to this store's list. See [`rdb_redis_server::clients::Clients::add`].
+    pub(crate) fn add_client(&self, socket: String, account: Arc<Account>) -> Listing {
+        self.store.clients().add(self.store_id, socket, account)
+    }
+
+    /// The traffic of this store's Redis connections.
+    pub(crate) fn client_totals(&self) -> Totals {
+        self.store.clients().totals()
+    }
+
+    /// The name of the caller's token, if it has a valid one.
+    pub(crate) fn token_name(&self, context: &RequestContext) -> Option<String> {
+        let caller = self.access.authenticate(context, Operation::Metrics).ok()?;
+        Some(caller.token()?.row.name.clone())
+    }
+
+    /// Describes the connections of all reachable stores. Without `monitor`, a caller sees only those of its own token.
+    pub(crate) async fn list_clients(
+        &self,
+        context: &RequestContext,
+        filters: Vec<ClientFilter>,
+    ) -> Result<Vec<String>, Error> {
+        let (caller, _) = self.admit(context, &Operation::Connect.into())?;
+        let token = caller.token().filter(|_| !caller.may(&Operation::ClusterStatus.into()));
+        let token = token.map(|token| token.row.name.clone());
+        let replies =
+            self.ask_for_clients(ListClientsRequest { token, filters, close: false }).await;
+        Ok(replies.into_iter().flat_map(|reply| reply.clients).collect())
+    }
+
+    /// Closes the connections that pass the filters on all reachable stores, and returns their number.
+    pub(crate) async fn kill_clients(
+        &self,
+        context: &RequestContext,
+        filters: Vec<ClientFilter>,
+    ) -> Result<u64, Error> {
+        let describe = |filter: &ClientFilter| {
+            let not = if filter.is_negated { "NOT " } else { "" };
+            format!(
+                "{not}{} {} {}",
+                filter.field,
+                filter.test().as_str_name(),
+                filter.values.join(",")
+            )
+        };
+        let detail = Vec::from_iter(filters.iter().map(describe)).join("; ");
+        let kill = |_| async {
+            let request = ListClientsRequest { token: None, filters, close: true };
+            Ok(self.ask_for_clients(request).await.iter().map(|reply| reply.closed).sum())
+        };
+        let killed = self.run(context, Call::from(Operation::KillClients).detail(detail), kill);
+        killed.await.map_err(|failed| failed.error)
+    }
+
+    async fn ask_for_clients(&self, request: ListClientsRequest) -> Vec<ListClientsReply> {
+        let stores = self.store.context().cluster.others().into_iter().chain([self.store_id]);
+        let replies = join_all(stores.map(|store| {
+            let request = peer_request::Body::ListClients(request.clone());
+            self.stores.ask(store, Lane::Bulk, RegionId(0), request, LIST_TIMEOUT)
+        }));
+        let replies = replies.await.into_iter().filter_map(|reply| match reply {
+            Ok(peer_response::Body::ListClients(reply)) => Some(reply),
+            _ => None,
+        });
+        replies.collect()
+    }
+
+    /// Whether databases 1 to 15 exist without being mapped. `None` until this store has the cluster's metadata.
+    pub(crate) fn has_numbered_databases(&self) -> Option<bool> {
+        let cluster_setting =
+            || Some(self.namespaces.tables().cluster.as_ref()?.numbered_databases);
+        self.config.load().resp.numbered_databases.or_else(cluster_setting)
+    }
+
+    /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys.
+    pub(crate) async fn check_flush(
+        &self,
+        context: &RequestContext,
+        mut namespaces: BTreeSet<String>,
+    ) -> Result<BTreeSet<String>, Error> {
+        let (caller, deadline) = self.admit(context, &Operation::Connect.into())?;
+        let tables = self.namespaces.refresh(deadline).await?;
+        namespaces.retain(|name| tables.namespace(name).is_some());
+        for name in &namespaces {
+            self.access.check(context, &caller, &Operation::Delete.on(name))?;
+        }
+        Ok(namespaces)
+    }
+}

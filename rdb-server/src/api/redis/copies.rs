@@ -1,0 +1,178 @@
+//! Counts the stores that hold a client's earlier writes, for `WAIT` and `WAITAOF`.
+//!
+//! Invariant: a store is counted only on the evidence of a status report that was made after those writes.
+
+use crate::api::{Api};
+use futures::stream::{self, Stream, StreamExt};
+use rdb_proto::convert;
+use rdb_proto::raft::forward::inspect::Subject;
+use rdb_proto::raft::{NamespaceReport, RegionReport, VectorPart};
+use rdb_request::context::RequestContext;
+use rdb_runtime::error::Error;
+use rdb_types::{Mode, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+
+/// The latest report of each store.
+type Reports = BTreeMap<StoreId, Vec<RegionReport>>;
+
+/// The stores that have synced the writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Copies {
+    pub(crate) is_local: bool,
+    pub(crate) others: u64,
+}
+
+/// A position that a replica of a region must have reached.
+#[derive(Debug)]
+enum Target {
+    Log { region: u64, index: u64 },
+    Origin { region: u64, namespace: u32, epoch: u64, origin: u32, sequence: u64 },
+}
+
+fn sequence_of(vector: &[VectorPart], origin: u32) -> u64 {
+    vector.iter().find(|part| part.origin == origin).map_or(0, |part| part.sequence)
+}
+
+impl Target {
+    /// The position of a store's replica of a namespace. With `is_placed`, the client's writes may have gone to other
+    /// replicas before.
+    fn of_replica(
+        store: StoreId,
+        region: &RegionReport,
+        namespace: &NamespaceReport,
+        is_placed: bool,
+    ) -> Vec<Target> {
+        if convert::mode(namespace.mode) != Some(Mode::Eventual) {
+            return vec![Target::Log { region: region.region_id, index: region.applied_index }];
+        }
+        let others = namespace.vector.iter().filter(|_| is_placed).map(|part| part.origin);
+        let target = |origin| Target::Origin {
+            region: region.region_id,
+            namespace: namespace.namespace_id,
+            epoch: namespace.epoch,
+            origin,
+            sequence: sequence_of(&namespace.written, origin)
+                .max(sequence_of(&namespace.vector, origin)),
+        };
+        others.chain([u32::from(store.get())]).map(target).collect()
+    }
+
+    fn is_reached_by(&self, store: StoreId, reports: &Reports) -> bool {
+        match *self {
+            // A follower can apply an entry before it has synced it. Only the leader knows when it has.
+            Target::Log { region, index } => {
+                let report_of =
+                    |store| reports.get(&store)?.iter().find(|it| it.region_id == region);
+                let Some(replica) = report_of(store) else { return false };
+                let id = u32::from(store.get());
+                let is_acknowledged = |leader: &RegionReport| {
+                    let mut lags = leader.namespaces.iter().flat_map(|it| &it.lags);
+                    lags.any(|lag| lag.store_id == id && leader.commit_index >= index + lag.writes)
+                };
+                let leader = StoreId::new(u64::from(replica.leader)).and_then(report_of);
+                replica.applied_index >= index
+                    && (replica.leader == id || leader.is_some_and(is_acknowledged))
+            }
+            Target::Origin { region, namespace, epoch, origin, sequence } => {
+                // A split may have given the namespace to a child since.
+                let replicas = reports.get(&store).into_iter().flatten();
+                let replicas = replicas.filter(|it| it.region_id == region || it.home_id == region);
+                replicas.flat_map(|it| &it.namespaces).any(|it| {
+                    it.namespace_id == namespace
+                        && (it.epoch, sequence_of(&it.vector, origin)) >= (epoch, sequence)
+                })
+            }
+        }
+    }
+}
+
+/// The targets of one namespace, and the store that serves it. For a store without a replica, that one counts as local.
+struct Written {
+    local: StoreId,
+    targets: Vec<Target>,
+}
+
+impl Written {
+    fn copies(&self, reports: &Reports) -> Copies {
+        let has_all = |store: &&StoreId| {
+            !reports[*store].is_empty()
+                && self.targets.iter().all(|it| it.is_reached_by(**store, reports))
+        };
+        let holders = Vec::from_iter(reports.keys().filter(has_all));
+        let is_local = holders.contains(&&self.local);
+        Copies { is_local, others: holders.len() as u64 - u64::from(is_local) }
+    }
+}
+
+impl Api {
+    /// Polls the stores for the writes that this store has acknowledged in these namespaces. The stream yields after each
+    /// response or failure, with the number of stores that have yet to give their first. It never ends.
+    pub(crate) async fn count_copies(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        namespaces: &BTreeSet<String>,
+    ) -> Result<impl Stream<Item = (Copies, usize)> + Send + Unpin + '_, Error> {
+        let (mut written, mut stores) = (Vec::new(), BTreeSet::new());
+        let everyone = || self.store.context().cluster.others().into_iter().chain([self.store_id]);
+        let mut replicas = Vec::new();
+        for name in namespaces {
+            // In a strong namespace, this waits until the replica has applied the writes.
+            replicas.extend(self.inspect_shards(context, name, Subject::Report).await?);
+        }
+        let tables = self.namespaces.tables();
+        for (replica, row) in replicas {
+            let row = &row;
+            let local = StoreId::new(replica.store_id.into()).unwrap_or(self.store_id);
+            let own = || {
+                self.regions.of_namespace(row).into_iter().flatten().map(|it| it.report()).collect()
+            };
+            let (mut targets, is_placed) = (Vec::new(), row.region_id != 0);
+            for region in replica.report.map_or_else(own, |report| vec![report]) {
+                let reports = region
+                    .namespaces
+                    .iter()
+                    .filter(|it| it.namespace_id == rdb_region::meta::shards::root_id(row));
+                targets.extend(
+                    reports.flat_map(|it| Target::of_replica(local, &region, it, is_placed)),
+                );
+            }
+            match is_placed {
+                true => stores.extend(tables.holders(self.regions.region_of(row))),
+                false => stores.extend(everyone()),
+            }
+            stores.insert(local);
+            written.push(Written { local, targets });
+        }
+        if written.is_empty() {
+            stores.extend(everyone());
+            written.push(Written { local: self.store_id, targets: Vec::new() });
+        }
+        let (mut reports, count) = (Reports::new(), stores.len());
+        let polls = stores.into_iter().map(|store| {
+            let polls = stream::unfold(Duration::ZERO, move |pause| async move {
+                sleep(pause).await;
+                let regions = self.stores.status(store).await.map(|status| status.regions);
+                Some(((store, regions), (2 * pause).clamp(FIRST_PAUSE, LONGEST_PAUSE)))
+            });
+            polls.boxed()
+        });
+        Ok(stream::select_all(polls).map(move |(store, regions)| {
+            let latest = reports.entry(store).or_default();
+            if let Ok(regions) = regions {
+                *latest = regions;
+            }
+            let least = |one: Copies, other: Copies| Copies {
+                is_local: one.is_local && other.is_local,
+                others: one.others.min(other.others),
+            };
+            let copies = written.iter().map(|it| it.copies(&reports)).reduce(least);
+            (copies.unwrap_or_default(), count - reports.len())
+        }))
+    }
+}
