@@ -5,12 +5,10 @@ mod heartbeats;
 mod replicas;
 pub(crate) mod watches;
 
-use rdb_redis_server::clients::{Clients};
 use crate::cluster::Cluster;
 use crate::cluster::bootstrap::declared_namespaces;
 use crate::peer::resync::Sources;
 use crate::peer::{Peer, PeerContext};
-use rdb_redis_server::pubsub::{Hub};
 use crate::reload::Reloader;
 use crate::scrub::{self, Scrubs};
 use crate::security::Security;
@@ -21,6 +19,8 @@ use rdb_diagnostics::usage::Usage;
 use rdb_proto::raft::{self, peer_request, peer_response};
 use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::PeerHandler;
+use rdb_redis_server::clients::Clients;
+use rdb_redis_server::pubsub::Hub;
 use rdb_region::modes::mismatch::Mismatches;
 use rdb_region::modes::since::SwitchTimes;
 use rdb_request::client_buffers::budget_for;
@@ -48,7 +48,7 @@ pub struct StoreFacts {
 }
 
 /// Serves Redis jobs, backups and forwarded requests, which run above the peers. Returns `None` once the store is stopping.
-type JobHandler = dyn Fn(StoreId, peer_request::Body, Duration) -> Option<Answer> + Send + Sync;
+type Dispatch = dyn Fn(StoreId, peer_request::Body, Duration) -> Option<Answer> + Send + Sync;
 type Answer = BoxFuture<'static, Result<peer_response::Body, Error>>;
 
 /// All peers of this store.
@@ -73,7 +73,7 @@ pub struct PeerManager {
     clients: Arc<Clients>,
     slow_log: SlowLog,
     usage: Usage,
-    jobs: OnceLock<Box<JobHandler>>,
+    services: OnceLock<Box<Dispatch>>,
     /// Set once this store sends heartbeats.
     echo_clock: OnceLock<heartbeats::EchoClock>,
     scrubs: Arc<Scrubs>,
@@ -110,7 +110,7 @@ impl PeerManager {
             disk: DiskWatch::default(),
             memory_limit_bytes,
             watches: Watches::default(),
-            jobs: OnceLock::new(),
+            services: OnceLock::new(),
             echo_clock: OnceLock::new(),
             scrubs: Arc::default(),
             security: Arc::default(),
@@ -143,9 +143,9 @@ impl PeerManager {
         &self.usage
     }
 
-    /// Sets the handler of the requests about Redis jobs. Only the first call has an effect.
-    pub(crate) fn serve_jobs(&self, handler: Box<JobHandler>) {
-        self.jobs.get_or_init(|| handler);
+    /// Sets the handler of the requests that need a service. Only the first call has an effect.
+    pub(crate) fn dispatch_to(&self, handler: Box<Dispatch>) {
+        self.services.get_or_init(|| handler);
     }
 
     /// This store's certificates.
@@ -389,7 +389,7 @@ impl PeerHandler for PeerManager {
         | peer_request::Body::NextPiece(_) = request
         {
             let not_ready = async { Err(Error::joining().outcome(Outcome::NotApplied)) };
-            let answer = self.jobs.get().and_then(|handler| handler(from, request, timeout));
+            let answer = self.services.get().and_then(|handler| handler(from, request, timeout));
             return answer.unwrap_or_else(|| Box::pin(not_ready));
         }
         if let peer_request::Body::Scrub(poll) = &request {

@@ -59,7 +59,7 @@ pub(crate) struct ModeService {
 impl RaftService for ModeService {
     async fn get_mode(&self, request: Request<raft::GetModeRequest>) -> Reply<raft::NamespaceMode> {
         let (context, request) = accept(request);
-        reply(self.api.get_mode(&context, &request.namespace).await)
+        reply(self.api.modes.get_mode(&context, &request.namespace).await)
     }
 
     async fn list_namespace_modes(
@@ -67,7 +67,7 @@ impl RaftService for ModeService {
         request: Request<raft::ListNamespaceModesRequest>,
     ) -> Reply<raft::ListNamespaceModesResponse> {
         let (context, _) = accept(request);
-        let namespaces = self.api.list_namespace_modes(&context).await?;
+        let namespaces = self.api.modes.list_namespace_modes(&context).await?;
         Ok(Response::new(raft::ListNamespaceModesResponse { namespaces }))
     }
 
@@ -78,7 +78,7 @@ impl RaftService for ModeService {
         request: Request<raft::UpdateNamespaceModeRequest>,
     ) -> Reply<Self::UpdateNamespaceModeStream> {
         let (context, request) = accept(request);
-        reply_stream(self.api.update_namespace_mode(&context, &request).await)
+        reply_stream(self.api.modes.update_namespace_mode(&context, &request).await)
     }
 
     async fn create_namespace(
@@ -86,7 +86,7 @@ impl RaftService for ModeService {
         request: Request<raft::CreateNamespaceRequest>,
     ) -> Reply<raft::Namespace> {
         let (context, request) = accept(request);
-        reply(self.api.create_namespace(&context, &request).await)
+        reply(self.api.catalog.create_namespace(&context, &request).await)
     }
 
     async fn update_namespace(
@@ -94,7 +94,7 @@ impl RaftService for ModeService {
         request: Request<raft::UpdateNamespaceRequest>,
     ) -> Reply<raft::Namespace> {
         let (context, request) = accept(request);
-        reply(self.api.update_namespace(&context, &request).await)
+        reply(self.api.catalog.update_namespace(&context, &request).await)
     }
 
     async fn delete_namespace(
@@ -102,7 +102,7 @@ impl RaftService for ModeService {
         request: Request<raft::DeleteNamespaceRequest>,
     ) -> Reply<raft::DeleteNamespaceResponse> {
         let (context, request) = accept(request);
-        self.api.delete_namespace(&context, &request.name).await?;
+        self.api.catalog.delete_namespace(&context, &request.name).await?;
         Ok(Response::new(raft::DeleteNamespaceResponse {}))
     }
 
@@ -111,7 +111,7 @@ impl RaftService for ModeService {
         request: Request<raft::DescribeNamespaceRequest>,
     ) -> Reply<raft::Namespace> {
         let (context, request) = accept(request);
-        reply(self.api.describe_namespace(&context, &request.name).await)
+        reply(self.api.catalog.describe_namespace(&context, &request.name).await)
     }
 
     async fn list_namespaces(
@@ -119,7 +119,7 @@ impl RaftService for ModeService {
         request: Request<raft::ListNamespacesRequest>,
     ) -> Reply<raft::ListNamespacesResponse> {
         let (context, _) = accept(request);
-        let namespaces = self.api.list_namespaces(&context).await?;
+        let namespaces = self.api.catalog.list_namespaces(&context).await?;
         Ok(Response::new(raft::ListNamespacesResponse { namespaces }))
     }
 
@@ -128,7 +128,7 @@ impl RaftService for ModeService {
         request: Request<raft::ReplicationStatusRequest>,
     ) -> Reply<raft::ReplicationStatusResponse> {
         let (context, request) = accept(request);
-        let regions = self.api.replication_status(&context, &request.namespace).await?;
+        let regions = self.api.catalog.replication_status(&context, &request.namespace).await?;
         Ok(Response::new(raft::ReplicationStatusResponse { regions }))
     }
 
@@ -139,7 +139,7 @@ impl RaftService for ModeService {
         request: Request<raft::ListConflictsRequest>,
     ) -> Reply<Self::ListConflictsStream> {
         let (context, request) = accept(request);
-        let (rows, missing) = self.api.list_conflicts(&context, &request).await?;
+        let (rows, missing) = self.api.conflicts.list_conflicts(&context, &request).await?;
         let mut response = Response::new(rows.err_into());
         let missing: Vec<String> = missing.iter().map(StoreId::to_string).collect();
         if !missing.is_empty()
@@ -156,7 +156,9 @@ impl RaftService for ModeService {
     ) -> Reply<raft::RestoreConflictResponse> {
         let cursor = cursor_of(&request);
         let (context, request) = accept(request);
-        Ok(with_cursor(self.api.restore_conflicts(&context, &request, cursor.as_deref()).await?))
+        Ok(with_cursor(
+            self.api.conflicts.restore_conflicts(&context, &request, cursor.as_deref()).await?,
+        ))
     }
 
     async fn dismiss_conflicts(
@@ -165,6 +167,8 @@ impl RaftService for ModeService {
     ) -> Reply<raft::DismissConflictsResponse> {
         let cursor = cursor_of(&request);
         let (context, request) = accept(request);
-        Ok(with_cursor(self.api.dismiss_conflicts(&context, &request, cursor.as_deref()).await?))
+        Ok(with_cursor(
+            self.api.conflicts.dismiss_conflicts(&context, &request, cursor.as_deref()).await?,
+        ))
     }
 }

@@ -148,6 +148,11 @@ impl Timeline {
         Timeline { started: now, phases: Phases::default(), suspended: None }
     }
 
+    /// Whether the request has reached a threshold. Zero means that none is slow.
+    pub fn is_slow(&self, threshold: Duration) -> bool {
+        !threshold.is_zero() && self.elapsed() >= threshold
+    }
+
     /// The time since the start.
     pub fn elapsed(&self) -> Duration {
         self.started.elapsed()

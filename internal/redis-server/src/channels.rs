@@ -1,6 +1,6 @@
 //! Pub/sub under grants. A channel is treated like a key of its namespace, and a pattern like a scan of its literal prefix.
 
-use rdb_server::api::{Api};
+use crate::Redis;
 use crate::pubsub::{Hub, Mailbox, Topic};
 use bytes::Bytes;
 use rdb_redis::changes::Message;
@@ -20,7 +20,7 @@ const SUBSCRIPTION_OVERHEAD_BYTES: usize = 512;
 
 /// The channels of one namespace, as one caller may see them.
 pub(crate) struct Channels<'a> {
-    pub(super) api: &'a Api,
+    pub(super) redis: &'a Redis,
     pub(super) context: &'a RequestContext,
     pub(super) caller: Principal,
     pub(super) namespace: &'a str,
@@ -28,7 +28,7 @@ pub(crate) struct Channels<'a> {
 
 /// The subscriptions of one connection. They end when this is dropped.
 pub(crate) struct Subscriber {
-    api: Arc<Api>,
+    redis: Arc<Redis>,
     pub(crate) mailbox: Arc<Mailbox>,
     /// By kind.
     topics: [BTreeSet<Topic>; 3],
@@ -37,19 +37,15 @@ pub(crate) struct Subscriber {
     checked_as: Principal,
 }
 
-impl Api {
-    pub(crate) fn hub(&self) -> &Hub {
-        self.store.hub()
-    }
-
+impl Redis {
     /// Admits a caller with any grant on the namespace, which need not exist.
     pub(crate) fn channels<'a>(
         &'a self,
         context: &'a RequestContext,
         namespace: &'a str,
     ) -> Result<Channels<'a>, Error> {
-        let (caller, _) = self.admit(context, &Operation::UseNamespace.on(namespace))?;
-        Ok(Channels { api: self, context, caller, namespace })
+        let caller = self.store.admit(context, namespace)?;
+        Ok(Channels { redis: self, context, caller, namespace })
     }
 
     /// Sends the messages of a committed transaction at once. [`Channels::check_publish`] has accepted them.
@@ -57,7 +53,7 @@ impl Api {
     /// The client's own store must call it, so that all of a connection's messages pass through the same queues.
     pub(crate) async fn send_published(&self, namespace: &str, messages: &[Message]) {
         if !messages.is_empty() {
-            let hub = self.hub();
+            let hub = &self.hub;
             hub.matching(messages, || {
                 messages.iter().for_each(|it| _ = hub.publish(namespace, it))
             });
@@ -85,25 +81,25 @@ impl Channels<'_> {
     fn check(&self, operation: Operation, kind: Kind, name: &Bytes) -> Result<(), Error> {
         let prefix = scope(kind, name);
         let call = operation.on(self.namespace).prefix(&prefix);
-        self.api.access.check(self.context, &self.caller, &call)?;
-        check_size("channel", name, self.api.config.load().limits.max_key.as_bytes())
+        self.redis.access.check(self.context, &self.caller, &call)?;
+        check_size("channel", name, self.redis.store.settings().max_key_bytes)
     }
 
     fn check_message(&self, message: &Message) -> Result<(), Error> {
         self.check(Operation::Publish, Kind::Channel, &message.channel)?;
-        check_size("message", &message.payload, self.api.max_value_bytes())
+        check_size("message", &message.payload, self.redis.store.settings().max_value_bytes)
     }
 
     /// Checks a message without sending it, and counts its receivers.
     pub(crate) fn check_publish(&self, message: &Message) -> Result<u64, Error> {
-        self.check_message(message).map(|()| self.api.hub().receivers(self.namespace, message))
+        self.check_message(message).map(|()| self.redis.hub.receivers(self.namespace, message))
     }
 
     /// Sends a message and returns the number of its receivers.
     pub(crate) fn publish(&self, message: &Message) -> Result<u64, Error> {
         self.check_message(message)?;
-        self.api.check_rate(self.namespace)?;
-        Ok(self.api.hub().publish(self.namespace, message))
+        self.redis.store.check_rate(self.namespace)?;
+        Ok(self.redis.hub.publish(self.namespace, message))
     }
 
     /// A topic that the caller may read.
@@ -114,12 +110,12 @@ impl Channels<'_> {
     }
 
     pub(crate) fn subscribers(&self, kind: Kind, name: &Bytes) -> Result<u64, Error> {
-        Ok(self.api.hub().subscribers(&self.topic(kind, name)?))
+        Ok(self.redis.hub.subscribers(&self.topic(kind, name)?))
     }
 
     /// The channels or patterns that have subscribers and that the caller may read.
     pub(crate) fn names(&self, kind: Kind) -> Vec<Bytes> {
-        let mut names = self.api.hub().names(self.namespace, kind);
+        let mut names = self.redis.hub.names(self.namespace, kind);
         let call = || Operation::Subscribe.on(self.namespace);
         names.retain(|name| self.caller.may(&call().prefix(&scope(kind, name))));
         names
@@ -131,10 +127,10 @@ fn size_of_subscription(topic: &Topic) -> usize {
 }
 
 impl Subscriber {
-    pub(crate) fn new(api: Arc<Api>, mailbox: Arc<Mailbox>) -> Subscriber {
-        api.hub().count_subscriber(1);
+    pub(crate) fn new(redis: Arc<Redis>, mailbox: Arc<Mailbox>) -> Subscriber {
+        redis.hub.count_subscriber(1);
         let checked_as = Principal::Unrestricted;
-        Subscriber { api, mailbox, topics: Default::default(), bytes: 0, checked_as }
+        Subscriber { redis, mailbox, topics: Default::default(), bytes: 0, checked_as }
     }
 
     /// The memory of the subscriptions.
@@ -172,7 +168,7 @@ impl Subscriber {
                 self.checked_as = channels.caller.clone();
             }
             self.bytes += size_of_subscription(&topic);
-            self.api.hub().subscribe(&topic, &self.mailbox);
+            self.redis.hub.subscribe(&topic, &self.mailbox);
             self.topics[topic.kind as usize].insert(topic);
         }
     }
@@ -180,13 +176,13 @@ impl Subscriber {
     pub(crate) fn remove(&mut self, topic: &Topic) {
         if self.topics[topic.kind as usize].remove(topic) {
             self.bytes -= size_of_subscription(topic);
-            self.api.hub().unsubscribe(topic, &self.mailbox);
+            self.redis.hub.unsubscribe(topic, &self.mailbox);
         }
     }
 
     /// Fails unless the caller may still read all of its topics. Call it before each delivery and each command.
     pub(crate) fn recheck(&mut self, context: &RequestContext) -> Result<(), Error> {
-        let access = &self.api.access;
+        let access = &self.redis.access;
         let caller = access.authorize(context, &Operation::Connect.into())?;
         if caller.token().map(|it| &it.grants) != self.checked_as.token().map(|it| &it.grants) {
             for topic in self.topics.iter().flatten() {
@@ -202,9 +198,9 @@ impl Subscriber {
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        self.api.hub().count_subscriber(-1);
+        self.redis.hub.count_subscriber(-1);
         for topic in self.topics.iter().flatten() {
-            self.api.hub().unsubscribe(topic, &self.mailbox);
+            self.redis.hub.unsubscribe(topic, &self.mailbox);
         }
     }
 }

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::time::Instant;
 
+/// The list of connections.
 #[derive(Default)]
-pub(crate) struct Clients(Mutex<Registry>);
+pub struct Clients(Mutex<Registry>);
 
 #[derive(Default)]
 struct Registry {
@@ -214,7 +215,7 @@ impl Clients {
     }
 
     /// Lists or closes the connections that a request selects. One that is closing is no longer selected.
-    pub(crate) fn handle(&self, request: &ListClientsRequest) -> ListClientsReply {
+    pub fn handle(&self, request: &ListClientsRequest) -> ListClientsReply {
         let clients: Vec<Arc<Client>> = self.0.lock().clients.values().cloned().collect();
         let mut reply = ListClientsReply::default();
         for client in clients {

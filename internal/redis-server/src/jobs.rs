@@ -44,12 +44,14 @@ mod turns;
 mod usage;
 
 pub(crate) use job::{Done, Job, Watched, is_blocking};
+pub use load::kind_of;
 pub(crate) use local::is_contended;
-pub(crate) use reservation::Reservation;
+pub use reservation::Reservation;
 pub(crate) use storage::from_abort;
+pub use storage::{to_abort, write_of};
 
-use rdb_server::api::{Api, ApiError, ApiResult};
-use rdb_server::region::{Region};
+use crate::Redis;
+use crate::store::Pending;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -62,6 +64,7 @@ use rdb_redis::{script, table};
 use rdb_region::modes::data_regions;
 use rdb_request::context::RequestContext;
 use rdb_request::locate::is_moved;
+use rdb_request::operation::name_of;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{Mode, Reason, StoreId};
@@ -112,7 +115,7 @@ pub(crate) struct Client {
     pub(crate) context: RequestContext,
     /// The namespace's name, or while a job runs the address of its shard.
     pub(crate) namespace: String,
-    /// The id for [`Api::unblock`].
+    /// The id for [`Redis::unblock`].
     pub(crate) id: i64,
     pub(crate) server: Arc<dyn Server + Send + Sync>,
     pub(crate) reservation: Arc<Reservation>,
@@ -131,14 +134,14 @@ impl Client {
 
 /// The store, as a job without a connection sees it.
 struct Host {
-    api: Arc<Api>,
+    redis: Arc<Redis>,
     /// Applies if it is shorter than `resp.script_timeout`.
     script_timeout: Duration,
 }
 
 impl Server for Host {
     fn unix_ms(&self) -> i64 {
-        self.api.unix_ms()
+        self.redis.store.unix_ms()
     }
 
     fn seed(&self) -> u64 {
@@ -146,15 +149,15 @@ impl Server for Host {
     }
 
     fn max_value_bytes(&self) -> u64 {
-        self.api.max_value_bytes()
+        self.redis.store.settings().max_value_bytes
     }
 
     fn scripts(&self) -> &Scripts {
-        &self.api.jobs.scripts
+        &self.redis.jobs.scripts
     }
 
     fn script_timeout(&self) -> Duration {
-        self.api.config().resp.script_timeout.min(self.script_timeout)
+        self.redis.store.settings().script_timeout.min(self.script_timeout)
     }
 
     fn info(&self) -> Vec<(&'static str, String)> {
@@ -162,17 +165,17 @@ impl Server for Host {
     }
 }
 
-impl Api {
+impl Redis {
     /// Runs Redis commands atomically, as `MULTI` and `EXEC` do, and returns a reply for each. A command's own error,
     /// such as `WRONGTYPE`, is a reply. A blocking command waits if it is the only one, regardless of the deadline.
-    pub async fn run_redis(
-        self: &Arc<Self>,
+    pub fn run_commands<'a>(
+        self: &'a Arc<Self>,
         context: &RequestContext,
         namespace: &str,
         commands: Vec<Vec<Bytes>>,
-    ) -> ApiResult<Vec<Reply>> {
+    ) -> Pending<'a, Vec<Reply>> {
         let client = self.client_without_connection(context, namespace);
-        let run = async {
+        Box::pin(async move {
             let job = Job::parse(commands)?;
             let may_block = matches!(&job.commands[..], [(command, _)] if is_blocking(command));
             let is_transaction = job.commands.len() > 1;
@@ -183,8 +186,7 @@ impl Api {
             let reply =
                 self.clone().wait_and_repeat(client.clone(), done, CancellationToken::new());
             reply.await.into_iter().collect()
-        };
-        run.await.map_err(|error| ApiError::new(error, false))
+        })
     }
 
     fn client_without_connection(
@@ -194,10 +196,10 @@ impl Api {
     ) -> Client {
         Client {
             context: context.clone(),
-            namespace: rdb_request::operation::name_of(namespace).to_owned(),
+            namespace: name_of(namespace).to_owned(),
             id: 0,
-            server: Arc::new(Host { api: self.clone(), script_timeout: Duration::MAX }),
-            reservation: Arc::new(Reservation::open(self.buffers())),
+            server: Arc::new(Host { redis: self.clone(), script_timeout: Duration::MAX }),
+            reservation: Arc::new(Reservation::open(&self.buffers)),
         }
     }
 
@@ -210,7 +212,8 @@ impl Api {
         let shape = usage::Shape::of(&job);
         let mut crosses_groups =
             !job.is_optional && job.separable().is_none() && job.crossing().is_some();
-        let across = match self.is_sharded(&client.namespace) {
+        let namespace = self.store.namespace(name_of(&client.namespace));
+        let across = match namespace.is_some_and(|it| it.is_sharded) {
             true => Box::pin(self.run_across_groups(client, &job)).await?,
             false => None,
         };
@@ -222,7 +225,7 @@ impl Api {
         let kinds = shape
             .kinds(&done)
             .chain(crosses_groups.then_some(rdb_diagnostics::usage::Kind::CrossGroup));
-        self.count_usage_of(&client.context, &client.namespace, kinds);
+        self.store.count_usage(&client.context, &client.namespace, &mut { kinds });
         self.send_published(&client.namespace, &done.published).await;
         Ok(done)
     }
@@ -234,18 +237,6 @@ impl Api {
         }
     }
 
-    /// This store's replica of the region whose leader runs a namespace's jobs and queues its blocked clients. For a
-    /// namespace that does not exist, that is the first data region.
-    fn job_region(&self, namespace: &str) -> Result<Region, Error> {
-        let tables = self.namespaces.tables();
-        if let Some(row) = tables.namespace(namespace) {
-            return self.regions.serving(row);
-        }
-        let first =
-            data_regions(tables.cluster.as_ref()).first().and_then(|id| self.regions.get(*id));
-        first.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
-    }
-
     /// Sends a request to the leader, which may be this store. An error says whether the request may have arrived.
     async fn ask_leader(
         self: &Arc<Self>,
@@ -253,92 +244,63 @@ impl Api {
         request: peer_request::Body,
         timeout: Duration,
     ) -> Result<peer_response::Body, Error> {
-        let region = match self.job_region(namespace) {
-            Err(error) if is_moved(&error) => {
-                return Box::pin(self.find_leader(namespace, request, timeout)).await;
-            }
-            region => region?,
-        };
         let in_flight = self.jobs.requests.clone();
         let interval = limits::recheck_interval(Arc::strong_count(&in_flight));
-        let here = |request| self.handle_peer(self.store_id, request, timeout);
-        region.ask_leader(&self.regions.context().transport, request, timeout, interval, here).await
+        let here = |request| self.lead(self.store_id, request);
+        self.store.ask_leader(namespace, request, timeout, interval, &here).await
     }
 
-    /// Like [`Api::ask_leader`], on a store without a replica.
-    async fn find_leader(
-        &self,
-        namespace: &str,
-        request: peer_request::Body,
-        timeout: Duration,
-    ) -> Result<peer_response::Body, Error> {
-        let forward =
-            |request| self.router.forward_to(namespace, request, Instant::now() + timeout);
-        match request {
-            peer_request::Body::RunJobs(jobs) => forward(Request::StrongJobs(jobs))
-                .await?
-                .only()
-                .await
-                .map(peer_response::Body::RunJobs),
-            peer_request::Body::SyncWaiters(sync) => forward(Request::SyncWaiters(sync))
-                .await?
-                .only()
-                .await
-                .map(peer_response::Body::Turns),
-            _ => Err(unexpected()),
-        }
-    }
-
-    /// Handles a request of [`Api::ask_leader`], or a forwarded one.
-    pub(super) fn handle_peer(
+    /// Serves a `RunJobs` or a `SyncWaiters` as the leader.
+    pub fn lead(
         self: &Arc<Self>,
         from: StoreId,
         request: peer_request::Body,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
-        let (api, tasks) = (self.clone(), self.regions.context().tasks.clone());
+    ) -> Pending<'static, peer_response::Body> {
+        let (redis, tasks) = (self.clone(), self.tasks.clone());
         let answer = async move {
             match request {
                 peer_request::Body::RunJobs(jobs) => {
-                    api.lead_jobs(from, jobs).await.map(peer_response::Body::RunJobs)
+                    redis.lead_jobs(from, jobs).await.map(peer_response::Body::RunJobs)
                 }
                 peer_request::Body::SyncWaiters(sync) => {
-                    api.lead_waiters(from, sync).await.map(peer_response::Body::Turns)
+                    redis.lead_waiters(from, sync).await.map(peer_response::Body::Turns)
                 }
-                request => Box::pin(api.serve_forwarded(from, request, timeout)).await,
+                _ => Err(unexpected()),
             }
         };
         async move { tasks.enter(answer).await }.boxed()
     }
 
-    fn check_leader(&self, namespace: &str) -> Result<(), Error> {
-        self.job_region(namespace)?.not_leader_error().map_or(Ok(()), Err)
-    }
-
-    pub(super) async fn lead_jobs(
-        self: &Arc<Self>,
+    /// Runs a store's jobs of a strong namespace, if this store is its leader.
+    pub fn lead_jobs<'a>(
+        self: &'a Arc<Self>,
         from: StoreId,
         jobs: RunJobs,
-    ) -> Result<RunJobsReply, Error> {
-        // In an eventual namespace, the batch tells the sender of the switch.
-        if let Err(error) = self.check_leader(&jobs.namespace)
-            && (is_moved(&error) || !self.is_eventual(&jobs.namespace))
-        {
-            return Err(error);
-        }
-        self.receive_jobs(from, Mode::Strong, jobs).await
+    ) -> Pending<'a, RunJobsReply> {
+        Box::pin(async move {
+            // In an eventual namespace, the batch tells the sender of the switch.
+            if let Err(error) = self.store.check_leader(&jobs.namespace)
+                && (is_moved(&error) || !self.store.is_eventual(&jobs.namespace))
+            {
+                return Err(error);
+            }
+            self.receive_jobs(from, Mode::Strong, jobs).await
+        })
     }
 
-    pub(super) async fn lead_waiters(
-        self: &Arc<Self>,
+    /// Updates a store's blocked clients and returns their turns, if this store is the leader.
+    pub fn lead_waiters<'a>(
+        self: &'a Arc<Self>,
         from: StoreId,
         sync: SyncWaiters,
-    ) -> Result<raft::Turns, Error> {
-        let namespace = sync.namespace.clone();
-        self.check_leader(&namespace)?;
-        let turns = self.sync_waiters(from, sync).await?;
-        // A poll can outlast the leadership, and the next leader would run these turns in any order.
-        self.check_leader(&namespace).map(|()| turns)
+    ) -> Pending<'a, raft::Turns> {
+        Box::pin(async move {
+            let namespace = sync.namespace.clone();
+            self.store.check_leader(&namespace)?;
+            let turns = self.sync_waiters(from, sync).await?;
+            // A poll can outlast the leadership, and the next leader would run these turns in any order.
+            self.store.check_leader(&namespace).map(|()| turns)
+        })
     }
 }
 

@@ -53,7 +53,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The pub/sub state of one store.
-pub(crate) struct Hub {
+pub struct Hub {
     state: Mutex<State>,
     contacts: Arc<Contacts>,
     /// The size of the encoded messages that mailboxes hold, each counted once, and its limit.
@@ -74,19 +74,22 @@ struct State {
 
 /// The number of subscribed connections, and counters since this store started.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Stats {
-    pub(crate) subscribers: u64,
-    pub(crate) published: u64,
+pub struct Stats {
+    /// Connections with a subscription.
+    pub subscribers: u64,
+    /// Messages published through this store.
+    pub published: u64,
     /// Messages put into mailboxes.
-    pub(crate) delivered: u64,
+    pub delivered: u64,
     /// Messages that another store with receivers for them did not acknowledge.
-    pub(crate) dropped: u64,
+    pub dropped: u64,
     /// Subscribers disconnected for their backlog.
-    pub(crate) overruns: u64,
+    pub overruns: u64,
 }
 
 impl Hub {
-    pub(crate) fn new(contacts: Arc<Contacts>, max_frame_bytes: usize) -> Hub {
+    /// `max_frame_bytes` limits the messages that wait for subscribers.
+    pub fn new(contacts: Arc<Contacts>, max_frame_bytes: usize) -> Hub {
         Hub {
             state: Mutex::default(),
             contacts,
@@ -188,7 +191,8 @@ impl Hub {
         self.lock().table.local_topic_counts()
     }
 
-    pub(crate) fn stats(&self) -> Stats {
+    /// The current counts.
+    pub fn stats(&self) -> Stats {
         self.lock().stats
     }
 

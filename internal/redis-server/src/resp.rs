@@ -1,4 +1,4 @@
-//! The Redis front end: RESP2 and RESP3 over [`Api`]. `docs/redis.md` lists the commands.
+//! The Redis front end: RESP2 and RESP3 over [`Redis`]. `docs/redis.md` lists the commands.
 //!
 //! The commands themselves are in [`rdb_redis`]. [`atomic`] submits one command, a `MULTI` or a script to
 //! [`crate::jobs`]. The commonest commands need no snapshot, and [`direct`] batches them.
@@ -30,7 +30,8 @@ mod slow_log;
 mod stats;
 mod wait;
 
-use rdb_server::api::{Api};
+use crate::Redis;
+use futures::future::BoxFuture;
 use rdb_redis::script_cache::Scripts;
 use rdb_redis::storage::Server;
 use rdb_runtime::permits::Permits;
@@ -50,7 +51,7 @@ const KEEPALIVE: Duration = Duration::from_secs(300);
 
 /// State shared by all connections.
 struct Shared {
-    api: Arc<Api>,
+    redis: Arc<Redis>,
     permits: Arc<Permits>,
     cursors: scan::Cursors,
     scripts: Scripts,
@@ -64,7 +65,7 @@ struct Shared {
 
 impl Server for Shared {
     fn unix_ms(&self) -> i64 {
-        self.api.unix_ms()
+        self.redis.store.unix_ms()
     }
 
     fn seed(&self) -> u64 {
@@ -72,7 +73,7 @@ impl Server for Shared {
     }
 
     fn max_value_bytes(&self) -> u64 {
-        self.api.max_value_bytes()
+        self.redis.store.settings().max_value_bytes
     }
 
     fn scripts(&self) -> &Scripts {
@@ -80,7 +81,7 @@ impl Server for Shared {
     }
 
     fn script_timeout(&self) -> Duration {
-        self.api.config().resp.script_timeout
+        self.redis.store.settings().script_timeout
     }
 
     fn info(&self) -> Vec<(&'static str, String)> {
@@ -89,15 +90,25 @@ impl Server for Shared {
 }
 
 /// Serves connections until `stop` is cancelled, then lets each finish its current commands.
-pub(crate) async fn serve(
+pub fn serve(
+    listener: TcpListener,
+    redis: Arc<Redis>,
+    permits: Arc<Permits>,
+    tls: Option<Arc<Tls>>,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(accept(listener, redis, permits, tls, stop))
+}
+
+async fn accept(
     mut listener: TcpListener,
-    api: Arc<Api>,
+    redis: Arc<Redis>,
     permits: Arc<Permits>,
     tls: Option<Arc<Tls>>,
     stop: CancellationToken,
 ) {
     let shared = Arc::new(Shared {
-        api,
+        redis,
         permits,
         cursors: Default::default(),
         scripts: Default::default(),
@@ -110,7 +121,7 @@ pub(crate) async fn serve(
     let mut connections = JoinSet::new();
     let (sampled, until) = (shared.clone(), stop.clone());
     connections.spawn(async move {
-        until.run_until_cancelled(sampled.stats.sample(&sampled.api)).await;
+        until.run_until_cancelled(sampled.stats.sample(&sampled.redis)).await;
     });
     loop {
         // axum's `accept` logs errors and retries.

@@ -155,4 +155,27 @@ pub trait Authorize: Send + Sync {
         let text = "the caller's grants have changed; try again";
         Err(Error::new(Reason::NotReady, text).outcome(Outcome::NotApplied))
     }
+
+    /// Checks that the caller has a valid token, if one is needed.
+    fn connect(&self, context: &RequestContext) -> Result<(), Error> {
+        self.authorize(context, &Operation::Connect.into()).map(drop)
+    }
+
+    /// Like [`Authorize::connect`], but a denial is not audited.
+    fn is_authenticated(&self, context: &RequestContext) -> bool {
+        // As for monitoring, the token need not be confirmed by a quorum.
+        self.authenticate(context, Operation::Metrics).is_ok()
+    }
+
+    /// The name of the caller's token, if it has a valid one.
+    fn token_name(&self, context: &RequestContext) -> Option<String> {
+        let caller = self.authenticate(context, Operation::Metrics).ok()?;
+        Some(caller.token()?.row.name.clone())
+    }
+
+    /// Whether the caller has the grant `monitor`, or needs none.
+    fn may_monitor(&self, context: &RequestContext) -> bool {
+        let caller = self.authenticate(context, Operation::Metrics);
+        caller.is_ok_and(|caller| caller.may(&Operation::Metrics.into()))
+    }
 }

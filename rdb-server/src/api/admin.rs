@@ -1,8 +1,16 @@
 //! Operations on the cluster and on this store.
 
-use super::{Api, ApiResult};
+use super::ApiResult;
+use super::access::Access;
+use super::bounds::hide_bounds;
+use super::gate::Gate;
+use super::handles::Handles;
 use crate::config::KeyChange;
-use crate::stores::Query;
+use crate::namespace::Namespaces;
+use crate::region::Regions;
+use crate::reload::Reloader;
+use crate::store::local::LocalStore;
+use crate::stores::{Query, Stores};
 use rdb_proto::{admin, raft};
 use rdb_raft::transport::{Lane, TransportError};
 use rdb_region::meta::MetaState;
@@ -12,11 +20,37 @@ use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_status::view::condense;
 use rdb_types::{Reason, RegionId, StoreId};
+use std::sync::Arc;
 use std::time::Duration;
 
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Api {
+/// Reports the status of the cluster, and controls its stores.
+pub(crate) struct AdminService {
+    gate: Arc<Gate>,
+    store_id: StoreId,
+    regions: Regions,
+    store: LocalStore,
+    namespaces: Namespaces,
+    stores: Stores,
+    reloader: Arc<Reloader>,
+    access: Arc<Access>,
+}
+
+impl AdminService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            store_id: handles.store_id,
+            regions: handles.regions.clone(),
+            store: handles.store.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            reloader: handles.reloader.clone(),
+            access: handles.access.clone(),
+        })
+    }
+
     /// Reports all stores, regions and namespaces. Uses local metadata, so it needs no quorum.
     pub(crate) async fn cluster_status(
         &self,
@@ -29,13 +63,13 @@ impl Api {
             if status.placement.is_some() {
                 condense(&mut status);
             }
-            self.hide_bounds(context, &mut status, routing_only);
+            hide_bounds(&*self.access, context, &mut status, routing_only);
             Ok(status)
         };
         if !routing_only {
-            return self.run(context, Operation::ClusterStatus, work).await;
+            return self.gate.run(context, Operation::ClusterStatus, work).await;
         }
-        let (caller, mut status) = self.run_as(context, Operation::Routing, work).await?;
+        let (caller, mut status) = self.gate.run_as(context, Operation::Routing, work).await?;
         status.namespaces.retain(|row| !row.deleted && caller.can_list(&row.name));
         Ok(routes_of(status))
     }
@@ -138,7 +172,7 @@ impl Api {
         };
         let call = Call::from(Operation::TransferLeader)
             .detail(format!("region={} to_store={}", request.region_id, request.to_store));
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// Asks the leader of a region that this store does not hold to hand over.
@@ -187,7 +221,7 @@ impl Api {
                 warnings: reloaded.warnings,
             })
         };
-        self.run(context, Operation::Reload, work).await
+        self.gate.run(context, Operation::Reload, work).await
     }
 
     /// Sets the log filter of this process, or of `store`.
@@ -214,7 +248,7 @@ impl Api {
             None => format!("level={level}"),
         };
         let call = Call::from(Operation::SetLogLevel).detail(detail).audited_if(!level.is_empty());
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     async fn relay_log_level(
@@ -251,7 +285,7 @@ impl Api {
             |deadline| async move { self.store.advance_clock(request.to_unix_ms, deadline).await };
         let call = Call::from(Operation::AdvanceClock)
             .detail(format!("to_unix_ms={}", request.to_unix_ms));
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 }
 

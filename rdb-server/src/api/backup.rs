@@ -22,8 +22,17 @@ mod views;
 
 pub(super) use source::Sessions;
 
-use super::{Api, ApiError, ApiResult, ApiStream};
-use crate::router::PageTimeout;
+use super::access::Access;
+use super::conflicts::ConflictService;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::namespaces::NamespaceService;
+use super::{ApiError, ApiResult, ApiStream};
+use crate::namespace::Namespaces;
+use crate::region::Regions;
+use crate::router::{PageTimeout, Router};
+use crate::store::local::LocalStore;
+use crate::stores::Stores;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
@@ -56,7 +65,56 @@ const GAPS_FORMAT: u32 = 3;
 /// The size at which a block of conflicts is full.
 const BLOCK_BYTES: usize = 1 << 20;
 
-impl Api {
+/// Streams backups.
+pub struct BackupService {
+    gate: Arc<Gate>,
+    catalog: Arc<NamespaceService>,
+    conflicts: Arc<ConflictService>,
+    store_id: StoreId,
+    router: Router,
+    regions: Regions,
+    store: LocalStore,
+    namespaces: Namespaces,
+    stores: Stores,
+    access: Arc<Access>,
+    backups: Sessions,
+}
+
+impl BackupService {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        catalog: &Arc<NamespaceService>,
+        conflicts: &Arc<ConflictService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            catalog: catalog.clone(),
+            conflicts: conflicts.clone(),
+            store_id: handles.store_id,
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            store: handles.store.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            access: handles.access.clone(),
+            backups: Sessions::default(),
+        })
+    }
+
+    /// Serves a step of another store's backup.
+    pub(super) fn serve_backup(
+        &self,
+        from: StoreId,
+        step: raft::BackupStep,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
+        self.backups
+            .serve(&self.router, from, step, deadline)
+            .map_ok(peer_response::Body::Backup)
+            .boxed()
+    }
+
     /// Streams a backup of the named namespaces, or of all if the request names none.
     pub async fn create_backup(
         self: &Arc<Self>,
@@ -70,7 +128,8 @@ impl Api {
             let started = self.start_backup(request, None, deadline).await?;
             let header = self.header(request, &started, created_at_ms)?;
             let (blocks, receiver) = mpsc::channel(1);
-            let sender = Sender { api: self.clone(), blocks, totals: backup::Trailer::default() };
+            let sender =
+                Sender { service: self.clone(), blocks, totals: backup::Trailer::default() };
             tasks::spawn(sender.run(header, started, report.clone()));
             Ok(ReceiverStream::new(receiver).boxed())
         };
@@ -79,40 +138,15 @@ impl Api {
         let call =
             calls.pop().map_or(Operation::CreateBackup.into(), |call| call.detail(names.join(" ")));
         for other in &calls {
-            self.admit(context, other).map_err(ApiError::idempotent)?;
+            self.gate.admit(context, other).map_err(ApiError::idempotent)?;
         }
         let operation = call.operation;
         let reported = |deadline| async move {
             let started = work(deadline).await;
             started.inspect_err(|error| report.failed(error))
         };
-        let (caller, blocks) = self.run_as(context, call, reported).await?;
+        let (caller, blocks) = self.gate.run_as(context, call, reported).await?;
         Ok(self.access.guard(context, (operation, caller), blocks).boxed())
-    }
-
-    /// Serves a `HoldWrites`, `BackupStep` or `RestoreStep`. The first two take effect even if the future is dropped.
-    pub(super) fn handle_backup_peer(
-        self: Arc<Self>,
-        from: StoreId,
-        request: peer_request::Body,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
-        let deadline = Instant::now() + timeout;
-        match request {
-            peer_request::Body::HoldWrites(hold) => {
-                let reply = peer_response::Body::HoldWrites(raft::HoldWritesReply {});
-                self.regions.serve_hold(from, &hold).map(|()| Ok(reply)).boxed()
-            }
-            peer_request::Body::Backup(step) => {
-                let reply = self.backups.serve(&self.router, from, step, deadline);
-                reply.map_ok(peer_response::Body::Backup).boxed()
-            }
-            peer_request::Body::Restore(step) => Box::pin(async move {
-                let reply = self.serve_restore(step, deadline).boxed();
-                self.regions.context().tasks.enter(reply).await.map(peer_response::Body::Restore)
-            }),
-            _ => Box::pin(async { Err(Error::new(Reason::Unimplemented, "unknown request")) }),
-        }
     }
 
     /// Checks that the backup is of use to its caller, and describes it.
@@ -172,13 +206,13 @@ impl Api {
             let confirm = command::Kind::ConfirmBackup(raft::ConfirmBackup { created_at_ms });
             self.regions.require(RegionId::META)?.propose(confirm, deadline).await
         };
-        self.run(context, Operation::ConfirmBackup, work).await
+        self.gate.run(context, Operation::ConfirmBackup, work).await
     }
 }
 
 /// Sends the blocks of one backup.
 struct Sender {
-    api: Arc<Api>,
+    service: Arc<BackupService>,
     blocks: mpsc::Sender<ApiResult<Block>>,
     totals: backup::Trailer,
 }
@@ -196,7 +230,7 @@ impl Sender {
         drop(started);
         report.failed(&error);
         error.message = format!("the backup is incomplete: {}", error.message);
-        drop(self.api);
+        drop(self.service);
         // This fails only if the reader is gone.
         let _ = self.blocks.send(Err(ApiError::idempotent(error))).await;
     }
@@ -211,7 +245,7 @@ impl Sender {
             let namespace = backup::Namespace {
                 name: row.name.clone(),
                 mode: row.mode,
-                policies: self.api.describe(row).policies,
+                policies: self.service.catalog.describe(row).policies,
                 revision: shards.iter().map(|(.., pinned)| pinned.revision).max().unwrap_or(0),
                 quota: row.quota,
                 replicas: started.tables.placement().map(|_| row.replicas),
@@ -236,9 +270,9 @@ impl Sender {
             // The namespace may have been moved or split since its views were pinned.
             let mut next = Some(Bytes::new());
             while let Some(start) = next {
-                let shard = self.api.router.shard_of(row, &start);
+                let shard = self.service.router.shard_of(row, &start);
                 self.send_conflicts(&shard, &started.missed).await?;
-                next = shards::range(&self.api.router.shard_of(row, &start))
+                next = shards::range(&self.service.router.shard_of(row, &start))
                     .end
                     .filter(|end| *end > start);
             }
@@ -258,7 +292,7 @@ impl Sender {
         row: &NamespaceRow,
         missed: &BTreeSet<StoreId>,
     ) -> Result<(), Error> {
-        let mut rows = self.api.conflict_logs_of(row.clone()).rows(missed).await?;
+        let mut rows = self.service.conflicts.conflict_logs_of(row.clone()).rows(missed).await?;
         loop {
             let (mut conflicts, mut bytes) = (Vec::new(), 0);
             while bytes < BLOCK_BYTES

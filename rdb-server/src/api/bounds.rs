@@ -89,37 +89,33 @@ impl Readable {
     }
 }
 
-impl Api {
-    /// Hides the bounds in a status. With `for_routing`, also drops the shards that the caller cannot use.
-    pub(super) fn hide_bounds(
-        &self,
-        context: &RequestContext,
-        status: &mut ClusterStatusResponse,
-        for_routing: bool,
-    ) {
-        // Monitoring works with tokens that no quorum has confirmed. Reading keys does not.
-        let reader = self.access.authenticate(context, Operation::Get).ok();
-        let sharded = status.namespaces.iter().filter(|row| row.shard.is_some() && !row.deleted);
-        let by_id: BTreeMap<u32, Readable> = sharded
-            .filter_map(|row| Some((row.id, Readable::of(reader.as_ref()?, &row.name))))
-            .collect();
-        let readable = |shard: &Shard| by_id.get(&shard.root_id).unwrap_or(&NOTHING);
+/// Hides the bounds in a status. With `for_routing`, also drops the shards that the caller cannot use.
+pub(super) fn hide_bounds(
+    access: &dyn Authorize,
+    context: &RequestContext,
+    status: &mut ClusterStatusResponse,
+    for_routing: bool,
+) {
+    // Monitoring works with tokens that no quorum has confirmed. Reading keys does not.
+    let reader = access.authenticate(context, Operation::Get).ok();
+    let sharded = status.namespaces.iter().filter(|row| row.shard.is_some() && !row.deleted);
+    let by_id: BTreeMap<u32, Readable> = sharded
+        .filter_map(|row| Some((row.id, Readable::of(reader.as_ref()?, &row.name))))
+        .collect();
+    let readable = |shard: &Shard| by_id.get(&shard.root_id).unwrap_or(&NOTHING);
 
-        let stores = status.stores.iter_mut().flat_map(|store| &mut store.status);
-        let reports = stores.flat_map(|it| &mut it.regions).flat_map(|it| &mut it.namespaces);
-        let first = status.namespaces.iter_mut().flat_map(|row| &mut row.shard);
-        for shard in reports.flat_map(|report| &mut report.shard).chain(first) {
-            readable(shard).hide(shard);
-        }
-        status.shards.retain_mut(|row| {
-            match &mut row.shard {
-                Some(it) if for_routing => {
-                    row.shard = readable(it).route(it.clone(), row.region_id)
-                }
-                Some(it) => readable(it).hide(it),
-                None => {}
-            }
-            row.shard.is_some()
-        });
+    let stores = status.stores.iter_mut().flat_map(|store| &mut store.status);
+    let reports = stores.flat_map(|it| &mut it.regions).flat_map(|it| &mut it.namespaces);
+    let first = status.namespaces.iter_mut().flat_map(|row| &mut row.shard);
+    for shard in reports.flat_map(|report| &mut report.shard).chain(first) {
+        readable(shard).hide(shard);
     }
+    status.shards.retain_mut(|row| {
+        match &mut row.shard {
+            Some(it) if for_routing => row.shard = readable(it).route(it.clone(), row.region_id),
+            Some(it) => readable(it).hide(it),
+            None => {}
+        }
+        row.shard.is_some()
+    });
 }

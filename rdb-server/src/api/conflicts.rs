@@ -17,7 +17,12 @@ mod step;
 pub use element::element_of;
 pub(super) use step::PausedRestores;
 
-use super::{Api, ApiError, ApiResult, ApiStream};
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::namespaces::NamespaceService;
+use super::{ApiError, ApiResult, ApiStream};
+use crate::namespace::Namespaces;
 use crate::region::{Region, Regions};
 use crate::router::{Router, give_up};
 use bytes::Bytes;
@@ -36,6 +41,7 @@ use rdb_types::element::Element;
 use rdb_types::{NamespaceId, Reason, RegionId, StoreId};
 use selection::Selection;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use step::Step;
 use tokio::time::Instant;
@@ -49,7 +55,34 @@ const FORWARDED_ROWS: usize = 32;
 
 type Rows = BoxStream<'static, Result<raft::Conflict, Error>>;
 
-impl Api {
+/// Lists, restores and dismisses conflicts.
+pub(crate) struct ConflictService {
+    gate: Arc<Gate>,
+    catalog: Arc<NamespaceService>,
+    router: Router,
+    regions: Regions,
+    namespaces: Namespaces,
+    access: Arc<Access>,
+    paused_restores: PausedRestores,
+}
+
+impl ConflictService {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        catalog: &Arc<NamespaceService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            catalog: catalog.clone(),
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            namespaces: handles.namespaces.clone(),
+            access: handles.access.clone(),
+            paused_restores: PausedRestores::default(),
+        })
+    }
+
     /// Streams the conflicts of a namespace. Also returns the stores whose logs are missing.
     pub(crate) async fn list_conflicts(
         &self,
@@ -57,7 +90,7 @@ impl Api {
         request: &raft::ListConflictsRequest,
     ) -> ApiResult<(ApiStream<raft::Conflict>, BTreeSet<StoreId>)> {
         let work = |deadline| async move {
-            let row = self.find_namespace(&request.namespace, deadline).await?;
+            let row = self.catalog.find_namespace(&request.namespace, deadline).await?;
             let (name, here) = (
                 &request.namespace,
                 self.list_conflicts_here(&request.namespace, request, deadline),
@@ -76,7 +109,7 @@ impl Api {
             Ok((rows.map_err(ApiError::idempotent).boxed(), missing))
         };
         let call = Operation::ListConflicts.on(&request.namespace).prefix(&request.prefix);
-        let (caller, (rows, missing)) = self.run_as(context, call, work).await?;
+        let (caller, (rows, missing)) = self.gate.run_as(context, call, work).await?;
         Ok((self.access.guard(context, (Operation::ListConflicts, caller), rows).boxed(), missing))
     }
 
@@ -128,7 +161,7 @@ impl Api {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
-            if self.is_sharded(&request.namespace) {
+            if self.catalog.is_sharded(&request.namespace) {
                 return self.restore_in_shards(request, cursor, deadline).await;
             }
             let (name, cursor) = (&request.namespace, cursor.map(str::to_owned));
@@ -152,7 +185,7 @@ impl Api {
             .on(&request.namespace)
             .detail(format!("id={} all={} prefix={:?}", request.id, request.all, request.prefix))
             .prefix(&prefix);
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     pub(super) async fn restore_conflicts_here(
@@ -181,7 +214,7 @@ impl Api {
         let selection = Selection::parse(&request.id, request.all, &request.prefix);
         let prefix = selection.as_ref().map_or(request.prefix.clone(), Selection::prefix);
         let work = |deadline| async move {
-            if self.is_sharded(&request.namespace) {
+            if self.catalog.is_sharded(&request.namespace) {
                 return self
                     .dismiss_in_shards(&request.namespace, &selection?, cursor, deadline)
                     .await;
@@ -194,15 +227,15 @@ impl Api {
             .on(&request.namespace)
             .detail(format!("id={} all={} prefix={:?}", request.id, request.all, request.prefix))
             .prefix(&prefix);
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     async fn conflict_logs(&self, name: &str, deadline: Instant) -> Result<ConflictLogs, Error> {
-        let namespace = self.find_namespace(name, deadline).await?;
+        let namespace = self.catalog.find_namespace(name, deadline).await?;
         Ok(self.conflict_logs_of(namespace))
     }
 
-    /// Like [`Api::conflict_logs`], but fails with `Kind::Moved` if another store must serve the request.
+    /// Like [`ConflictService::conflict_logs`], but fails with `Kind::Moved` if another store must serve the request.
     async fn conflict_logs_here(
         &self,
         name: &str,

@@ -3,15 +3,35 @@
 //! Invariant: a caller sees an event only if another operation could tell it the same. Events outside its grants do not
 //! count toward the limit or the number of omitted events either.
 
-use super::{Api, ApiError, ApiResult};
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::{ApiError, ApiResult};
+use crate::store::local::LocalStore;
 use rdb_diagnostics::events::{kind, listing};
 use rdb_proto::events::{Event, ListEventsRequest, ListEventsResponse};
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
+use std::sync::Arc;
 use tokio::time::Instant;
 
-impl Api {
+/// Lists events.
+pub(crate) struct EventService {
+    gate: Arc<Gate>,
+    store: LocalStore,
+    access: Arc<Access>,
+}
+
+impl EventService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            store: handles.store.clone(),
+            access: handles.access.clone(),
+        })
+    }
+
     /// Returns the matching events, after asking the other stores for their latest.
     pub(crate) async fn list_events(
         &self,
@@ -33,7 +53,7 @@ impl Api {
             let others = store.cluster.others();
             Ok(store.events.pull(store.transport.as_ref(), others, deadline).await)
         };
-        let (caller, missing) = self.run_as(context, operation, work).await?;
+        let (caller, missing) = self.gate.run_as(context, operation, work).await?;
         self.access.recheck(context, operation, &caller).map_err(ApiError::idempotent)?;
         let mut events = store.events.events();
         events.retain(|event| may_see(&caller, event));

@@ -10,10 +10,14 @@ mod cursors;
 
 pub(super) use cursors::Cursors;
 
-use super::Api;
 use super::backup::READER_TIMEOUT;
-use crate::region::{Read, Receipts, Region, Waits, is_about_replica};
-use crate::router::{PageTimeout, Pages, ScanSpec};
+use super::conflicts::ConflictService;
+use super::handles::Handles;
+use super::kv::KeyService;
+use crate::namespace::Namespaces;
+use crate::region::{Read, Receipts, Region, Regions, Waits, is_about_replica};
+use crate::router::{PageTimeout, Pages, Router, ScanSpec};
+use crate::stores::Stores;
 use bytes::Bytes;
 use cursors::Cursor;
 use futures::stream::{self, Stream};
@@ -23,6 +27,7 @@ use rdb_proto::raft::{
     Forward, ForwardReply, MemberState, NamespaceRow, peer_request, peer_response,
 };
 use rdb_proto::{convert, kv};
+use rdb_redis_server::Redis;
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::locate::is_moved;
 use rdb_runtime::error::{Error, Kind, Outcome};
@@ -36,7 +41,39 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that is left for an error to reach the sender before its deadline.
 const REPLY_MARGIN: Duration = Duration::from_millis(50);
 
-impl Api {
+/// Serves forwarded requests.
+pub(crate) struct ForwardedService {
+    keys: Arc<KeyService>,
+    conflicts: Arc<ConflictService>,
+    redis: Arc<Redis>,
+    store_id: StoreId,
+    router: Router,
+    regions: Regions,
+    namespaces: Namespaces,
+    stores: Stores,
+    cursors: Cursors,
+}
+
+impl ForwardedService {
+    pub(super) fn new(
+        handles: &Handles,
+        keys: &Arc<KeyService>,
+        conflicts: &Arc<ConflictService>,
+        redis: &Arc<Redis>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            keys: keys.clone(),
+            conflicts: conflicts.clone(),
+            redis: redis.clone(),
+            store_id: handles.store_id,
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            cursors: Cursors::default(),
+        })
+    }
+
     /// Handles a `Forward` or a `NextPiece`.
     pub(super) async fn serve_forwarded(
         self: &Arc<Self>,
@@ -151,7 +188,8 @@ impl Api {
                 self.cursors.scan(stream_of(pages), timeout.min(MAX_TIMEOUT))?
             }
             Request::Watch(watch) => {
-                let watch = router.watch_here(row, &self.validate_watch(watch)?, deadline).await?;
+                let watch =
+                    router.watch_here(row, &self.keys.validate_watch(watch)?, deadline).await?;
                 self.cursors.watch(stream::unfold(watch, |mut watch| async move {
                     Some((watch.next().await, watch))
                 }))?
@@ -164,34 +202,38 @@ impl Api {
             }
             Request::Inspect(inspect) => {
                 let context = RequestContext::forwarded(deadline);
-                let replica = self.inspect(&context, name, inspect.subject()).await?;
+                let replica = self.keys.inspect(&context, name, inspect.subject()).await?;
                 region.check_range(row).map(|()| Cursor::only(replica))?
             }
-            Request::StrongJobs(jobs) => Cursor::only(self.lead_jobs(from, jobs).await?),
+            Request::StrongJobs(jobs) => Cursor::only(self.redis.lead_jobs(from, jobs).await?),
             Request::EventualJobs(jobs) => {
-                Cursor::only(self.receive_jobs(from, Mode::Eventual, jobs).await?)
+                Cursor::only(self.redis.receive_jobs(from, Mode::Eventual, jobs).await?)
             }
-            Request::SyncWaiters(sync) => Cursor::only(self.lead_waiters(from, sync).await?),
-            Request::LocalJob(job) => Cursor::only(self.serve_job(name, job, deadline).await?),
-            Request::Mark(it) => Cursor::only(self.serve_marks(name, &it.keys, deadline).await?),
+            Request::SyncWaiters(sync) => Cursor::only(self.redis.lead_waiters(from, sync).await?),
+            Request::LocalJob(job) => {
+                Cursor::only(self.redis.serve_job(name, job, deadline).await?)
+            }
+            Request::Mark(it) => {
+                Cursor::only(self.keys.serve_marks(name, &it.keys, deadline).await?)
+            }
             Request::ReadCollection(read) => {
-                Cursor::only(self.read_collection_here(name, &read, deadline).await?)
+                Cursor::only(self.keys.read_collection_here(name, &read, deadline).await?)
             }
             Request::Export(export) => {
-                let pages = self.export_here(name, &export, deadline).await?;
+                let pages = self.keys.export_here(name, &export, deadline).await?;
                 self.cursors.scan(stream_of(pages), READER_TIMEOUT.0)?
             }
             Request::Folder(folder) => {
-                Cursor::only(self.serve_folder(name, folder, deadline).await?)
+                Cursor::only(self.keys.serve_folder(name, folder, deadline).await?)
             }
             Request::ListConflicts(list) => {
-                let pages = self.serve_conflicts(name, &list, deadline).await?;
+                let pages = self.conflicts.serve_conflicts(name, &list, deadline).await?;
                 region.check_range(row)?;
                 self.cursors.scan(pages, READER_TIMEOUT.0)?
             }
             Request::RestoreConflicts(restore) => {
                 region.check_range(row)?;
-                Cursor::only(self.restore_conflicts_here(name, &restore, deadline).await?)
+                Cursor::only(self.conflicts.restore_conflicts_here(name, &restore, deadline).await?)
             }
         })
     }
@@ -235,7 +277,7 @@ impl Api {
         let mut quota_errors = vec![None; ops.len()];
         let _reservation = match writes.is_within_quota || row.shard.is_some() {
             true => None,
-            false => self.reserve(row, &ops, &mut quota_errors, deadline).await,
+            false => self.keys.reserve(row, &ops, &mut quota_errors, deadline).await,
         };
         for (error, of_quota) in errors.iter_mut().zip(quota_errors) {
             *error = error.take().or(of_quota);

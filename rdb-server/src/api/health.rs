@@ -6,12 +6,16 @@
 
 mod placed;
 
-use super::{Api, ApiResult};
+use super::ApiResult;
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
 use crate::cluster::{Cluster, Step};
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::store::StoreCore;
 use crate::store::local::LocalStore;
+use crate::telemetry::metrics::Metrics;
 use rdb_proto::convert;
 use rdb_request::access::Authorize;
 use rdb_request::context::RequestContext;
@@ -23,7 +27,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
-impl Api {
+/// Reports readiness and metrics.
+pub(crate) struct ProbeService {
+    gate: Arc<Gate>,
+    metrics: Arc<Metrics>,
+    access: Arc<Access>,
+    health: Health,
+}
+
+impl ProbeService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>, health: Health) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            metrics: handles.metrics.clone(),
+            access: handles.access.clone(),
+            health,
+        })
+    }
+
     /// Runs the readiness checks. `verbose` adds the storage engine's status.
     pub(crate) async fn readiness(
         &self,
@@ -46,7 +67,7 @@ impl Api {
         } else {
             Operation::Readiness
         };
-        let (mut checks, mut notes) = self.run(context, operation, work).await?;
+        let (mut checks, mut notes) = self.gate.run(context, operation, work).await?;
         let details = Operation::ReadinessDetails;
         let caller = || self.access.authenticate(context, details);
         if self.access.is_required() && !caller().is_ok_and(|caller| caller.may(&details.into())) {
@@ -69,7 +90,7 @@ impl Api {
             let encoded = tokio::task::spawn_blocking(move || metrics.encode()).await;
             Ok(encoded.unwrap_or(Err(std::fmt::Error)))
         };
-        self.run(context, Operation::Metrics, work).await
+        self.gate.run(context, Operation::Metrics, work).await
     }
 
     /// The health state, for the store's own background tasks and shutdown.

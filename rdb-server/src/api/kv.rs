@@ -25,10 +25,18 @@ pub(crate) use folders::FolderRequest;
 pub(super) use quota::Quotas;
 pub(crate) use snapshot::Snapshot;
 
+use super::access::Access;
+use super::backup::BackupService;
 use super::bounds::Readable;
-use super::{Api, ApiError, ApiResult, ApiStream};
-use crate::region::Receipts;
-use crate::telemetry::metrics::{Streamed, Timed};
+use super::gate::Gate;
+use super::handles::Handles;
+use super::namespaces::NamespaceService;
+use super::{ApiError, ApiResult, ApiStream};
+use crate::config::LiveConfig;
+use crate::namespace::Namespaces;
+use crate::region::{Receipts, Regions};
+use crate::router::Router;
+use crate::telemetry::metrics::{Metrics, Streamed, Timed};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use group::{Group, OpOutput, OpResult, call_of, usage_of};
 use quota::Rate;
@@ -44,14 +52,57 @@ use rdb_request::operation::{Operation, name_of};
 use rdb_request::retry::Backoff;
 use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::Reason;
+use rdb_types::{Reason, StoreId};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The pages that the router holds for a scan whose reader is slow.
 const READ_AHEAD_PAGES: usize = 3;
 
-impl Api {
+/// Reads and writes keys.
+pub struct KeyService {
+    gate: Arc<Gate>,
+    catalog: Arc<NamespaceService>,
+    backup: Arc<BackupService>,
+    store_id: StoreId,
+    config: LiveConfig,
+    router: Router,
+    regions: Regions,
+    namespaces: Namespaces,
+    metrics: Arc<Metrics>,
+    access: Arc<Access>,
+    quotas: Quotas,
+    combiner: Combiner,
+    /// The counter in the request ids that this store makes. It starts at a random number.
+    next_request: AtomicU64,
+}
+
+impl KeyService {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        catalog: &Arc<NamespaceService>,
+        backup: &Arc<BackupService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            catalog: catalog.clone(),
+            backup: backup.clone(),
+            store_id: handles.store_id,
+            config: handles.config.clone(),
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            namespaces: handles.namespaces.clone(),
+            metrics: handles.metrics.clone(),
+            access: handles.access.clone(),
+            quotas: Quotas::default(),
+            combiner: Combiner::default(),
+            next_request: AtomicU64::new(rand::random()),
+        })
+    }
+
     /// Reads a key. A missing key is not an error.
     pub async fn get(
         &self,
@@ -145,7 +196,7 @@ impl Api {
             read: None,
         };
         let call = Operation::CompareAndSwap.on(&request.namespace).prefix(&request.key);
-        self.admit(context, &call).map_err(ApiError::idempotent)?;
+        self.gate.admit(context, &call).map_err(ApiError::idempotent)?;
         let sessionless = RequestContext { session: Default::default(), ..context.clone() };
         let is_strong = |receipt: &kv::Receipt| receipt.mode == kv::Mode::Strong as i32;
         match self.get(&sessionless, get).await {
@@ -196,11 +247,11 @@ impl Api {
             self.check_rate(name)?;
             self.router.scan(name, spec, deadline).await
         };
-        let pages = self.run_timed(context, call, open).await;
+        let pages = self.gate.run_timed(context, call, open).await;
         let (caller, pages) = pages.inspect_err(|failed| {
             Timed::since(&self.metrics, method, name, started).done(Some(&failed.error));
         })?;
-        self.count_usage(&caller, name, kind);
+        self.gate.count_usage(&caller, name, kind);
         let readable = Readable::of(&caller, name);
         let counted = Streamed::begin(self.metrics.clone(), method, namespace, started);
         let charge = context.account.as_ref().map(|account| account.charge(0));
@@ -239,15 +290,16 @@ impl Api {
         let crosses =
             request.from_revision > 0 && request.key.is_empty() && !prefix.contains(&b'}');
         let open = |deadline: Instant| async move {
-            let open_by = deadline.min(self.default_deadline());
+            let open_by = deadline.min(self.gate.default_deadline());
             let spec = self.validate_watch(request)?;
             self.check_rate(name)?;
             self.router.watch(name, spec, open_by, context.deadline).await
         };
-        let watch = self.run_timed(context, Operation::Watch.on(name).prefix(&prefix), open).await;
+        let watch =
+            self.gate.run_timed(context, Operation::Watch.on(name).prefix(&prefix), open).await;
         timed.done(watch.as_ref().err().map(|failed| &failed.error));
         let (caller, watch) = watch?;
-        self.count_usage(
+        self.gate.count_usage(
             &caller,
             name,
             [kind].into_iter().chain(crosses.then_some(Kind::CrossGroupWatch)),
@@ -272,11 +324,11 @@ impl Api {
                 self.router.order_after_session(namespace, key, &context.session, deadline);
             waited.await.map_err(|error| error.outcome(Outcome::NotApplied))
         };
-        self.run(context, call_of(op), wait).await
+        self.gate.run(context, call_of(op), wait).await
     }
 
     async fn execute_one(&self, context: &RequestContext, op: Op) -> ApiResult<Response> {
-        let mut timer = self.timer(context, &call_of(&op));
+        let mut timer = self.gate.timer(context, &call_of(&op));
         let result = self.admit_and_execute(context, op).recorded(&mut timer.timeline).await;
         timer.finish(result.as_ref().err().map(|failed| &failed.error));
         result
@@ -287,14 +339,14 @@ impl Api {
         let call = call_of(&op);
         let started = Instant::now();
         let timed = Timed::since(&self.metrics, call.operation.name(), call.name(), started);
-        let admitted = self.admit(context, &call);
+        let admitted = self.gate.admit(context, &call);
         let (namespace, kind) = (call.name().to_owned(), usage_of(&op));
         let result = match admitted.and_then(|admitted| Ok((self.validate(op)?, admitted))) {
             Ok((op, (caller, deadline))) => {
                 match self.execute(context, &caller, op.into_group(), deadline).await.pop() {
                     Some((_, result)) => result.and_then(OpOutput::into_response).inspect(|_| {
                         let kind = kind.filter(|_| !context.is_probe);
-                        self.count_usage_at(&caller, &namespace, kind, started);
+                        self.gate.count_usage_at(&caller, &namespace, kind, started);
                     }),
                     None => Err(ApiError::idempotent(Error::new(Reason::NotReady, "no response"))),
                 }

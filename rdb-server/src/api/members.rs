@@ -7,8 +7,14 @@ mod join;
 mod placed;
 mod view;
 
-use super::{Api, ApiResult};
-use crate::stores::Query;
+use super::ApiResult;
+use super::gate::Gate;
+use super::handles::Handles;
+use crate::namespace::Namespaces;
+use crate::region::Regions;
+use crate::router::Router;
+use crate::store::local::LocalStore;
+use crate::stores::{Query, Stores};
 use rdb_proto::raft::change_member::{Change, SetRole};
 use rdb_proto::raft::{self, MemberState, command, command_outcome};
 use rdb_proto::{WIRE_MINOR_MEMBERSHIP, admin};
@@ -17,12 +23,35 @@ use rdb_region::meta::{self, MetaState};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::{Atomics, Reason, RegionId};
+use rdb_types::{Atomics, Reason, RegionId, StoreId};
 use std::sync::Arc;
 use tokio::time::Instant;
 use view::{View, recorded_info};
 
-impl Api {
+/// Adds, lists and removes stores.
+pub struct MemberService {
+    gate: Arc<Gate>,
+    store_id: StoreId,
+    router: Router,
+    regions: Regions,
+    store: LocalStore,
+    namespaces: Namespaces,
+    stores: Stores,
+}
+
+impl MemberService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            store_id: handles.store_id,
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            store: handles.store.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+        })
+    }
+
     /// Lists current and former members. Uses local metadata, so it needs no quorum.
     pub async fn list_members(
         &self,
@@ -57,7 +86,7 @@ impl Api {
             })
         };
         let operation = if request.local { Operation::Routing } else { Operation::ListMembers };
-        self.run(context, operation, work).await
+        self.gate.run(context, operation, work).await
     }
 
     /// Starts to remove a store.
@@ -93,7 +122,7 @@ impl Api {
         let call = Call::from(Operation::RemoveMember)
             .detail(format!("store={} accept_missing={}", request.store_id, request.accept_missing))
             .audited_if(!request.dry_run);
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// Starts to promote or demote a store.
@@ -124,7 +153,7 @@ impl Api {
         };
         let call = Call::from(Operation::SetMemberRole)
             .detail(format!("store={} non_voting={}", request.store_id, request.non_voting));
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// The metadata tables, confirmed with a quorum.

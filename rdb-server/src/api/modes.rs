@@ -6,17 +6,45 @@ pub(super) mod impact;
 mod listing;
 mod switching;
 
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
 use super::namespaces::find_row;
-use super::{Api, ApiResult, ApiStream};
-use crate::stores::Query;
+use super::{ApiResult, ApiStream};
+use crate::namespace::Namespaces;
+use crate::region::Regions;
+use crate::router::Router;
+use crate::stores::{Query, Stores};
 use futures::StreamExt;
 use rdb_proto::raft;
 use rdb_request::access::Authorize;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
+use std::sync::Arc;
 use switching::Switching;
 
-impl Api {
+/// Shows and switches consistency modes.
+pub(crate) struct ModeService {
+    gate: Arc<Gate>,
+    router: Router,
+    regions: Regions,
+    namespaces: Namespaces,
+    stores: Stores,
+    access: Arc<Access>,
+}
+
+impl ModeService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            access: handles.access.clone(),
+        })
+    }
+
     /// Reports the mode of a namespace and the stores that disagree with it.
     pub(crate) async fn get_mode(
         &self,
@@ -30,10 +58,10 @@ impl Api {
             let statuses = self.stores.query(tables.stores.keys().copied(), &query).await;
             Ok(listing::mode_report(row, &tables, &statuses, self.router.unix_ms()))
         };
-        self.run(context, Operation::GetMode.on(name), work).await
+        self.gate.run(context, Operation::GetMode.on(name), work).await
     }
 
-    /// Like [`Api::get_mode`], for all namespaces.
+    /// Like [`ModeService::get_mode`], for all namespaces.
     pub(crate) async fn list_namespace_modes(
         &self,
         context: &RequestContext,
@@ -47,7 +75,8 @@ impl Api {
                 .map(|row| listing::mode_report(row, &tables, &statuses, now_ms))
                 .collect::<Vec<_>>())
         };
-        let (caller, mut modes) = self.run_as(context, Operation::ListNamespaceModes, work).await?;
+        let (caller, mut modes) =
+            self.gate.run_as(context, Operation::ListNamespaceModes, work).await?;
         modes.retain(|mode| caller.can_list(&mode.namespace));
         Ok(modes)
     }
@@ -71,7 +100,7 @@ impl Api {
             request.accept_missing
         );
         let call = operation.on(&request.namespace).detail(detail).audited_if(!request.dry_run);
-        let (caller, changes) = self.run_as(context, call, work).await?;
+        let (caller, changes) = self.gate.run_as(context, call, work).await?;
         Ok(self.access.guard(context, (operation, caller), changes).boxed())
     }
 }

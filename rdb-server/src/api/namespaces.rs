@@ -1,7 +1,11 @@
 //! Namespace operations: create, update, delete, describe, list and replication status.
 
-use super::{Api, ApiResult, placement, replication};
-use crate::stores::Query;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::{ApiResult, placement, replication};
+use crate::namespace::Namespaces;
+use crate::region::Regions;
+use crate::stores::{Query, Stores};
 use rdb_proto::convert;
 use rdb_proto::raft::{self, NamespaceRow};
 use rdb_region::members::stores_to_wire;
@@ -15,9 +19,27 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_status::text;
 use rdb_types::{Mode, NamespaceId, NamespaceName, RegionId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use tokio::time::Instant;
 
-impl Api {
+/// Creates, changes and describes namespaces.
+pub(crate) struct NamespaceService {
+    gate: Arc<Gate>,
+    regions: Regions,
+    namespaces: Namespaces,
+    stores: Stores,
+}
+
+impl NamespaceService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            regions: handles.regions.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+        })
+    }
+
     /// Creates a namespace. Succeeds if it already exists with the same mode and policies.
     pub(crate) async fn create_namespace(
         &self,
@@ -60,7 +82,7 @@ impl Api {
             convert::mode(request.mode).map_or("default", Mode::as_str),
             format_policies(request.policies.as_ref())
         ));
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// Changes some or all policies of a namespace.
@@ -80,7 +102,7 @@ impl Api {
             only.join(","),
             format_policies(policies.as_ref())
         ));
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// Changes the given limits of a namespace.
@@ -106,12 +128,13 @@ impl Api {
             let tables = self.namespaces.tables();
             Ok(self.describe_anywhere(find_row(&tables, name)?).await)
         };
-        self.run(
-            context,
-            Operation::SetQuota.on(name).detail(limits.collect::<Vec<_>>().join(" ")),
-            work,
-        )
-        .await
+        self.gate
+            .run(
+                context,
+                Operation::SetQuota.on(name).detail(limits.collect::<Vec<_>>().join(" ")),
+                work,
+            )
+            .await
     }
 
     /// Deletes a namespace and its data.
@@ -125,7 +148,7 @@ impl Api {
             self.namespaces.delete(name, deadline).await?;
             Ok(())
         };
-        self.run(context, Operation::DeleteNamespace.on(name), work).await
+        self.gate.run(context, Operation::DeleteNamespace.on(name), work).await
     }
 
     /// Describes a namespace from up-to-date metadata.
@@ -138,7 +161,7 @@ impl Api {
             let tables = self.namespaces.refresh(deadline).await?;
             Ok(self.describe_anywhere(find_row(&tables, name)?).await)
         };
-        self.run(context, Operation::DescribeNamespace.on(name), work).await
+        self.gate.run(context, Operation::DescribeNamespace.on(name), work).await
     }
 
     /// Describes all namespaces from up-to-date metadata.
@@ -153,7 +176,7 @@ impl Api {
             Ok(self.describe_all(&rows).await)
         };
         let (caller, mut namespaces) =
-            self.run_as(context, Operation::ListNamespaces, work).await?;
+            self.gate.run_as(context, Operation::ListNamespaces, work).await?;
         namespaces.retain(|namespace| caller.can_list(&namespace.name));
         Ok(namespaces)
     }
@@ -181,7 +204,7 @@ impl Api {
             }
             Ok(all)
         };
-        self.run(context, Operation::ReplicationStatus.on(name), work).await
+        self.gate.run(context, Operation::ReplicationStatus.on(name), work).await
     }
 
     /// The keys, bytes and regions of a namespace on this store. All are 0 if it has no replica.
@@ -198,7 +221,7 @@ impl Api {
         (keys, bytes, regions)
     }
 
-    /// A namespace as this store's replicas have it. Use [`Api::describe_anywhere`] if it may have none.
+    /// A namespace as this store's replicas have it. Use [`NamespaceService::describe_anywhere`] if it may have none.
     pub(super) fn describe(&self, row: &NamespaceRow) -> raft::Namespace {
         let regions = self.regions.of_namespace(row).unwrap_or_default();
         let reports: Vec<_> = regions.iter().map(|region| region.report()).collect();

@@ -3,9 +3,15 @@
 //! An operation tries its change on a copy of the tables, and then records it in the map of regions. The allocator and the
 //! regions' leaders do the rest in the background.
 
-use super::namespaces::{explicit_name, find_row};
-use super::{Api, ApiResult};
-use crate::stores::Query;
+use super::ApiResult;
+use super::access::Access;
+use super::admin::AdminService;
+use super::bounds::hide_bounds;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::namespaces::{NamespaceService, explicit_name, find_row};
+use crate::namespace::Namespaces;
+use crate::stores::{Query, Stores};
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
     MoveReplicaRequest, MoveReplicaResponse, SetPlacementPausedRequest, SetPlacementPausedResponse,
@@ -34,7 +40,35 @@ const DEFAULT_REPLICAS: u32 = 3;
 /// How long enabling waits for stores that have just started to record their zones.
 const ZONES_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Api {
+/// Places and moves regions.
+pub(crate) struct PlacementService {
+    gate: Arc<Gate>,
+    catalog: Arc<NamespaceService>,
+    admin: Arc<AdminService>,
+    store_id: StoreId,
+    namespaces: Namespaces,
+    stores: Stores,
+    access: Arc<Access>,
+}
+
+impl PlacementService {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        catalog: &Arc<NamespaceService>,
+        admin: &Arc<AdminService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            catalog: catalog.clone(),
+            admin: admin.clone(),
+            store_id: handles.store_id,
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            access: handles.access.clone(),
+        })
+    }
+
     /// Enables placement, or changes its default number of replicas.
     pub(crate) async fn enable_placement(
         &self,
@@ -74,7 +108,7 @@ impl Api {
         let call = Call::from(Operation::EnablePlacement)
             .detail(format!("default_replicas={default}"))
             .audited_if(!request.dry_run);
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// Checks that every store responds, and returns tables that have their zones.
@@ -121,7 +155,7 @@ impl Api {
         };
         let call =
             Call::from(Operation::SetPlacementPaused).detail(format!("paused={}", request.paused));
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// Starts to change the number of replicas of a namespace.
@@ -141,7 +175,7 @@ impl Api {
                 return Ok(response);
             }
             let is_paused = settings(&tables)?.is_paused;
-            let size = self.describe_anywhere(row).await;
+            let size = self.catalog.describe_anywhere(row).await;
             let (before, after) = (copies(&tables, row.replicas), copies(&tables, replicas));
             response.bytes_to_move = size.bytes.saturating_mul(after.saturating_sub(before));
             response.bytes_to_free = size.bytes.saturating_mul(before.saturating_sub(after));
@@ -163,7 +197,7 @@ impl Api {
             .on(name)
             .detail(format!("replicas={}", text::replicas(replicas)))
             .audited_if(!request.dry_run);
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// Lists regions. Uses local metadata, so it needs no quorum.
@@ -175,13 +209,13 @@ impl Api {
         let (name, id) = (&request.namespace, request.region_id);
         let work = |deadline| async move {
             if !name.is_empty() {
-                self.find_namespace(name, deadline).await?;
+                self.catalog.find_namespace(name, deadline).await?;
             }
             let tables = self.namespaces.tables();
             tables.cluster.as_ref().ok_or_else(Error::joining)?;
             let query = Query::brief().of((id != 0).then_some(RegionId(id)));
-            let mut status = self.gather_status(&tables, &query).await;
-            self.hide_bounds(context, &mut status, false);
+            let mut status = self.admin.gather_status(&tables, &query).await;
+            hide_bounds(&*self.access, context, &mut status, false);
             // The members stop answering a removed store before it learns of its removal.
             let state = tables.member(self.store_id).map(|row| row.state());
             let is_leaving = matches!(state, Ok(MemberState::Leaving | MemberState::Removed));
@@ -196,7 +230,7 @@ impl Api {
             });
             Ok(ListRegionsResponse { regions, placement: status.placement })
         };
-        self.run(context, Operation::ListRegions, work).await
+        self.gate.run(context, Operation::ListRegions, work).await
     }
 
     /// Starts to move a replica. Repeating a move that is in progress has no effect.
@@ -229,7 +263,7 @@ impl Api {
             Ok(MoveReplicaResponse { bytes_to_move: copied.map_or(0, |it| it.total_bytes()) })
         };
         let detail = format!("region={region} from={} to={}", request.from_store, request.to_store);
-        self.run(context, Call::from(Operation::MoveReplica).detail(detail), work).await
+        self.gate.run(context, Call::from(Operation::MoveReplica).detail(detail), work).await
     }
 
     /// The metadata tables, confirmed with a quorum.

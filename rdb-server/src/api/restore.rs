@@ -6,10 +6,18 @@
 mod shards;
 mod step;
 
+use super::ApiResult;
 use super::backup::COLLECTIONS_FORMAT;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::kv::KeyService;
 use super::namespaces::{explicit_name, find_row};
-use super::{Api, ApiResult};
-use crate::region::Search;
+use crate::config::LiveConfig;
+use crate::namespace::Namespaces;
+use crate::region::{Regions, Search};
+use crate::router::Router;
+use crate::store::local::LocalStore;
+use crate::stores::Stores;
 use futures::{StreamExt, TryStreamExt, stream};
 use rdb_proto::backup::{self, RestoreResponse, restore_request::Step};
 use rdb_proto::raft::{NamespaceRow, RestoreReply, RestoreStep, peer_request, peer_response};
@@ -21,6 +29,7 @@ use rdb_request::operation::Operation;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::element::Element;
 use rdb_types::{NamespaceId, RegionId};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -28,7 +37,32 @@ use tokio::time::Instant;
 const VERSIONS_TIMEOUT: Duration = Duration::from_secs(1);
 const CONCURRENT_INSPECTIONS: usize = 64;
 
-impl Api {
+/// Loads backups.
+pub(crate) struct RestoreService {
+    gate: Arc<Gate>,
+    keys: Arc<KeyService>,
+    config: LiveConfig,
+    router: Router,
+    regions: Regions,
+    store: LocalStore,
+    namespaces: Namespaces,
+    stores: Stores,
+}
+
+impl RestoreService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>, keys: &Arc<KeyService>) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            keys: keys.clone(),
+            config: handles.config.clone(),
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            store: handles.store.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+        })
+    }
+
     /// Reports the state of each named namespace, and the size limits.
     pub(crate) async fn inspect_restore(
         &self,
@@ -66,7 +100,7 @@ impl Api {
         };
         let operation =
             if names.is_empty() { Operation::ReadLimits } else { Operation::InspectRestore };
-        self.run(context, operation, work).await
+        self.gate.run(context, operation, work).await
     }
 
     async fn target(
@@ -106,7 +140,7 @@ impl Api {
             let reply = self.restore_anywhere(row, Some(request), deadline).await?;
             Ok(reply.response.unwrap_or_default())
         };
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     async fn restore_anywhere(

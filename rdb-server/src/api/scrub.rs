@@ -1,7 +1,11 @@
 //! Starts and polls a scrub of one namespace on the stores that hold it. [`crate::scrub`] runs it on each.
 
-use super::namespaces::holders;
-use super::{Api, ApiResult};
+use super::ApiResult;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::namespaces::{NamespaceService, holders};
+use crate::namespace::Namespaces;
+use crate::stores::Stores;
 use futures::future::join_all;
 use rdb_proto::raft::{PollScrub, peer_request, peer_response};
 use rdb_proto::scrub::{PollRequest, PollResponse, StoreScrub};
@@ -9,13 +13,35 @@ use rdb_raft::transport::{Lane, TransportError};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_types::{Reason, StoreId};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A store answers a poll from memory. After this long it counts as unreachable.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Api {
+/// Polls scrubs.
+pub(crate) struct ScrubService {
+    gate: Arc<Gate>,
+    catalog: Arc<NamespaceService>,
+    namespaces: Namespaces,
+    stores: Stores,
+}
+
+impl ScrubService {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        catalog: &Arc<NamespaceService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            catalog: catalog.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+        })
+    }
+
     /// Returns the progress of a scrub on every store that holds the namespace, and starts it where it is unknown.
     pub(crate) async fn poll_scrub(
         &self,
@@ -23,7 +49,7 @@ impl Api {
         request: &PollRequest,
     ) -> ApiResult<PollResponse> {
         let work = |deadline: Instant| async move {
-            let row = self.find_namespace(&request.namespace, deadline).await?;
+            let row = self.catalog.find_namespace(&request.namespace, deadline).await?;
             let poll = PollScrub { namespace_id: row.id, scrub_id: request.scrub_id };
             // Leaves time to report the stores that did answer.
             let timeout = POLL_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
@@ -31,7 +57,7 @@ impl Api {
             let polls = stores.map(|store| self.poll_store(store, poll, timeout));
             Ok(PollResponse { stores: join_all(polls).await })
         };
-        self.run(context, Operation::Scrub.on(&request.namespace), work).await
+        self.gate.run(context, Operation::Scrub.on(&request.namespace), work).await
     }
 
     async fn poll_store(&self, store: StoreId, poll: PollScrub, timeout: Duration) -> StoreScrub {

@@ -1,9 +1,15 @@
 //! Makes a namespace sharded, and splits it at a key. The regions' leaders carry a split out in the background.
 
+use super::ApiResult;
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
 use super::modes::impact;
 use super::namespaces::{explicit_name, find_row};
-use super::placement::settings;
-use super::{Api, ApiResult};
+use super::placement::{PlacementService, settings};
+use crate::namespace::Namespaces;
+use crate::region::Regions;
+use crate::stores::Stores;
 use bytes::Bytes;
 use rdb_proto::placement::{
     ShardNamespaceRequest, ShardNamespaceResponse, SplitNamespaceRequest, SplitNamespaceResponse,
@@ -18,6 +24,7 @@ use rdb_runtime::disk_space::Level;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, group};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -30,7 +37,32 @@ const WARNINGS: [&str; 3] = [
     "a sharded namespace cannot be converted back",
 ];
 
-impl Api {
+/// Divides namespaces by key.
+pub(crate) struct ShardService {
+    gate: Arc<Gate>,
+    placement: Arc<PlacementService>,
+    regions: Regions,
+    namespaces: Namespaces,
+    stores: Stores,
+    access: Arc<Access>,
+}
+
+impl ShardService {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        placement: &Arc<PlacementService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            placement: placement.clone(),
+            regions: handles.regions.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            access: handles.access.clone(),
+        })
+    }
+
     /// Lets a namespace split by key, and reports the recent operations that it then rejects.
     pub(crate) async fn shard_namespace(
         &self,
@@ -41,7 +73,7 @@ impl Api {
         let work = |deadline| async move {
             explicit_name(name)?;
             let caller = self.access.authenticate(context, operation)?;
-            let tables = self.confirmed_tables(deadline).await?;
+            let tables = self.placement.confirmed_tables(deadline).await?;
             let row = find_row(&tables, name).map_err(|it| it.outcome(Outcome::NotApplied))?;
             if row.shard.is_some() {
                 return Ok(ShardNamespaceResponse { was_sharded: true, ..Default::default() });
@@ -49,14 +81,16 @@ impl Api {
             settings(&tables)?;
             let statuses = self.stores.timed_statuses(&tables, Some(row.id)).await;
             let commit_deadline = (!request.dry_run).then_some(deadline);
-            self.change_map(&tables, Change::MakeSharded(name.clone()), commit_deadline).await?;
+            self.placement
+                .change_map(&tables, Change::MakeSharded(name.clone()), commit_deadline)
+                .await?;
             Ok(ShardNamespaceResponse {
                 was_sharded: false,
                 usage: Some(impact::of_sharding(&caller, &statuses)),
                 warnings: WARNINGS.map(str::to_owned).to_vec(),
             })
         };
-        self.run(context, operation.on(name).audited_if(!request.dry_run), work).await
+        self.gate.run(context, operation.on(name).audited_if(!request.dry_run), work).await
     }
 
     /// Starts a split at a key's group unless a shard begins there, and waits briefly for its end.
@@ -71,7 +105,7 @@ impl Api {
             self.check_split_key(start)?;
             let until =
                 Instant::now() + SPLIT_WAIT.min(deadline.duration_since(Instant::now()) / 2);
-            self.confirmed_tables(deadline).await?;
+            self.placement.confirmed_tables(deadline).await?;
             loop {
                 let (index, tables) = (self.namespaces.applied_index(), self.namespaces.tables());
                 let root = find_row(&tables, name).map_err(|it| it.outcome(Outcome::NotApplied))?;
@@ -95,7 +129,7 @@ impl Api {
                         key: start.clone(),
                     });
                     // An earlier split of these keys has to finish first.
-                    match self.change_map(&tables, split, Some(deadline)).await {
+                    match self.placement.change_map(&tables, split, Some(deadline)).await {
                         Err(error) if error.reason != Reason::NotReady => return Err(error),
                         _ => {}
                     }
@@ -106,7 +140,7 @@ impl Api {
         let tables = self.namespaces.tables();
         let is_new =
             tables.namespace(name).is_none_or(|root| shard_from(&tables, root, start).is_none());
-        self.run(context, Operation::SplitNamespace.on(name).audited_if(is_new), work).await
+        self.gate.run(context, Operation::SplitNamespace.on(name).audited_if(is_new), work).await
     }
 
     fn check_split_key(&self, key: &[u8]) -> Result<(), Error> {

@@ -1,11 +1,13 @@
-//! Reads and resets the [slow logs](rdb_diagnostics::slow_log) of the stores. [`timer`] fills this store's.
+//! Reads and resets the [slow logs](rdb_diagnostics::slow_log) of the stores. The gate fills this store's.
 //!
 //! Invariant: a caller sees a key only if it may read it, and other tokens' requests only with `monitor`.
 
-
-pub(super) use crate::api::gate::timer::{LogLines};
-
-use super::{Api, ApiResult};
+use super::ApiResult;
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
+use crate::store::local::LocalStore;
+use crate::stores::Stores;
 use futures::future::join_all;
 use rdb_proto::raft::{SlowLogRequest, peer_request, peer_response};
 use rdb_proto::slowlog::{SlowLogs, SlowRequest, StoreSlowLog};
@@ -16,21 +18,31 @@ use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
 use rdb_types::{RegionId, StoreId};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A store answers from memory. After this long it counts as unreachable.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Api {
-    pub(crate) fn store_id(&self) -> u32 {
-        self.store_id.get().into()
-    }
+/// Lists slow requests.
+pub(crate) struct SlowLogService {
+    gate: Arc<Gate>,
+    store_id: StoreId,
+    store: LocalStore,
+    stores: Stores,
+    access: Arc<Access>,
+}
 
-    /// Whether the caller has the grant `monitor`, or needs none.
-    pub(crate) fn may_monitor(&self, context: &RequestContext) -> bool {
-        let caller = self.access.authenticate(context, Operation::Metrics);
-        caller.is_ok_and(|caller| caller.may(&Operation::Metrics.into()))
+impl SlowLogService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            store_id: handles.store_id,
+            store: handles.store.clone(),
+            stores: handles.stores.clone(),
+            access: handles.access.clone(),
+        })
     }
 
     /// The slow requests of one store, or of all if `store_id` is 0.
@@ -39,11 +51,11 @@ impl Api {
         context: &RequestContext,
         store_id: u32,
     ) -> ApiResult<SlowLogs> {
-        let sees_all = self.may_monitor(context);
+        let sees_all = self.access.may_monitor(context);
         let operation =
             if sees_all { Operation::ListSlowRequests } else { Operation::ListOwnSlowRequests };
         let ask = |deadline| self.ask_slow_logs(store_id, false, deadline);
-        let (caller, mut logs) = self.run_as(context, operation, ask).await?;
+        let (caller, mut logs) = self.gate.run_as(context, operation, ask).await?;
         let only_token = caller.token().filter(|_| !sees_all).map(|token| &token.row.name);
         // Monitoring works with tokens that no quorum has confirmed. Reading keys does not.
         let reader = self.access.authenticate(context, Operation::Get).ok();
@@ -66,7 +78,7 @@ impl Api {
         store_id: u32,
     ) -> ApiResult<SlowLogs> {
         let call = Call::from(Operation::ResetSlowLog).detail(format!("store={store_id}"));
-        self.run(context, call, |deadline| self.ask_slow_logs(store_id, true, deadline)).await
+        self.gate.run(context, call, |deadline| self.ask_slow_logs(store_id, true, deadline)).await
     }
 
     async fn ask_slow_logs(

@@ -2,8 +2,15 @@
 //!
 //! Invariant: a secret is hashed before it reaches the Raft log, and appears only in the response.
 
-use super::{Api, ApiResult};
+use super::ApiResult;
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
+use crate::namespace::Namespaces;
+use crate::region::Regions;
+use crate::router::Router;
 use crate::security::{hash_chosen, read_root_token};
+use crate::stores::Stores;
 use bytes::Bytes;
 use rdb_proto::WIRE_MINOR_SECURITY;
 use rdb_proto::auth::{self, TokenChange};
@@ -28,13 +35,35 @@ const MAX_TTL_MS: u64 = 36_500 * 86_400_000;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-impl Api {
+/// Manages tokens.
+pub(crate) struct TokenService {
+    gate: Arc<Gate>,
+    router: Router,
+    regions: Regions,
+    namespaces: Namespaces,
+    stores: Stores,
+    access: Arc<Access>,
+}
+
+impl TokenService {
+    pub(super) fn new(handles: &Handles, gate: &Arc<Gate>) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            access: handles.access.clone(),
+        })
+    }
+
     /// Reports whether auth is on, and the caller's token.
     pub(crate) async fn auth_status(
         &self,
         context: &RequestContext,
     ) -> ApiResult<auth::StatusResponse> {
-        let (caller, ()) = self.run_as(context, Operation::AuthStatus, async |_| Ok(())).await?;
+        let (caller, ()) =
+            self.gate.run_as(context, Operation::AuthStatus, async |_| Ok(())).await?;
         Ok(auth::StatusResponse {
             enabled: self.namespaces.tables().auth.row.enabled,
             caller: caller.token().map(|token| without_secrets(&token.row)),
@@ -73,7 +102,7 @@ impl Api {
             );
             Err(Error::new(Reason::OutcomeUnknown, text).outcome(Outcome::Unknown))
         };
-        self.run(context, Operation::EnableAuth, work).await
+        self.gate.run(context, Operation::EnableAuth, work).await
     }
 
     /// Creates a token.
@@ -105,7 +134,7 @@ impl Api {
             self.commit_auth(Change::Create(row), deadline).await?;
             Ok(self.await_confirmation(&name, Some((secret, hash)), deadline, false).await)
         };
-        self.run(context, Call::from(Operation::CreateToken).detail(detail), work).await
+        self.gate.run(context, Call::from(Operation::CreateToken).detail(detail), work).await
     }
 
     /// Gives a token a new secret.
@@ -127,7 +156,7 @@ impl Api {
             self.commit_auth(Change::Rotate(rotate), deadline).await?;
             Ok(self.await_confirmation(&name, Some((secret, hash)), deadline, false).await)
         };
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// Revokes a token.
@@ -140,7 +169,8 @@ impl Api {
             self.commit_auth(Change::Revoke(name.to_owned()), deadline).await?;
             Ok(self.await_confirmation(name, None, deadline, false).await)
         };
-        self.run(context, Call::from(Operation::RevokeToken).detail(format!("name={name}")), work)
+        self.gate
+            .run(context, Call::from(Operation::RevokeToken).detail(format!("name={name}")), work)
             .await
     }
 
@@ -157,7 +187,7 @@ impl Api {
             self.commit_auth(Change::Restore(TokenRow { revoked: false, ..row }), deadline).await?;
             Ok(self.await_confirmation(&name, None, deadline, false).await)
         };
-        self.run(context, call, work).await
+        self.gate.run(context, call, work).await
     }
 
     /// Lists the tokens that are not revoked.
@@ -170,7 +200,7 @@ impl Api {
             let tokens = tables.auth.tokens().map(|token| without_secrets(&token.row)).collect();
             Ok(auth::ListTokensResponse { tokens })
         };
-        self.run(context, Operation::ListTokens, work).await
+        self.gate.run(context, Operation::ListTokens, work).await
     }
 
     /// Makes the secret in the root token file the root token, unless the cluster has applied that secret before.
@@ -180,7 +210,10 @@ impl Api {
             Err(error) => return tracing::error!(error, "cannot apply the root token file"),
         };
         while !self.namespaces.tables().auth.row.root_files.contains(&hash) {
-            match self.commit_auth(Change::RootFile(hash.clone()), self.default_deadline()).await {
+            match self
+                .commit_auth(Change::RootFile(hash.clone()), self.gate.default_deadline())
+                .await
+            {
                 Ok(()) => {
                     let call = Call::from(Operation::EnableAuth)
                         .detail(format!("root_token_file={}", path.display()));

@@ -13,8 +13,7 @@ use crate::frontend::grpc::{
     CollectionsService, EventsService, JoinService, KvService, PlacementService, ScrubService,
     SlowLogService, health_service, join_client, report_health,
 };
-use crate::frontend::{http};
-use rdb_redis_server::{resp};
+use crate::frontend::http;
 use crate::raft_service::{self, ModeService};
 use crate::store::{StartError, StoreCore, StoreSetup};
 use futures::TryStreamExt;
@@ -101,7 +100,7 @@ impl FrontEnds {
     }
 
     pub(super) fn health(&self) -> &Health {
-        self.api.health()
+        self.api.probes.health()
     }
 
     /// The routes of the HTTP port.
@@ -122,8 +121,13 @@ impl FrontEnds {
         listener: tokio::net::TcpListener,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + use<> {
-        let served =
-            resp::serve(listener, self.api.clone(), self.permits.clone(), self.tls(), stop);
+        let served = rdb_redis_server::serve(
+            listener,
+            self.api.redis.clone(),
+            self.permits.clone(),
+            self.tls(),
+            stop,
+        );
         self.core.tasks().within(|| rdb_runtime::tasks::inherit(served))
     }
 
@@ -169,8 +173,11 @@ impl FrontEnds {
                 .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let clients =
-            ClientLayer::new(max_request as u64, self.tls().is_some(), self.api.buffers().clone());
+        let clients = ClientLayer::new(
+            max_request as u64,
+            self.tls().is_some(),
+            self.api.gate.buffers().clone(),
+        );
         let incoming = Incoming::new(listener, self.permits.clone()).with_tls(self.tls()).map_ok({
             let clients = clients.clone();
             move |connection| clients.meter(connection)

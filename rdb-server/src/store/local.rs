@@ -1,14 +1,14 @@
 //! The store-wide services that the API uses.
 
 use super::{StoreCore, clocks};
-use rdb_redis_server::clients::{Clients};
 use crate::peer::PeerContext;
 use crate::peer_manager::PeerManager;
-use rdb_redis_server::pubsub::{Hub};
 use crate::security::Security;
 use rdb_diagnostics::slow_log::SlowLog;
 use rdb_diagnostics::usage::Usage;
 use rdb_proto::raft;
+use rdb_redis_server::clients::Clients;
+use rdb_redis_server::pubsub::Hub;
 use rdb_runtime::error::Error;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -27,14 +27,6 @@ impl LocalStore {
     /// The clock, configuration, engine and transport.
     pub(crate) fn context(&self) -> &PeerContext {
         self.manager.context()
-    }
-
-    pub(crate) fn hub(&self) -> &Hub {
-        self.manager.hub()
-    }
-
-    pub(crate) fn clients(&self) -> &Arc<Clients> {
-        self.manager.clients()
     }
 
     pub(crate) fn slow_log(&self) -> &SlowLog {

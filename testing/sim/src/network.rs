@@ -222,7 +222,8 @@ impl Network {
                 let to = to.ok_or("no such address")?;
                 let endpoint = network.transit(me, to).await?;
                 let (api, context) = (endpoint.api, RequestContext::new(Caller::Local, None));
-                let reply = endpoint.tasks.spawn(async move { api.join(&context, request).await });
+                let reply =
+                    endpoint.tasks.spawn(async move { api.members.join(&context, request).await });
                 let reply = reply.await.map_err(|_| "the connection broke")?;
                 network.transit(to, me).await?;
                 Ok(reply)

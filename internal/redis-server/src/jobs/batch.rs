@@ -15,8 +15,9 @@ use super::job::too_late;
 use super::limits::{BATCH_CONFLICTS, JOB_TIME};
 use super::local::{commit_succeeded, panicked, too_contended};
 use super::storage::{Form, compares_of, writes_of};
-use super::{Host, Reservation};
-use rdb_server::api::{Api, Snapshot};
+use super::{Host, Reservation, from_abort};
+use crate::Redis;
+use crate::store::Snapshot;
 use bytes::Bytes;
 use prost::Message;
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -36,7 +37,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 pub(super) struct Batch {
-    api: Arc<Api>,
+    redis: Arc<Redis>,
     jobs: Vec<Queued>,
     /// The jobs that did not fit, in order.
     unreached: Vec<Queued>,
@@ -53,19 +54,19 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn new(api: &Arc<Api>, jobs: Vec<Queued>, claim: Option<Claim>) -> Batch {
+    pub(super) fn new(redis: &Arc<Redis>, jobs: Vec<Queued>, claim: Option<Claim>) -> Batch {
         // These depend on more than a commit compares: an error, the request id table, or the history of a missing key.
         let needs_barrier = claim.is_some()
             || jobs.iter().any(|it| it.work.is_resent || !it.work.job.watched.is_empty());
         // An eventual namespace has no barrier to save, except while it is being sealed.
         let needs_barrier = needs_barrier || jobs.iter().any(|it| it.work.mode == Mode::Eventual);
         Batch {
-            api: api.clone(),
+            redis: redis.clone(),
             jobs,
             unreached: Vec::new(),
             claim,
             fence: None,
-            reservation: Arc::new(Reservation::open(api.buffers())),
+            reservation: Arc::new(Reservation::open(&redis.buffers)),
             conflicts: 0,
             needs_barrier,
             has_advanced_time: false,
@@ -112,8 +113,8 @@ impl Batch {
 
     /// Leaves the jobs that must run again.
     async fn attempt(&mut self, namespace: &str, deadline: Instant) -> Result<(), Error> {
-        let api = self.api.clone();
-        let snapshot = api.leader_snapshot(namespace, self.needs_barrier, deadline).await?;
+        let redis = self.redis.clone();
+        let snapshot = redis.store.leader_snapshot(namespace, self.needs_barrier, deadline).await?;
         if !snapshot.exists() {
             self.jobs.drain(..).for_each(|queued| queued.answer(moved(Placement::Local, 0)));
             return Ok(());
@@ -141,7 +142,7 @@ impl Batch {
                 Verdict::Failed(error) => {
                     self.jobs.push(queued);
                     drop(changes);
-                    return self.reservation.recover(error, api.last_start(deadline)).await;
+                    return self.reservation.recover(error, redis.last_start(deadline)).await;
                 }
             }
         }
@@ -152,7 +153,7 @@ impl Batch {
         {
             self.has_advanced_time = true;
             // If this fails, the key expires a little later.
-            api.flush_writes(namespace, key, true, deadline).await;
+            redis.store.flush_writes(namespace, key, true, deadline).await;
             return Ok(());
         }
         if self.validate(namespace, changes, &results, deadline).await? {
@@ -170,20 +171,20 @@ impl Batch {
 
     async fn evaluate(
         &self,
-        snapshot: Snapshot,
+        snapshot: Box<dyn Snapshot>,
         deadline: Instant,
     ) -> Result<(Vec<Verdict>, Changes), Error> {
         let is_alone = self.claim.is_some();
         let _permit = match is_alone {
             true => {
-                let permit = timeout_at(deadline, self.api.jobs.threads.acquire());
+                let permit = timeout_at(deadline, self.redis.jobs.threads.acquire());
                 Some(permit.during(Phase::Queue).await.map_err(|_| too_contended())?)
             }
             false => None,
         };
         let script_timeout = if is_alone { Duration::MAX } else { JOB_TIME };
         let evaluation = Evaluation {
-            host: Host { api: self.api.clone(), script_timeout },
+            host: Host { redis: self.redis.clone(), script_timeout },
             snapshot,
             reservation: self.reservation.clone(),
             changes: Changes::default(),
@@ -210,8 +211,8 @@ impl Batch {
             if std::mem::replace(&mut self.needs_barrier, true) {
                 return Ok(true);
             }
-            let now = self.api.leader_snapshot(namespace, true, deadline).await?;
-            return tasks::blocking(move || reads_hold(&changes, &now)).await.map_err(panicked)?;
+            let now = self.redis.store.leader_snapshot(namespace, true, deadline).await?;
+            return tasks::blocking(move || reads_hold(&changes, &*now)).await.map_err(panicked)?;
         }
         if Instant::now() >= deadline {
             return Err(too_late());
@@ -226,8 +227,9 @@ impl Batch {
             false => writes_of(changes, Form::Merging).pop(),
         };
         let write = write.ok_or_else(super::unexpected)?;
-        let commit = (self.epoch, self.api.new_request_id());
-        let committed = self.api.commit_jobs(namespace, write, records, commit, deadline).await;
+        let commit = (self.epoch, self.redis.store.new_request_id());
+        let committed =
+            self.redis.store.commit_jobs(namespace, write, records, commit, deadline).await;
         self.fence = None;
         let is_switch = committed.as_ref().is_err_and(|error| error.reason == Reason::ModeChanged);
         if commit_succeeded(vec![committed])? {
@@ -264,9 +266,9 @@ impl Batch {
         keys: BTreeSet<Bytes>,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let (api, id) = (&self.api, self.api.namespace_id(namespace));
+        let (redis, id) = (&self.redis, self.redis.namespace_id(namespace));
         (self.conflicts, self.needs_barrier) = (self.conflicts + 1, true);
-        let last_start = api.last_start(deadline);
+        let last_start = redis.last_start(deadline);
         if Instant::now() >= last_start
             || (self.claim.is_none() && self.conflicts >= BATCH_CONFLICTS)
         {
@@ -274,14 +276,14 @@ impl Batch {
         }
         if let Some(claim) = &mut self.claim {
             // A script may have read keys that it did not name.
-            *claim = api.jobs.executor.claims.add(id, keys.clone(), true);
+            *claim = redis.jobs.executor.claims.add(id, keys.clone(), true);
             timeout_at(last_start, claim.granted()).await.map_err(|_| too_contended())?;
         }
         let Some(first) = keys.first().cloned() else {
             return Ok(());
         };
-        self.fence = Some(api.job_region(namespace)?.fence(id, keys));
-        api.flush_writes(namespace, &first, self.mode == Mode::Strong, deadline).await;
+        self.fence = Some(redis.store.fence(namespace, id, keys)?);
+        redis.store.flush_writes(namespace, &first, self.mode == Mode::Strong, deadline).await;
         Ok(())
     }
 }
@@ -292,9 +294,9 @@ fn has_switched() -> Error {
         .outcome(Outcome::NotApplied)
 }
 
-fn reads_hold(changes: &Changes, now: &Snapshot) -> Result<bool, Error> {
+fn reads_hold(changes: &Changes, now: &dyn Snapshot) -> Result<bool, Error> {
     for (key, read) in &changes.reads {
-        let version = now.get(key)?.map(|record| record.timestamp.0);
+        let version = now.get(key).map_err(from_abort)?.map(|record| record.timestamp.0);
         match *read {
             Read::Version(seen) if seen == version.unwrap_or(0) => {}
             Read::Exists(existed) if existed == version.is_some() => {}

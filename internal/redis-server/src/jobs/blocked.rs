@@ -8,7 +8,8 @@
 
 use super::turns::POLL_TIME;
 use super::{Client, Done, Job};
-use rdb_server::api::{Api};
+use crate::Redis;
+use crate::store::Support;
 use parking_lot::Mutex;
 use prost::Message;
 use rand::RngExt;
@@ -83,16 +84,16 @@ enum Wake {
 
 /// Removes a waiter when it is dropped.
 struct Registration<'a> {
-    api: &'a Arc<Api>,
+    redis: &'a Arc<Redis>,
     id: u64,
     bytes: usize,
 }
 
 impl<'a> Registration<'a> {
-    fn new(api: &'a Arc<Api>, client: i64, mut waiter: raft::Waiter) -> Result<Self, Error> {
+    fn new(redis: &'a Arc<Redis>, client: i64, mut waiter: raft::Waiter) -> Result<Self, Error> {
         let keys = waiter.blocked.as_ref().map_or(0, |blocked| blocked.keys.len());
         let bytes = waiter.encoded_len() + keys * KEY_OVERHEAD_BYTES;
-        let state = &mut *api.jobs.blocked.state.lock();
+        let state = &mut *redis.jobs.blocked.state.lock();
         if state.bytes + bytes > MAX_BYTES {
             let text = "this store's blocked clients wait for too many keys; try again, or use another store";
             return Err(Error::new(Reason::Overloaded, text).outcome(Outcome::NotApplied));
@@ -101,18 +102,18 @@ impl<'a> Registration<'a> {
         waiter.id = state.last_id;
         let session =
             state.sessions.entry(waiter.namespace.clone()).or_insert_with_key(|namespace| {
-                api.regions.context().tasks.spawn(api.clone().keep_registered(namespace.clone()));
+                redis.tasks.spawn(redis.clone().keep_registered(namespace.clone()));
                 Session::default()
             });
         session.waiters.insert(waiter.id);
         state.waiters.insert(waiter.id, Entry { client, waiter, wake: None });
-        Ok(Registration { api, id: state.last_id, bytes })
+        Ok(Registration { redis, id: state.last_id, bytes })
     }
 
     /// Asks for a turn, having seen these versions of the keys.
     fn wait(&self, keys: Vec<raft::blocked::Key>) -> oneshot::Receiver<Wake> {
         let (wake, woken) = oneshot::channel();
-        let state = &mut *self.api.jobs.blocked.state.lock();
+        let state = &mut *self.redis.jobs.blocked.state.lock();
         if let Some(entry) = state.waiters.get_mut(&self.id)
             && let Some(session) = state.sessions.get_mut(&entry.waiter.namespace)
         {
@@ -126,7 +127,7 @@ impl<'a> Registration<'a> {
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let state = &mut *self.api.jobs.blocked.state.lock();
+        let state = &mut *self.redis.jobs.blocked.state.lock();
         state.bytes -= self.bytes;
         if let Some(entry) = state.waiters.remove(&self.id)
             && let Some(session) = state.sessions.get_mut(&entry.waiter.namespace)
@@ -156,7 +157,7 @@ impl State {
     }
 }
 
-impl Api {
+impl Redis {
     /// Waits until the command that `first` left blocked has a reply. Returns `None` if `stop` is cancelled first.
     pub(crate) async fn wait_and_repeat(
         self: Arc<Self>,
@@ -193,7 +194,7 @@ impl Api {
         let mut keys = blocked.keys.clone();
         let is_reader = !repeat.commands.iter().any(|(command, _)| command.writes);
         let (name, key) = (client.namespace.clone(), repeat.first_key().unwrap_or_default());
-        let (client_id, mut at) = (client.id, self.router.address_of(&name, &key));
+        let (client_id, mut at) = (client.id, self.store.map().address_of(&name, &key));
         let register = |at: &str| {
             let waiter = raft::Waiter {
                 id: 0,
@@ -208,8 +209,8 @@ impl Api {
         let mut may_outlast_type = repeat.commands.iter().all(|(it, _)| it.name != "xreadgroup");
         loop {
             // A split has moved the keys. The waiter keeps its place, which is its time of arrival.
-            if at != self.router.address_of(&name, &key) {
-                at = self.router.address_of(&name, &key);
+            if at != self.store.map().address_of(&name, &key) {
+                at = self.store.map().address_of(&name, &key);
                 registration = register(&at)?;
                 repeat.waiter = registration.id;
             }
@@ -248,7 +249,7 @@ impl Api {
                     }
                     reply => return Ok(Some(reply)),
                 },
-                Err(error) if error.is_unknown() || self.namespaces.is_store_leaving() => {
+                Err(error) if error.is_unknown() || self.store.is_leaving() => {
                     return Err(error);
                 }
                 Err(error) if error.is_transient() || error.reason == Reason::DeadlineExceeded => {
@@ -314,7 +315,7 @@ impl Api {
                 session.changed.clone()
             };
             // Until the cluster is upgraded, no key can be a collection.
-            is_resumed = !self.leader_runs_jobs()
+            is_resumed = self.store.support() < Support::Waiters
                 || self.run_session(&namespace, &changed, is_resumed).await.is_err();
             if is_resumed {
                 sleep(RETRY_INTERVAL).await;

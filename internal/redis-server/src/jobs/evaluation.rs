@@ -5,7 +5,7 @@ use super::job::{self, Setting, too_late};
 use super::limits::{JOB_TIME, MAX_JOB_BYTES, is_full, placement_for};
 use super::storage::{JobBudget, to_abort};
 use super::{Done, Host, Reservation};
-use rdb_server::api::{Snapshot};
+use crate::store::Snapshot;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::JobResult;
@@ -35,7 +35,7 @@ pub(super) enum Verdict {
 /// One pass over the jobs of a batch. It blocks on disk I/O and on scripts.
 pub(super) struct Evaluation {
     pub(super) host: Host,
-    pub(super) snapshot: Snapshot,
+    pub(super) snapshot: Box<dyn Snapshot>,
     pub(super) reservation: Arc<Reservation>,
     pub(super) changes: Changes,
     pub(super) is_alone: bool,
@@ -84,12 +84,12 @@ impl Evaluation {
     fn verdict(&mut self, work: &Work) -> Result<Verdict, Error> {
         if (work.is_resent || self.has_conflicted)
             && self.snapshot.is_strong()
-            && let Some(result) = job::recorded(&self.snapshot, &work.id)?
+            && let Some(result) = job::recorded(&*self.snapshot, &work.id)?
         {
             return Ok(Verdict::Final(Answer::Result(result)));
         }
         let mut by_digest = work.job.commands.iter().filter(|it| it.0.name.starts_with("evalsha"));
-        if by_digest.any(|(_, args)| self.host.api.jobs.scripts.find(&args[1]).is_none()) {
+        if by_digest.any(|(_, args)| self.host.redis.jobs.scripts.find(&args[1]).is_none()) {
             return Ok(Verdict::Final(Answer::NeedsScripts(true)));
         }
         self.snapshot.set_caller(work.caller.clone());
@@ -98,7 +98,7 @@ impl Evaluation {
             Some(done) => (done, true),
             None => (self.evaluate(work)?, false),
         };
-        self.host.api.set_arrival(&mut done);
+        self.host.redis.set_arrival(&mut done);
         let written = self.changes.written_bytes().saturating_sub(written_before);
         let mut result_bytes: usize = done.replies.iter().flatten().map(Reply::size).sum();
         // Encoding copies the replies, which the reservation does not cover if they are too large to travel.
@@ -118,8 +118,9 @@ impl Evaluation {
     fn evaluate(&mut self, work: &Work) -> Result<Done, Error> {
         let until = (!self.is_alone).then(|| Instant::now() + JOB_TIME);
         let setting = Setting {
+            redis: &self.host.redis,
             server: &self.host,
-            snapshot: &self.snapshot,
+            snapshot: &*self.snapshot,
             budget: &TimeBudget {
                 memory: JobBudget(&self.reservation, self.snapshot.as_ref()),
                 until,
@@ -136,7 +137,7 @@ impl Evaluation {
         }
         let mut emptied = Changes::default();
         for key in work.job.keys() {
-            let waiters = self.host.api.waiting_pops(&work.namespace, &key);
+            let waiters = self.host.redis.waiting_pops(&work.namespace, &key);
             if waiters > 0 && self.elements(&key)? <= waiters {
                 emptied.writes.insert(key, None);
             } else if self.changes.writes.contains_key(&key) {

@@ -11,7 +11,8 @@ use super::Job;
 use super::batch::Batch;
 use super::limits::BATCH_JOBS;
 use super::local::too_contended;
-use rdb_server::api::{Api};
+use crate::Redis;
+use crate::store::Pending;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -113,34 +114,37 @@ impl Work {
     }
 }
 
-impl Api {
-    pub(in rdb_server::api) async fn receive_jobs(
-        self: &Arc<Self>,
+impl Redis {
+    /// Runs jobs in the batches of this store. They fail if the namespace is in another mode.
+    pub fn receive_jobs<'a>(
+        self: &'a Arc<Self>,
         from: StoreId,
         mode: Mode,
         request: RunJobs,
-    ) -> Result<RunJobsReply, Error> {
-        let bytes = request.encoded_len();
-        let id = NamespaceId(self.namespace_id(&request.namespace));
-        let _permit = self.jobs.executor.load.take_for(id, request.jobs.len(), bytes)?;
-        let mut charge = (bytes > SMALL_BYTES).then(|| self.buffers.open().charge(0));
-        if let Some(charge) = &mut charge {
-            charge.reserve(bytes).map_err(|error| error.outcome(Outcome::NotApplied))?;
-        }
-        let namespace = &request.namespace;
-        let run = |job| async move {
-            let (answer, phases) = match Work::decode(namespace, mode, job) {
-                Ok(work) => self.run_work(from, work).await,
-                // A newer store may know more commands.
-                Err(_) => (moved(Placement::Local, 0), Phases::default()),
-            };
-            JobOutcome {
-                outcome: Some(answer),
-                queue_us: phases.micros(Phase::Queue),
-                execution_us: phases.micros(Phase::Execution),
+    ) -> Pending<'a, RunJobsReply> {
+        Box::pin(async move {
+            let bytes = request.encoded_len();
+            let id = NamespaceId(self.namespace_id(&request.namespace));
+            let _permit = self.jobs.executor.load.take_for(id, request.jobs.len(), bytes)?;
+            let mut charge = (bytes > SMALL_BYTES).then(|| self.buffers.open().charge(0));
+            if let Some(charge) = &mut charge {
+                charge.reserve(bytes).map_err(|error| error.outcome(Outcome::NotApplied))?;
             }
-        };
-        Ok(RunJobsReply { outcomes: join_all(request.jobs.into_iter().map(run)).await })
+            let namespace = &request.namespace;
+            let run = |job| async move {
+                let (answer, phases) = match Work::decode(namespace, mode, job) {
+                    Ok(work) => self.run_work(from, work).await,
+                    // A newer store may know more commands.
+                    Err(_) => (moved(Placement::Local, 0), Phases::default()),
+                };
+                JobOutcome {
+                    outcome: Some(answer),
+                    queue_us: phases.micros(Phase::Queue),
+                    execution_us: phases.micros(Phase::Execution),
+                }
+            };
+            Ok(RunJobsReply { outcomes: join_all(request.jobs.into_iter().map(run)).await })
+        })
     }
 
     async fn run_work(self: &Arc<Self>, from: StoreId, work: Work) -> (Answer, Phases) {
@@ -180,7 +184,7 @@ impl Api {
 
     /// Returns 0 for an unknown namespace.
     pub(super) fn namespace_id(&self, name: &str) -> u32 {
-        self.namespaces.tables().namespace(name).map_or(0, |row| row.id)
+        self.store.namespace(name).map_or(0, |row| row.id)
     }
 
     pub(super) fn enqueue(self: &Arc<Self>, queued: Queued) {
@@ -188,7 +192,7 @@ impl Api {
         match queues.entry(queued.work.namespace.clone()) {
             Entry::Occupied(queue) => queue.into_mut().push_back(queued),
             Entry::Vacant(queue) => {
-                self.regions.context().tasks.spawn(self.clone().run_batches(queue.key().clone()));
+                self.tasks.spawn(self.clone().run_batches(queue.key().clone()));
                 queue.insert([queued].into());
             }
         }

@@ -8,8 +8,8 @@
 
 use super::limits::{MAX_JOB_BYTES, SHARED_BYTES};
 use super::{Client, Done, Job};
-use rdb_server::api::{Api};
-use rdb_server::telemetry::metrics::{Timed};
+use crate::Redis;
+use crate::store::Support;
 use bytes::Bytes;
 use prost::Message;
 use rdb_diagnostics::timeline::{self, Phase};
@@ -106,37 +106,19 @@ impl LeaderForm {
     }
 }
 
-impl Api {
+impl Redis {
     /// Returns `None` if the job runs by itself on this store.
     pub(super) fn leader_form(&self, client: &Client, job: &Job) -> Option<LeaderForm> {
         let commands = || job.commands.iter().map(|(command, _)| *command);
         if !commands().any(|command| command.writes) || !commands().all(is_portable) {
             return None;
         }
-        let tables = self.namespaces.tables();
-        let row = tables.namespace(&client.namespace)?;
+        let row = self.store.namespace(&client.namespace)?;
         let is_batched = !commands().all(is_blind)
-            || row.atomics() == Atomics::Local
-            || !self.is_eventual(&client.namespace);
-        (is_batched && self.has_batches()).then(|| LeaderForm::of(client, job))?
-    }
-
-    /// Whether each namespace is in one region, and all stores support jobs and merging.
-    pub(super) fn has_batches(&self) -> bool {
-        let is_split = |cluster: &raft::ClusterRow| cluster.regions.len() > 2;
-        !self.namespaces.tables().cluster.as_ref().is_some_and(is_split) && self.leader_runs_jobs()
-    }
-
-    pub(super) fn is_eventual(&self, namespace: &str) -> bool {
-        let tables = self.namespaces.tables();
-        let row = tables.namespace(namespace);
-        row.is_some_and(|row| !self.router.is_strong(row))
-    }
-
-    pub(super) fn leader_runs_jobs(&self) -> bool {
-        let tables = self.namespaces.tables();
-        tables.cluster.is_some()
-            && tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "forward").is_ok()
+            || row.atomics == Atomics::Local
+            || !self.store.is_eventual(&client.namespace);
+        (is_batched && self.store.support() == Support::Batches)
+            .then(|| LeaderForm::of(client, job))?
     }
 
     pub(super) async fn forward(
@@ -145,7 +127,7 @@ impl Api {
         job: Job,
         mut form: LeaderForm,
     ) -> Result<Done, Error> {
-        form.job.id = self.new_request_id();
+        form.job.id = self.store.new_request_id();
         let started = Instant::now();
         let result = match self.ask_until_known(client, &mut form).await.transpose() {
             Some(result) => {
@@ -175,23 +157,23 @@ impl Api {
         form: &mut LeaderForm,
     ) -> Result<Option<Done>, Error> {
         let Client { context, namespace, reservation, .. } = client;
-        let (caller, mut deadline) = self.admit_retrying(context, namespace).await?;
-        self.check_rate(namespace)?;
+        let (caller, mut deadline) = self.store.admit_retrying(context, namespace).await?;
+        self.store.check_rate(namespace)?;
         form.job.caller = caller.to_wire();
         let mut backoff = Backoff::until(deadline);
         loop {
-            let namespace = &self.router.address_of(namespace, &form.key);
+            let namespace = &self.store.map().address_of(namespace, &form.key);
             form.place();
             let left = deadline.saturating_duration_since(Instant::now());
             form.job.timeout_ms = left.as_millis() as u64;
             let grace = match form.job.placement() {
                 Placement::Local => return Ok(None),
-                Placement::Alone => ANSWER_GRACE + self.config().resp.script_timeout,
+                Placement::Alone => ANSWER_GRACE + self.store.settings().script_timeout,
                 Placement::Shared | Placement::Separate => ANSWER_GRACE,
             };
             // An earlier attempt may have used some of the grace.
             let timeout = (deadline + grace).saturating_duration_since(Instant::now());
-            let is_eventual = self.is_eventual(namespace);
+            let is_eventual = self.store.is_eventual(namespace);
             let answer = match is_eventual {
                 // A batch here would neither find an earlier attempt nor take a turn.
                 true if form.job.is_resent || form.job.waiter != 0 => return Ok(None),
@@ -221,7 +203,7 @@ impl Api {
             }
             // The child knows the job's id, if an earlier attempt was applied.
             if is_out_of_range(&error) {
-                self.router.follow_split(namespace, error, deadline).await?;
+                self.store.map().follow_split(namespace, error, deadline).await?;
                 continue;
             }
             if is_eventual && error.is_unknown() {
@@ -243,8 +225,8 @@ impl Api {
             };
             if error.reason == Reason::ModeChanged && Instant::now() < self.last_start(deadline) {
                 // The read barrier brings the switch to this replica. If it fails, the next attempt shows why.
-                drop(self.leader_snapshot(namespace, true, deadline).await);
-                if self.is_eventual(namespace) == is_eventual {
+                drop(self.store.leader_snapshot(namespace, true, deadline).await);
+                if self.store.is_eventual(namespace) == is_eventual {
                     backoff.wait_as(pause).await;
                 }
                 continue;
@@ -269,17 +251,17 @@ impl Api {
         started: Instant,
         result: &Result<Done, Error>,
     ) {
-        let timed = |kind: Operation| Timed::since(&self.metrics, kind.name(), namespace, started);
+        let count = |kind, error| self.store.count_request(kind, namespace, started, error);
         match result {
             Ok(done) => {
-                timed(Operation::Get).done(None);
+                count(Operation::Get, None);
                 if done.has_written {
-                    timed(Operation::Txn).done(None);
+                    count(Operation::Txn, None);
                     // It has been applied, so an exceeded rate affects only the next job.
-                    let _ = self.check_rate(namespace);
+                    let _ = self.store.check_rate(namespace);
                 }
             }
-            Err(error) => timed(Operation::Txn).done(Some(error)),
+            Err(error) => count(Operation::Txn, Some(error)),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::local::too_contended;
 use super::{Client, Done, Job};
-use rdb_server::api::{Api};
+use crate::Redis;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use rand::seq::SliceRandom;
@@ -14,7 +14,6 @@ use rdb_region::meta::shards::address;
 use rdb_region::sharding::cross_group;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
-use rdb_storage::KeyRange;
 use rdb_types::group;
 use std::sync::Arc;
 
@@ -55,7 +54,7 @@ impl Job {
     }
 }
 
-impl Api {
+impl Redis {
     /// Runs a job of a sharded namespace, unless it is in one group. Then the result is `None`.
     pub(super) async fn run_across_groups(
         self: &Arc<Self>,
@@ -110,17 +109,12 @@ impl Api {
 
     /// Takes a key of the first shard that has one, in a random order.
     async fn random_key(self: &Arc<Self>, client: &Client, job: &Job) -> Result<Done, Error> {
-        let root = self.namespaces.find(&client.namespace, self.deadline_of(client)).await?;
-        let mut shards = self.router.shards_in(&root, &KeyRange::all());
+        let mut shards = self.store.shards(&client.namespace, self.deadline_of(client)).await?;
         shards.shuffle(&mut tasks::random());
         let mut done = Done::default();
         for shard in shards {
             done = self
-                .run_alone(
-                    &Client { namespace: address(&shard), ..client.clone() },
-                    job.clone(),
-                    None,
-                )
+                .run_alone(&Client { namespace: shard, ..client.clone() }, job.clone(), None)
                 .await?;
             if !matches!(done.replies.as_deref(), Some([Reply::Nil])) {
                 break;

@@ -1,8 +1,9 @@
 //! A job, its evaluation on a snapshot, and its result.
 
 use super::storage::from_abort;
-use rdb_server::api::{Snapshot};
-use rdb_server::region::{KeyMark};
+use crate::Redis;
+use crate::channels::Channels;
+use crate::store::Snapshot;
 use bytes::Bytes;
 use prost::Message as _;
 use rdb_proto::raft::{self, JobResult, job_result::Published};
@@ -25,7 +26,7 @@ const UNCOMMITTED: u64 = u64::MAX;
 /// Longer replies from another store are not decoded on a worker.
 const INLINE_PACKED_BYTES: usize = 256 << 10;
 
-pub(crate) type Watched = BTreeMap<Bytes, Option<KeyMark>>;
+pub(crate) type Watched = BTreeMap<Bytes, Option<raft::job::Mark>>;
 
 #[derive(Clone, Default)]
 pub(crate) struct Job {
@@ -63,8 +64,9 @@ pub(crate) struct Done {
 /// The surroundings of one evaluation.
 #[derive(Clone, Copy)]
 pub(super) struct Setting<'a> {
+    pub(super) redis: &'a Redis,
     pub(super) server: &'a dyn Server,
-    pub(super) snapshot: &'a Snapshot,
+    pub(super) snapshot: &'a dyn Snapshot,
     pub(super) budget: &'a dyn Budget,
     pub(super) deadline: Instant,
 }
@@ -98,15 +100,17 @@ impl Job {
         if !self.commands.iter().any(may_stray) || self.only(&["randomkey"]).is_some() {
             return self.run(setting, changes);
         }
-        let (done, has_strayed) =
-            setting.snapshot.within_group(self.first_key(), || self.run(setting, changes));
+        setting.snapshot.enter_group(self.first_key());
+        let done = self.run(setting, changes);
+        let has_strayed = setting.snapshot.leave_group();
         done.map(|done| Done { crosses_groups: has_strayed && !self.is_optional, ..done })
     }
 
     fn run(&self, setting: Setting, changes: &mut Changes) -> Result<Done, Error> {
-        let Setting { server, snapshot, budget, deadline } = setting;
+        let Setting { redis, server, snapshot, budget, deadline } = setting;
         let is_overwritten = self.watched.keys().any(|key| changes.writes.contains_key(key));
-        let channels = snapshot.channels();
+        let (context, caller, namespace) = snapshot.caller();
+        let channels = Channels { redis, context, caller: caller.clone(), namespace };
         let mut db = Db::new(server, snapshot, budget, changes);
         db.channels = Some(&channels);
         for (key, mark) in &self.watched {
@@ -129,7 +133,10 @@ impl Job {
         let wait = db.wait.take().filter(|_| self.may_block);
         // A missing grant must show now, and not when the first element arrives.
         if wait.is_some() && self.commands.iter().any(|(command, _)| command.writes) {
-            self.keys().into_iter().try_for_each(|key| snapshot.check_write(Write::Delete(key)))?;
+            self.keys()
+                .iter()
+                .try_for_each(|key| snapshot.check_write(key, None))
+                .map_err(from_abort)?;
         }
         // Otherwise the waiters of a consumer group would wake each other forever.
         if wait.is_some() && self.waiter != 0 {
@@ -147,12 +154,12 @@ impl Job {
 }
 
 /// The caller sets the arrival.
-fn blocked(wait: Wait, snapshot: &Snapshot, changes: &Changes) -> Result<raft::Blocked, Error> {
-    snapshot.require(Needs::Strong)?;
+fn blocked(wait: Wait, snapshot: &dyn Snapshot, changes: &Changes) -> Result<raft::Blocked, Error> {
+    snapshot.require(Needs::Strong).map_err(from_abort)?;
     let seen = |key: Bytes| {
         let version = match changes.writes.contains_key(&key) {
             true => UNCOMMITTED,
-            false => snapshot.get(&key)?.map_or(0, |record| record.timestamp.0),
+            false => snapshot.get(&key).map_err(from_abort)?.map_or(0, |record| record.timestamp.0),
         };
         Ok(raft::blocked::Key { key, version })
     };
@@ -217,7 +224,7 @@ impl Done {
 }
 
 /// The result of a job that has been applied, or `None` if it has not.
-pub(super) fn recorded(snapshot: &Snapshot, id: &Bytes) -> Result<Option<JobResult>, Error> {
+pub(super) fn recorded(snapshot: &dyn Snapshot, id: &Bytes) -> Result<Option<JobResult>, Error> {
     let lost = || {
         let text = "the command was applied, but its reply was lost in a leader change";
         Error::new(Reason::RequestIdExpired, text).outcome(Outcome::Unknown)

@@ -4,7 +4,8 @@
 //! namespace, that holds on the stores that have received the first attempt.
 
 use super::{Client, Done, Job};
-use rdb_server::api::{Api, ApiError, ApiResult};
+use crate::Redis;
+use crate::store::Pending;
 use bytes::Bytes;
 use prost::Message;
 use rdb_diagnostics::timeline::Timing;
@@ -33,59 +34,31 @@ pub(super) static LOAD: Command = Command {
     handler: Handler::Data(run),
 };
 
-impl Api {
-    /// Writes elements to one key, atomically.
-    pub(crate) async fn load_collection(
-        self: &Arc<Self>,
+impl Redis {
+    /// Writes elements to one key, atomically. The request has been admitted, and its namespace exists.
+    pub fn load<'a>(
+        self: &'a Arc<Self>,
         context: &RequestContext,
         request: LoadRequest,
-    ) -> ApiResult<()> {
-        let call = Operation::Put.on(&request.namespace).prefix(&request.key);
-        let mut timer = self.timer(context, &call);
-        let result = self.load_elements(context, request).recorded(&mut timer.timeline).await;
-        timer.finish(result.as_ref().err().map(|failed| &failed.error));
-        result
-    }
-
-    async fn load_elements(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        request: LoadRequest,
-    ) -> ApiResult<()> {
+    ) -> Pending<'a, ()> {
         let client = self.client_without_connection(context, &request.namespace);
-        let prepare = async {
-            let call = Operation::Put.on(&request.namespace).prefix(&request.key);
-            let (caller, deadline) = self.admit(context, &call)?;
-            self.check_new_record(&request.key, &[])?;
-            let (limit, given) = (request_id::MAX_BYTES as u64, request.request_id.len() as u64);
-            if given > limit {
-                return Err(Error::over_limit("request_id", limit, given));
-            }
-            if request.expires_at_ms < 0 {
-                return Err(Error::invalid("expires_at_ms", "expires_at_ms is negative"));
-            }
-            let kind = kind_of(&request).map_err(|text| Error::invalid("type", text))?;
-            self.create_if_missing(context, &caller, &client.namespace, kind, deadline).await
-        };
-        prepare.await.map_err(|error| ApiError::new(error.outcome(Outcome::NotApplied), false))?;
-
-        let encoded = Bytes::from(request.encode_to_vec());
-        let id = (!request.request_id.is_empty()).then(|| {
-            Bytes::copy_from_slice(ring::digest::digest(&ring::digest::SHA256, &encoded).as_ref())
-        });
-        let job = Job::of(vec![(&LOAD, vec![LOAD.name.into(), request.key, encoded])]);
-        let job = Job { request_id: id.clone(), ..job };
-        let loaded = self.run_alone(&client, job, id.clone()).await;
-        let loaded = loaded.and_then(|done| match done.into_reply() {
-            Reply::Error(_) => {
-                let text = format!("the key holds another type than {}", request.r#type);
-                Err(Error::invalid("key", text).kind(ErrorKind::WrongType))
-            }
-            _ => Ok(()),
-        });
-        loaded.map_err(|error| match error.is_unknown() {
-            true => ApiError::new(error, id.is_some()),
-            false => ApiError::new(error.outcome(Outcome::NotApplied), id.is_some()),
+        Box::pin(async move {
+            let encoded = Bytes::from(request.encode_to_vec());
+            let id = (!request.request_id.is_empty()).then(|| {
+                Bytes::copy_from_slice(
+                    ring::digest::digest(&ring::digest::SHA256, &encoded).as_ref(),
+                )
+            });
+            let job = Job::of(vec![(&LOAD, vec![LOAD.name.into(), request.key, encoded])]);
+            let job = Job { request_id: id.clone(), ..job };
+            let loaded = self.run_alone(&client, job, id).await;
+            loaded.and_then(|done| match done.into_reply() {
+                Reply::Error(_) => {
+                    let text = format!("the key holds another type than {}", request.r#type);
+                    Err(Error::invalid("key", text).kind(ErrorKind::WrongType))
+                }
+                _ => Ok(()),
+            })
         })
     }
 
@@ -99,7 +72,7 @@ impl Api {
         let is_applied = match error.reason {
             // A local job records no reply, so this is how an earlier attempt shows.
             Reason::RequestIdExpired => {
-                let snapshot = self.snapshot(&client.context, &client.namespace, false).await;
+                let snapshot = self.store.snapshot(&client.context, &client.namespace, false).await;
                 snapshot.and_then(|it| it.job_result(id)).is_ok_and(|result| result.is_some())
             }
             // In an eventual namespace, an earlier attempt has used the id for a commit with another header.
@@ -110,31 +83,10 @@ impl Api {
         };
         if is_applied { Ok(Done::default()) } else { Err(error) }
     }
-
-    /// Creates the namespace as a first write does. The commit of a job with an id never does.
-    async fn create_if_missing(
-        &self,
-        context: &RequestContext,
-        caller: &Principal,
-        name: &str,
-        kind: Kind,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let tables = self.namespaces.tables();
-        let call = Operation::CreateNamespace.on(name).detail("by its first write".to_owned());
-        if tables.namespace(name).is_some() || !caller.may(&call) {
-            return self.namespaces.find(name, deadline).await.map(drop);
-        }
-        let is_writable = kind.merges() || tables.mode_of_new(name) == Mode::Strong;
-        self.namespaces.find_or_create(name, |_| is_writable, deadline).await?;
-        if self.namespaces.tables().namespace(name).is_some_and(|row| row.from_default) {
-            self.access.audit.begin(context, caller.token(), &call).finish(None);
-        }
-        Ok(())
-    }
 }
 
-fn kind_of(request: &LoadRequest) -> Result<Kind, String> {
+/// The type of collection that a request names.
+pub fn kind_of(request: &LoadRequest) -> Result<Kind, String> {
     let kind = Kind::ALL.into_iter().find(|it| it.is_collection() && it.as_str() == request.r#type);
     kind.ok_or_else(|| "the type must be hash, list, set, zset or stream".to_owned())
 }

@@ -7,7 +7,8 @@
 use super::job::{self, Setting};
 use super::storage::{Form, JobBudget, writes_of};
 use super::{Client, Done, Job};
-use rdb_server::api::{Api, Snapshot};
+use crate::Redis;
+use crate::store::{Snapshot, Support};
 use bytes::Bytes;
 use rand::RngExt;
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -100,7 +101,7 @@ pub(super) fn panicked(error: std::io::Error) -> Error {
     Error::new(Reason::Refused, format!("the command failed: {error}"))
 }
 
-impl Api {
+impl Redis {
     /// `sent_as` is the job's id if the leader may have applied it, or may still.
     pub(super) async fn run_locally(
         self: &Arc<Self>,
@@ -117,13 +118,13 @@ impl Api {
         let (mut has_advanced_time, mut conflicts) = (false, 0);
         let mut rejection: Option<Error> = None;
         loop {
-            let snapshot = self.snapshot(context, namespace, rejection.is_some()).await;
+            let snapshot = self.store.snapshot(context, namespace, rejection.is_some()).await;
             // The command's own error has the remedy.
             let snapshot = snapshot.map_err(|error| {
                 rejection.clone().filter(|_| error.reason == Reason::WrongMode).unwrap_or(error)
             })?;
             if let Some(id) = &sent_as
-                && let Some(result) = job::recorded(&snapshot, id)?
+                && let Some(result) = job::recorded(&*snapshot, id)?
             {
                 return Done::from_wire(result);
             }
@@ -154,7 +155,9 @@ impl Api {
                 has_advanced_time = true;
                 // An idle region expires keys up to 100 ms late, and Redis clients expect better. Any log entry advances
                 // its time. If this fails, the key expires a little later.
-                self.write_in_epochs(context, namespace, vec![(Write::Txn(no_op(key)), 0)]).await;
+                self.store
+                    .write_in_epochs(context, namespace, vec![(Write::Txn(no_op(key)), 0)])
+                    .await;
                 continue;
             }
             let request_id = job.request_id.clone().filter(|_| !is_strong);
@@ -162,18 +165,23 @@ impl Api {
                 changes.reads.clear();
             }
             let epoch = changes.writes.keys().next().map_or(0, |key| snapshot.epoch(key));
-            let form = Form::of(&changes, &snapshot, self.has_batches());
+            let form = Form::of(&changes, &*snapshot, self.store.support() == Support::Batches);
             let mut writes = writes_of(changes, form);
             let has_id = sent_as.is_some() && (is_strong || request_id.is_some());
             let results = match (&sent_as, writes.pop_if(|_| has_id)) {
                 (Some(id), Some(write)) => {
                     drop(snapshot);
                     let records = vec![JobRecord { id: id.clone(), result: Bytes::new() }];
-                    let commit = (epoch, request_id.unwrap_or_else(|| self.new_request_id()));
-                    vec![self.commit_jobs(namespace, write, records, commit, deadline).await]
+                    let commit = (epoch, request_id.unwrap_or_else(|| self.store.new_request_id()));
+                    vec![self.store.commit_jobs(namespace, write, records, commit, deadline).await]
                 }
                 _ if writes.is_empty() => Vec::new(),
-                _ => snapshot.commit(writes).await,
+                _ => {
+                    let writes =
+                        writes.into_iter().map(|write| in_epoch_of(&*snapshot, write)).collect();
+                    drop(snapshot);
+                    self.store.write_in_epochs(context, namespace, writes).await
+                }
             };
             let mut errors = results.iter().filter_map(|result| result.as_ref().err());
             let has_switched = errors.any(|error| error.reason == Reason::ModeChanged);
@@ -195,25 +203,25 @@ impl Api {
     }
 
     async fn evaluate(
-        &self,
+        self: &Arc<Self>,
         client: &Client,
         job: &Arc<Job>,
-        snapshot: Snapshot,
+        snapshot: Box<dyn Snapshot>,
         deadline: Instant,
-    ) -> Result<(Snapshot, Result<(Done, Changes), Error>), Error> {
+    ) -> Result<(Box<dyn Snapshot>, Result<(Done, Changes), Error>), Error> {
         let (server, reservation) = (client.server.clone(), client.reservation.clone());
-        let (may_be_slow, job) = (job.may_be_slow(), job.clone());
-        let evaluate = move |snapshot: &Snapshot| {
+        let (redis, may_be_slow, job) = (self.clone(), job.may_be_slow(), job.clone());
+        let evaluate = move |snapshot: &dyn Snapshot| {
             let (budget, mut changes) =
                 (&JobBudget(&reservation, snapshot.as_ref()), Changes::default());
-            let setting = Setting { server: &*server, snapshot, budget, deadline };
+            let setting = Setting { redis: &redis, server: &*server, snapshot, budget, deadline };
             job.evaluate(setting, &mut changes).map(|done| (done, changes))
         };
         if !may_be_slow {
-            return evaluate_within_budget(snapshot, deadline, evaluate).await;
+            return evaluate_within_budget(snapshot, deadline, move |it| evaluate(&**it)).await;
         }
         let work = move || {
-            let evaluated = evaluate(&snapshot);
+            let evaluated = evaluate(&*snapshot);
             (snapshot, evaluated)
         };
         let _permit = timeout_at(deadline, self.jobs.threads.acquire())
@@ -229,9 +237,18 @@ impl Api {
 
     /// The last time to start another attempt. It needs time to finish, or its outcome would be unknown.
     pub(super) fn last_start(&self, deadline: Instant) -> Instant {
-        let margin = self.config().consistency.request_timeout.min(MAX_TIMEOUT) / 10;
+        let margin = self.store.settings().request_timeout / 10;
         deadline.checked_sub(margin).unwrap_or(deadline)
     }
+}
+
+/// Ties a write to the epoch that it was computed in. After a mode switch, it gets `MODE_CHANGED`.
+fn in_epoch_of(snapshot: &dyn Snapshot, write: Write) -> (Write, u64) {
+    let epoch = match &write {
+        Write::Put(key, ..) | Write::Delete(key) => snapshot.epoch(key),
+        Write::Txn(request) | Write::Collections(request, _) => snapshot.epoch(&request.bounds().0),
+    };
+    (write, epoch)
 }
 
 /// Returns false if the job must run again.

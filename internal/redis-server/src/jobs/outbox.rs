@@ -3,7 +3,7 @@
 //! The queues are bounded by the number of clients, because each has one job at a time.
 
 use super::limits::{MESSAGE_BYTES, MESSAGE_JOBS, prefix_within};
-use rdb_server::api::{Api};
+use crate::Redis;
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_diagnostics::timeline::{self, Phase, Phases, Timing};
@@ -59,7 +59,7 @@ impl Outbox {
     }
 }
 
-impl Api {
+impl Redis {
     /// Makes one attempt.
     pub(super) async fn send_job(
         self: &Arc<Self>,
@@ -67,9 +67,7 @@ impl Api {
         job: raft::Job,
         timeout: Duration,
     ) -> Result<Answer, Error> {
-        if job.placement() != Placement::Shared
-            || self.job_region(namespace).is_ok_and(|it| it.is_leader())
-        {
+        if job.placement() != Placement::Shared || self.store.is_leader(namespace) {
             let mut outcomes =
                 self.send_jobs(namespace, vec![job], timeout).during(Phase::Unanswered).await?;
             return answer_of(outcomes.pop(), Phase::Replication);
@@ -81,7 +79,7 @@ impl Api {
             queue.jobs.push_back(Unsent { job, since: Instant::now(), timeout, answer });
             if queue.jobs.len() % MESSAGE_JOBS == 1 && queue.senders < IN_FLIGHT {
                 queue.senders += 1;
-                self.regions.context().tasks.spawn(self.clone().send_queued(namespace.to_owned()));
+                self.tasks.spawn(self.clone().send_queued(namespace.to_owned()));
             }
         }
         let answered = tokio::time::timeout(timeout, answered).during(Phase::Unanswered).await;
@@ -98,12 +96,10 @@ impl Api {
         timeout: Duration,
     ) -> Result<Answer, Error> {
         let request = RunJobs { namespace: namespace.to_owned(), jobs: vec![job] };
-        let tables = self.namespaces.tables();
-        if let Some(row) = tables.namespace(namespace).filter(|row| !self.router.is_local(row)) {
-            let (request, deadline) = (Request::EventualJobs(request), Instant::now() + timeout);
-            let answer = Box::pin(self.router.forward(row, request, deadline)).await?;
-            return answer_of(answer.only::<RunJobsReply>().await?.outcomes.pop(), Phase::Disk);
-        }
+        let request = match self.store.forward_eventual(request, timeout) {
+            Ok(reply) => return answer_of(reply.await?.outcomes.pop(), Phase::Disk),
+            Err(request) => request,
+        };
         // A batch runs until the latest deadline of its jobs.
         let running =
             self.receive_jobs(self.store_id, Mode::Eventual, request).during(Phase::Unanswered);

@@ -7,7 +7,8 @@
 
 use super::forward::ANSWER_GRACE;
 use super::{Client, Done, Job, load};
-use rdb_server::api::{Api};
+use crate::Redis;
+use crate::store::Pending;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::forward::{LocalJob, Request};
@@ -46,7 +47,7 @@ fn portable_arguments(client: &Client, command: &Command, args: &Args) -> Argume
     Arguments { arguments }
 }
 
-impl Api {
+impl Redis {
     /// `sent_as` is the job's id if the leader may have applied it, or may still.
     pub(super) async fn run_alone(
         self: &Arc<Self>,
@@ -62,7 +63,7 @@ impl Api {
             Box::pin(self.run_at_replica(&Client { namespace: at, ..client.clone() }, job, sent_as))
                 .await
         };
-        at_key(&self.router, (&client.namespace, &key), self.deadline_of(client), run).await
+        at_key(self.store.map(), (&client.namespace, &key), self.deadline_of(client), run).await
     }
 
     async fn run_at_replica(
@@ -72,7 +73,7 @@ impl Api {
         sent_as: &Option<Bytes>,
     ) -> Result<Done, Error> {
         let here = || self.run_here(client, job, sent_as.clone());
-        if let Some(result) = try_here(&self.router, &client.namespace, here()).await {
+        if let Some(result) = try_here(self.store.map(), &client.namespace, here()).await {
             return result;
         }
         let started = Instant::now();
@@ -112,13 +113,15 @@ impl Api {
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
         let Client { context, namespace, reservation, .. } = client;
-        let (caller, deadline) = self.admit_retrying(context, namespace).await?;
-        self.check_rate(namespace)?;
+        let (caller, deadline) = self.store.admit_retrying(context, namespace).await?;
+        self.store.check_rate(namespace)?;
         let (commands, watched) = (job.commands.iter(), job.watched.iter());
         let may_write = commands.clone().any(|(command, _)| command.writes);
         let sent = raft::Job {
             is_resent: sent_as.is_some(),
-            id: sent_as.or_else(|| may_write.then(|| self.new_request_id())).unwrap_or_default(),
+            id: sent_as
+                .or_else(|| may_write.then(|| self.store.new_request_id()))
+                .unwrap_or_default(),
             commands: commands.map(|(it, args)| portable_arguments(client, it, args)).collect(),
             watched: watched.map(|(key, mark)| Watched { key: key.clone(), mark: *mark }).collect(),
             caller: caller.to_wire(),
@@ -128,14 +131,14 @@ impl Api {
             ..raft::Job::default()
         };
         let (is_optional, request_id) = (job.is_optional, job.request_id.clone());
-        let request = Request::LocalJob(LocalJob { job: Some(sent), is_optional, request_id });
+        let request = LocalJob { job: Some(sent), is_optional, request_id };
         let has_script = job.commands.iter().any(|(command, _)| command.is_script());
-        let grace = if has_script { self.config().resp.script_timeout } else { Duration::ZERO };
+        let grace = if has_script { self.store.settings().script_timeout } else { Duration::ZERO };
         let until = deadline + ANSWER_GRACE + grace.min(MAX_TIMEOUT);
-        let answer = self.router.forward_to(namespace, request, until).await.map_err(|error| {
+        let answer = self.store.forward_job(namespace, request, until).await.map_err(|error| {
             self.access.deny(context, caller.token(), &Operation::Txn.on(namespace), error)
         })?;
-        let result = answer.only().during(Phase::Forward).await;
+        let result = answer.during(Phase::Forward).await;
         let done = Done::from_wire(
             result.map_err(|it| if may_write { it } else { it.without_outcome() })?,
         )?;
@@ -151,38 +154,40 @@ impl Api {
     }
 
     /// Runs another store's job on this store's replica.
-    pub(in rdb_server::api) async fn serve_job(
-        self: &Arc<Self>,
-        namespace: &str,
+    pub fn serve_job<'a>(
+        self: &'a Arc<Self>,
+        namespace: &'a str,
         request: LocalJob,
         deadline: Instant,
-    ) -> Result<JobResult, Error> {
-        let sent = request.job.unwrap_or_default();
-        let mut job = Job {
-            commands: Vec::with_capacity(sent.commands.len()),
-            watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
-            is_optional: request.is_optional,
-            is_transaction: false,
-            may_block: sent.may_block,
-            waiter: sent.waiter,
-            request_id: request.request_id,
-        };
-        for Arguments { arguments } in sent.commands {
-            let is_named = |it: &&&Command| it.accepts(&arguments) && arguments[0] == it.name;
-            match INTERNAL.iter().find(is_named) {
-                Some(command) => job.commands.push((command, arguments)),
-                None => job.commands.extend(Job::parse(vec![arguments])?.commands),
+    ) -> Pending<'a, JobResult> {
+        Box::pin(async move {
+            let sent = request.job.unwrap_or_default();
+            let mut job = Job {
+                commands: Vec::with_capacity(sent.commands.len()),
+                watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
+                is_optional: request.is_optional,
+                is_transaction: false,
+                may_block: sent.may_block,
+                waiter: sent.waiter,
+                request_id: request.request_id,
+            };
+            for Arguments { arguments } in sent.commands {
+                let is_named = |it: &&&Command| it.accepts(&arguments) && arguments[0] == it.name;
+                match INTERNAL.iter().find(is_named) {
+                    Some(command) => job.commands.push((command, arguments)),
+                    None => job.commands.extend(Job::parse(vec![arguments])?.commands),
+                }
             }
-        }
-        let timeout = Duration::from_millis(sent.timeout_ms).min(MAX_TIMEOUT);
-        let mut context = RequestContext::forwarded(deadline.min(Instant::now() + timeout));
-        context.principal = sent.caller.map(Principal::of);
-        let client = Client {
-            namespace: namespace.to_owned(),
-            ..self.client_without_connection(&context, namespace)
-        };
-        let done =
-            self.run_here(&client, &Arc::new(job), sent.is_resent.then_some(sent.id)).await?;
-        Ok(done.into_wire())
+            let timeout = Duration::from_millis(sent.timeout_ms).min(MAX_TIMEOUT);
+            let mut context = RequestContext::forwarded(deadline.min(Instant::now() + timeout));
+            context.principal = sent.caller.map(Principal::of);
+            let client = Client {
+                namespace: namespace.to_owned(),
+                ..self.client_without_connection(&context, namespace)
+            };
+            let done =
+                self.run_here(&client, &Arc::new(job), sent.is_resent.then_some(sent.id)).await?;
+            Ok(done.into_wire())
+        })
     }
 }

@@ -13,7 +13,8 @@ use rdb_runtime::error::Error;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-pub(crate) struct Reservation {
+/// The memory of one running command.
+pub struct Reservation {
     buffers: Arc<ClientBuffers>,
     pub(crate) account: Arc<Account>,
     state: Mutex<State>,
@@ -41,7 +42,7 @@ impl Reservation {
     }
 
     /// Grows to at least `bytes`.
-    pub(crate) fn cover(&self, bytes: usize) -> Result<(), Error> {
+    pub fn cover(&self, bytes: usize) -> Result<(), Error> {
         if bytes <= SMALL_BYTES {
             return Ok(());
         }

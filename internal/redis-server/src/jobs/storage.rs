@@ -1,8 +1,8 @@
-//! Connects the commands to this store: implements their traits, and turns their changes into writes.
+//! Gives the commands their budget and channels, and turns their changes into writes.
 
 use super::reservation::Reservation;
-use crate::channels::{Channels};
-use rdb_server::api::{Snapshot};
+use crate::channels::Channels;
+use crate::store::Snapshot;
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};
 use rdb_proto::kv::{Compare, TxnOp, TxnRequest};
@@ -20,7 +20,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Wraps an error so that it passes through the commands unchanged.
-pub(crate) fn to_abort(error: Error) -> Abort {
+pub fn to_abort(error: Error) -> Abort {
     Abort::Storage(Arc::new(error))
 }
 
@@ -31,48 +31,6 @@ pub(crate) fn from_abort(abort: Abort) -> Error {
         Abort::Rejected(_) | Abort::TimeLimit(_) => None,
     };
     wrapped.unwrap_or_else(|| Error::invalid("command", abort.to_string()))
-}
-
-impl Storage for Snapshot {
-    fn is_strong(&self) -> bool {
-        self.is_strong()
-    }
-
-    fn require(&self, needs: Needs) -> Result<(), Abort> {
-        self.require(needs).map_err(to_abort)
-    }
-
-    fn default_ttl_ms(&self) -> Option<i64> {
-        self.default_ttl_ms()
-    }
-
-    fn check_read(&self, key: &[u8]) -> Result<(), Abort> {
-        self.check_read(key).map_err(to_abort)
-    }
-
-    fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort> {
-        self.get(key).map_err(to_abort)
-    }
-
-    fn scan(&self, prefix: &[u8]) -> Result<Records<'_>, Abort> {
-        Ok(Box::new(self.scan(prefix).map_err(to_abort)?.map(|found| found.map_err(to_abort))))
-    }
-
-    fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {
-        self.seek(from).map_err(to_abort)
-    }
-
-    fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort> {
-        self.row(owner, subkey).map_err(to_abort)
-    }
-
-    fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_> {
-        Box::new(self.rows(owner, subkeys, is_reverse).map(|found| found.map_err(to_abort)))
-    }
-
-    fn check_write(&self, key: &Bytes, value: Option<&Value>) -> Result<(), Abort> {
-        self.check_write(write_of(key.clone(), value.cloned())).map_err(to_abort)
-    }
 }
 
 impl pubsub::Channels for Channels<'_> {
@@ -132,7 +90,7 @@ pub(super) enum Form {
 
 impl Form {
     /// The form for one job. `has_transactions` says whether the cluster can commit one in an eventual namespace.
-    pub(super) fn of(changes: &Changes, snapshot: &Snapshot, has_transactions: bool) -> Form {
+    pub(super) fn of(changes: &Changes, snapshot: &dyn Snapshot, has_transactions: bool) -> Form {
         let has_edits = !changes.edits.is_empty() && changes.written_bytes() <= MAX_COMMIT_BYTES;
         let is_atomic = changes.needs > Needs::Nothing
             || (has_transactions && (has_edits || snapshot.offers(Needs::Atomics)));
@@ -200,7 +158,8 @@ fn collection_write(key: &Bytes, kind: Option<Kind>, rows: Rows) -> Option<Colle
     })
 }
 
-fn write_of(key: Bytes, value: Option<Value>) -> Write {
+/// A put of the value, or a delete.
+pub fn write_of(key: Bytes, value: Option<Value>) -> Write {
     match value {
         Some(value) => Write::Put(key, value.bytes, value.expiry),
         None => Write::Delete(key),

@@ -6,8 +6,7 @@
 use super::Done;
 use super::executor::Queued;
 use super::queues::{Found, Queues, WaiterId};
-use rdb_server::api::{Api};
-use rdb_server::region::{ChangedKeys, Region};
+use crate::Redis;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -45,16 +44,7 @@ struct Driven {
     offered: watch::Sender<()>,
 }
 
-/// The changes of a namespace.
-#[derive(Default)]
-struct Followed {
-    /// Its id, or 0 if it does not exist, its first region and the end of its shard.
-    source: (u32, Option<(RegionId, Bytes)>),
-    applied: Vec<watch::Receiver<u64>>,
-    feeds: Vec<ChangedKeys>,
-}
-
-impl Api {
+impl Redis {
     /// Changes a namespace's queues, and starts the jobs that this releases.
     fn with_queues<T>(
         self: &Arc<Self>,
@@ -71,7 +61,7 @@ impl Api {
         driven.queues.released.drain(..).for_each(|queued| self.enqueue(queued));
         if let Some(driven) = new.filter(|it| !it.queues.is_idle()) {
             let driver = self.clone().drive_turns(namespace.to_owned(), driven.changed.clone());
-            self.regions.context().tasks.spawn(driver);
+            self.tasks.spawn(driver);
             namespaces.insert(namespace.to_owned(), driven);
         }
         result
@@ -81,7 +71,10 @@ impl Api {
     pub(super) fn set_arrival(&self, done: &mut Done) {
         if let Some(blocked) = &mut done.blocked {
             let last = &self.jobs.turns.last_arrival;
-            last.fetch_max(self.router.unix_ms().saturating_mul(1000), Ordering::Relaxed);
+            last.fetch_max(
+                self.store.unix_ms().unsigned_abs().saturating_mul(1000),
+                Ordering::Relaxed,
+            );
             blocked.arrival = last.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -133,10 +126,10 @@ impl Api {
 
     /// Runs while any store has a session in the namespace. It ends them all if this store no longer leads its region.
     async fn drive_turns(self: Arc<Self>, namespace: String, changed: Arc<Notify>) {
-        let (mut followed, mut next_tick) = (Followed::default(), Instant::now());
+        let (mut followed, mut next_tick) = (self.store.watch(&namespace), Instant::now());
         loop {
-            let (catalog, now) = (self.namespaces.applied_index(), Instant::now());
-            let leads = self.check_leader(&namespace).is_ok();
+            let now = Instant::now();
+            let leads = self.store.check_leader(&namespace).is_ok();
             if now >= next_tick || !leads {
                 next_tick = now + TICK;
                 self.with_queues(&namespace, |it| {
@@ -148,49 +141,32 @@ impl Api {
                     return;
                 }
             }
-            self.follow(&namespace, &mut followed);
+            if !followed
+                .read(&|key| self.with_queues(&namespace, |it| it.queues.touch(&namespace, key)))
+            {
+                self.with_queues(&namespace, |it| it.queues.touch_all(&namespace));
+            }
             let stale = self.with_queues(&namespace, |it| it.queues.take_stale(Instant::now()));
             let keys = Vec::from_iter(stale.into_iter().map(|(_, key)| key));
             if !keys.is_empty() && self.offer_turns(&namespace, keys).await.is_err() {
                 self.with_queues(&namespace, |it| it.queues.touch_all(&namespace));
                 tokio::time::sleep(TICK).await;
             }
-            let mut writes =
-                FuturesUnordered::from_iter(followed.applied.iter_mut().map(|it| it.changed()));
             tokio::select! {
                 biased;
-                Some(_) = writes.next() => {}
+                () = followed.changed(TICK) => {}
                 () = changed.notified() => {}
-                () = self.namespaces.changed(catalog, TICK) => {}
             }
             tokio::task::coop::consume_budget().await;
         }
     }
 
-    /// Marks the keys that have changed since the last call.
-    fn follow(self: &Arc<Self>, namespace: &str, followed: &mut Followed) {
-        let tables = self.namespaces.tables();
-        let row = tables.namespace(namespace);
-        let regions = row.and_then(|row| self.regions.of_namespace(row)).unwrap_or_default();
-        let id = row.map_or(0, |row| row.id);
-        let source = (id, regions.first().map(|it| (it.id(), it.end(NamespaceId(id)))));
-        let touch = |key: &[u8]| self.with_queues(namespace, |it| it.queues.touch(namespace, key));
-        if followed.source == source && followed.feeds.iter_mut().all(|feed| feed.read(touch)) {
-            return;
-        }
-        *followed = Followed {
-            source,
-            applied: regions.iter().map(Region::subscribe).collect(),
-            feeds: regions.iter().filter_map(|it| it.changed_keys(NamespaceId(id))).collect(),
-        };
-        self.with_queues(namespace, |it| it.queues.touch_all(namespace));
-    }
-
     async fn offer_turns(self: &Arc<Self>, namespace: &str, keys: Vec<Bytes>) -> Result<(), Error> {
-        let snapshot = self.leader_snapshot(namespace, false, Instant::now() + POLL_TIME).await?;
+        let snapshot =
+            self.store.leader_snapshot(namespace, false, Instant::now() + POLL_TIME).await?;
         let read = move || {
             let state_of = |key: Bytes| {
-                let found = match snapshot.get(&key) {
+                let found = match snapshot.get(&key).map_err(super::from_abort) {
                     Err(error) if !rdb_request::locate::is_out_of_range(&error) => {
                         return Err(error);
                     }

@@ -24,7 +24,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Hub {
     /// Keeps a link to each of the stores that `others` returns. Never returns.
-    pub(crate) async fn run(
+    pub async fn run(
         self: Arc<Self>,
         others: impl Fn() -> Vec<StoreId>,
         transport: SharedTransport,
@@ -97,7 +97,7 @@ impl Hub {
     }
 
     /// Applies another store's request.
-    pub(crate) fn receive(&self, from: StoreId, request: Relay) -> RelayReply {
+    pub fn receive(&self, from: StoreId, request: Relay) -> RelayReply {
         let state = &mut *self.lock();
         let link = state.links.entry(from).or_insert_with(|| {
             self.link_added.notify_one();

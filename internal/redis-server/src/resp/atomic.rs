@@ -28,7 +28,7 @@ impl Blocked {
     ) -> BoxFuture<'static, Option<Result<Reply, Error>>> {
         match self {
             Blocked::Job(first) => {
-                session.shared.api.clone().wait_and_repeat(client(session), first, stop).boxed()
+                session.shared.redis.clone().wait_and_repeat(client(session), first, stop).boxed()
             }
             Blocked::Copies(wait) => wait.run(stop).map(Some).boxed(),
         }
@@ -48,7 +48,7 @@ pub(super) fn client(session: &Session) -> Client {
 
 /// Returns the replies, or `None` if a watched key has changed.
 pub(super) async fn run(session: &Session, job: Job) -> Outcome<Option<Vec<Reply>>> {
-    Ok(session.shared.api.run_job(&client(session), job).await?.replies)
+    Ok(session.shared.redis.run_job(&client(session), job).await?.replies)
 }
 
 /// Runs a command outside a transaction. If that sets [`Session::blocked`], the result is not its reply.
@@ -58,7 +58,7 @@ pub(super) async fn run_one(
     args: Args,
 ) -> Outcome {
     let job = Job { may_block: is_blocking(command), ..Job::of(vec![(command, args)]) };
-    let done = session.shared.api.run_job(&client(session), job).await?;
+    let done = session.shared.redis.run_job(&client(session), job).await?;
     if done.blocked.is_none() {
         return Ok(done.into_reply());
     }

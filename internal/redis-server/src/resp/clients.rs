@@ -51,7 +51,7 @@ impl Session {
     pub(super) fn describe(&self) {
         let count = |kind| self.subscriber.as_ref().map_or(0, |it| it.topics(kind).len());
         self.listing.update(Settings {
-            token: self.shared.api.token_name(&self.context()),
+            token: self.shared.redis.access.token_name(&self.context()),
             name: self.names.client.clone(),
             library: self.names.library.clone(),
             library_version: self.names.library_version.clone(),
@@ -100,12 +100,12 @@ impl Session {
         let Some(id) = parse_integer(id) else {
             return err("value is not an integer or out of range");
         };
-        Ok(self.shared.api.unblock(&self.context(), id, is_error)?.into())
+        Ok(self.shared.redis.unblock(&self.context(), id, is_error)?.into())
     }
 
     async fn list_clients(&self, args: &[Bytes]) -> Outcome {
         let filters = filters::parse(args, self.id, false)?;
-        let lines = self.shared.api.list_clients(&self.context(), filters).await?;
+        let lines = self.shared.redis.store.list_clients(&self.context(), filters).await?;
         Ok(Reply::Verbatim(lines.into_iter().map(|line| line + "\n").collect()))
     }
 
@@ -114,7 +114,7 @@ impl Session {
         let mut filters = filters::parse(args, self.id, skips_caller)?;
         let kills_caller = passes(&self.listing.line(), &filters);
         filters.extend(kills_caller.then(|| filters::other_than(self.id)));
-        let others = self.shared.api.kill_clients(&self.context(), filters).await?;
+        let others = self.shared.redis.store.kill_clients(&self.context(), filters).await?;
         self.is_closing |= kills_caller;
         Ok(others + u64::from(kills_caller))
     }

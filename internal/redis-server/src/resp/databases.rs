@@ -3,7 +3,7 @@
 use super::atomic;
 use super::failure::{Outcome, err};
 use super::session::Session;
-use rdb_server::api::{Api};
+use crate::Redis;
 use crate::jobs::{Client, Job};
 use rdb_redis::command::Command;
 use rdb_redis::commands::keys::across;
@@ -23,33 +23,33 @@ const NUMBERED: RangeInclusive<u32> = 1..=15;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The namespace of each database, as far as this store knows.
-pub(super) fn known(api: &Api) -> BTreeMap<u32, String> {
+pub(super) fn known(redis: &Redis) -> BTreeMap<u32, String> {
     let mut databases = BTreeMap::from([(0, NamespaceName::DEFAULT.to_owned())]);
-    if api.has_numbered_databases() == Some(true) {
+    if redis.store.databases().has_numbered == Some(true) {
         databases.extend(NUMBERED.map(|number| (number, format!("db{number}"))));
     }
-    databases.extend(api.config().resp.databases.clone());
+    databases.extend(redis.store.databases().mapped);
     databases
 }
 
 /// Like [`known`], but waits for a store that is starting. Some clients ignore a failed `SELECT` and use database 0.
-pub(super) async fn all(api: &Api) -> Result<BTreeMap<u32, String>, Error> {
-    let deadline = api.default_deadline();
-    while api.has_numbered_databases().is_none() {
+pub(super) async fn all(redis: &Redis) -> Result<BTreeMap<u32, String>, Error> {
+    let deadline = redis.default_deadline();
+    while redis.store.databases().has_numbered.is_none() {
         if Instant::now() >= deadline {
             return Err(Error::joining());
         }
         sleep(POLL_INTERVAL).await;
     }
-    Ok(known(api))
+    Ok(known(redis))
 }
 
 /// The namespace of a database number.
-async fn namespace_of(api: &Api, number: i64) -> Outcome<String> {
+async fn namespace_of(redis: &Redis, number: i64) -> Outcome<String> {
     let number = u32::try_from(number).ok();
-    let mut found = number.and_then(|number| known(api).remove(&number));
+    let mut found = number.and_then(|number| known(redis).remove(&number));
     if let Some(number) = number.filter(|number| found.is_none() && NUMBERED.contains(number)) {
-        found = all(api).await?.remove(&number);
+        found = all(redis).await?.remove(&number);
         if found.is_none() {
             return err(format_args!(
                 "DB index is out of range: start the stores with --numbered-databases true to use the namespaces db1 to db15, or map it with --resp-db {number}=NAMESPACE"
@@ -64,7 +64,7 @@ impl Session {
     /// Whether this argument of `SELECT` names the current database.
     pub(super) fn is_selected(&self, database: &[u8]) -> bool {
         match parse_integer(database).and_then(|number| u32::try_from(number).ok()) {
-            Some(number) => known(&self.shared.api).get(&number) == Some(&self.namespace),
+            Some(number) => known(&self.shared.redis).get(&number) == Some(&self.namespace),
             None => database == self.namespace.as_bytes(),
         }
     }
@@ -73,7 +73,7 @@ impl Session {
     pub(super) async fn copy(&mut self, command: &'static Command, mut args: Args) -> Outcome {
         let across::Options { replaces, database } = across::Options::parse(&args)?;
         let namespace = match database {
-            Some(number) => namespace_of(&self.shared.api, number).await?,
+            Some(number) => namespace_of(&self.shared.redis, number).await?,
             None => self.namespace.clone(),
         };
         args.truncate(3);
@@ -88,20 +88,21 @@ impl Session {
         };
         drop(source);
         let client = Client { namespace, ..atomic::client(self) };
-        let done = self.shared.api.run_job(&client, Job::of(vec![(&across::WRITE, args)])).await?;
+        let done =
+            self.shared.redis.run_job(&client, Job::of(vec![(&across::WRITE, args)])).await?;
         self.used_namespaces.insert(client.namespace);
         Ok(done.replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 
     pub(super) async fn select(&mut self, database: &[u8]) -> Outcome {
-        let api = &self.shared.api;
+        let redis = &self.shared.redis;
         let (number, namespace) = match parse_integer(database) {
-            Some(number) => (number, namespace_of(api, number).await?),
+            Some(number) => (number, namespace_of(redis, number).await?),
             None if database.is_empty() => return err("value is not an integer or out of range"),
             None => {
                 let name = String::from_utf8_lossy(database).into_owned();
-                api.check_namespace(&self.context(), &name).await?;
-                let mapped = known(api).into_iter().find(|(_, it)| *it == name);
+                redis.store.check_namespace(&self.context(), &name).await?;
+                let mapped = known(redis).into_iter().find(|(_, it)| *it == name);
                 (mapped.map_or(0, |(number, _)| number.into()), name)
             }
         };

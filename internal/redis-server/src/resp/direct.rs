@@ -8,7 +8,7 @@
 use super::atomic;
 use super::failure::{Failure, Outcome};
 use super::session::Session;
-use crate::jobs::{Job};
+use crate::jobs::Job;
 use rdb_proto::kv::{TxnOp, TxnRequest, TxnResult};
 use rdb_redis::commands::strings::{Set, increment_of};
 use rdb_redis::parse::Args;
@@ -27,21 +27,22 @@ type ToReply = fn(&TxnResult) -> Reply;
 
 /// Runs a batch from the front of `commands`. Returns no replies if the first command is of another kind.
 pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec<Reply> {
-    let api = &session.shared.api;
-    let most_reads = (MAX_READ_BYTES / api.max_value_bytes().max(1)).clamp(1, 512) as usize;
+    let redis = &session.shared.redis;
+    let most_reads =
+        (MAX_READ_BYTES / redis.store.settings().max_value_bytes.max(1)).clamp(1, 512) as usize;
     let is_get = |args: &&Args| args.len() == 2 && args[0].eq_ignore_ascii_case(b"get");
     let reads = commands.iter().take(most_reads).take_while(is_get).count();
     if reads > 0 {
         return get_all(session, commands.drain(..reads).collect()).await;
     }
-    let now_ms = api.unix_ms();
+    let now_ms = redis.store.unix_ms();
     let writes = commands.iter().take(MAX_WRITES).map_while(|args| write_of(args, now_ms));
     let (writes, to_replies): (Vec<Write>, Vec<ToReply>) = writes.unzip();
     if writes.is_empty() {
         return Vec::new();
     }
     commands.drain(..writes.len());
-    let results = api.write_all(&session.context(), &session.namespace, writes).await;
+    let results = redis.store.write_all(&session.context(), &session.namespace, writes).await;
     let replies = results.into_iter().zip(to_replies).map(|(result, to_reply)| match result {
         Ok(result) => to_reply(&result),
         Err(error) => Failure::Api(error).into(),
@@ -50,22 +51,22 @@ pub(super) async fn run(session: &Session, commands: &mut VecDeque<Args>) -> Vec
 }
 
 async fn get_all(session: &Session, gets: Vec<Args>) -> Vec<Reply> {
-    let api = &session.shared.api;
+    let redis = &session.shared.redis;
     let keys: Vec<_> = gets.iter().map(|args| args[1].clone()).collect();
     let records = loop {
-        let records = api.get_all(&session.context(), &session.namespace, &keys).await;
+        let records = redis.store.get_all(&session.context(), &session.namespace, &keys).await;
         let found = records.iter().flatten().flatten();
         let bytes = found.map(|record| record.value.len()).sum();
         let Err(error) = session.reservation.cover(bytes) else {
             break records;
         };
         drop(records);
-        let recovery = session.reservation.recover(error, api.default_deadline());
+        let recovery = session.reservation.recover(error, redis.default_deadline());
         if let Err(error) = Box::pin(recovery).await {
             return vec![Failure::Api(error).into(); keys.len()];
         }
     };
-    let now_ms = api.unix_ms().unsigned_abs();
+    let now_ms = redis.store.unix_ms().unsigned_abs();
     if records.iter().flatten().flatten().any(|record| (1..=now_ms).contains(&record.expires_at_ms))
     {
         let commands =

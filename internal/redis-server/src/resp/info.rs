@@ -5,7 +5,6 @@
 
 use super::session::Session;
 use super::{Shared, databases};
-use rdb_server::config::{EngineKind};
 use bytes::Bytes;
 use futures::future::join_all;
 use rdb_redis::commands::server::select_sections;
@@ -38,9 +37,9 @@ fn size(name: &str, bytes: Option<u64>) -> String {
 }
 
 pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
-    let (api, context) = (&session.shared.api, &session.context());
+    let (redis, context) = (&session.shared.redis, &session.context());
     let mut sections = for_any_caller(&session.shared);
-    if api.may_monitor(context) {
+    if redis.access.may_monitor(context) {
         for (title, lines) in for_monitors(&session.shared) {
             match sections.iter_mut().find(|section| section.0 == title) {
                 Some(section) => section.1 += &lines,
@@ -49,8 +48,8 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
             }
         }
     }
-    let keyspace = databases::known(api).into_iter().map(|(number, namespace)| async move {
-        let keys = api.visible_keys(context, &namespace).await.filter(|keys| *keys > 0)?;
+    let keyspace = databases::known(redis).into_iter().map(|(number, namespace)| async move {
+        let keys = redis.store.visible_keys(context, &namespace).await.filter(|keys| *keys > 0)?;
         Some(format!("db{number}:keys={keys}\n"))
     });
     sections.push(("Keyspace", join_all(keyspace).await.into_iter().flatten().collect()));
@@ -71,28 +70,28 @@ fn memory() -> String {
 
 /// The sections of a caller without `monitor`, and of a script.
 pub(super) fn for_any_caller(shared: &Shared) -> Sections {
-    let (api, uptime) = (&shared.api, shared.started.elapsed().as_secs());
-    let [channels, patterns, shards] = api.hub().local_topics();
+    let (redis, uptime) = (&shared.redis, shared.started.elapsed().as_secs());
+    let [channels, patterns, shards] = redis.hub.local_topics();
     let server = lines! {
         redis_version: REDIS_VERSION,
         redis_mode: "standalone",
         server_name: "flaredb",
-        flaredb_version: rdb_server::version::VERSION,
-        flaredb_store_id: api.store_id(),
+        flaredb_version: env!("CARGO_PKG_VERSION"),
+        flaredb_store_id: redis.store_id,
         arch_bits: usize::BITS,
         run_id: &shared.run_id,
         tcp_port: shared.port,
-        server_time_usec: api.unix_ms().saturating_mul(1000),
+        server_time_usec: redis.store.unix_ms().saturating_mul(1000),
         uptime_in_seconds: uptime,
         uptime_in_days: uptime / 86_400,
     };
     let clients = lines! {
         connected_clients: shared.permits.open(Kind::Client),
         maxclients: shared.permits.max_clients(),
-        blocked_clients: api.blocked_clients(),
-        pubsub_clients: api.hub().stats().subscribers,
+        blocked_clients: redis.blocked_clients(),
+        pubsub_clients: redis.hub.stats().subscribers,
     };
-    let is_durable = api.config().store.engine == EngineKind::Rocksdb;
+    let is_durable = redis.store.settings().is_durable;
     let persistence = lines! { loading: 0, async_loading: 0, aof_enabled: u8::from(is_durable) };
     let stats = lines! {
         pubsub_channels: channels,
@@ -114,7 +113,7 @@ pub(super) fn for_any_caller(shared: &Shared) -> Sections {
 
 /// The further lines for a caller with `monitor`.
 fn for_monitors(shared: &Shared) -> Sections {
-    let (totals, errors) = (shared.api.client_totals(), Vec::from_iter(shared.stats.errors()));
+    let (totals, errors) = (shared.redis.clients.totals(), Vec::from_iter(shared.stats.errors()));
     let os = format!("{} {}", std::env::consts::OS, std::env::consts::ARCH);
     let stats = lines! {
         total_connections_received: totals.connections,

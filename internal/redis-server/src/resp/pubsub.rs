@@ -4,7 +4,7 @@
 
 use super::failure::{Failure, Outcome, err};
 use super::session::Session;
-use crate::channels::{Subscriber};
+use crate::channels::Subscriber;
 use crate::pubsub::{Mailbox, Topic};
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -53,16 +53,16 @@ impl Session {
         let messages = commands.iter().take(MAX_BATCH).map_while(|args| message_of(args));
         let messages: Vec<Message> = messages.collect();
         commands.drain(..messages.len());
-        let api = &self.shared.api;
-        api.hub().wait_for_capacity().during(Phase::Admission).await;
+        let redis = &self.shared.redis;
+        redis.hub.wait_for_capacity().during(Phase::Admission).await;
         let context = self.context();
-        let channels = api.channels(&context, &self.namespace);
+        let channels = redis.channels(&context, &self.namespace);
         let replies = messages.iter().map(|message| {
             let receivers = channels.as_ref().map_err(Clone::clone);
             let receivers = receivers.and_then(|it| it.publish(message));
             receivers.map_or_else(|error| Failure::Api(error).into(), Reply::from)
         });
-        let replies = api.hub().matching(&messages, || replies.collect());
+        let replies = redis.hub.matching(&messages, || replies.collect());
         if !commands.is_empty() {
             tokio::task::yield_now().await;
         }
@@ -71,9 +71,9 @@ impl Session {
 
     /// Runs `PUBSUB`, or a command that changes the subscriptions. Of several replies, it returns the last.
     pub(super) async fn run_pubsub(&mut self, name: &str, args: &[Bytes]) -> Outcome {
-        let (api, context) = (self.shared.api.clone(), self.context());
+        let (redis, context) = (self.shared.redis.clone(), self.context());
         if name == "pubsub" {
-            let channels = api.channels(&context, &self.namespace)?;
+            let channels = redis.channels(&context, &self.namespace)?;
             // The other subcommands visit every channel.
             let is_costly = !args.get(1).is_some_and(|it| it.eq_ignore_ascii_case(b"numsub"));
             return Ok(tasks::in_place(is_costly, || pubsub::inspect(&channels, args))?);
@@ -85,7 +85,7 @@ impl Session {
         };
         let mut subscriber = self.subscriber.take().unwrap_or_else(|| {
             let mailbox = Mailbox::new(self.id.unsigned_abs(), &self.reservation.account);
-            Subscriber::new(api.clone(), mailbox)
+            Subscriber::new(redis.clone(), mailbox)
         });
         let changed = match name.ends_with("unsubscribe") {
             true => Ok(self.unsubscribe(&mut subscriber, kind, &args[1..])),
@@ -96,7 +96,7 @@ impl Session {
             Reply::Push(vec![Reply::text(name), channel.into(), count.into()])
         };
         let mut changed = changed?;
-        api.hub().announce().await;
+        redis.hub.announce().await;
         let last = changed.pop().map_or(Reply::Nil, confirm);
         changed.into_iter().for_each(|it| confirm(it).encode(self.is_resp3, &mut self.output));
         Ok(last)
@@ -113,7 +113,7 @@ impl Session {
             Glob::new(pattern)?;
         }
         let context = self.context();
-        let channels = self.shared.api.channels(&context, &self.namespace)?;
+        let channels = self.shared.redis.channels(&context, &self.namespace)?;
         let added = subscriber.check_new(&channels, kind, names)?.into_iter().map(|topic| {
             let name = topic.name.clone();
             subscriber.add(&channels, topic);

@@ -113,7 +113,8 @@ impl Session {
                 Ok(Reply::bulks(keys.await?.into_iter().map(|(key, _)| key)))
             }
             "dbsize" => {
-                let keys = self.shared.api.count_keys(&self.context(), &self.namespace).await?;
+                let keys =
+                    self.shared.redis.store.count_keys(&self.context(), &self.namespace).await?;
                 Ok((keys as usize).into())
             }
             _ => {
@@ -128,11 +129,11 @@ impl Session {
         request: ScanRequest,
         pattern: Option<&Glob>,
     ) -> Outcome<Vec<(Bytes, Kind)>> {
-        let (api, context) = (&self.shared.api, self.context());
-        let deadline = api.default_deadline();
+        let (redis, context) = (&self.shared.redis, self.context());
+        let deadline = redis.default_deadline();
         loop {
-            let cover = |bytes| self.reservation.cover(bytes);
-            match api.list_keys(&context, request.clone(), pattern, cover).await {
+            match redis.store.list_keys(&context, request.clone(), pattern, &self.reservation).await
+            {
                 Ok(keys) => return Ok(keys),
                 Err(error) => self.reservation.recover(error, deadline).await?,
             }
@@ -168,7 +169,7 @@ impl Session {
             scan.reply(cursor, keys.map(|(key, _)| key))
         };
         match is_costly {
-            true => Ok(tasks::costly(self.shared.api.default_deadline(), reply).await?),
+            true => Ok(tasks::costly(self.shared.redis.default_deadline(), reply).await?),
             false => Ok(reply()),
         }
     }
@@ -176,9 +177,9 @@ impl Session {
     /// Empties the namespaces that have a database number.
     pub(super) async fn flush_all(&mut self, args: &[Bytes]) -> Outcome {
         check_flush_options(args)?;
-        let api = &self.shared.api;
-        let namespaces = databases::all(api).await?.into_values().collect();
-        let namespaces = api.check_flush(&self.context(), namespaces).await?;
+        let redis = &self.shared.redis;
+        let namespaces = databases::all(redis).await?.into_values().collect();
+        let namespaces = redis.store.check_flush(&self.context(), namespaces).await?;
         for namespace in namespaces {
             self.used_namespaces.insert(namespace.clone());
             self.flush(&namespace).await?;
@@ -192,7 +193,9 @@ impl Session {
             let keys;
             (keys, next) = self.page(namespace, &Bytes::new(), from, FLUSH_BATCH).await?;
             let deletes = keys.into_iter().map(|(key, _)| Write::Delete(key)).collect();
-            for result in self.shared.api.write_all(&self.context(), namespace, deletes).await {
+            for result in
+                self.shared.redis.store.write_all(&self.context(), namespace, deletes).await
+            {
                 result?;
             }
         }

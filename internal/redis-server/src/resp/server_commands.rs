@@ -29,7 +29,7 @@ pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Ou
         "info" => Ok(info::run(session, args).await),
         "script" if args.iter().any(|arg| arg.len() > INLINE_SCRIPT_BYTES) => {
             let (shared, args) = (session.shared.clone(), args.to_vec());
-            let deadline = shared.api.default_deadline();
+            let deadline = shared.redis.default_deadline();
             Ok(tasks::costly(deadline, move || script::manage(&shared.scripts, &args)).await??)
         }
         "script" => Ok(script::manage(&session.shared.scripts, args)?),
@@ -42,7 +42,12 @@ pub(super) async fn run(session: &mut Session, name: &str, args: &[Bytes]) -> Ou
 /// The user name is ignored: a secret identifies its token.
 fn log_in(session: &mut Session, secret: &[u8]) -> Outcome<()> {
     let credentials = session.credentials.with_secret(secret);
-    match session.shared.api.connect(&session.context().with_credentials(credentials.clone())) {
+    match session
+        .shared
+        .redis
+        .access
+        .connect(&session.context().with_credentials(credentials.clone()))
+    {
         Ok(()) => session.credentials = credentials,
         Err(error) if error.is_denial() => {
             return Err(Failure::Command(format!(
@@ -84,7 +89,7 @@ fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
             }
         };
     }
-    session.shared.api.connect(&session.context())?;
+    session.shared.redis.access.connect(&session.context())?;
     (session.is_resp3, session.names.client) = (is_resp3, name);
     Ok(Reply::named([
         ("server", Reply::text("redis")),
@@ -153,22 +158,22 @@ async fn config(session: &Session, args: &[Bytes]) -> Outcome {
     if word(&args[1]) != "get" || args.len() < 3 {
         return err("only CONFIG GET is supported; configure FlareDB with its flags or file");
     }
-    let config = session.shared.api.config();
-    let databases = databases::all(&session.shared.api).await?;
+    let config = session.shared.redis.store.settings();
+    let databases = databases::all(&session.shared.redis).await?;
     let databases = databases.last_key_value().map_or(1, |(last, _)| u64::from(*last) + 1);
     // In Redis, 0 records every command and a negative number none.
-    let slower_than = match config.slowlog.threshold.as_micros() {
+    let slower_than = match config.slow_threshold.as_micros() {
         0 => "-1".to_owned(),
         micros => micros.to_string(),
     };
     let settings = [
         ("appendonly", "yes".to_owned()),
         ("databases", databases.to_string()),
-        ("maxclients", config.limits.max_connections.to_string()),
+        ("maxclients", config.max_connections.to_string()),
         ("maxmemory", "0".to_owned()),
         ("maxmemory-policy", "noeviction".to_owned()),
         ("notify-keyspace-events", String::new()),
-        ("proto-max-bulk-len", config.limits.max_value.as_bytes().to_string()),
+        ("proto-max-bulk-len", config.max_value_bytes.to_string()),
         ("save", String::new()),
         ("slowlog-log-slower-than", slower_than),
         ("slowlog-max-len", rdb_diagnostics::slow_log::MAX_REQUESTS.to_string()),

@@ -7,9 +7,10 @@ use super::clients::Names;
 use super::failure::{Failure, Outcome, err};
 use super::wait::Wait;
 use super::{Shared, direct, server_commands};
-use crate::channels::{Subscriber};
-use crate::jobs::{Job, Reservation, Watched, is_blocking};
+use crate::Redis;
+use crate::channels::Subscriber;
 use crate::clients::Listing;
+use crate::jobs::{Job, Reservation, Watched, is_blocking};
 use bytes::Bytes;
 use multi::Multi;
 use rdb_diagnostics::subject::Subject;
@@ -19,7 +20,7 @@ use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Args, Invalid};
 use rdb_redis::reply::Reply;
 use rdb_redis::{pubsub, table};
-use rdb_request::context::{Caller, Credentials, RequestContext};
+use rdb_request::context::{Caller, Credentials, RequestContext, require_tls};
 use rdb_runtime::tasks;
 use rdb_tls::Origin;
 use rdb_types::NamespaceName;
@@ -76,8 +77,12 @@ fn may_name_database(command: &Command, args: &[Bytes]) -> bool {
 impl Session {
     /// `socket` has the fields of `CLIENT LIST` that describe it.
     pub(super) fn new(shared: Arc<Shared>, origin: Arc<Origin>, socket: String) -> Session {
-        let reservation = Arc::new(Reservation::open(shared.api.buffers()));
-        let listing = Arc::new(shared.api.add_client(socket, reservation.account.clone()));
+        let reservation = Arc::new(Reservation::open(&shared.redis.buffers));
+        let listing = Arc::new(shared.redis.clients.add(
+            shared.redis.store_id,
+            socket,
+            reservation.account.clone(),
+        ));
         let session = Session::listed_as(listing, reservation, shared, origin);
         session.describe();
         session
@@ -89,7 +94,7 @@ impl Session {
         shared: Arc<Shared>,
         origin: Arc<Origin>,
     ) -> Session {
-        let first = shared.api.config().resp.databases.get(&0).cloned();
+        let first = shared.redis.store.databases().mapped.remove(&0);
         Session {
             id: listing.id(),
             credentials: Credentials::new(Some(origin.clone()), None),
@@ -120,20 +125,21 @@ impl Session {
 
     /// The context of a command that starts now.
     pub(super) fn context(&self) -> RequestContext {
-        RequestContext::new(Caller::Resp, Some(self.shared.api.default_deadline()))
+        RequestContext::new(Caller::Resp, Some(self.shared.redis.default_deadline()))
             .with_credentials(self.credentials.clone())
     }
 
     pub(super) fn is_logged_in(&mut self) -> bool {
         // Auth requires TLS, so a plaintext login never expires.
         let is_permanent = self.has_logged_in && !self.origin.is_encrypted();
-        self.has_logged_in = is_permanent || self.shared.api.is_authenticated(&self.context());
+        self.has_logged_in =
+            is_permanent || self.shared.redis.access.is_authenticated(&self.context());
         self.has_logged_in
     }
 
     pub(super) fn max_command_bytes(&mut self) -> usize {
         match self.is_logged_in() {
-            true => self.shared.api.config().limits.max_request.as_bytes() as usize,
+            true => self.shared.redis.store.settings().max_request_bytes as usize,
             false => MAX_ANONYMOUS_COMMAND_BYTES,
         }
     }
@@ -177,7 +183,7 @@ impl Session {
 
     /// Runs the first of `commands`, together with those that can share its batch.
     pub(super) async fn run(&mut self, commands: &mut VecDeque<Args>) {
-        if self.shared.api.check_encrypted(Some(&self.origin)).is_err() {
+        if require_tls(self.shared.redis.access.has_tls(), Some(&self.origin)).is_err() {
             self.is_closing = true;
             return self.send(Reply::Error(
                 "ERR this port requires TLS: use rediss://, or give redis-cli --tls".to_owned(),
@@ -192,9 +198,15 @@ impl Session {
             self.run_next(commands).recorded(&mut timeline).await;
         }
         subject.operations = pending - commands.len();
-        if self.shared.api.is_slow(&timeline) {
+        if timeline.is_slow(self.shared.redis.store.settings().slow_threshold) {
             let (context, result) = (self.context(), self.error_code.unwrap_or("OK"));
-            self.shared.api.log_slow(&context, &subject, &timeline, result, &self.names.client);
+            self.shared.redis.store.log_slow(
+                &context,
+                &subject,
+                &timeline,
+                result,
+                &self.names.client,
+            );
         }
         let gauges = self.listing.gauges();
         gauges.commands.add(subject.operations);
@@ -247,7 +259,7 @@ impl Session {
 
     /// Tries neighbouring data commands and scripts as one transaction. Returns no replies if they must run one by one.
     async fn run_merged(&mut self, commands: &mut VecDeque<Args>) -> Vec<Reply> {
-        let now_ms = self.shared.api.unix_ms();
+        let now_ms = self.shared.redis.store.unix_ms();
         let merged = commands.iter().take(MAX_MERGED).map_while(|args| {
             let command = table::find(args).ok()?;
             let is_data = matches!(command.handler, Handler::Data(_)) && !is_blocking(command);
@@ -340,7 +352,7 @@ impl Session {
     fn check(&self, args: &Args) -> Outcome<&'static Command> {
         let command = table::find(args)?;
         if !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
-            self.shared.api.connect(&self.context())?;
+            self.shared.redis.access.connect(&self.context())?;
         }
         self.check_subscriber_mode(command.name)?;
         self.check_in_multi(command, args).map(|()| command)
@@ -365,7 +377,7 @@ impl Session {
                     ..fresh
                 };
                 if was_subscribed {
-                    self.shared.api.hub().announce().await;
+                    self.shared.redis.hub.announce().await;
                 }
                 return Ok(Reply::Status("RESET".to_owned()));
             }

@@ -22,12 +22,12 @@ const HELP: &[&str] = &[
 
 impl Session {
     pub(super) async fn slow_log(&self, args: &[Bytes]) -> Outcome {
+        let (store, context) = (&self.shared.redis.store, &self.context());
         let count = match (&*word(&args[1]), &args[2..]) {
             ("help", []) => return Ok(help("SLOWLOG", HELP)),
-            ("len", []) => return Ok(self.slow_requests().await?.len().into()),
+            ("len", []) => return Ok(store.slow_log(context, false).await?.len().into()),
             ("reset", []) => {
-                let (api, context) = (&self.shared.api, self.context());
-                api.reset_slow_log(&context, api.store_id()).await.map_err(|it| it.error)?;
+                store.slow_log(context, true).await?;
                 return Ok(Reply::ok());
             }
             ("get", []) => DEFAULT_COUNT,
@@ -37,13 +37,9 @@ impl Session {
             },
             _ => return Ok(unknown_subcommand(args)?),
         };
-        Ok(Reply::Array(self.slow_requests().await?.iter().take(count).map(entry).collect()))
-    }
-
-    async fn slow_requests(&self) -> Outcome<Vec<SlowRequest>> {
-        let (api, context) = (&self.shared.api, self.context());
-        let logs = api.list_slow_requests(&context, api.store_id()).await.map_err(|it| it.error)?;
-        Ok(logs.stores.into_iter().flat_map(|log| log.requests).collect())
+        Ok(Reply::Array(
+            store.slow_log(context, false).await?.iter().take(count).map(entry).collect(),
+        ))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The statistics of the Redis port that no single connection keeps: error replies by code, and the command rate.
 
-use rdb_server::api::{Api};
+use crate::Redis;
 use rdb_types::Reason;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,11 +49,11 @@ impl Stats {
     }
 
     /// Keeps the command rate up to date. Never returns.
-    pub(super) async fn sample(&self, api: &Api) {
-        let mut last = (Instant::now(), api.client_totals().commands);
+    pub(super) async fn sample(&self, redis: &Redis) {
+        let mut last = (Instant::now(), redis.clients.totals().commands);
         loop {
             sleep(SAMPLE_INTERVAL).await;
-            let now = (Instant::now(), api.client_totals().commands);
+            let now = (Instant::now(), redis.clients.totals().commands);
             let rate = (now.1 - last.1) as f64 / (now.0 - last.0).as_secs_f64();
             self.commands_per_second.store(rate.round() as u64, Ordering::Relaxed);
             last = now;

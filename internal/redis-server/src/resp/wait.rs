@@ -2,7 +2,8 @@
 
 use super::failure::{Outcome, err};
 use super::session::Session;
-use rdb_server::api::{Api, Copies};
+use crate::Redis;
+use crate::store::Copies;
 use bytes::Bytes;
 use futures::StreamExt;
 use rdb_redis::args::integer;
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A `WAIT` or `WAITAOF` that has yet to run.
 pub(super) struct Wait {
-    api: Arc<Api>,
+    redis: Arc<Redis>,
     context: RequestContext,
     namespaces: BTreeSet<String>,
     /// For `WAITAOF`, whether this store must have synced the writes.
@@ -45,8 +46,8 @@ impl Wait {
             Some(ms) => Duration::from_millis(ms.unsigned_abs()),
         };
         session.note_namespace();
-        let (api, namespaces) = (session.shared.api.clone(), session.used_namespaces.clone());
-        Ok(Wait { api, context: session.context(), namespaces, local, others, timeout })
+        let (redis, namespaces) = (session.shared.redis.clone(), session.used_namespaces.clone());
+        Ok(Wait { redis, context: session.context(), namespaces, local, others, timeout })
     }
 
     /// The form for a transaction, which asks each store only once.
@@ -56,7 +57,7 @@ impl Wait {
 
     /// Replies with the numbers so far at the timeout, or once `stop` is cancelled.
     pub(super) async fn run(self, stop: CancellationToken) -> Result<Reply, Error> {
-        let mut counts = self.api.count_copies(&self.context, &self.namespaces).await?;
+        let mut counts = self.redis.store.count_copies(&self.context, &self.namespaces).await?;
         let mut copies = Copies::default();
         let wait = async {
             while let Some((latest, unanswered)) = counts.next().await {

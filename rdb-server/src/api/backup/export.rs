@@ -1,8 +1,7 @@
 //! Exports a sharded namespace from the views of a backup, so that it shows one point in time.
 
-use super::READER_TIMEOUT;
 use super::start::Started;
-use crate::api::Api;
+use super::{BackupService, READER_TIMEOUT};
 use crate::router::Pages;
 use bytes::Bytes;
 use rdb_proto::backup::CreateRequest;
@@ -17,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 type Sender = mpsc::Sender<Result<ExportResponse, Error>>;
 
-impl Api {
+impl BackupService {
     pub(in crate::api) async fn export_shards(
         &self,
         name: &str,

@@ -1,6 +1,6 @@
 //! Records the outcome of a backup in the event log.
 
-use crate::api::Api;
+use super::BackupService;
 use rdb_diagnostics::events::kind::{self, Kind};
 use rdb_diagnostics::events::{EventLog, store_list};
 use rdb_proto::events::Event;
@@ -20,12 +20,12 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn new(api: &Api, names: &[String]) -> Report {
-        let tables = api.namespaces.tables();
+    pub(super) fn new(service: &BackupService, names: &[String]) -> Report {
+        let tables = service.namespaces.tables();
         let rows = names.iter().filter_map(|name| tables.namespace(name_of(name)));
         let namespaces = rows.map(|row| row.name.clone()).chain(names.is_empty().then(String::new));
-        let log = api.store.context().events.clone();
-        Report { log, store: api.store_id, namespaces: namespaces.collect() }
+        let log = service.store.context().events.clone();
+        Report { log, store: service.store_id, namespaces: namespaces.collect() }
     }
 
     pub(super) fn sent(&self, missed: &BTreeSet<StoreId>) {

@@ -2,8 +2,7 @@
 
 use super::plan::{Failures, Plan, Statuses};
 use super::views::Views;
-use super::{GAPS_FORMAT, local};
-use crate::api::Api;
+use super::{BackupService, GAPS_FORMAT, local};
 use crate::api::namespaces::find_row;
 use crate::region::Cut;
 use crate::router::give_up;
@@ -71,7 +70,7 @@ impl From<(StoreId, Error)> for Failure {
     }
 }
 
-impl Api {
+impl BackupService {
     /// With `export_prefix`, the pages are those of an export.
     pub(super) async fn start_backup(
         &self,

@@ -4,8 +4,7 @@
 
 use super::selection::Selection;
 use super::step::{START, Step};
-use super::{Rows, list_remotely};
-use crate::api::Api;
+use super::{ConflictService, Rows, list_remotely};
 use crate::router::Router;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -63,7 +62,7 @@ pub(super) async fn list(
     Ok((first.chain(rest.try_flatten()).take(limit).boxed(), missing))
 }
 
-impl Api {
+impl ConflictService {
     pub(super) async fn restore_in_shards(
         &self,
         request: &raft::RestoreConflictRequest,
@@ -116,8 +115,10 @@ impl Api {
         deadline: Instant,
         run: impl Fn(NamespaceRow, Option<String>) -> F,
     ) -> Result<(Vec<T>, Option<String>), Error> {
-        let (root, keys) =
-            (self.find_namespace(name, deadline).await?, KeyRange::prefix(&selection.prefix()));
+        let (root, keys) = (
+            self.catalog.find_namespace(name, deadline).await?,
+            KeyRange::prefix(&selection.prefix()),
+        );
         let (step, first) =
             (Step::parse(cursor.map(|_| START), deadline)?, cursor.map(|_| START.to_owned()));
         let (mut start, mut inner, mut parts) =

@@ -5,7 +5,7 @@
 //! - A message is produced only when it is asked for, or one earlier, so a slow reader holds little memory.
 //! - A cursor is closed when its reader has been idle for its timeout, or its store has been silent for [`LOST_AFTER`].
 
-use crate::api::Api;
+use super::ForwardedService;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, Peekable};
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
@@ -134,7 +134,7 @@ impl Cursor {
     }
 }
 
-impl Api {
+impl ForwardedService {
     /// Returns the first piece of an answer, and keeps the rest.
     pub(super) async fn first_piece(
         self: &Arc<Self>,

@@ -5,14 +5,15 @@
 //! - A request below the threshold causes no allocation and takes no lock here.
 //! - No value and no secret is kept. A log line has no key, and no other text that a client chose but a namespace's name.
 
+use super::Gate;
+use crate::api::ApiResult;
 use crate::api::rate::Bucket;
-use crate::api::{Api, ApiResult};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_diagnostics::subject::Subject;
 use rdb_diagnostics::timeline::{Timeline, Timing};
 use rdb_proto::slowlog::{Phase, SlowRequest};
-use rdb_request::access::Principal;
+use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::Call;
 use rdb_runtime::error::Error;
@@ -40,7 +41,7 @@ impl LogLines {
 
 /// Times a gRPC or HTTP request until it is dropped. Without [`Timer::finish`], the request counts as cancelled.
 pub(in crate::api) struct Timer<'a> {
-    api: &'a Api,
+    gate: &'a Gate,
     context: &'a RequestContext,
     pub(in crate::api) subject: Subject,
     pub(in crate::api) timeline: Timeline,
@@ -56,9 +57,9 @@ impl Timer<'_> {
         // The Redis front end times whole commands.
         if !std::mem::replace(&mut self.is_finished, true)
             && self.context.caller != Caller::Resp
-            && self.api.is_slow(&self.timeline)
+            && self.timeline.is_slow(self.gate.config.load().slowlog.threshold)
         {
-            self.api.log_slow(self.context, &self.subject, &self.timeline, result, "");
+            self.gate.log_slow(self.context, &self.subject, &self.timeline, result, "");
         }
     }
 }
@@ -69,7 +70,7 @@ impl Drop for Timer<'_> {
     }
 }
 
-impl Api {
+impl Gate {
     /// Starts timing a call. Its work must be recorded in the timer's timeline.
     pub(in crate::api) fn timer<'a>(
         &'a self,
@@ -79,10 +80,10 @@ impl Api {
         let (Keys::Prefix(key) | Keys::Range(key, _)) = call.keys;
         let subject = Subject::new(call.operation.name(), call.name(), key);
         let timeline = Timeline::start(Instant::now());
-        Timer { api: self, context, subject, timeline, is_finished: false }
+        Timer { gate: self, context, subject, timeline, is_finished: false }
     }
 
-    /// Like [`Api::run_as`], with a timer.
+    /// Like [`Gate::run_as`], with a timer.
     pub(in crate::api) async fn run_timed<T, F: Future<Output = Result<T, Error>>>(
         &self,
         context: &RequestContext,
@@ -93,12 +94,6 @@ impl Api {
         let result = self.run_as(context, call, work).recorded(&mut timer.timeline).await;
         timer.finish(result.as_ref().err().map(|failed| &failed.error));
         result
-    }
-
-    /// Whether a request has reached the threshold.
-    pub(crate) fn is_slow(&self, timeline: &Timeline) -> bool {
-        let threshold = self.config.load().slowlog.threshold;
-        !threshold.is_zero() && timeline.elapsed() >= threshold
     }
 
     /// Records a slow request that has just ended. `result` must not be text that a client chose.
@@ -120,14 +115,19 @@ impl Api {
         phases.sort_by_key(|phase| Reverse(phase.duration_us));
         let origin = context.credentials.origin.as_deref();
         let request = SlowRequest {
-            started_at_ms: self.router.unix_ms().saturating_sub(took.as_millis() as u64),
+            started_at_ms: self
+                .store
+                .context()
+                .clock
+                .unix_ms()
+                .saturating_sub(took.as_millis() as u64),
             duration_us: took.as_micros() as u64,
             phases,
             protocol: context.caller.protocol().to_owned(),
             result: result.to_owned(),
             client_address: origin.map(|origin| origin.address.to_string()).unwrap_or_default(),
             client_name: client_name.to_owned(),
-            token: self.token_name(context).unwrap_or_default(),
+            token: self.access.token_name(context).unwrap_or_default(),
             ..subject.to_request()
         };
         if let Some(omitted) = self.slow_lines.admit(Instant::now()) {

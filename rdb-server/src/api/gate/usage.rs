@@ -3,7 +3,7 @@
 //! Invariant: an operation counts once, on the store that received it, and only if it succeeded. A read that asks for
 //! stale consistency does not count, because no switch affects it.
 
-use crate::api::{Api};
+use super::Gate;
 use rdb_diagnostics::usage::{Counts, Kind};
 use rdb_proto::kv::{Consistency, ReadOptions, TxnRequest, txn_op::Op};
 use rdb_proto::raft::write_op;
@@ -12,9 +12,9 @@ use rdb_request::context::RequestContext;
 use rdb_request::operation::{Operation, name_of};
 use tokio::time::Instant;
 
-impl Api {
+impl Gate {
     /// Counts operations that have succeeded.
-    pub(super) fn count_usage(
+    pub(in crate::api) fn count_usage(
         &self,
         caller: &Principal,
         namespace: &str,
@@ -23,8 +23,8 @@ impl Api {
         self.count_usage_at(caller, namespace, kinds, Instant::now());
     }
 
-    /// Like [`Api::count_usage`], for the hot paths, which have already read the clock.
-    pub(super) fn count_usage_at(
+    /// Like [`Gate::count_usage`], for the hot paths, which have already read the clock.
+    pub(in crate::api) fn count_usage_at(
         &self,
         caller: &Principal,
         namespace: &str,
@@ -40,8 +40,8 @@ impl Api {
         }
     }
 
-    /// Like [`Api::count_usage`], where the caller was identified at a lower level.
-    pub(super) fn count_usage_of(
+    /// Like [`Gate::count_usage`], where the caller was identified at a lower level.
+    pub(in crate::api) fn count_usage_of(
         &self,
         context: &RequestContext,
         namespace: &str,

@@ -7,9 +7,10 @@
 //! - A message is charged to the connection's [`Account`] before it is split, and a response until the
 //!   front end takes it.
 
+use super::KeyService;
 use super::group::{Group, GroupKey, OpOutput, OpResult, call_of};
 use super::held::HeldGroups;
-use crate::api::{Api, ApiError, ApiResult};
+use crate::api::{ApiError, ApiResult};
 use crate::telemetry::metrics::Timed;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
@@ -52,7 +53,7 @@ type Groups = Box<dyn Iterator<Item = BoxFuture<'static, kv::BatchResponse>> + S
 /// A smaller value is sent even when buffers are short, because the error would be no smaller.
 const REJECTABLE_VALUE_BYTES: usize = 1 << 10;
 
-impl Api {
+impl KeyService {
     /// Executes a stream of batch messages. An error in `requests` ends the response stream after
     /// the results of all earlier messages.
     ///
@@ -66,9 +67,9 @@ impl Api {
             .access
             .authorize(&context, &Operation::Batch.into())
             .map_err(ApiError::idempotent)?;
-        let (api, account) = (self.clone(), context.account.clone());
+        let (service, account) = (self.clone(), context.account.clone());
         let requests = requests
-            .and_then(move |message| reserve(api.clone(), account.clone(), message))
+            .and_then(move |message| reserve(service.clone(), account.clone(), message))
             .boxed();
         // Ends the requests, not the responses: an operation that was accepted still gets its result.
         let mut requests =
@@ -173,12 +174,12 @@ impl Api {
             }
         }
         let rejected = (!rejected.is_empty()).then(|| async { response_of(rejected) }.boxed());
-        let (api, context, caller) = (self.clone(), context.clone(), caller.clone());
+        let (service, context, caller) = (self.clone(), context.clone(), caller.clone());
         let held = held.clone();
         let execute = move |(key, group): (GroupKey, Group)| {
             let writes = matches!(group, Group::Writes { .. }).then(|| group.ids().len());
             let work =
-                api.clone().execute_group(context.clone(), caller.clone(), key, group).boxed();
+                service.clone().execute_group(context.clone(), caller.clone(), key, group).boxed();
             match writes {
                 Some(writes) => held.clone().run(writes, message_bytes, work).boxed(),
                 None => work,
@@ -200,12 +201,12 @@ impl Api {
         let (operations, pending, usage) = (group.operations(), group.pending(), group.usage());
         let kinds: BTreeSet<Operation> = operations.iter().copied().collect();
         // Admission runs once per kind of operation in the group, not once per operation.
-        let admit = |_, kind: &Operation| self.start(&context, *kind);
+        let admit = |_, kind: &Operation| self.gate.start(&context, *kind);
         let admitted = kinds.iter().try_fold(started, admit);
         let mut results = match admitted {
             Ok(deadline) => {
                 let first = operations.first().unwrap_or(&Operation::Batch).on(&key.namespace);
-                let mut timer = self.timer(&context, &first.prefix(group.first_key()));
+                let mut timer = self.gate.timer(&context, &first.prefix(group.first_key()));
                 timer.subject.operations = operations.len();
                 let results =
                     catch_panic(pending, self.execute(&context, &caller, group, deadline))
@@ -224,7 +225,7 @@ impl Api {
         }
         let succeeded = usage.into_iter().zip(&results).filter(|(_, (_, result))| result.is_ok());
         let succeeded = succeeded.filter_map(|(kind, _)| kind);
-        self.count_usage_at(&caller, &key.namespace, succeeded, started);
+        self.gate.count_usage_at(&caller, &key.namespace, succeeded, started);
         // Every operation is counted. The group's latency is recorded once per kind.
         for kind in kinds {
             let errors = results
@@ -240,7 +241,7 @@ impl Api {
 
 /// Charges the memory that a message's operations can take. A very long message waits for the budget.
 async fn reserve<E: From<ApiError>>(
-    api: Arc<Api>,
+    service: Arc<KeyService>,
     account: Option<Arc<Account>>,
     message: kv::BatchRequest,
 ) -> Result<(kv::BatchRequest, Option<Arc<Charge>>), E> {
@@ -253,7 +254,7 @@ async fn reserve<E: From<ApiError>>(
     }
     let decoded = size_of_val(&message.also[..]) + message.encoded_len();
     let mut charge = account.charge(decoded);
-    match charge.reserve_by(decoded + bytes, api.default_deadline()).await {
+    match charge.reserve_by(decoded + bytes, service.gate.default_deadline()).await {
         Ok(()) => Ok((message, Some(Arc::new(charge)))),
         Err(error) => Err(ApiError::idempotent(error.outcome(Outcome::NotApplied)).into()),
     }

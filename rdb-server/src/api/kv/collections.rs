@@ -1,15 +1,15 @@
 //! Reads and exports collections, for tools that do not speak the Redis protocol.
 //!
-//! Grants are checked against the collection's key. `api::redis::load` is the other direction.
+//! Grants are checked against the collection's key. `service::redis::load` is the other direction.
 
 mod elements;
 
 use super::validate::check_key;
-use super::{charge_read_ahead, inherit_session};
+use super::{KeyService, charge_read_ahead, inherit_session};
 use crate::api::backup::READER_TIMEOUT;
 use crate::api::bounds::Readable;
 use crate::api::walk::{PAGE_BYTES, Page, Walk};
-use crate::api::{Api, ApiError, ApiResult, ApiStream};
+use crate::api::{ApiError, ApiResult, ApiStream};
 use crate::config::LARGEST_KEY;
 use crate::region::Snapshot;
 use crate::router::{Pages, ScanSpec, give_up};
@@ -38,7 +38,7 @@ const MAX_ELEMENTS: u32 = 10_000;
 /// The most elements in one part of an export.
 const PART_ELEMENTS: usize = 1000;
 
-impl Api {
+impl KeyService {
     /// Reads a page of a collection. A missing key is not an error.
     pub(crate) async fn read_collection(
         &self,
@@ -68,11 +68,11 @@ impl Api {
             context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
             Ok(page)
         };
-        let page = self.run_timed(context, Operation::Get.on(name).prefix(key), read).await;
+        let page = self.gate.run_timed(context, Operation::Get.on(name).prefix(key), read).await;
         let page = page.and_then(|(caller, mut page)| {
             Readable::of(&caller, name).redact(page.receipt.as_mut());
             self.access.recheck(context, Operation::Get, &caller).map_err(ApiError::idempotent)?;
-            self.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
+            self.gate.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
             Ok(page)
         });
         timed.done(page.as_ref().err().map(|failed| &failed.error));
@@ -107,8 +107,8 @@ impl Api {
         let open = async |deadline| {
             self.spec_of(prefix, request.read.clone())?;
             self.check_rate(name)?;
-            if self.is_sharded(name) {
-                return Box::pin(self.export_shards(name_of(name), prefix, deadline)).await;
+            if self.catalog.is_sharded(name) {
+                return Box::pin(self.backup.export_shards(name_of(name), prefix, deadline)).await;
             }
             let pages = match try_here(
                 &self.router,
@@ -126,10 +126,11 @@ impl Api {
             };
             pages.map_err(give_up)
         };
-        let opened = self.run_timed(context, Operation::Scan.on(name).prefix(prefix), open).await;
+        let opened =
+            self.gate.run_timed(context, Operation::Scan.on(name).prefix(prefix), open).await;
         timed.done(opened.as_ref().err().map(|failed| &failed.error));
         let (caller, pages) = opened?;
-        self.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
+        self.gate.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
         let charge = context.account.as_ref().map(|account| account.charge(0));
         let pages = stream::unfold((pages, charge), |(mut pages, mut charge)| async move {
             let page = pages.next().await?.and_then(|page| {

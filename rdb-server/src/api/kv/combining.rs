@@ -13,11 +13,11 @@
 //! - A write to an unknown namespace is never combined, because its caller's grants decide whether it creates one.
 //! - A request is metered once: by its batch if all its writes succeeded there, and otherwise by its connection.
 
+use super::KeyService;
 use super::group::{Group, OpOutput, OpResult, Validated};
 use super::quota::Rate;
 use super::retrying::Slot;
 use super::txn::response_of;
-use crate::api::Api;
 use crate::region::Receipts;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -160,7 +160,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
-impl Api {
+impl KeyService {
     /// Applies writes in order, but not atomically. A put or delete reports only `existed`, and a transaction the result
     /// of its first operation.
     pub(crate) async fn write_all(
@@ -208,7 +208,7 @@ impl Api {
         let results = self.attempt_all(context, &caller, namespace, writes, first, deadline).await;
         self.record_results(namespace, labels.iter().map(|it| it.0), &results, started);
         let succeeded = labels.iter().zip(&results).filter(|(_, result)| result.is_ok());
-        self.count_usage_at(&caller, namespace, succeeded.filter_map(|(it, _)| it.1), started);
+        self.gate.count_usage_at(&caller, namespace, succeeded.filter_map(|(it, _)| it.1), started);
         results.into_iter().map(|output| output.and_then(result_of)).collect()
     }
 
@@ -289,7 +289,7 @@ impl Api {
         }
         for of_token in requests.chunk_by(|one, other| token_name(one) == token_name(other)) {
             let kinds = of_token.iter().flat_map(|it| &it.labels).filter_map(|labels| labels.1);
-            self.count_usage_at(&of_token[0].caller, namespace, kinds, now);
+            self.gate.count_usage_at(&of_token[0].caller, namespace, kinds, now);
         }
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! Invariant: a page costs one seek for each folder, however many keys the folder holds.
 
-use super::inherit_session;
 use super::validate::check_len;
+use super::{KeyService, inherit_session};
 use crate::api::walk::PAGE_BYTES;
-use crate::api::{Api, ApiError, ApiResult};
+use crate::api::{ApiError, ApiResult};
 use crate::config::LARGEST_KEY;
 use crate::router::ScanSpec;
 use crate::telemetry::metrics::Timed;
@@ -43,7 +43,7 @@ pub(crate) struct FolderRequest {
     pub(crate) read: Option<kv::ReadOptions>,
 }
 
-impl Api {
+impl KeyService {
     /// Reads a page of a folder from one snapshot. It counts as a scan of the prefix. The page has the folders with
     /// their separator and the keys without values, each in byte order, and the [`FolderRequest::after`] of the next.
     pub(crate) async fn list_folder(
@@ -63,10 +63,11 @@ impl Api {
             context.account.as_ref().map_or(Ok(()), |it| it.admit(page.encoded_len()))?;
             Ok(page)
         };
-        let page = self.run_timed(context, Operation::Scan.on(name).prefix(prefix), read).await;
+        let page =
+            self.gate.run_timed(context, Operation::Scan.on(name).prefix(prefix), read).await;
         let page = page.and_then(|(caller, page)| {
             self.access.recheck(context, Operation::Scan, &caller).map_err(ApiError::idempotent)?;
-            self.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
+            self.gate.count_usage(&caller, name, usage::of_read(request.read.as_ref()));
             Ok(page)
         });
         timed.done(page.as_ref().err().map(|failed| &failed.error));

@@ -2,8 +2,9 @@
 //!
 //! A namespace that does not exist reads as empty.
 
+use super::KeyService;
 use super::validate::check_key;
-use crate::api::{Api, Snapshot};
+use crate::api::Snapshot;
 use crate::config::LARGEST_KEY;
 use crate::region::KeyMark;
 use crate::router::give_up;
@@ -14,6 +15,7 @@ use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{Inspect, Keys, Marks, Replica, Request, inspect::Subject};
 use rdb_proto::raft::job::Watched;
 use rdb_redis::changes::Needs;
+use rdb_redis_server::store::Snapshot as _;
 use rdb_region::sharding::cross_group;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
@@ -33,7 +35,7 @@ fn request_for(subject: Subject) -> Request {
     Request::Inspect(Inspect { subject: subject.into() })
 }
 
-impl Api {
+impl KeyService {
     /// Records the state of keys for `WATCH`.
     pub(crate) async fn mark(
         self: &Arc<Self>,
@@ -43,10 +45,10 @@ impl Api {
     ) -> Result<Vec<Option<KeyMark>>, Error> {
         let first = keys.first().cloned().unwrap_or_default();
         let other = keys.iter().find(|key| group::of(key) != group::of(&first));
-        if let Some(other) = other.filter(|_| self.is_sharded(namespace)) {
+        if let Some(other) = other.filter(|_| self.catalog.is_sharded(namespace)) {
             return Err(cross_group("WATCH", &first, other));
         }
-        let deadline = context.deadline.unwrap_or_else(|| self.default_deadline());
+        let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
         let mark = |at: String| async move { self.mark_anywhere(context, &at, keys).await };
         at_key(&self.router, (namespace, &first), deadline, mark).await
     }
@@ -85,7 +87,7 @@ impl Api {
             snapshot.require(Needs::Atomics)?;
         }
         let (keys, deadline) =
-            (keys.to_vec(), context.deadline.unwrap_or_else(|| self.default_deadline()));
+            (keys.to_vec(), context.deadline.unwrap_or_else(|| self.gate.default_deadline()));
         let mark = move |snapshot: &Snapshot| keys.iter().map(|key| snapshot.mark(key)).collect();
         evaluate_within_budget(snapshot, deadline, mark).await?.1
     }
@@ -198,7 +200,7 @@ impl Api {
         Ok(replica)
     }
 
-    /// Admits and counts a read as [`Api::snapshot`] does, and forwards it if `check` allows it.
+    /// Admits and counts a read as [`KeyService::snapshot`] does, and forwards it if `check` allows it.
     async fn ask_replica<T: Message + Default>(
         &self,
         context: &RequestContext,

@@ -3,9 +3,9 @@
 //! Each job was admitted and counted by the store that received it, and its grants were checked as it ran. Only the size
 //! quota is left to check.
 
+use super::KeyService;
 use super::group::{OpOutput, Validated};
 use super::txn::response_of;
-use crate::api::Api;
 use bytes::Bytes;
 use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
 use rdb_proto::raft::{CollectionWrites, JobRecord, TokenRow, WriteOp};
@@ -15,7 +15,7 @@ use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::Error;
 use tokio::time::Instant;
 
-impl Api {
+impl KeyService {
     /// Commits a transaction in one epoch, together with the records of its jobs. An eventual namespace does not store
     /// them, but one must be given, because that exempts the commit from fences.
     pub(in crate::api) async fn commit_jobs(

@@ -10,9 +10,10 @@
 //!
 //! Invariant: a size quota rejects only a put that would make the namespace larger.
 
+use super::KeyService;
 use super::group::{Group, OpResult};
+use crate::api::ApiError;
 use crate::api::rate::Bucket;
-use crate::api::{Api, ApiError};
 use crate::region::{Read, Receipts, Snapshot};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -87,7 +88,7 @@ impl Drop for Reservation<'_> {
     }
 }
 
-impl Api {
+impl KeyService {
     /// Counts one operation against the rate of a namespace.
     pub(in crate::api) fn check_rate(&self, namespace: &str) -> Result<(), Error> {
         match self.namespaces.tables().namespace(rdb_request::operation::name_of(namespace)) {
@@ -160,7 +161,8 @@ impl Api {
             }
             (now, usage.finished)
         };
-        let described = tokio::time::timeout(SIZE_INTERVAL, self.describe_anywhere(root)).await;
+        let described =
+            tokio::time::timeout(SIZE_INTERVAL, self.catalog.describe_anywhere(root)).await;
         let mut usages = self.quotas.0.lock();
         let reported = &mut usages.entry(root.id).or_default().reported;
         match described {

@@ -10,9 +10,9 @@
 //! - A write is not retried once a later one of its key has been applied.
 //! - A write is reported as not applied only if no attempt was.
 
+use super::KeyService;
 use super::group::{Group, OpOutput, OpResult, Validated};
 use super::txn::response_of;
-use crate::api::Api;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_diagnostics::timeline::{Phase, Timing};
@@ -41,31 +41,16 @@ const MAX_LISTED_BYTES: usize = 64 << 20;
 /// An operation in a group, or its final result.
 pub(super) type Slot<T> = Result<T, Error>;
 
-impl Api {
-    /// Checks that the caller has a valid token, if one is needed.
-    pub(crate) fn connect(&self, context: &RequestContext) -> Result<(), Error> {
-        self.access.authorize(context, &Operation::Connect.into()).map(drop)
-    }
-
-    /// Like [`Api::connect`], but a denial is not audited.
-    pub(crate) fn is_authenticated(&self, context: &RequestContext) -> bool {
-        // As for monitoring, the token need not be confirmed by a quorum.
-        self.access.authenticate(context, Operation::Metrics).is_ok()
-    }
-
+impl KeyService {
     /// Checks that the caller can use a namespace.
     pub(crate) async fn check_namespace(
         &self,
         context: &RequestContext,
         namespace: &str,
     ) -> Result<(), Error> {
-        let (_, deadline) = self.admit(context, &Operation::DescribeNamespace.on(namespace))?;
+        let (_, deadline) =
+            self.gate.admit(context, &Operation::DescribeNamespace.on(namespace))?;
         self.namespaces.find(namespace, deadline).await.map(drop)
-    }
-
-    /// This store's clock, in Unix milliseconds.
-    pub(crate) fn unix_ms(&self) -> i64 {
-        i64::try_from(self.router.unix_ms()).unwrap_or(i64::MAX)
     }
 
     /// Reads keys with one barrier.
@@ -131,11 +116,11 @@ impl Api {
         needed: Option<Kind>,
     ) -> Result<(), Error> {
         let Some(kind) = needed else { return Ok(()) };
-        let deadline = context.deadline.unwrap_or_else(|| self.default_deadline());
+        let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
         self.await_support(kind, deadline).await
     }
 
-    /// Checks a write and gives it a request id. `support` is the result of [`Api::support_of`].
+    /// Checks a write and gives it a request id. `support` is the result of [`KeyService::support_of`].
     pub(super) fn identified_write(
         &self,
         context: &RequestContext,
@@ -219,7 +204,12 @@ impl Api {
                     self.attempt_all(context, &caller, namespace, checked, None, deadline).await;
                 // Reads count here, where the caller is known, to avoid a second authentication.
                 let reads = results.iter().filter(|it| matches!(it, Ok(OpOutput::Read(_))));
-                self.count_usage_at(&caller, namespace, reads.map(|_| UsageKind::Read), started);
+                self.gate.count_usage_at(
+                    &caller,
+                    namespace,
+                    reads.map(|_| UsageKind::Read),
+                    started,
+                );
                 results
             }
             Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
@@ -259,9 +249,9 @@ impl Api {
         namespace: &str,
     ) -> Result<(Principal, Instant), Error> {
         let mut backoff =
-            Backoff::until(context.deadline.unwrap_or_else(|| self.default_deadline()));
+            Backoff::until(context.deadline.unwrap_or_else(|| self.gate.default_deadline()));
         loop {
-            match self.admit(context, &Operation::UseNamespace.on(name_in(namespace))) {
+            match self.gate.admit(context, &Operation::UseNamespace.on(name_in(namespace))) {
                 // A store that is leaving will not serve again.
                 Err(error) if backoff.may_retry(&error) && !self.namespaces.is_store_leaving() => {
                     backoff.wait_as(Phase::Admission).await
@@ -347,7 +337,7 @@ impl Api {
     ) -> Result<Vec<(Bytes, collection::Kind)>, Error> {
         let request = kv::ScanRequest { keys_only: true, ..request };
         let mut backoff =
-            Backoff::until(context.deadline.unwrap_or_else(|| self.default_deadline()));
+            Backoff::until(context.deadline.unwrap_or_else(|| self.gate.default_deadline()));
         let mut pages = loop {
             match self.scan(context, request.clone(), None).await.map_err(|failed| failed.error) {
                 Ok(pages) => break pages,
@@ -366,7 +356,7 @@ impl Api {
                 let filter =
                     move || entries.into_iter().filter(|it| pattern.matches(&it.key)).collect();
                 entries = if is_costly {
-                    tasks::costly(self.default_deadline(), filter).await?
+                    tasks::costly(self.gate.default_deadline(), filter).await?
                 } else {
                     filter()
                 };

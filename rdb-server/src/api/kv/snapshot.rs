@@ -1,8 +1,9 @@
 //! A snapshot of a namespace that checks the caller's grants on every access.
 
+mod redis;
+
+use super::KeyService;
 use super::validate::check_key;
-use crate::api::{Api};
-use rdb_redis_server::channels::{Channels};
 use crate::config::LARGEST_KEY;
 use crate::region::{self, KeyMark};
 use crate::telemetry::metrics::Timed;
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::kv::{Consistency, TxnResponse};
 use rdb_redis::changes::Needs;
+use rdb_redis_server::store::Snapshot as _;
 use rdb_region::meta::shards::{SEPARATOR, name_in};
 use rdb_region::sharding::{self, cross_group, crossing_range};
 use rdb_region::txn::{Entries, Records};
@@ -29,7 +31,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 pub(crate) struct Snapshot {
-    api: Arc<Api>,
+    service: Arc<KeyService>,
     context: RequestContext,
     caller: Principal,
     /// The namespace's name, or a shard's address.
@@ -56,7 +58,7 @@ struct Group {
     is_left: bool,
 }
 
-impl Api {
+impl KeyService {
     /// Takes a snapshot, waiting out transient errors. With `needs_strong`, an eventual namespace is `WRONG_MODE`.
     /// Without a replica on this store, the error is `Kind::Moved`.
     pub(crate) async fn snapshot(
@@ -84,7 +86,7 @@ impl Api {
             };
             self.access.recheck(context, Operation::Get, &caller)?;
             Ok(Snapshot {
-                api: self.clone(),
+                service: self.clone(),
                 context: context.clone(),
                 caller,
                 namespace: namespace.to_owned(),
@@ -115,7 +117,7 @@ impl Api {
             taken => Some(taken?),
         };
         Ok(Snapshot {
-            api: self.clone(),
+            service: self.clone(),
             context: RequestContext::forwarded(deadline),
             caller: Principal::Unrestricted,
             namespace: namespace.to_owned(),
@@ -127,25 +129,10 @@ impl Api {
 }
 
 impl Snapshot {
-    /// Makes the following accesses on behalf of `caller`.
-    pub(in crate::api) fn set_caller(&mut self, caller: Principal) {
-        self.caller = caller;
-    }
-
     /// Whether this is a shard.
     pub(in crate::api) fn is_sharded(&self) -> bool {
         self.namespace.contains(SEPARATOR)
             || self.records.as_ref().is_some_and(|it| !it.end().is_empty())
-    }
-
-    /// Calls `run`, and returns whether it has used a key outside the group of `key`. In a shard, that access fails.
-    pub(in crate::api) fn within_group<T>(
-        &self,
-        key: Option<Bytes>,
-        run: impl FnOnce() -> T,
-    ) -> (T, bool) {
-        *self.group.lock() = Some(Group { key, is_binding: self.is_sharded(), is_left: false });
-        (run(), self.group.lock().take().is_some_and(|group| group.is_left))
     }
 
     /// Checks that a key, or the keys with a prefix, are in the job's group and in this shard.
@@ -173,45 +160,15 @@ impl Snapshot {
         self.records.as_ref().map_or(Ok(()), |records| sharding::check_key(records.end(), key))
     }
 
-    /// Whether the namespace exists.
-    pub(in crate::api) fn exists(&self) -> bool {
-        self.records.is_some()
-    }
-
-    /// The epoch of the region that holds a key, or 0 if the namespace does not exist.
-    pub(in crate::api) fn epoch(&self, key: &[u8]) -> u64 {
-        self.records.as_ref().map_or(0, |records| records.epoch(key))
-    }
-
-    /// See [`region::Snapshot::job_result`].
-    pub(in crate::api) fn job_result(&self, id: &Bytes) -> Result<Option<Bytes>, Error> {
-        self.records.as_ref().map_or(Ok(None), |records| records.job_result(id))
-    }
-
-    /// See [`region::Snapshot::was_applied_while_eventual`].
-    pub(in crate::api) fn was_applied_while_eventual(&self, id: &[u8]) -> Result<bool, Error> {
-        self.records.as_ref().map_or(Ok(false), |records| records.was_applied_while_eventual(id))
-    }
-
     /// For a namespace that does not exist, whether a first write would create it as strong.
     pub(crate) fn is_strong(&self) -> bool {
         match &self.records {
             Some(records) => records.is_strong(),
-            None => self.api.namespaces.tables().mode_of_new(&self.namespace) == Mode::Strong,
+            None => self.service.namespaces.tables().mode_of_new(&self.namespace) == Mode::Strong,
         }
     }
 
-    /// Whether the namespace's mode and policy allow commands of this level. Their commit checks that every store
-    /// supports collections.
-    pub(crate) fn offers(&self, needs: Needs) -> bool {
-        let is_local = || {
-            let tables = self.api.namespaces.tables();
-            tables.namespace(&self.namespace).is_some_and(|row| row.atomics() == Atomics::Local)
-        };
-        needs <= Needs::Merging || self.is_strong() || (needs <= Needs::Atomics && is_local())
-    }
-
-    /// Fails with `WRONG_MODE` unless the namespace [offers](Snapshot::offers) this level. The error has `needs_strong`
+    /// Fails with `WRONG_MODE` unless the namespace offers this level. The error has `needs_strong`
     /// if no policy would help.
     pub(crate) fn require(&self, needs: Needs) -> Result<(), Error> {
         if self.offers(needs) {
@@ -223,7 +180,7 @@ impl Snapshot {
 
     /// The namespace's default time to live.
     pub(crate) fn default_ttl_ms(&self) -> Option<i64> {
-        let tables = self.api.namespaces.tables();
+        let tables = self.service.namespaces.tables();
         let ttl_ms = tables.namespace(&self.namespace)?.policies.as_ref()?.ttl_ms;
         (ttl_ms > 0).then_some(ttl_ms)
     }
@@ -234,7 +191,7 @@ impl Snapshot {
         prefix: &[u8],
     ) -> Result<Option<&region::Snapshot>, Error> {
         let call = operation.on(&self.namespace).prefix(prefix);
-        self.api.access.check(&self.context, &self.caller, &call)?;
+        self.service.access.check(&self.context, &self.caller, &call)?;
         self.check_place(prefix, operation == Operation::Scan)?;
         Ok(self.records.as_ref())
     }
@@ -288,45 +245,21 @@ impl Snapshot {
         if let Some(records) = self.check(Operation::Scan, &[])?.filter(|it| !it.is_strong()) {
             return records.count_eventual();
         }
-        let tables = self.api.namespaces.tables();
-        Ok(tables.namespace(&self.namespace).map_or(0, |row| self.api.stored_size(row)[0]))
+        let tables = self.service.namespaces.tables();
+        Ok(tables.namespace(&self.namespace).map_or(0, |row| self.service.stored_size(row)[0]))
     }
 
-    /// Records the state of a key for [`Snapshot::has_changed`]. `None` if the namespace does not exist.
+    /// Records the state of a key for `WATCH`. `None` if the namespace does not exist.
     pub(crate) fn mark(&self, key: &[u8]) -> Result<Option<KeyMark>, Error> {
         check_key(key, LARGEST_KEY.as_bytes())?;
         self.check(Operation::Get, key)?.map(|records| records.mark(key)).transpose()
     }
 
-    pub(crate) fn has_changed(&self, key: &Bytes, before: Option<KeyMark>) -> Result<bool, Error> {
-        match (self.check(Operation::Get, key)?, before) {
-            (Some(records), Some(before)) => records.has_changed(key, before),
-            (records, before) => Ok(records.is_some() || before.is_some()),
-        }
-    }
-
-    pub(crate) fn channels(&self) -> Channels<'_> {
-        let Snapshot { api, context, caller, namespace, .. } = self;
-        Channels { api, context, caller: caller.clone(), namespace: name_in(namespace) }
-    }
-
     /// Checks the grant, the sizes and the key of a put or delete without making it.
     pub(crate) fn check_write(&self, write: Write) -> Result<(), Error> {
-        let op = self.api.checked_write(&self.context, &self.caller, &self.namespace, write)?;
+        let op = self.service.checked_write(&self.context, &self.caller, &self.namespace, write)?;
         self.check_place(&op.key, false)?;
         let checked = self.records.as_ref().map_or(Ok(()), |records| records.check_write(&op));
         checked.map_err(|error| error.with("namespace", name_in(&self.namespace)))
-    }
-
-    /// Applies writes that were computed from this snapshot. They get `MODE_CHANGED` after a mode switch.
-    pub(crate) async fn commit(self, writes: Vec<Write>) -> Vec<Result<TxnResponse, Error>> {
-        let epoch = |write: &Write| match write {
-            Write::Put(key, ..) | Write::Delete(key) => self.epoch(key),
-            Write::Txn(request) | Write::Collections(request, _) => self.epoch(&request.bounds().0),
-        };
-        let writes = writes.into_iter().map(|write| (epoch(&write), write));
-        let writes = writes.map(|(epoch, write)| (write, epoch)).collect();
-        drop(self.records);
-        self.api.write_in_epochs(&self.context, &self.namespace, writes).await
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! Invariant: the caller needs a grant for every compare and for both lists, whichever runs.
 
+use super::KeyService;
 use super::group::{Group, OpOutput};
 use super::validate::{check_key, check_len, check_range, check_ttl};
 use crate::api::bounds::Readable;
-use crate::api::{Api, ApiError, ApiResult};
+use crate::api::{ApiError, ApiResult};
 use crate::config::LARGEST_KEY;
 use crate::region::Written;
 use crate::telemetry::metrics::Timed;
@@ -28,7 +29,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, request_id};
 use tokio::time::Instant;
 
-impl Api {
+impl KeyService {
     /// Runs a transaction. A compare that does not hold is not an error.
     pub async fn txn(
         &self,
@@ -38,20 +39,21 @@ impl Api {
         let call = Operation::Txn.on(&request.namespace);
         let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
         let is_idempotent = !request.request_id.is_empty() || !request.ops().any(Op::writes);
-        let result = match self.admit(context, &call) {
+        let result = match self.gate.admit(context, &call) {
             Ok((caller, deadline)) => {
                 let (namespace, kind) = (request.namespace.clone(), usage::of_txn(&request));
                 let crossing = sharding::crossing(&request);
                 let kinds =
                     kind.into_iter().chain(crossing.as_ref().map(|_| UsageKind::CrossGroup));
                 let first = first_call(&namespace, &request);
-                let mut timer = self.timer(context, &Call { operation: Operation::Txn, ..first });
+                let mut timer =
+                    self.gate.timer(context, &Call { operation: Operation::Txn, ..first });
                 let result = self
                     .run_txn(context, &caller, (request, crossing), deadline)
                     .recorded(&mut timer.timeline)
                     .await;
                 timer.finish(result.as_ref().err());
-                result.inspect(|_| self.count_usage(&caller, &namespace, kinds))
+                result.inspect(|_| self.gate.count_usage(&caller, &namespace, kinds))
             }
             Err(error) => Err(error),
         };
@@ -67,7 +69,8 @@ impl Api {
         deadline: Instant,
     ) -> Result<TxnResponse, Error> {
         self.check_txn(context, caller, &request.namespace, &request)?;
-        if let Some((one, other)) = crossing.filter(|_| self.is_sharded(&request.namespace)) {
+        if let Some((one, other)) = crossing.filter(|_| self.catalog.is_sharded(&request.namespace))
+        {
             return Err(sharding::cross_group("a transaction", &one, &other));
         }
         let admit = |bytes| match &context.account {
@@ -143,7 +146,7 @@ impl Api {
         }
     }
 
-    /// Like [`Api::txn_op`], with the rows of the collections that the transaction writes.
+    /// Like [`KeyService::txn_op`], with the rows of the collections that the transaction writes.
     pub(super) fn collections_op(
         &self,
         request: TxnRequest,

@@ -3,8 +3,8 @@
 //! `max_key` and `max_value` limit only what a request stores. Reads, deletes, scans and watches
 //! accept any key that an earlier setting allowed, so lowering a limit strands no data.
 
+use super::KeyService;
 use super::group::Validated;
-use crate::api::Api;
 use crate::config::LARGEST_KEY;
 use crate::region::{Read, WatchSpec};
 use crate::router::{PageTimeout, ScanSpec};
@@ -57,7 +57,7 @@ pub(super) fn check_range(prefix: &[u8], start: &[u8], end: &[u8]) -> Result<(),
     check_len("prefix", prefix, limit)
 }
 
-impl Api {
+impl KeyService {
     /// The size limit of a value, so that a front end can stop reading an oversized one.
     pub(crate) fn max_value_bytes(&self) -> u64 {
         self.config.load().limits.max_value.as_bytes()

@@ -1,7 +1,7 @@
 //! Admits a new store, with its own id or an assigned one.
 
+use super::MemberService;
 use super::view::View;
-use crate::api::Api;
 use rdb_proto::raft::change_member::{Add, Change, Leave};
 use rdb_proto::raft::{JoinReply, JoinRequest, Member, MemberState};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_COLLECTIONS};
@@ -14,7 +14,7 @@ use rdb_types::RegionId;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-impl Api {
+impl MemberService {
     /// Adds the calling store to the store table, and returns what it needs to start its regions. A probe adds nothing,
     /// and needs no quorum.
     pub async fn join(&self, context: &RequestContext, request: JoinRequest) -> JoinReply {
@@ -48,7 +48,7 @@ impl Api {
             let bootstrap = Some(cluster.bootstrap_config().ok_or_else(Error::joining)?);
             Ok(JoinReply { bootstrap, roster, ..JoinReply::default() })
         };
-        let reply = self.run(context, call, work).await;
+        let reply = self.gate.run(context, call, work).await;
         reply.unwrap_or_else(|failed| JoinReply {
             error: Some(failed.error.to_wire()),
             ..JoinReply::default()

@@ -7,9 +7,10 @@
 //! Invariants: a dry run writes nothing, and `done` is reported only after every region has
 //! switched.
 
+use super::ModeService;
 use super::dry_run::{self, DryRun};
 use crate::api::namespaces::{find_row, voters};
-use crate::api::{Api, ApiError, ApiResult, ApiStream};
+use crate::api::{ApiError, ApiResult, ApiStream};
 use crate::namespace::Namespaces;
 use crate::region::Regions;
 use crate::stores::{Stores, poll_interval};
@@ -55,11 +56,11 @@ pub(super) struct Switching {
 }
 
 impl Switching {
-    pub(super) fn new(api: &Api) -> Switching {
+    pub(super) fn new(service: &ModeService) -> Switching {
         Switching {
-            regions: api.regions.clone(),
-            namespaces: api.namespaces.clone(),
-            stores: api.stores.clone(),
+            regions: service.regions.clone(),
+            namespaces: service.namespaces.clone(),
+            stores: service.stores.clone(),
         }
     }
 

@@ -1,7 +1,6 @@
 //! Operations behind the Redis commands about the server: its connections and its numbered databases.
 
-use crate::api::{Api};
-use rdb_redis_server::clients::{Listing, Totals};
+use super::RedisStore;
 use futures::future::join_all;
 use rdb_proto::raft::{
     ClientFilter, ListClientsReply, ListClientsRequest, peer_request, peer_response,
@@ -20,30 +19,14 @@ use std::time::Duration;
 /// A store that takes longer to list its connections is left out.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Api {
-    /// Adds a connection to this store's list. See [`rdb_redis_server::clients::Clients::add`].
-    pub(crate) fn add_client(&self, socket: String, account: Arc<Account>) -> Listing {
-        self.store.clients().add(self.store_id, socket, account)
-    }
-
-    /// The traffic of this store's Redis connections.
-    pub(crate) fn client_totals(&self) -> Totals {
-        self.store.clients().totals()
-    }
-
-    /// The name of the caller's token, if it has a valid one.
-    pub(crate) fn token_name(&self, context: &RequestContext) -> Option<String> {
-        let caller = self.access.authenticate(context, Operation::Metrics).ok()?;
-        Some(caller.token()?.row.name.clone())
-    }
-
+impl RedisStore {
     /// Describes the connections of all reachable stores. Without `monitor`, a caller sees only those of its own token.
     pub(crate) async fn list_clients(
         &self,
         context: &RequestContext,
         filters: Vec<ClientFilter>,
     ) -> Result<Vec<String>, Error> {
-        let (caller, _) = self.admit(context, &Operation::Connect.into())?;
+        let (caller, _) = self.gate.admit(context, &Operation::Connect.into())?;
         let token = caller.token().filter(|_| !caller.may(&Operation::ClusterStatus.into()));
         let token = token.map(|token| token.row.name.clone());
         let replies =
@@ -71,7 +54,8 @@ impl Api {
             let request = ListClientsRequest { token: None, filters, close: true };
             Ok(self.ask_for_clients(request).await.iter().map(|reply| reply.closed).sum())
         };
-        let killed = self.run(context, Call::from(Operation::KillClients).detail(detail), kill);
+        let killed =
+            self.gate.run(context, Call::from(Operation::KillClients).detail(detail), kill);
         killed.await.map_err(|failed| failed.error)
     }
 
@@ -88,20 +72,13 @@ impl Api {
         replies.collect()
     }
 
-    /// Whether databases 1 to 15 exist without being mapped. `None` until this store has the cluster's metadata.
-    pub(crate) fn has_numbered_databases(&self) -> Option<bool> {
-        let cluster_setting =
-            || Some(self.namespaces.tables().cluster.as_ref()?.numbered_databases);
-        self.config.load().resp.numbered_databases.or_else(cluster_setting)
-    }
-
     /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys.
     pub(crate) async fn check_flush(
         &self,
         context: &RequestContext,
         mut namespaces: BTreeSet<String>,
     ) -> Result<BTreeSet<String>, Error> {
-        let (caller, deadline) = self.admit(context, &Operation::Connect.into())?;
+        let (caller, deadline) = self.gate.admit(context, &Operation::Connect.into())?;
         let tables = self.namespaces.refresh(deadline).await?;
         namespaces.retain(|name| tables.namespace(name).is_some());
         for name in &namespaces {

@@ -2,11 +2,12 @@
 //!
 //! Invariant: a store is counted only on the evidence of a status report that was made after those writes.
 
-use crate::api::{Api};
+use super::RedisStore;
 use futures::stream::{self, Stream, StreamExt};
 use rdb_proto::convert;
 use rdb_proto::raft::forward::inspect::Subject;
 use rdb_proto::raft::{NamespaceReport, RegionReport, VectorPart};
+use rdb_redis_server::store::Copies;
 use rdb_request::context::RequestContext;
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, StoreId};
@@ -20,13 +21,6 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// The latest report of each store.
 type Reports = BTreeMap<StoreId, Vec<RegionReport>>;
-
-/// The stores that have synced the writes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Copies {
-    pub(crate) is_local: bool,
-    pub(crate) others: u64,
-}
 
 /// A position that a replica of a region must have reached.
 #[derive(Debug)]
@@ -110,11 +104,11 @@ impl Written {
     }
 }
 
-impl Api {
+impl RedisStore {
     /// Polls the stores for the writes that this store has acknowledged in these namespaces. The stream yields after each
     /// response or failure, with the number of stores that have yet to give their first. It never ends.
     pub(crate) async fn count_copies(
-        self: &Arc<Self>,
+        &self,
         context: &RequestContext,
         namespaces: &BTreeSet<String>,
     ) -> Result<impl Stream<Item = (Copies, usize)> + Send + Unpin + '_, Error> {
@@ -123,7 +117,7 @@ impl Api {
         let mut replicas = Vec::new();
         for name in namespaces {
             // In a strong namespace, this waits until the replica has applied the writes.
-            replicas.extend(self.inspect_shards(context, name, Subject::Report).await?);
+            replicas.extend(self.keys.inspect_shards(context, name, Subject::Report).await?);
         }
         let tables = self.namespaces.tables();
         for (replica, row) in replicas {

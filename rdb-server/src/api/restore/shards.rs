@@ -1,6 +1,6 @@
 //! Runs one step of a restore in the shards of a namespace. They may split meanwhile: a child inherits the restore's phase.
 
-use crate::api::Api;
+use super::RestoreService;
 use bytes::Bytes;
 use rdb_proto::backup::restore_request::Step;
 use rdb_proto::backup::{Conflicts, Records, RestoreRequest};
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// The shards that one step loads at a time.
 const CONCURRENT_SHARDS: usize = 8;
 
-impl Api {
+impl RestoreService {
     pub(super) async fn restore_shards(
         &self,
         root: &NamespaceRow,

@@ -1,7 +1,6 @@
 //! Runs one step of a restore on this store's replicas of the namespace.
 
-use super::invalid;
-use crate::api::Api;
+use super::{RestoreService, invalid};
 use crate::api::namespaces::holders;
 use crate::region::Region;
 use crate::stores::Query;
@@ -30,7 +29,7 @@ const MAX_REVISION: u64 = 1 << 62;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-impl Api {
+impl RestoreService {
     /// Without a request, only reports the namespace's state. After `Kind::Moved`, repeat the step in the namespace's new place.
     pub(super) async fn restore_here(
         &self,
@@ -39,7 +38,8 @@ impl Api {
         deadline: Instant,
     ) -> Result<RestoreReply, Error> {
         let RestoreRequest { restore_id: id, step, .. } = request.unwrap_or_default();
-        let run = RestoreStep { api: self, row, regions: self.regions.holding(row)?, id, deadline };
+        let run =
+            RestoreStep { service: self, row, regions: self.regions.holding(row)?, id, deadline };
         let result = run.run(step).await;
         // What the step has read of a replica that gave the namespace up is void.
         run.check_still_holds()?;
@@ -48,7 +48,7 @@ impl Api {
 }
 
 struct RestoreStep<'a> {
-    api: &'a Api,
+    service: &'a RestoreService,
     row: &'a NamespaceRow,
     regions: Vec<Region>,
     id: u64,
@@ -121,18 +121,18 @@ impl RestoreStep<'_> {
         let namespace = self.row.name.clone();
         let event = kind.event(format!("the restore of namespace {namespace} {what}"));
         let id = format!("{:016x}-{}-{}", self.id, root_id(self.row), kind.name);
-        self.api.store.context().events.record(Event { id, namespace, ..event });
+        self.service.store.context().events.record(Event { id, namespace, ..event });
     }
 
     /// Returns how many strings and collections have expired. Only the strings are skipped here: a collection spans
     /// several steps, so the region decides about it by its own time.
     async fn load(&self, mut records: Vec<backup::Record>) -> Result<u64, Error> {
-        let now_ms = self.api.router.unix_ms();
+        let now_ms = self.service.router.unix_ms();
         let is_expired = |record: &backup::Record| (1..=now_ms).contains(&record.expires_at_ms);
         let is_row = |record: &backup::Record| record.kind == Kind::Row as u32;
         let expired = records.iter().filter(|it| is_expired(it) && !is_row(it)).count() as u64;
         records.retain(|record| record.kind != Kind::String as u32 || !is_expired(record));
-        let context = self.api.store.context();
+        let context = self.service.store.context();
         let per_entry = context.max_batch.min(context.max_inflight).max(1);
         // Only the size of the request limits a row, which can be a stream entry with many values.
         let by_region = self.by_region(records, |record| {
@@ -223,8 +223,8 @@ impl RestoreStep<'_> {
 
     async fn is_closed_somewhere(&self) -> bool {
         let query = Query::brief().of(self.regions.iter().map(Region::id));
-        let stores = holders(&self.api.namespaces.tables(), self.row);
-        let statuses = self.api.stores.query(stores, &query).await;
+        let stores = holders(&self.service.namespaces.tables(), self.row);
+        let statuses = self.service.stores.query(stores, &query).await;
         let regions = statuses.into_values().flatten().flat_map(|status| status.regions);
         let mut reports = regions.flat_map(|region| region.namespaces);
         reports.any(|report| report.namespace_id == root_id(self.row) && report.restoring)
@@ -248,7 +248,7 @@ impl RestoreStep<'_> {
         let mut regions = BTreeMap::<RegionId, _>::new();
         for item in items {
             let (key, value) = pair(&item);
-            self.api.check_new_record(&key, value)?;
+            self.service.keys.check_new_record(&key, value)?;
             let global = GlobalKey::new(NamespaceId(self.row.id), &key);
             let region = self.regions.iter().find(|region| region.covers(&global));
             let region = region.ok_or_else(Error::joining)?;

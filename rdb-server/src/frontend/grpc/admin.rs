@@ -17,7 +17,7 @@ impl Admin for AdminService {
         request: Request<admin::ClusterStatusRequest>,
     ) -> Reply<admin::ClusterStatusResponse> {
         let (context, request) = accept(request);
-        reply(self.api.cluster_status(&context, request.routing_only).await)
+        reply(self.api.admin.cluster_status(&context, request.routing_only).await)
     }
 
     async fn transfer_leader(
@@ -25,12 +25,12 @@ impl Admin for AdminService {
         request: Request<admin::TransferLeaderRequest>,
     ) -> Reply<admin::TransferLeaderResponse> {
         let (context, request) = accept(request);
-        reply(self.api.transfer_leader(&context, &request).await)
+        reply(self.api.admin.transfer_leader(&context, &request).await)
     }
 
     async fn reload(&self, request: Request<admin::ReloadRequest>) -> Reply<admin::ReloadResponse> {
         let (context, _) = accept(request);
-        reply(self.api.reload(&context).await)
+        reply(self.api.admin.reload(&context).await)
     }
 
     async fn set_log_level(
@@ -40,7 +40,7 @@ impl Admin for AdminService {
         let store = request.metadata().get(rdb_proto::STORE_ID_HEADER).cloned();
         let store = store.as_ref().map(|id| id.to_str().unwrap_or_default());
         let (context, request) = accept(request);
-        reply(self.api.set_log_level(&context, store, &request.level).await)
+        reply(self.api.admin.set_log_level(&context, store, &request.level).await)
     }
 
     async fn advance_clock(
@@ -48,7 +48,7 @@ impl Admin for AdminService {
         request: Request<admin::AdvanceClockRequest>,
     ) -> Reply<admin::AdvanceClockResponse> {
         let (context, request) = accept(request);
-        self.api.advance_clock(&context, &request).await?;
+        self.api.admin.advance_clock(&context, &request).await?;
         Ok(Response::new(admin::AdvanceClockResponse {}))
     }
 
@@ -57,7 +57,7 @@ impl Admin for AdminService {
         request: Request<admin::ListMembersRequest>,
     ) -> Reply<admin::ListMembersResponse> {
         let (context, request) = accept(request);
-        reply(self.api.list_members(&context, request).await)
+        reply(self.api.members.list_members(&context, request).await)
     }
 
     async fn remove_member(
@@ -65,7 +65,7 @@ impl Admin for AdminService {
         request: Request<admin::RemoveMemberRequest>,
     ) -> Reply<admin::RemoveMemberResponse> {
         let (context, request) = accept(request);
-        reply(self.api.remove_member(&context, request).await)
+        reply(self.api.members.remove_member(&context, request).await)
     }
 
     async fn set_quota(
@@ -73,7 +73,7 @@ impl Admin for AdminService {
         request: Request<rdb_proto::raft::SetQuota>,
     ) -> Reply<rdb_proto::raft::Namespace> {
         let (context, request) = accept(request);
-        reply(self.api.set_quota(&context, request).await)
+        reply(self.api.catalog.set_quota(&context, request).await)
     }
 
     async fn set_member_role(
@@ -81,6 +81,6 @@ impl Admin for AdminService {
         request: Request<admin::SetMemberRoleRequest>,
     ) -> Reply<admin::SetMemberRoleResponse> {
         let (context, request) = accept(request);
-        reply(self.api.set_member_role(&context, request).await)
+        reply(self.api.members.set_member_role(&context, request).await)
     }
 }

@@ -54,7 +54,7 @@ impl AdmissionLayer {
             let credentials = Credentials::new(origin, authorization.map(HeaderValue::as_bytes));
             let context =
                 RequestContext::new(Caller::Grpc, None).with_credentials(credentials.clone());
-            self.api.authenticate(&context, || (method, path.to_owned()))?;
+            self.api.gate.authenticate(&context, || (method, path.to_owned()))?;
             // The handler need not hash the secret again.
             request.extensions_mut().insert(credentials);
         }

@@ -14,27 +14,27 @@ pub(crate) struct AuthService {
 impl Auth for AuthService {
     async fn status(&self, request: Request<auth::StatusRequest>) -> Reply<auth::StatusResponse> {
         let (context, _) = accept(request);
-        reply(self.api.auth_status(&context).await)
+        reply(self.api.tokens.auth_status(&context).await)
     }
 
     async fn enable(&self, request: Request<auth::EnableRequest>) -> Reply<TokenChange> {
         let (context, request) = accept(request);
-        reply(self.api.enable_auth(&context, request).await)
+        reply(self.api.tokens.enable_auth(&context, request).await)
     }
 
     async fn create_token(&self, request: Request<auth::CreateTokenRequest>) -> Reply<TokenChange> {
         let (context, request) = accept(request);
-        reply(self.api.create_token(&context, request).await)
+        reply(self.api.tokens.create_token(&context, request).await)
     }
 
     async fn rotate_token(&self, request: Request<auth::RotateTokenRequest>) -> Reply<TokenChange> {
         let (context, request) = accept(request);
-        reply(self.api.rotate_token(&context, request).await)
+        reply(self.api.tokens.rotate_token(&context, request).await)
     }
 
     async fn revoke_token(&self, request: Request<auth::RevokeTokenRequest>) -> Reply<TokenChange> {
         let (context, request) = accept(request);
-        reply(self.api.revoke_token(&context, &request.name).await)
+        reply(self.api.tokens.revoke_token(&context, &request.name).await)
     }
 
     async fn restore_token(
@@ -42,7 +42,7 @@ impl Auth for AuthService {
         request: Request<auth::RestoreTokenRequest>,
     ) -> Reply<TokenChange> {
         let (context, request) = accept(request);
-        reply(self.api.restore_token(&context, request.token.unwrap_or_default()).await)
+        reply(self.api.tokens.restore_token(&context, request.token.unwrap_or_default()).await)
     }
 
     async fn list_tokens(
@@ -50,6 +50,6 @@ impl Auth for AuthService {
         request: Request<auth::ListTokensRequest>,
     ) -> Reply<auth::ListTokensResponse> {
         let (context, _) = accept(request);
-        reply(self.api.list_tokens(&context).await)
+        reply(self.api.tokens.list_tokens(&context).await)
     }
 }

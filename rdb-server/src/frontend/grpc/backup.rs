@@ -16,7 +16,7 @@ impl Backup for BackupService {
 
     async fn create(&self, request: Request<backup::CreateRequest>) -> Reply<Self::CreateStream> {
         let (context, request) = accept(request);
-        reply_stream(self.api.create_backup(&context, &request).await)
+        reply_stream(self.api.backup.create_backup(&context, &request).await)
     }
 
     async fn confirm(
@@ -24,7 +24,7 @@ impl Backup for BackupService {
         request: Request<backup::ConfirmRequest>,
     ) -> Reply<backup::ConfirmResponse> {
         let (context, request) = accept(request);
-        self.api.confirm_backup(&context, request.created_at_ms).await?;
+        self.api.backup.confirm_backup(&context, request.created_at_ms).await?;
         Ok(Response::new(backup::ConfirmResponse {}))
     }
 
@@ -33,7 +33,7 @@ impl Backup for BackupService {
         request: Request<backup::InspectRequest>,
     ) -> Reply<backup::InspectResponse> {
         let (context, request) = accept(request);
-        reply(self.api.inspect_restore(&context, &request.namespaces).await)
+        reply(self.api.restore.inspect_restore(&context, &request.namespaces).await)
     }
 
     async fn restore(
@@ -41,6 +41,6 @@ impl Backup for BackupService {
         request: Request<backup::RestoreRequest>,
     ) -> Reply<backup::RestoreResponse> {
         let (context, request) = accept(request);
-        reply(self.api.restore(&context, request).await)
+        reply(self.api.restore.restore(&context, request).await)
     }
 }

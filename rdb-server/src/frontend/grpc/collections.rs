@@ -17,18 +17,18 @@ pub(crate) struct CollectionsService {
 impl Collections for CollectionsService {
     async fn read(&self, request: Request<ReadRequest>) -> Reply<ReadResponse> {
         let (context, request) = accept(request);
-        reply(self.api.read_collection(&context, request).await)
+        reply(self.api.keys.read_collection(&context, request).await)
     }
 
     type ExportStream = ReplyStream<ExportResponse>;
 
     async fn export(&self, request: Request<ExportRequest>) -> Reply<Self::ExportStream> {
         let (context, request) = accept(request);
-        reply_stream(self.api.export(&context, request).await)
+        reply_stream(self.api.keys.export(&context, request).await)
     }
 
     async fn load(&self, request: Request<LoadRequest>) -> Reply<LoadResponse> {
         let (context, request) = accept(request);
-        reply(self.api.load_collection(&context, request).await.map(|()| LoadResponse {}))
+        reply(self.api.loads.load_collection(&context, request).await.map(|()| LoadResponse {}))
     }
 }

@@ -14,6 +14,6 @@ pub(crate) struct EventsService {
 impl Events for EventsService {
     async fn list_events(&self, request: Request<ListEventsRequest>) -> Reply<ListEventsResponse> {
         let (context, request) = accept(request);
-        reply(self.api.list_events(&context, &request).await)
+        reply(self.api.events.list_events(&context, &request).await)
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct JoinService {
 impl Join for JoinService {
     async fn join(&self, request: Request<JoinRequest>) -> Reply<JoinReply> {
         let (context, request) = accept(request);
-        Ok(Response::new(self.api.join(&context, request).await))
+        Ok(Response::new(self.api.members.join(&context, request).await))
     }
 }
 

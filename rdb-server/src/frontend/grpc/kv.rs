@@ -24,17 +24,17 @@ pub(crate) struct KvService {
 impl Kv for KvService {
     async fn get(&self, request: Request<kv::GetRequest>) -> Reply<kv::GetResponse> {
         let (context, request) = accept(request);
-        reply(self.api.get(&context, request).await)
+        reply(self.api.keys.get(&context, request).await)
     }
 
     async fn put(&self, request: Request<kv::PutRequest>) -> Reply<kv::PutResponse> {
         let (context, request) = accept(request);
-        reply(self.api.put(&context, request).await)
+        reply(self.api.keys.put(&context, request).await)
     }
 
     async fn delete(&self, request: Request<kv::DeleteRequest>) -> Reply<kv::DeleteResponse> {
         let (context, request) = accept(request);
-        reply(self.api.delete(&context, request).await)
+        reply(self.api.keys.delete(&context, request).await)
     }
 
     async fn compare_and_swap(
@@ -42,14 +42,14 @@ impl Kv for KvService {
         request: Request<kv::CompareAndSwapRequest>,
     ) -> Reply<kv::CompareAndSwapResponse> {
         let (context, request) = accept(request);
-        reply(self.api.compare_and_swap(&context, request).await)
+        reply(self.api.keys.compare_and_swap(&context, request).await)
     }
 
     async fn txn(&self, request: Request<kv::TxnRequest>) -> Reply<kv::TxnResponse> {
         let (context, mut request) = accept(request);
         // Such a client cannot say that a lock which is atomic on one store is of no use to it.
         request.only_strong |= request.is_released_lock();
-        reply(self.api.txn(&context, request).await)
+        reply(self.api.keys.txn(&context, request).await)
     }
 
     type ScanStream = ReplyStream<kv::ScanResponse>;
@@ -58,14 +58,14 @@ impl Kv for KvService {
         let is_single = request.metadata().contains_key(SINGLE_SNAPSHOT_HEADER);
         let page_timeout = is_single.then_some(SINGLE_SNAPSHOT_PAGE_TIMEOUT);
         let (context, request) = accept(request);
-        reply_stream(self.api.scan(&context, request, page_timeout).await)
+        reply_stream(self.api.keys.scan(&context, request, page_timeout).await)
     }
 
     type WatchStream = ReplyStream<kv::WatchResponse>;
 
     async fn watch(&self, request: Request<kv::WatchRequest>) -> Reply<Self::WatchStream> {
         let (context, request) = accept(request);
-        reply_stream(self.api.watch(&context, request).await)
+        reply_stream(self.api.keys.watch(&context, request).await)
     }
 
     type BatchStream = BoxStream<'static, Result<kv::BatchResponse, Status>>;
@@ -77,7 +77,7 @@ impl Kv for KvService {
         let (context, requests) = accept(request);
         let limit = self.max_request_bytes;
         let requests = requests.map_err(move |status| end_of_batch(status, limit));
-        reply(self.api.clone().batch(context, requests))
+        reply(self.api.keys.clone().batch(context, requests))
     }
 }
 

@@ -23,7 +23,7 @@ impl Placement for PlacementService {
         request: Request<EnablePlacementRequest>,
     ) -> Reply<EnablePlacementResponse> {
         let (context, request) = accept(request);
-        reply(self.api.enable_placement(&context, &request).await)
+        reply(self.api.placement.enable_placement(&context, &request).await)
     }
 
     async fn set_placement_paused(
@@ -31,7 +31,7 @@ impl Placement for PlacementService {
         request: Request<SetPlacementPausedRequest>,
     ) -> Reply<SetPlacementPausedResponse> {
         let (context, request) = accept(request);
-        reply(self.api.set_placement_paused(&context, &request).await)
+        reply(self.api.placement.set_placement_paused(&context, &request).await)
     }
 
     async fn set_replicas(
@@ -39,7 +39,7 @@ impl Placement for PlacementService {
         request: Request<SetReplicasRequest>,
     ) -> Reply<SetReplicasResponse> {
         let (context, request) = accept(request);
-        reply(self.api.set_replicas(&context, &request).await)
+        reply(self.api.placement.set_replicas(&context, &request).await)
     }
 
     async fn shard_namespace(
@@ -47,7 +47,7 @@ impl Placement for PlacementService {
         request: Request<ShardNamespaceRequest>,
     ) -> Reply<ShardNamespaceResponse> {
         let (context, request) = accept(request);
-        reply(self.api.shard_namespace(&context, &request).await)
+        reply(self.api.shards.shard_namespace(&context, &request).await)
     }
 
     async fn split_namespace(
@@ -55,7 +55,7 @@ impl Placement for PlacementService {
         request: Request<SplitNamespaceRequest>,
     ) -> Reply<SplitNamespaceResponse> {
         let (context, request) = accept(request);
-        reply(self.api.split_namespace(&context, &request).await)
+        reply(self.api.shards.split_namespace(&context, &request).await)
     }
 
     async fn list_regions(
@@ -63,7 +63,7 @@ impl Placement for PlacementService {
         request: Request<ListRegionsRequest>,
     ) -> Reply<ListRegionsResponse> {
         let (context, request) = accept(request);
-        reply(self.api.list_regions(&context, &request).await)
+        reply(self.api.placement.list_regions(&context, &request).await)
     }
 
     async fn move_replica(
@@ -71,6 +71,6 @@ impl Placement for PlacementService {
         request: Request<MoveReplicaRequest>,
     ) -> Reply<MoveReplicaResponse> {
         let (context, request) = accept(request);
-        reply(self.api.move_replica(&context, &request).await)
+        reply(self.api.placement.move_replica(&context, &request).await)
     }
 }

@@ -14,6 +14,6 @@ pub(crate) struct ScrubService {
 impl Scrub for ScrubService {
     async fn poll(&self, request: Request<PollRequest>) -> Reply<PollResponse> {
         let (context, request) = accept(request);
-        reply(self.api.poll_scrub(&context, &request).await)
+        reply(self.api.scrub.poll_scrub(&context, &request).await)
     }
 }

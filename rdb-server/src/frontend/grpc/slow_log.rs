@@ -18,11 +18,11 @@ impl SlowLog for SlowLogService {
         request: Request<ListSlowRequestsRequest>,
     ) -> Reply<SlowLogs> {
         let (context, request) = accept(request);
-        reply(self.api.list_slow_requests(&context, request.store_id).await)
+        reply(self.api.slow_log.list_slow_requests(&context, request.store_id).await)
     }
 
     async fn reset_slow_log(&self, request: Request<ResetSlowLogRequest>) -> Reply<SlowLogs> {
         let (context, request) = accept(request);
-        reply(self.api.reset_slow_log(&context, request.store_id).await)
+        reply(self.api.slow_log.reset_slow_log(&context, request.store_id).await)
     }
 }

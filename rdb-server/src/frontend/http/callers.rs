@@ -22,8 +22,8 @@ pub(super) async fn check_caller(
     next: Next,
 ) -> Response {
     let remote = request.extensions().get::<ConnectInfo<Remote>>().map(|remote| remote.0.clone());
-    let account = remote.as_ref().map(|remote| remote.account(api.buffers()));
-    let config = api.config();
+    let account = remote.as_ref().map(|remote| remote.account(api.gate.buffers()));
+    let config = api.gate.config();
     let is_loopback = remote
         .as_ref()
         .map_or(config.store.http_addr, |remote| remote.listener)
@@ -39,7 +39,7 @@ pub(super) async fn check_caller(
         check_host(headers, host, &config.http.allowed_hosts, is_loopback).and_then(|()| {
             if request.method().is_safe() { Ok(()) } else { check_origin(headers, host) }
         });
-    let mut response = match (api.check_encrypted(credentials.origin.as_deref()), verdict) {
+    let mut response = match (api.gate.check_encrypted(credentials.origin.as_deref()), verdict) {
         (Err(error), _) => Problem::rejected(error)
             .status(StatusCode::BAD_REQUEST)
             .header(header::CONNECTION, "close")
@@ -52,7 +52,7 @@ pub(super) async fn check_caller(
                 request.uri().path(),
                 text(headers, "origin")
             );
-            Problem::of(&api.deny_http(&context, detail, why)).into_response()
+            Problem::of(&api.gate.deny_http(&context, detail, why)).into_response()
         }
         (Ok(()), Ok(())) => match authenticate(&api, &request, &credentials) {
             Ok(()) => {
@@ -61,7 +61,7 @@ pub(super) async fn check_caller(
             }
             Err(error) => {
                 if !buffering::awaits_continue(request.headers()) {
-                    buffering::discard(request.into_body(), api.default_deadline());
+                    buffering::discard(request.into_body(), api.gate.default_deadline());
                 }
                 Problem::of(&error).into_response()
             }
@@ -86,7 +86,7 @@ fn authenticate(api: &Api, request: &Request, credentials: &Credentials) -> Resu
     }
     let context = RequestContext::new(Caller::Http, None).with_credentials(credentials.clone());
     let describe = || (grpc_method(method, path), format!("{method} {path}"));
-    match api.authenticate(&context, describe) {
+    match api.gate.authenticate(&context, describe) {
         // No body is read, and each route has its own way to say that the store is not ready.
         Err(error) if method.is_safe() && !error.is_denial() => Ok(()),
         result => result,

@@ -30,7 +30,7 @@ pub(super) async fn show(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let found = api.cluster_status(&call.context(), false).await?;
+    let found = api.admin.cluster_status(&call.context(), false).await?;
     Ok(Json(Cluster::from(found)).into_response())
 }
 
@@ -50,7 +50,7 @@ pub(super) async fn diagnose(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let status = api.cluster_status(&call.context(), false).await?;
+    let status = api.admin.cluster_status(&call.context(), false).await?;
     Ok(Json(document(&status, &Verdict::of(&status))).into_response())
 }
 
@@ -83,6 +83,6 @@ pub(super) async fn regions(
     });
     let (call, namespace) = parsed.map_err(|error| Problem::of(&error))?;
     let message = ListRegionsRequest { namespace: namespace.unwrap_or_default(), region_id: 0 };
-    let found = api.list_regions(&call.context(), &message).await?;
+    let found = api.placement.list_regions(&call.context(), &message).await?;
     Ok(Json(RegionList::from(found)).into_response())
 }

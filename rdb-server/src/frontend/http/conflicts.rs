@@ -62,7 +62,7 @@ pub(super) async fn list(
         // One extra row shows whether there are more.
         limit: u32::try_from(limit.saturating_add(1)).unwrap_or(u32::MAX),
     };
-    let (mut rows, missing) = api.list_conflicts(&call.context(), &message).await?;
+    let (mut rows, missing) = api.conflicts.list_conflicts(&call.context(), &message).await?;
     let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
     let missing = format!("[{}]", missing.join(","));
     // Until the response starts, an error can still set the status code.
@@ -134,7 +134,7 @@ pub(super) async fn restore(
         prefix,
         if_untouched: restore.if_untouched,
     };
-    let (restored, _) = api.restore_conflicts(&call.context(), &message, None).await?;
+    let (restored, _) = api.conflicts.restore_conflicts(&call.context(), &message, None).await?;
     Ok(Json(Restored::from(restored)).into_response())
 }
 
@@ -170,7 +170,7 @@ pub(super) async fn dismiss(
         all: dismiss.all,
         prefix,
     };
-    let (dismissed, _) = api.dismiss_conflicts(&call.context(), &message, None).await?;
+    let (dismissed, _) = api.conflicts.dismiss_conflicts(&call.context(), &message, None).await?;
     Ok(Json(Dismissed::from(dismissed)).into_response())
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn list(
     let parsed = HttpRequest::of(&api, request)
         .and_then(|mut call| Ok((filters(&mut call.query, api.unix_ms().unsigned_abs())?, call)));
     let (message, call) = parsed.map_err(|error| Problem::of(&error))?;
-    let found = api.list_events(&call.context(), &message).await?;
+    let found = api.events.list_events(&call.context(), &message).await?;
     Ok(Json(ClusterEvents::from(found)).into_response())
 }
 

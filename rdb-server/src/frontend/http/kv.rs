@@ -121,7 +121,7 @@ pub(super) async fn get(
         key: call.key.clone(),
         read: Some(kv::ReadOptions { consistency, ..Default::default() }),
     };
-    let found = api.get(&context, message).await?;
+    let found = api.keys.get(&context, message).await?;
     let receipt = receipt_of(found.receipt, context.session(), true);
     let mut headers = receipt_headers(&receipt);
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
@@ -185,7 +185,7 @@ pub(super) async fn put(
     request: Request,
 ) -> Result<Response, Problem> {
     let mut write = Write::of(&api, request, true)?;
-    let value = write.call.value(api.max_value_bytes()).await?;
+    let value = write.call.value(api.keys.max_value_bytes()).await?;
     let (version, receipt) = match write.preconditions.is_empty() {
         true => {
             let message = kv::PutRequest {
@@ -196,7 +196,7 @@ pub(super) async fn put(
                 request_id: write.request_id.clone(),
                 ..Default::default()
             };
-            let response = api.put(&write.context, message).await?;
+            let response = api.keys.put(&write.context, message).await?;
             (response.version, response.receipt)
         }
         false => {
@@ -249,7 +249,7 @@ pub(super) async fn delete(
                 request_id: write.request_id.clone(),
                 ..Default::default()
             };
-            let response = api.delete(&write.context, message).await?;
+            let response = api.keys.delete(&write.context, message).await?;
             (response.existed, response.version, response.receipt)
         }
         false => {
@@ -310,8 +310,8 @@ impl Write {
         };
         let allow = |version| self.preconditions.allow(version);
         let mut response = match version {
-            Some(_) => api.compare_and_swap(&self.context, message).await?,
-            None => api.swap_if(&self.context, message, allow).await?,
+            Some(_) => api.keys.compare_and_swap(&self.context, message).await?,
+            None => api.keys.swap_if(&self.context, message, allow).await?,
         };
         if response.success {
             response.current_version = version.unwrap_or(response.current_version);

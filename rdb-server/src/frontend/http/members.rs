@@ -28,7 +28,8 @@ pub(super) async fn list(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let found = api.list_members(&call.context(), admin::ListMembersRequest::default()).await?;
+    let found =
+        api.members.list_members(&call.context(), admin::ListMembersRequest::default()).await?;
     Ok(Json(Members::from(found)).into_response())
 }
 
@@ -66,7 +67,7 @@ pub(super) async fn remove(
         Ok((call, message))
     });
     let (call, message) = parsed.map_err(Problem::rejected)?;
-    let removal = api.remove_member(&call.context(), message).await?;
+    let removal = api.members.remove_member(&call.context(), message).await?;
     let status = if message.dry_run { StatusCode::OK } else { StatusCode::ACCEPTED };
     Ok((status, Json(Removal::from(removal))).into_response())
 }
@@ -97,7 +98,7 @@ pub(super) async fn set_role(
     let store_id = store_id(&call).map_err(Problem::rejected)?;
     let Role { non_voting } = call.json().await?;
     let message = admin::SetMemberRoleRequest { store_id, non_voting };
-    let warnings = api.set_member_role(&call.context(), message).await?.warnings;
+    let warnings = api.members.set_member_role(&call.context(), message).await?.warnings;
     Ok((StatusCode::ACCEPTED, Json(RoleChange { warnings })).into_response())
 }
 

@@ -36,7 +36,7 @@ pub(super) async fn show(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let found = api.get_mode(&call.context(), &call.namespace).await?;
+    let found = api.modes.get_mode(&call.context(), &call.namespace).await?;
     Ok(Json(NamespaceMode::from(found)).into_response())
 }
 
@@ -88,7 +88,7 @@ pub(super) async fn switch(
         ..Default::default()
     };
     if wait {
-        let changes = api.update_namespace_mode(&call.context(), &message).await?;
+        let changes = api.modes.update_namespace_mode(&call.context(), &message).await?;
         let encode = |change| Event::default().json_data(ModeChange::from(change));
         return Ok((StatusCode::ACCEPTED, events::respond(changes, encode).await?).into_response());
     }
@@ -142,7 +142,7 @@ async fn update_mode(
     call: &HttpRequest,
     message: raft::UpdateNamespaceModeRequest,
 ) -> Result<raft::ModeChange, Problem> {
-    let mut changes = api.update_namespace_mode(&call.context(), &message).await?;
+    let mut changes = api.modes.update_namespace_mode(&call.context(), &message).await?;
     Ok(changes.next().await.transpose()?.unwrap_or_default())
 }
 

@@ -26,7 +26,7 @@ pub(super) async fn list(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let found = api.list_namespaces(&call.context()).await?;
+    let found = api.catalog.list_namespaces(&call.context()).await?;
     let namespaces = found.into_iter().map(Namespace::from).collect();
     Ok(Json(NamespaceList { namespaces }).into_response())
 }
@@ -60,7 +60,7 @@ pub(super) async fn create(
         replicas: new.replicas.map(|replicas| replicas.0),
         sharded: new.sharded.unwrap_or(false),
     };
-    let created = api.create_namespace(&call.context(), &message).await?;
+    let created = api.catalog.create_namespace(&call.context(), &message).await?;
     let location = HeaderValue::try_from(format!("/v1/namespaces/{}", created.name));
     let mut response = (StatusCode::CREATED, Json(Namespace::from(created))).into_response();
     if let Ok(location) = location {
@@ -87,8 +87,10 @@ pub(super) async fn describe(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    Ok(Json(Namespace::from(api.describe_namespace(&call.context(), &call.namespace).await?))
-        .into_response())
+    Ok(Json(Namespace::from(
+        api.catalog.describe_namespace(&call.context(), &call.namespace).await?,
+    ))
+    .into_response())
 }
 
 /// Replace a namespace's policies
@@ -144,7 +146,7 @@ pub(super) async fn change(
     let change: NamespaceChange = call.json().await?;
     let only = change.policies.0.names();
     if only.is_empty() {
-        let unchanged = api.describe_namespace(&call.context(), &call.namespace).await?;
+        let unchanged = api.catalog.describe_namespace(&call.context(), &call.namespace).await?;
         return Ok(Json(Namespace::from(unchanged)).into_response());
     }
     update(&api, &call, change.policies.0.to_wire(), only).await
@@ -161,7 +163,7 @@ async fn update(
         policies: Some(policies),
         only,
     };
-    let updated = api.update_namespace(&call.context(), &request).await?;
+    let updated = api.catalog.update_namespace(&call.context(), &request).await?;
     Ok(Json(Namespace::from(updated)).into_response())
 }
 
@@ -188,7 +190,8 @@ pub(super) async fn set_quota(
 ) -> Result<Response, Problem> {
     let mut call = HttpRequest::plain_write(&api, request)?;
     let change: QuotaChange = call.json().await?;
-    let updated = api.set_quota(&call.context(), change.to_wire(call.namespace.clone())).await?;
+    let updated =
+        api.catalog.set_quota(&call.context(), change.to_wire(call.namespace.clone())).await?;
     Ok(Json(Namespace::from(updated)).into_response())
 }
 
@@ -213,7 +216,7 @@ pub(super) async fn delete(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_write(&api, request)?;
-    api.delete_namespace(&call.context(), &call.namespace).await?;
+    api.catalog.delete_namespace(&call.context(), &call.namespace).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -237,7 +240,7 @@ pub(super) async fn replication(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let regions = api.replication_status(&call.context(), &call.namespace).await?;
+    let regions = api.catalog.replication_status(&call.context(), &call.namespace).await?;
     let regions = regions.into_iter().map(Into::into).collect();
     Ok(Json(Replication { regions }).into_response())
 }

@@ -215,7 +215,7 @@ pub(super) async fn guard(
     let names_other = path.starts_with("/v1/members/") || path.starts_with("/v1/tokens/");
     let call = HttpRequest::of(&api, request).map_err(reject)?;
     if !call.namespace.is_empty() && !names_other {
-        let found = api.describe_namespace(&call.context(), &call.namespace).await;
+        let found = api.catalog.describe_namespace(&call.context(), &call.namespace).await;
         found.map_err(|failed| reject(failed.error))?;
     }
     Err(Problem::unversioned().with("outcome", Outcome::NotApplied.as_str()))

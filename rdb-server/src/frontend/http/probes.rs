@@ -32,7 +32,7 @@ async fn readyz(
     let verbose = Query::parse(query.as_deref()).and_then(|mut query| query.switch("verbose"));
     let verbose = verbose.map_err(|error| Problem::of(&error))?;
     let context = RequestContext::new(Caller::Http, None).with_credentials(credentials);
-    let (checks, notes) = api.readiness(&context, verbose).await?;
+    let (checks, notes) = api.probes.readiness(&context, verbose).await?;
     let mut text = String::new();
     for check in &checks {
         text += &match &check.problem {
@@ -60,7 +60,7 @@ async fn metrics(
     Extension(credentials): Extension<Credentials>,
 ) -> Result<Response, Problem> {
     let context = RequestContext::new(Caller::Http, None).with_credentials(credentials);
-    Ok(match api.metrics(&context).await? {
+    Ok(match api.probes.metrics(&context).await? {
         Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     })

@@ -53,7 +53,7 @@ pub(super) struct HttpRequest {
 impl HttpRequest {
     /// Parses everything except the body.
     pub(super) fn of(api: &Api, request: Request) -> Result<HttpRequest, Error> {
-        let deadline = api.default_deadline();
+        let deadline = api.gate.default_deadline();
         let (head, body) = request.into_parts();
         // `/v1/kv/NAMESPACE/KEY`, `/v1/namespaces/NAMESPACE/WHAT`.
         let mut parts = head.uri.path().splitn(5, '/').skip(3);
@@ -61,8 +61,8 @@ impl HttpRequest {
         let key = parts.next().unwrap_or_default();
         let remote = head.extensions.get::<ConnectInfo<Remote>>();
         Ok(HttpRequest {
-            account: remote.map(|remote| remote.0.account(api.buffers())),
-            received: api.buffers().receiving.open(),
+            account: remote.map(|remote| remote.0.account(api.gate.buffers())),
+            received: api.gate.buffers().receiving.open(),
             namespace: percent_decode_text("namespace", namespace, false)?,
             key: percent_decode("key", key, false)?,
             query: Query::parse(head.uri.query())?,

@@ -176,7 +176,7 @@ pub(super) async fn list(
     let (params, read) = ScanParams::of(&mut call).map_err(|error| Problem::of(&error))?;
     let context = call.session_context().map_err(|error| Problem::of(&error))?;
     let request_token = context.session().clone();
-    let mut pages = api.scan(&context, params.scan(read), Some(PAGE_TIMEOUT)).await?;
+    let mut pages = api.keys.scan(&context, params.scan(read), Some(PAGE_TIMEOUT)).await?;
     // Until the response starts, an error can still set the status code.
     let first = match pages.next().await {
         Some(page) => page?,

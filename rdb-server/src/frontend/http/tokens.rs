@@ -40,7 +40,7 @@ pub(super) async fn caller(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let status = api.auth_status(&call.context()).await?;
+    let status = api.tokens.auth_status(&call.context()).await?;
     Ok(Json(AuthStatus::from(status)).into_response())
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn list(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_read(&api, request)?;
-    let found = api.list_tokens(&call.context()).await?.tokens;
+    let found = api.tokens.list_tokens(&call.context()).await?.tokens;
     Ok(Json(TokenList { tokens: found.into_iter().map(Token::from).collect() }).into_response())
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn create(
 ) -> Result<Response, Problem> {
     let mut call = HttpRequest::plain_write(&api, request)?;
     let new: NewToken = call.json().await?;
-    Ok(changed(StatusCode::CREATED, api.create_token(&call.context(), new.into()).await?))
+    Ok(changed(StatusCode::CREATED, api.tokens.create_token(&call.context(), new.into()).await?))
 }
 
 /// Rotate a token
@@ -111,7 +111,7 @@ pub(super) async fn rotate(
     let mut call = HttpRequest::plain_write(&api, request)?;
     let rotation: Rotation = call.json().await?;
     let message = rotation.into_wire(call.namespace.clone());
-    let rotated = api.rotate_token(&call.context(), message).await;
+    let rotated = api.tokens.rotate_token(&call.context(), message).await;
     Ok(changed(StatusCode::OK, rotated.map_err(problem_of_existing)?))
 }
 
@@ -135,7 +135,7 @@ pub(super) async fn revoke(
     request: Request,
 ) -> Result<Response, Problem> {
     let call = HttpRequest::plain_write(&api, request)?;
-    let revoked = api.revoke_token(&call.context(), &call.namespace).await;
+    let revoked = api.tokens.revoke_token(&call.context(), &call.namespace).await;
     Ok(changed(StatusCode::OK, revoked.map_err(problem_of_existing)?))
 }
 

@@ -41,7 +41,7 @@ pub(super) async fn run(
     let mut call = HttpRequest::plain_write(&api, request)?;
     let context = call.session_context().map_err(Problem::rejected)?;
     let request_id = call.request_id().map_err(Problem::rejected)?;
-    let limit = api.config().limits.max_request.as_bytes();
+    let limit = api.gate.config().limits.max_request.as_bytes();
     let text = call.json_text("limits.max_request", limit).await?;
     let txn = Txn::parse(&text).map_err(invalid_json)?;
     let request = txn.into_request().map_err(Problem::rejected)?;
@@ -50,7 +50,7 @@ pub(super) async fn run(
     drop(text);
     call.received.resize(memory).map_err(Problem::rejected)?;
     let request = TxnRequest { namespace: call.namespace, request_id, ..request };
-    let mut response = api.txn(&context, request.clone()).await?;
+    let mut response = api.keys.txn(&context, request.clone()).await?;
     let receipt = receipt_of(response.receipt.take(), context.session(), false);
     let headers = receipt_headers(&receipt);
     response.receipt = Some(receipt);

@@ -60,11 +60,11 @@ impl Request {
             let is_ok = match self {
                 Request::Put(key) => {
                     let put = PutRequest { namespace, key: key.into(), ..PutRequest::default() };
-                    api.put(&context, put).await.is_ok()
+                    api.keys.put(&context, put).await.is_ok()
                 }
                 Request::Find(key) => {
                     let get = GetRequest { namespace, key: key.into(), read: None };
-                    api.get(&context, get).await.is_ok_and(|it| it.found)
+                    api.keys.get(&context, get).await.is_ok_and(|it| it.found)
                 }
             };
             if !is_ok {

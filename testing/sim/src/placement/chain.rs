@@ -96,7 +96,7 @@ fn backup(namespaces: Vec<String>) -> Operation<Vec<Block>> {
     Box::new(move |api| {
         async move {
             let request = CreateRequest { namespaces, ..CreateRequest::default() };
-            api.create_backup(&context(), &request).await?.try_collect().await
+            api.backup.create_backup(&context(), &request).await?.try_collect().await
         }
         .boxed()
     })

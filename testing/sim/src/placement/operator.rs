@@ -123,7 +123,7 @@ impl Operator {
             ..PutRequest::default()
         };
         self.send(self.newest(), ("put", namespace), |it| async move {
-            it.api.put(&context(), put).await.map(drop).map_err(|failed| failed.error)
+            it.api.keys.put(&context(), put).await.map(drop).map_err(|failed| failed.error)
         })
         .await
     }
@@ -133,7 +133,7 @@ impl Operator {
         let delete =
             DeleteRequest { namespace: namespace.to_owned(), key, ..DeleteRequest::default() };
         self.send(self.newest(), ("delete a key", namespace), |it| async move {
-            it.api.delete(&context(), delete).await.map(drop).map_err(|failed| failed.error)
+            it.api.keys.delete(&context(), delete).await.map(drop).map_err(|failed| failed.error)
         })
         .await
     }
@@ -172,7 +172,12 @@ impl Operator {
         let request =
             RemoveMemberRequest { store_id: store.get().into(), accept_missing, dry_run: false };
         self.send(self.newest(), request, |it| async move {
-            it.api.remove_member(&context(), request).await.map(drop).map_err(|failed| failed.error)
+            it.api
+                .members
+                .remove_member(&context(), request)
+                .await
+                .map(drop)
+                .map_err(|failed| failed.error)
         })
         .await
     }

@@ -21,7 +21,8 @@ fn watch(request: WatchRequest) -> Operation<Vec<WatchResponse>> {
     Box::new(move |api| {
         async move {
             let until = Instant::now() + Duration::from_secs(2);
-            let (mut stream, mut messages) = (api.watch(&context(), request).await?, Vec::new());
+            let (mut stream, mut messages) =
+                (api.keys.watch(&context(), request).await?, Vec::new());
             while let Ok(Some(message)) = timeout_at(until, stream.next()).await {
                 match message {
                     Ok(message) => messages.push(message),

@@ -172,7 +172,11 @@ pub(crate) fn run(namespace: &'static str, job: &str) -> Operation<Vec<Reply>> {
     let commands: Vec<_> = job.split(';').map(words).collect();
     Box::new(move |api| {
         let context = RequestContext::new(Caller::Local, Some(Instant::now() + CALL_TIMEOUT));
-        async move { api.run_redis(&context, namespace, commands).await }.boxed()
+        async move {
+            let replies = api.redis.run_commands(&context, namespace, commands).await;
+            replies.map_err(|error| rdb_server::api::ApiError { error, idempotent: false })
+        }
+        .boxed()
     })
 }
 

@@ -34,25 +34,25 @@ pub(crate) fn context() -> RequestContext {
 }
 
 pub(crate) fn get(message: kv::GetRequest) -> Operation<kv::GetResponse> {
-    Box::new(move |api| async move { api.get(&context(), message).await }.boxed())
+    Box::new(move |api| async move { api.keys.get(&context(), message).await }.boxed())
 }
 
 pub(crate) fn put(message: kv::PutRequest) -> Operation<kv::PutResponse> {
-    Box::new(move |api| async move { api.put(&context(), message).await }.boxed())
+    Box::new(move |api| async move { api.keys.put(&context(), message).await }.boxed())
 }
 
 pub(crate) fn delete(message: kv::DeleteRequest) -> Operation<kv::DeleteResponse> {
-    Box::new(move |api| async move { api.delete(&context(), message).await }.boxed())
+    Box::new(move |api| async move { api.keys.delete(&context(), message).await }.boxed())
 }
 
 pub(crate) fn swap(message: kv::CompareAndSwapRequest) -> Operation<kv::CompareAndSwapResponse> {
-    Box::new(move |api| async move { api.compare_and_swap(&context(), message).await }.boxed())
+    Box::new(move |api| async move { api.keys.compare_and_swap(&context(), message).await }.boxed())
 }
 
 pub(crate) fn scan(message: kv::ScanRequest) -> Operation<Vec<kv::ScanResponse>> {
     Box::new(move |api| {
         async move {
-            let mut pages = api.scan(&context(), message, None).await?;
+            let mut pages = api.keys.scan(&context(), message, None).await?;
             let mut read = Vec::new();
             while let Some(page) = pages.next().await {
                 read.push(page?);
@@ -64,5 +64,5 @@ pub(crate) fn scan(message: kv::ScanRequest) -> Operation<Vec<kv::ScanResponse>>
 }
 
 pub(crate) fn txn(message: kv::TxnRequest) -> Operation<kv::TxnResponse> {
-    Box::new(move |api| async move { api.txn(&context(), message).await }.boxed())
+    Box::new(move |api| async move { api.keys.txn(&context(), message).await }.boxed())
 }

@@ -82,8 +82,10 @@ impl World {
         process.tasks.spawn(async move {
             let context = RequestContext::new(Caller::Local, None);
             let result = match (removal, role) {
-                (Some(request), _) => api.remove_member(&context, request).await.map(drop),
-                (_, Some(request)) => api.set_member_role(&context, request).await.map(drop),
+                (Some(request), _) => api.members.remove_member(&context, request).await.map(drop),
+                (_, Some(request)) => {
+                    api.members.set_member_role(&context, request).await.map(drop)
+                }
                 (None, None) => return,
             };
             let result = result.map_err(|failed| failed.error.message);

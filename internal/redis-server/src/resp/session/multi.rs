@@ -2,7 +2,7 @@
 
 use super::Session;
 use crate::jobs::{Job, Watched};
-use crate::resp::{atomic};
+use crate::resp::atomic;
 use crate::resp::failure::{Failure, Outcome, err};
 use bytes::Bytes;
 use rdb_redis::args::word;
@@ -92,7 +92,7 @@ impl Session {
 
     pub(super) async fn watch(&mut self, keys: &[Bytes]) -> Outcome<()> {
         self.check_queue(keys)?;
-        let marks = self.shared.api.mark(&self.context(), &self.namespace, keys).await?;
+        let marks = self.shared.redis.store.mark(&self.context(), &self.namespace, keys).await?;
         for (key, mark) in keys.iter().zip(marks) {
             self.watched.entry(key.clone()).or_insert(mark);
         }

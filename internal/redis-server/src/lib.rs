@@ -1,0 +1,62 @@
+//! The Redis server of a store. It reaches data and other replicas only through [`store::Store`].
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `resp` | connections, pipelines and the commands about the server |
+//! | `jobs` | atomic execution of the commands in `rdb-redis`, batches and blocked clients |
+//! | [`pubsub`], `channels` | pub/sub across the stores, and its grants |
+//! | [`clients`] | the list of connections |
+//! | [`store`] | the interface that a store implements |
+
+mod channels;
+pub mod clients;
+mod jobs;
+pub mod pubsub;
+mod resp;
+pub mod store;
+
+pub use jobs::{Reservation, kind_of, to_abort, write_of};
+pub use resp::serve;
+
+use clients::Clients;
+use pubsub::Hub;
+use rdb_request::access::Authorize;
+use rdb_request::client_buffers::ClientBuffers;
+use rdb_runtime::tasks::Tasks;
+use rdb_types::StoreId;
+use std::sync::Arc;
+use store::Store;
+use tokio::time::Instant;
+
+/// The Redis server of one store. It also runs other stores' jobs, so it exists without a Redis port too.
+pub struct Redis {
+    store_id: StoreId,
+    store: Arc<dyn Store>,
+    access: Arc<dyn Authorize>,
+    tasks: Tasks,
+    buffers: Arc<ClientBuffers>,
+    hub: Arc<Hub>,
+    clients: Arc<Clients>,
+    jobs: jobs::Jobs,
+}
+
+impl Redis {
+    /// Creates the server. [`serve`] gives it a port.
+    pub fn new(
+        store_id: StoreId,
+        store: Arc<dyn Store>,
+        access: Arc<dyn Authorize>,
+        tasks: Tasks,
+        buffers: Arc<ClientBuffers>,
+        hub: Arc<Hub>,
+        clients: Arc<Clients>,
+    ) -> Arc<Redis> {
+        let jobs = jobs::Jobs::default();
+        Arc::new(Redis { store_id, store, access, tasks, buffers, hub, clients, jobs })
+    }
+
+    /// The deadline of a command that starts now.
+    fn default_deadline(&self) -> Instant {
+        Instant::now() + self.store.settings().request_timeout
+    }
+}

@@ -1,0 +1,312 @@
+//! Everything that the Redis server asks of a store.
+//!
+//! A call runs on the caller's task, and is neither encoded nor queued. Where a job runs, `namespace` may be the address
+//! of a shard.
+
+mod snapshot;
+mod types;
+
+pub use snapshot::{Snapshot, Watch};
+pub use types::{Copies, Databases, Namespace, Settings, Support};
+
+use crate::jobs::Reservation;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::Timeline;
+use rdb_diagnostics::usage;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{
+    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::changes::Needs;
+use rdb_redis::glob::Glob;
+use rdb_redis::storage::Storage;
+use rdb_request::access::Principal;
+use rdb_request::claims::Claim;
+use rdb_request::context::RequestContext;
+use rdb_request::locate::Locate;
+use rdb_request::operation::Operation;
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
+use rdb_runtime::error::Error;
+use rdb_types::collection::Kind;
+use rdb_types::{Atomics, Record};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A store, in all of its roles.
+pub trait Store:
+    Environment + Admission + Keys + Replica + Routing + Operations + Send + Sync
+{
+}
+
+/// A call that may wait and fail.
+pub type Pending<'a, T> = BoxFuture<'a, Result<T, Error>>;
+
+/// Serves a request to the leader, if that is this store.
+pub type Handler<'a> =
+    dyn Fn(peer_request::Body) -> Pending<'static, peer_response::Body> + Sync + 'a;
+
+/// The store's configuration and clock.
+pub trait Environment {
+    /// The configuration in force.
+    fn settings(&self) -> Settings;
+
+    /// The namespaces behind the database numbers.
+    fn databases(&self) -> Databases;
+
+    /// The store's clock.
+    fn unix_ms(&self) -> i64;
+
+    /// An id that no other request in the cluster has.
+    fn new_request_id(&self) -> Bytes;
+
+    /// Whether the store is being removed, and will not serve again.
+    fn is_leaving(&self) -> bool;
+}
+
+/// Admits and counts the requests that the Redis server runs itself.
+pub trait Admission {
+    /// Admits a caller with any grant on the namespace, which need not exist. Each key needs its own check.
+    fn admit(&self, context: &RequestContext, namespace: &str) -> Result<Principal, Error>;
+
+    /// Like [`Admission::admit`], but waits for a store that is starting. Also returns the deadline.
+    fn admit_retrying<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, (Principal, Instant)>;
+
+    /// Counts one operation against the rate quota.
+    fn check_rate(&self, namespace: &str) -> Result<(), Error>;
+
+    /// Adds a finished request to the metrics.
+    fn count_request(
+        &self,
+        operation: Operation,
+        namespace: &str,
+        started: Instant,
+        error: Option<&Error>,
+    );
+
+    /// Counts operations that have succeeded, for the dry run of a switch.
+    fn count_usage(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        kinds: &mut dyn Iterator<Item = usage::Kind>,
+    );
+
+    /// Records a slow request. `result` must not be text that a client chose.
+    fn log_slow(
+        &self,
+        context: &RequestContext,
+        subject: &Subject,
+        timeline: &Timeline,
+        result: &str,
+        client_name: &str,
+    );
+}
+
+/// Whole operations, which the store admits, routes, retries and counts. A missing namespace reads as empty.
+pub trait Keys {
+    /// Reads keys with one barrier.
+    fn get_all<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        keys: &'a [Bytes],
+    ) -> BoxFuture<'a, Vec<Result<Option<Record>, Error>>>;
+
+    /// Applies writes in order, but not atomically.
+    fn write_all<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        writes: Vec<Write>,
+    ) -> BoxFuture<'a, Vec<Result<TxnResult, Error>>>;
+
+    /// Lists the matching keys of a range, with their types, within the reservation.
+    fn list_keys<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        range: ScanRequest,
+        pattern: Option<&'a Glob>,
+        reservation: &'a Reservation,
+    ) -> Pending<'a, Vec<(Bytes, Kind)>>;
+
+    /// The number of keys.
+    fn count_keys<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, u64>;
+
+    /// Estimates the number of keys without a quorum, if the caller may list them.
+    fn visible_keys<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> BoxFuture<'a, Option<u64>>;
+
+    /// Records the state of keys for [`Snapshot::has_changed`].
+    fn mark<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        keys: &'a [Bytes],
+    ) -> Pending<'a, Vec<Option<Mark>>>;
+
+    /// Checks that the namespace exists and that the caller can use it.
+    fn check_namespace<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, ()>;
+
+    /// Keeps the namespaces that exist. Fails unless the caller may delete all of their keys.
+    fn check_flush<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespaces: BTreeSet<String>,
+    ) -> Pending<'a, BTreeSet<String>>;
+}
+
+/// Snapshots, commits and changes of this store's replica. Without one, the error is `Kind::Moved`.
+pub trait Replica {
+    /// Takes a snapshot for a client. With `needs_strong`, an eventual namespace is `WRONG_MODE`.
+    fn snapshot<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        needs_strong: bool,
+    ) -> Pending<'a, Box<dyn Snapshot>>;
+
+    /// Takes a snapshot that is not admitted, counted or audited. Without `needs_barrier`, it may be stale.
+    fn leader_snapshot<'a>(
+        &'a self,
+        namespace: &'a str,
+        needs_barrier: bool,
+        deadline: Instant,
+    ) -> Pending<'a, Box<dyn Snapshot>>;
+
+    /// Applies a client's writes, each only in its epoch unless that is 0.
+    fn write_in_epochs<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        writes: Vec<(Write, u64)>,
+    ) -> BoxFuture<'a, Vec<Result<TxnResponse, Error>>>;
+
+    /// Commits a transaction with the records of its jobs. It fails, as after a conflict, if one of them has been applied.
+    fn commit_jobs<'a>(
+        &'a self,
+        namespace: &'a str,
+        write: Write,
+        jobs: Vec<JobRecord>,
+        epoch_and_id: (u64, Bytes),
+        deadline: Instant,
+    ) -> Pending<'a, TxnResponse>;
+
+    /// Waits for a write that follows the queued ones, and advances a strong region's time. It may fail unnoticed.
+    fn flush_writes<'a>(
+        &'a self,
+        namespace: &'a str,
+        key: &'a Bytes,
+        is_strong: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'a, ()>;
+
+    /// Holds back other writes of these keys, except for commits of jobs.
+    fn fence(&self, namespace: &str, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error>;
+
+    /// Follows the changes of a namespace, which need not exist.
+    fn watch(&self, namespace: &str) -> Box<dyn Watch>;
+}
+
+/// Finds the store that runs a job, and calls it. An error of a call says whether the request may have arrived.
+pub trait Routing {
+    /// Finds the shards of keys.
+    fn map(&self) -> &dyn Locate;
+
+    /// Looks up a name, or the address of a shard, in the local metadata.
+    fn namespace(&self, name: &str) -> Option<Namespace>;
+
+    /// Whether the namespace exists and is eventual, as far as this store knows.
+    fn is_eventual(&self, namespace: &str) -> bool;
+
+    /// The addresses of a namespace's shards.
+    fn shards<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, Vec<String>>;
+
+    /// The features that the whole cluster has.
+    fn support(&self) -> Support;
+
+    /// Whether this store leads the namespace's region.
+    fn is_leader(&self, namespace: &str) -> bool;
+
+    /// Fails, with a hint for the sender, unless this store leads the namespace's region.
+    fn check_leader(&self, namespace: &str) -> Result<(), Error>;
+
+    /// Sends a request to the leader once, or passes it to `here`. It checks for a new leader at `interval`.
+    fn ask_leader<'a>(
+        &'a self,
+        namespace: &'a str,
+        request: peer_request::Body,
+        timeout: Duration,
+        interval: Duration,
+        here: &'a Handler<'a>,
+    ) -> Pending<'a, peer_response::Body>;
+
+    /// Sends jobs to the replica that serves an eventual namespace, or returns them if that is this store's.
+    fn forward_eventual(
+        &self,
+        jobs: RunJobs,
+        timeout: Duration,
+    ) -> Result<Pending<'_, RunJobsReply>, RunJobs>;
+
+    /// Runs a job by itself on another store's replica. The inner future fetches the result of a job that has run.
+    fn forward_job<'a>(
+        &'a self,
+        namespace: &'a str,
+        job: LocalJob,
+        deadline: Instant,
+    ) -> Pending<'a, Pending<'a, JobResult>>;
+}
+
+/// The operations behind `CLIENT`, `SLOWLOG` and `WAIT`, which the store admits.
+pub trait Operations {
+    /// Describes the connections of all reachable stores.
+    fn list_clients<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        filters: Vec<ClientFilter>,
+    ) -> Pending<'a, Vec<String>>;
+
+    /// Closes connections on all reachable stores, and returns their number.
+    fn kill_clients<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        filters: Vec<ClientFilter>,
+    ) -> Pending<'a, u64>;
+
+    /// Lists this store's slow requests, or with `reset` removes them.
+    fn slow_log<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        reset: bool,
+    ) -> Pending<'a, Vec<SlowRequest>>;
+
+    /// Polls the stores for the writes acknowledged so far. Each item has the number of stores that have yet to respond.
+    fn count_copies<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespaces: &'a BTreeSet<String>,
+    ) -> Pending<'a, BoxStream<'a, (Copies, usize)>>;
+}

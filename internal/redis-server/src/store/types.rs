@@ -1,0 +1,93 @@
+//! The plain data that a store returns.
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::Timeline;
+use rdb_diagnostics::usage;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{
+    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::changes::Needs;
+use rdb_redis::glob::Glob;
+use rdb_redis::storage::Storage;
+use rdb_request::access::Principal;
+use rdb_request::claims::Claim;
+use rdb_request::context::RequestContext;
+use rdb_request::locate::Locate;
+use rdb_request::operation::Operation;
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
+use rdb_runtime::error::Error;
+use rdb_types::collection::Kind;
+use rdb_types::{Atomics, Record};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The configuration that the Redis server reads.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// `consistency.request_timeout`, within its upper bound.
+    pub request_timeout: Duration,
+    /// `resp.script_timeout`.
+    pub script_timeout: Duration,
+    /// `slowlog.threshold`. Zero turns the slow log off.
+    pub slow_threshold: Duration,
+    /// `limits.max_key`.
+    pub max_key_bytes: u64,
+    /// `limits.max_value`.
+    pub max_value_bytes: u64,
+    /// `limits.max_request`.
+    pub max_request_bytes: u64,
+    /// `limits.max_connections`.
+    pub max_connections: u64,
+    /// Whether the data is on disk.
+    pub is_durable: bool,
+}
+
+/// The configuration of database numbers.
+#[derive(Clone, Debug)]
+pub struct Databases {
+    /// `resp.databases`.
+    pub mapped: BTreeMap<u32, String>,
+    /// Whether databases 1 to 15 exist without being mapped. `None` until the store has the cluster's metadata.
+    pub has_numbered: Option<bool>,
+}
+
+/// A namespace or a shard.
+#[derive(Clone, Copy, Debug)]
+pub struct Namespace {
+    /// Never 0.
+    pub id: u32,
+    /// Applies while it is eventual.
+    pub atomics: Atomics,
+    /// Whether it is divided by key.
+    pub is_sharded: bool,
+}
+
+/// What a cluster can do with jobs. Each level includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Support {
+    /// Some store is too old for collections, so each job runs by itself.
+    LocalJobs,
+    /// A leader queues blocked clients, but a namespace may span several regions.
+    Waiters,
+    /// Jobs commit in batches, in both modes.
+    Batches,
+}
+
+/// The stores that have synced a client's writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Copies {
+    /// Whether the store that serves the client has.
+    pub is_local: bool,
+    /// The number of other stores.
+    pub others: u64,
+}

@@ -1,0 +1,76 @@
+//! Passes the requests of other stores to the services. The peer manager answers those that need none.
+
+use super::backup::BackupService;
+use super::forwarded::ForwardedService;
+use super::restore::RestoreService;
+use crate::region::Regions;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, TryFutureExt};
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::Timeline;
+use rdb_diagnostics::usage;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::peer_request::Body as Request;
+use rdb_proto::raft::peer_response::Body as Response;
+use rdb_proto::raft::{
+    ClientFilter, HoldWritesReply, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request,
+    peer_response,
+};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::changes::Needs;
+use rdb_redis::glob::Glob;
+use rdb_redis::storage::Storage;
+use rdb_redis_server::Redis;
+use rdb_request::access::Principal;
+use rdb_request::claims::Claim;
+use rdb_request::context::RequestContext;
+use rdb_request::locate::Locate;
+use rdb_request::operation::Operation;
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
+use rdb_runtime::error::Error;
+use rdb_types::collection::Kind;
+use rdb_types::{Atomics, Record, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(super) struct Dispatcher {
+    pub(super) regions: Regions,
+    pub(super) redis: Arc<Redis>,
+    pub(super) backup: Arc<BackupService>,
+    pub(super) restore: Arc<RestoreService>,
+    pub(super) forwarded: Arc<ForwardedService>,
+}
+
+impl Dispatcher {
+    pub(super) fn handle(
+        self: Arc<Self>,
+        from: StoreId,
+        request: Request,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Response, Error>> {
+        let deadline = Instant::now() + timeout;
+        match request {
+            Request::RunJobs(_) | Request::SyncWaiters(_) => self.redis.lead(from, request),
+            Request::HoldWrites(hold) => {
+                let reply = Response::HoldWrites(HoldWritesReply {});
+                self.regions.serve_hold(from, &hold).map(|()| Ok(reply)).boxed()
+            }
+            Request::Backup(step) => self.backup.serve_backup(from, step, deadline),
+            Request::Restore(step) => Box::pin(async move {
+                let reply = self.restore.serve_restore(step, deadline).map_ok(Response::Restore);
+                self.regions.context().tasks.enter(reply.boxed()).await
+            }),
+            request => Box::pin(async move {
+                let reply = self.forwarded.serve_forwarded(from, request, timeout);
+                self.regions.context().tasks.enter(reply.boxed()).await
+            }),
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Admits, audits, times and counts the calls of every service.
+
+mod timer;
+mod usage;
+
+use super::access::Access;
+use super::handles::Handles;
+use super::{ApiError, ApiResult, namespaces};
+use crate::config::{Config, LiveConfig};
+use crate::namespace::Namespaces;
+use crate::store::local::LocalStore;
+use crate::telemetry::metrics::{Metrics, Timed};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::Timeline;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{
+    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::changes::Needs;
+use rdb_redis::glob::Glob;
+use rdb_redis::storage::Storage;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::claims::Claim;
+use rdb_request::client_buffers::ClientBuffers;
+use rdb_request::context::{MAX_TIMEOUT, RequestContext, require_tls};
+use rdb_request::locate::Locate;
+use rdb_request::operation::{Call, Operation};
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::collection::Kind;
+use rdb_types::{Atomics, Reason, Record};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The checks that every call passes.
+pub(crate) struct Gate {
+    config: LiveConfig,
+    store: LocalStore,
+    namespaces: Namespaces,
+    metrics: Arc<Metrics>,
+    access: Arc<Access>,
+    buffers: Arc<ClientBuffers>,
+    slow_lines: timer::LogLines,
+}
+
+impl Gate {
+    pub(super) fn new(handles: &Handles) -> Arc<Self> {
+        Arc::new(Self {
+            config: handles.config.clone(),
+            store: handles.store.clone(),
+            namespaces: handles.namespaces.clone(),
+            metrics: handles.metrics.clone(),
+            access: handles.access.clone(),
+            buffers: handles.buffers.clone(),
+            slow_lines: timer::LogLines::default(),
+        })
+    }
+
+    /// The deadline of a request that starts now and has no timeout of its own.
+    pub(crate) fn default_deadline(&self) -> Instant {
+        Instant::now() + self.config.load().consistency.request_timeout.min(MAX_TIMEOUT)
+    }
+
+    /// The configuration in force.
+    pub(crate) fn config(&self) -> Arc<Config> {
+        self.config.load_full()
+    }
+
+    /// The memory budget that all front ends share.
+    pub(crate) fn buffers(&self) -> &Arc<ClientBuffers> {
+        &self.buffers
+    }
+
+    /// Rejects a caller without a valid token. Front ends call this before they parse a request, and
+    /// the operation checks the caller again, with its grants.
+    ///
+    /// `describe` is called after an error. It returns the request's gRPC method, or the equivalent
+    /// one if there is any, and a text for the audit log.
+    pub(crate) fn authenticate<'a>(
+        &self,
+        context: &RequestContext,
+        describe: impl FnOnce() -> (&'a str, String),
+    ) -> Result<(), Error> {
+        use Operation::{Batch, CompareAndSwap, Delete, Get, Put, Scan, Txn, Watch};
+        // Auth needs TLS.
+        if !self.access.has_tls() {
+            return Ok(());
+        }
+        // Monitoring has the weakest conditions: it works with tokens that no quorum has confirmed.
+        let Err(error) = self.access.authenticate(context, Operation::Metrics) else {
+            return Ok(());
+        };
+        let (method, detail) = describe();
+        let counted = [Get, Put, Delete, CompareAndSwap, Scan, Watch, Txn, Batch];
+        let operation = counted.into_iter().find(|it| it.name() == method);
+        if let Some(operation) = operation {
+            Timed::start(&self.metrics, operation.name(), "").done(Some(&error));
+        }
+        let call = Call::from(operation.unwrap_or(Operation::Connect)).detail(detail);
+        Err(self.access.deny(context, None, &call, error))
+    }
+
+    /// See [`require_tls`].
+    pub(crate) fn check_encrypted(&self, origin: Option<&rdb_tls::Origin>) -> Result<(), Error> {
+        require_tls(self.access.has_tls(), origin)
+    }
+
+    /// Audits a request that the HTTP front end rejects before routing it, and returns its error.
+    pub(crate) fn deny_http(&self, context: &RequestContext, detail: String, why: &str) -> Error {
+        let call = Call::from(Operation::HttpRequest).detail(detail);
+        self.access.deny(context, None, &call, Error::permission_denied(why))
+    }
+
+    /// Decides whether a call may start, and returns its caller and deadline.
+    pub(super) fn admit(
+        &self,
+        context: &RequestContext,
+        call: &Call<'_>,
+    ) -> Result<(Principal, Instant), Error> {
+        tracing::trace!(caller = ?context.caller, operation = call.operation.name(), namespace = call.namespace, "request");
+        let principal = self.access.authorize(context, call)?;
+        // Only a store may address a shard.
+        if let Some(name) =
+            call.namespace.filter(|it| it.contains(rdb_region::meta::shards::SEPARATOR))
+        {
+            namespaces::explicit_name(name)?;
+        }
+        Ok((principal, self.start(context, call.operation)?))
+    }
+
+    /// The part of [`Gate::admit`] that follows authorization.
+    pub(super) fn start(
+        &self,
+        context: &RequestContext,
+        operation: Operation,
+    ) -> Result<Instant, Error> {
+        if operation.needs_replica() && !context.is_forwarded {
+            self.namespaces.check_serving()?;
+        }
+        let Some(deadline) = context.deadline else {
+            return Ok(self.default_deadline());
+        };
+        // Other operations may still succeed from local state, without waiting.
+        if operation.accesses_keys() && deadline <= Instant::now() {
+            let text = "the deadline had passed when the request arrived; use a longer timeout";
+            return Err(Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::NotApplied));
+        }
+        Ok(deadline)
+    }
+
+    /// Admits a call and runs `work` with its deadline.
+    pub(super) async fn run<'a, T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        context: &RequestContext,
+        call: impl Into<Call<'a>>,
+        work: impl FnOnce(Instant) -> F,
+    ) -> ApiResult<T> {
+        Ok(self.run_as(context, call, work).await?.1)
+    }
+
+    /// Like [`Gate::run`], and also returns the caller.
+    pub(super) async fn run_as<'a, T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        context: &RequestContext,
+        call: impl Into<Call<'a>>,
+        work: impl FnOnce(Instant) -> F,
+    ) -> ApiResult<(Principal, T)> {
+        let call = call.into();
+        let failed = |error| ApiError::new(error, call.operation.is_idempotent());
+        let (principal, deadline) = self.admit(context, &call).map_err(failed)?;
+        let record =
+            call.is_audited.then(|| self.access.audit.begin(context, principal.token(), &call));
+        let result = work(deadline).await;
+        if let Some(record) = record {
+            record.finish(result.as_ref().err());
+        }
+        Ok((principal, result.map_err(failed)?))
+    }
+}

@@ -1,0 +1,129 @@
+//! Presents a snapshot to Redis commands and jobs.
+
+use super::{Group, Snapshot};
+use crate::region::KeyMark;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::Timeline;
+use rdb_diagnostics::usage;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{
+    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::changes::Needs;
+use rdb_redis::glob::Glob;
+use rdb_redis::reply::Abort;
+use rdb_redis::storage::{Records, Storage, Value};
+use rdb_redis_server::{store, to_abort, write_of};
+use rdb_region::meta::shards::name_in;
+use rdb_request::access::Principal;
+use rdb_request::claims::Claim;
+use rdb_request::context::RequestContext;
+use rdb_request::locate::Locate;
+use rdb_request::operation::Operation;
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
+use rdb_runtime::error::Error;
+use rdb_types::collection::Kind;
+use rdb_types::{Atomics, Record};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+impl store::Snapshot for Snapshot {
+    fn exists(&self) -> bool {
+        self.records.is_some()
+    }
+
+    fn epoch(&self, key: &[u8]) -> u64 {
+        self.records.as_ref().map_or(0, |records| records.epoch(key))
+    }
+
+    fn offers(&self, needs: Needs) -> bool {
+        let is_local = || {
+            let tables = self.service.namespaces.tables();
+            tables.namespace(&self.namespace).is_some_and(|row| row.atomics() == Atomics::Local)
+        };
+        needs <= Needs::Merging || self.is_strong() || (needs <= Needs::Atomics && is_local())
+    }
+
+    fn set_caller(&mut self, caller: Principal) {
+        self.caller = caller;
+    }
+
+    fn has_changed(&self, key: &Bytes, before: Option<KeyMark>) -> Result<bool, Error> {
+        match (self.check(Operation::Get, key)?, before) {
+            (Some(records), Some(before)) => records.has_changed(key, before),
+            (records, before) => Ok(records.is_some() || before.is_some()),
+        }
+    }
+
+    fn job_result(&self, id: &Bytes) -> Result<Option<Bytes>, Error> {
+        self.records.as_ref().map_or(Ok(None), |records| records.job_result(id))
+    }
+
+    fn was_applied_while_eventual(&self, id: &[u8]) -> Result<bool, Error> {
+        self.records.as_ref().map_or(Ok(false), |records| records.was_applied_while_eventual(id))
+    }
+
+    fn caller(&self) -> (&RequestContext, &Principal, &str) {
+        (&self.context, &self.caller, name_in(&self.namespace))
+    }
+
+    fn enter_group(&self, key: Option<Bytes>) {
+        *self.group.lock() = Some(Group { key, is_binding: self.is_sharded(), is_left: false });
+    }
+
+    fn leave_group(&self) -> bool {
+        self.group.lock().take().is_some_and(|group| group.is_left)
+    }
+}
+
+impl Storage for Snapshot {
+    fn is_strong(&self) -> bool {
+        self.is_strong()
+    }
+
+    fn require(&self, needs: Needs) -> Result<(), Abort> {
+        self.require(needs).map_err(to_abort)
+    }
+
+    fn default_ttl_ms(&self) -> Option<i64> {
+        self.default_ttl_ms()
+    }
+
+    fn check_read(&self, key: &[u8]) -> Result<(), Abort> {
+        self.check_read(key).map_err(to_abort)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Record>, Abort> {
+        self.get(key).map_err(to_abort)
+    }
+
+    fn scan(&self, prefix: &[u8]) -> Result<Records<'_>, Abort> {
+        Ok(Box::new(self.scan(prefix).map_err(to_abort)?.map(|found| found.map_err(to_abort))))
+    }
+
+    fn seek(&self, from: &[u8]) -> Result<Option<Bytes>, Abort> {
+        self.seek(from).map_err(to_abort)
+    }
+
+    fn row(&self, owner: &[u8], subkey: &[u8]) -> Result<Option<Record>, Abort> {
+        self.row(owner, subkey).map_err(to_abort)
+    }
+
+    fn rows(&self, owner: &[u8], subkeys: &Range<Bytes>, is_reverse: bool) -> Records<'_> {
+        Box::new(self.rows(owner, subkeys, is_reverse).map(|found| found.map_err(to_abort)))
+    }
+
+    fn check_write(&self, key: &Bytes, value: Option<&Value>) -> Result<(), Abort> {
+        self.check_write(write_of(key.clone(), value.cloned())).map_err(to_abort)
+    }
+}

@@ -1,0 +1,127 @@
+//! Admits the loads of collections behind `flaredb import`. The Redis server runs them.
+
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::kv::KeyService;
+use super::{ApiError, ApiResult};
+use crate::namespace::Namespaces;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::{Timeline, Timing};
+use rdb_diagnostics::usage;
+use rdb_proto::collections::LoadRequest;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{
+    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::changes::Needs;
+use rdb_redis::glob::Glob;
+use rdb_redis::storage::Storage;
+use rdb_redis_server::{Redis, kind_of};
+use rdb_request::access::Principal;
+use rdb_request::claims::Claim;
+use rdb_request::context::RequestContext;
+use rdb_request::locate::Locate;
+use rdb_request::operation::{Operation, name_of};
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_types::collection::Kind;
+use rdb_types::{Atomics, Mode, Record, request_id};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Loads collections.
+pub(crate) struct LoadService {
+    gate: Arc<Gate>,
+    keys: Arc<KeyService>,
+    redis: Arc<Redis>,
+    namespaces: Namespaces,
+    access: Arc<Access>,
+}
+
+impl LoadService {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        keys: &Arc<KeyService>,
+        redis: &Arc<Redis>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            keys: keys.clone(),
+            redis: redis.clone(),
+            namespaces: handles.namespaces.clone(),
+            access: handles.access.clone(),
+        })
+    }
+
+    /// Writes elements to one key, atomically.
+    pub(crate) async fn load_collection(
+        &self,
+        context: &RequestContext,
+        request: LoadRequest,
+    ) -> ApiResult<()> {
+        let call = Operation::Put.on(&request.namespace).prefix(&request.key);
+        let mut timer = self.gate.timer(context, &call);
+        let result = self.load_elements(context, request).recorded(&mut timer.timeline).await;
+        timer.finish(result.as_ref().err().map(|failed| &failed.error));
+        result
+    }
+
+    async fn load_elements(&self, context: &RequestContext, request: LoadRequest) -> ApiResult<()> {
+        let prepare = async {
+            let call = Operation::Put.on(&request.namespace).prefix(&request.key);
+            let (caller, deadline) = self.gate.admit(context, &call)?;
+            self.keys.check_new_record(&request.key, &[])?;
+            let (limit, given) = (request_id::MAX_BYTES as u64, request.request_id.len() as u64);
+            if given > limit {
+                return Err(Error::over_limit("request_id", limit, given));
+            }
+            if request.expires_at_ms < 0 {
+                return Err(Error::invalid("expires_at_ms", "expires_at_ms is negative"));
+            }
+            let kind = kind_of(&request).map_err(|text| Error::invalid("type", text))?;
+            self.create_if_missing(context, &caller, name_of(&request.namespace), kind, deadline)
+                .await
+        };
+        prepare.await.map_err(|error| ApiError::new(error.outcome(Outcome::NotApplied), false))?;
+
+        let has_id = !request.request_id.is_empty();
+        let loaded = self.redis.load(context, request).await;
+        loaded.map_err(|error| match error.is_unknown() {
+            true => ApiError::new(error, has_id),
+            false => ApiError::new(error.outcome(Outcome::NotApplied), has_id),
+        })
+    }
+
+    /// Creates the namespace as a first write does. The commit of a job with an id never does.
+    async fn create_if_missing(
+        &self,
+        context: &RequestContext,
+        caller: &Principal,
+        name: &str,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let tables = self.namespaces.tables();
+        let call = Operation::CreateNamespace.on(name).detail("by its first write".to_owned());
+        if tables.namespace(name).is_some() || !caller.may(&call) {
+            return self.namespaces.find(name, deadline).await.map(drop);
+        }
+        let is_writable = kind.merges() || tables.mode_of_new(name) == Mode::Strong;
+        self.namespaces.find_or_create(name, |_| is_writable, deadline).await?;
+        if self.namespaces.tables().namespace(name).is_some_and(|row| row.from_default) {
+            self.access.audit.begin(context, caller.token(), &call).finish(None);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,377 @@
+//! Implements the Redis server's [`Store`] with the other services.
+
+mod connections;
+mod copies;
+mod routing;
+mod watch;
+
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::kv::KeyService;
+use super::slow::SlowLogService;
+use crate::config::{EngineKind, LiveConfig};
+use crate::namespace::Namespaces;
+use crate::region::{Region, Regions};
+use crate::router::Router;
+use crate::store::local::LocalStore;
+use crate::stores::Stores;
+use crate::telemetry::metrics::{Metrics, Timed};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, TryFutureExt};
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::Timeline;
+use rdb_diagnostics::usage;
+use rdb_proto::WIRE_MINOR_COLLECTIONS;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::forward::{LocalJob, Request};
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{
+    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::changes::Needs;
+use rdb_redis::glob::Glob;
+use rdb_redis::storage::Storage;
+use rdb_redis_server::Reservation;
+use rdb_redis_server::store::{
+    Admission, Copies, Databases, Environment, Handler, Keys, Namespace, Operations, Pending,
+    Replica, Routing, Settings, Snapshot, Store, Support, Watch,
+};
+use rdb_region::meta::shards::address;
+use rdb_region::modes::data_regions;
+use rdb_request::access::Principal;
+use rdb_request::claims::Claim;
+use rdb_request::context::{MAX_TIMEOUT, RequestContext};
+use rdb_request::locate::{Locate, is_moved};
+use rdb_request::operation::Operation;
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_storage::KeyRange;
+use rdb_types::collection::Kind;
+use rdb_types::{Atomics, Record, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use watch::Followed;
+
+/// This store, as its Redis server sees it.
+pub(crate) struct RedisStore {
+    gate: Arc<Gate>,
+    keys: Arc<KeyService>,
+    slow_log: Arc<SlowLogService>,
+    store_id: StoreId,
+    config: LiveConfig,
+    router: Router,
+    regions: Regions,
+    store: LocalStore,
+    namespaces: Namespaces,
+    stores: Stores,
+    metrics: Arc<Metrics>,
+    access: Arc<Access>,
+}
+
+impl RedisStore {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        keys: &Arc<KeyService>,
+        slow_log: &Arc<SlowLogService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            keys: keys.clone(),
+            slow_log: slow_log.clone(),
+            store_id: handles.store_id,
+            config: handles.config.clone(),
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            store: handles.store.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            metrics: handles.metrics.clone(),
+            access: handles.access.clone(),
+        })
+    }
+
+    /// This store's replica of the region whose leader runs a namespace's jobs and queues its blocked clients. For a
+    /// namespace that does not exist, that is the first data region.
+    fn job_region(&self, namespace: &str) -> Result<Region, Error> {
+        let tables = self.namespaces.tables();
+        if let Some(row) = tables.namespace(namespace) {
+            return self.regions.serving(row);
+        }
+        let first =
+            data_regions(tables.cluster.as_ref()).first().and_then(|id| self.regions.get(*id));
+        first.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
+    }
+}
+
+impl Store for RedisStore {}
+
+impl Environment for RedisStore {
+    fn settings(&self) -> Settings {
+        let config = self.config.load();
+        Settings {
+            request_timeout: config.consistency.request_timeout.min(MAX_TIMEOUT),
+            script_timeout: config.resp.script_timeout,
+            slow_threshold: config.slowlog.threshold,
+            max_key_bytes: config.limits.max_key.as_bytes(),
+            max_value_bytes: config.limits.max_value.as_bytes(),
+            max_request_bytes: config.limits.max_request.as_bytes(),
+            max_connections: config.limits.max_connections.into(),
+            is_durable: config.store.engine == EngineKind::Rocksdb,
+        }
+    }
+
+    fn databases(&self) -> Databases {
+        let resp = &self.config.load().resp;
+        let cluster_setting =
+            || Some(self.namespaces.tables().cluster.as_ref()?.numbered_databases);
+        Databases {
+            mapped: resp.databases.clone(),
+            has_numbered: resp.numbered_databases.or_else(cluster_setting),
+        }
+    }
+
+    fn unix_ms(&self) -> i64 {
+        i64::try_from(self.router.unix_ms()).unwrap_or(i64::MAX)
+    }
+
+    fn new_request_id(&self) -> Bytes {
+        self.keys.new_request_id()
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.namespaces.is_store_leaving()
+    }
+}
+
+impl Admission for RedisStore {
+    fn admit(&self, context: &RequestContext, namespace: &str) -> Result<Principal, Error> {
+        Ok(self.gate.admit(context, &Operation::UseNamespace.on(namespace))?.0)
+    }
+
+    fn admit_retrying<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, (Principal, Instant)> {
+        Box::pin(self.keys.admit_retrying(context, namespace))
+    }
+
+    fn check_rate(&self, namespace: &str) -> Result<(), Error> {
+        self.keys.check_rate(namespace)
+    }
+
+    fn count_request(
+        &self,
+        operation: Operation,
+        namespace: &str,
+        started: Instant,
+        error: Option<&Error>,
+    ) {
+        Timed::since(&self.metrics, operation.name(), namespace, started).done(error);
+    }
+
+    fn count_usage(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        kinds: &mut dyn Iterator<Item = usage::Kind>,
+    ) {
+        self.gate.count_usage_of(context, namespace, kinds);
+    }
+
+    fn log_slow(
+        &self,
+        context: &RequestContext,
+        subject: &Subject,
+        timeline: &Timeline,
+        result: &str,
+        client_name: &str,
+    ) {
+        self.gate.log_slow(context, subject, timeline, result, client_name);
+    }
+}
+
+impl Keys for RedisStore {
+    fn get_all<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        keys: &'a [Bytes],
+    ) -> BoxFuture<'a, Vec<Result<Option<Record>, Error>>> {
+        Box::pin(self.keys.get_all(context, namespace, keys))
+    }
+
+    fn write_all<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        writes: Vec<Write>,
+    ) -> BoxFuture<'a, Vec<Result<TxnResult, Error>>> {
+        Box::pin(self.keys.write_all(context, namespace, writes))
+    }
+
+    fn list_keys<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        range: ScanRequest,
+        pattern: Option<&'a Glob>,
+        reservation: &'a Reservation,
+    ) -> Pending<'a, Vec<(Bytes, Kind)>> {
+        Box::pin(self.keys.list_keys(context, range, pattern, |bytes| reservation.cover(bytes)))
+    }
+
+    fn count_keys<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, u64> {
+        Box::pin(self.keys.count_keys(context, namespace))
+    }
+
+    fn visible_keys<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> BoxFuture<'a, Option<u64>> {
+        Box::pin(self.keys.visible_keys(context, namespace))
+    }
+
+    fn mark<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        keys: &'a [Bytes],
+    ) -> Pending<'a, Vec<Option<Mark>>> {
+        Box::pin(self.keys.mark(context, namespace, keys))
+    }
+
+    fn check_namespace<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, ()> {
+        Box::pin(self.keys.check_namespace(context, namespace))
+    }
+
+    fn check_flush<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespaces: BTreeSet<String>,
+    ) -> Pending<'a, BTreeSet<String>> {
+        Box::pin(self.check_flush(context, namespaces))
+    }
+}
+
+impl Replica for RedisStore {
+    fn snapshot<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        needs_strong: bool,
+    ) -> Pending<'a, Box<dyn Snapshot>> {
+        Box::pin(
+            self.keys.snapshot(context, namespace, needs_strong).map_ok(|it| Box::new(it) as _),
+        )
+    }
+
+    fn leader_snapshot<'a>(
+        &'a self,
+        namespace: &'a str,
+        needs_barrier: bool,
+        deadline: Instant,
+    ) -> Pending<'a, Box<dyn Snapshot>> {
+        Box::pin(
+            self.keys
+                .leader_snapshot(namespace, needs_barrier, deadline)
+                .map_ok(|it| Box::new(it) as _),
+        )
+    }
+
+    fn write_in_epochs<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        writes: Vec<(Write, u64)>,
+    ) -> BoxFuture<'a, Vec<Result<TxnResponse, Error>>> {
+        Box::pin(self.keys.write_in_epochs(context, namespace, writes))
+    }
+
+    fn commit_jobs<'a>(
+        &'a self,
+        namespace: &'a str,
+        write: Write,
+        jobs: Vec<JobRecord>,
+        epoch_and_id: (u64, Bytes),
+        deadline: Instant,
+    ) -> Pending<'a, TxnResponse> {
+        Box::pin(self.keys.commit_jobs(namespace, write, jobs, epoch_and_id, deadline))
+    }
+
+    fn flush_writes<'a>(
+        &'a self,
+        namespace: &'a str,
+        key: &'a Bytes,
+        is_strong: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(self.keys.flush_writes(namespace, key, is_strong, deadline))
+    }
+
+    fn fence(&self, namespace: &str, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error> {
+        Ok(self.job_region(namespace)?.fence(id, keys))
+    }
+
+    fn watch(&self, namespace: &str) -> Box<dyn Watch> {
+        Box::new(Followed::new(self.namespaces.clone(), self.regions.clone(), namespace))
+    }
+}
+
+impl Operations for RedisStore {
+    fn list_clients<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        filters: Vec<ClientFilter>,
+    ) -> Pending<'a, Vec<String>> {
+        Box::pin(self.list_clients(context, filters))
+    }
+
+    fn kill_clients<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        filters: Vec<ClientFilter>,
+    ) -> Pending<'a, u64> {
+        Box::pin(self.kill_clients(context, filters))
+    }
+
+    fn slow_log<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        reset: bool,
+    ) -> Pending<'a, Vec<SlowRequest>> {
+        Box::pin(async move {
+            let store = self.store_id.get().into();
+            let logs = match reset {
+                true => self.slow_log.reset_slow_log(context, store).await,
+                false => self.slow_log.list_slow_requests(context, store).await,
+            };
+            let logs = logs.map_err(|failed| failed.error)?.stores;
+            Ok(logs.into_iter().flat_map(|log| log.requests).collect())
+        })
+    }
+
+    fn count_copies<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespaces: &'a BTreeSet<String>,
+    ) -> Pending<'a, BoxStream<'a, (Copies, usize)>> {
+        Box::pin(self.count_copies(context, namespaces).map_ok(StreamExt::boxed))
+    }
+}

@@ -1,0 +1,158 @@
+//! Routes Redis jobs to leaders and replicas.
+
+use super::RedisStore;
+use crate::config::EngineKind;
+use crate::region::Region;
+use crate::telemetry::metrics::Timed;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, TryFutureExt};
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::Timeline;
+use rdb_diagnostics::usage;
+use rdb_proto::WIRE_MINOR_COLLECTIONS;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::forward::{LocalJob, Request};
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{
+    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::changes::Needs;
+use rdb_redis::glob::Glob;
+use rdb_redis::storage::Storage;
+use rdb_redis_server::Reservation;
+use rdb_redis_server::store::{
+    Admission, Copies, Databases, Environment, Handler, Keys, Namespace, Operations, Pending,
+    Replica, Routing, Settings, Snapshot, Store, Support, Watch,
+};
+use rdb_region::meta::shards::address;
+use rdb_region::modes::data_regions;
+use rdb_request::access::Principal;
+use rdb_request::claims::Claim;
+use rdb_request::context::{MAX_TIMEOUT, RequestContext};
+use rdb_request::locate::{Locate, is_moved};
+use rdb_request::operation::Operation;
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::write::Write;
+use rdb_runtime::error::{Error, Outcome};
+use rdb_storage::KeyRange;
+use rdb_types::collection::Kind;
+use rdb_types::{Atomics, Record};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+impl Routing for RedisStore {
+    fn map(&self) -> &dyn Locate {
+        &self.router
+    }
+
+    fn namespace(&self, name: &str) -> Option<Namespace> {
+        let tables = self.namespaces.tables();
+        let row = tables.namespace(name)?;
+        Some(Namespace { id: row.id, atomics: row.atomics(), is_sharded: row.shard.is_some() })
+    }
+
+    fn is_eventual(&self, namespace: &str) -> bool {
+        self.namespaces.tables().namespace(namespace).is_some_and(|row| !self.router.is_strong(row))
+    }
+
+    fn shards<'a>(&'a self, namespace: &'a str, deadline: Instant) -> Pending<'a, Vec<String>> {
+        Box::pin(async move {
+            let root = self.namespaces.find(namespace, deadline).await?;
+            Ok(self.router.shards_in(&root, &KeyRange::all()).iter().map(address).collect())
+        })
+    }
+
+    fn support(&self) -> Support {
+        let tables = self.namespaces.tables();
+        match &tables.cluster {
+            None => Support::LocalJobs,
+            Some(_) if tables.require_wire_minor(WIRE_MINOR_COLLECTIONS, "forward").is_err() => {
+                Support::LocalJobs
+            }
+            Some(cluster) if cluster.regions.len() > 2 => Support::Waiters,
+            Some(_) => Support::Batches,
+        }
+    }
+
+    fn is_leader(&self, namespace: &str) -> bool {
+        self.job_region(namespace).is_ok_and(|it| it.is_leader())
+    }
+
+    fn check_leader(&self, namespace: &str) -> Result<(), Error> {
+        self.job_region(namespace)?.not_leader_error().map_or(Ok(()), Err)
+    }
+
+    fn ask_leader<'a>(
+        &'a self,
+        namespace: &'a str,
+        request: peer_request::Body,
+        timeout: Duration,
+        interval: Duration,
+        here: &'a Handler<'a>,
+    ) -> Pending<'a, peer_response::Body> {
+        match self.job_region(namespace) {
+            Err(error) if is_moved(&error) => {
+                Box::pin(self.find_leader(namespace, request, timeout))
+            }
+            region => Box::pin(async move {
+                let transport = &self.regions.context().transport;
+                region?.ask_leader(transport, request, timeout, interval, here).await
+            }),
+        }
+    }
+
+    fn forward_eventual(
+        &self,
+        jobs: RunJobs,
+        timeout: Duration,
+    ) -> Result<Pending<'_, RunJobsReply>, RunJobs> {
+        let tables = self.namespaces.tables();
+        let row = tables.namespace(&jobs.namespace).filter(|row| !self.router.is_local(row));
+        let Some(row) = row.cloned() else { return Err(jobs) };
+        let (request, deadline) = (Request::EventualJobs(jobs), Instant::now() + timeout);
+        Ok(Box::pin(
+            async move { self.router.forward(&row, request, deadline).await?.only().await },
+        ))
+    }
+
+    fn forward_job<'a>(
+        &'a self,
+        namespace: &'a str,
+        job: LocalJob,
+        deadline: Instant,
+    ) -> Pending<'a, Pending<'a, JobResult>> {
+        let answer = self.router.forward_to(namespace, Request::LocalJob(job), deadline);
+        Box::pin(answer.map_ok(|answer| answer.only().boxed()))
+    }
+}
+
+impl RedisStore {
+    /// Like [`Routing::ask_leader`], on a store without a replica.
+    async fn find_leader(
+        &self,
+        namespace: &str,
+        request: peer_request::Body,
+        timeout: Duration,
+    ) -> Result<peer_response::Body, Error> {
+        let forward =
+            |request| self.router.forward_to(namespace, request, Instant::now() + timeout);
+        match request {
+            peer_request::Body::RunJobs(jobs) => forward(Request::StrongJobs(jobs))
+                .await?
+                .only()
+                .await
+                .map(peer_response::Body::RunJobs),
+            peer_request::Body::SyncWaiters(sync) => forward(Request::SyncWaiters(sync))
+                .await?
+                .only()
+                .await
+                .map(peer_response::Body::Turns),
+            _ => unreachable!("only jobs and waiters go to a leader"),
+        }
+    }
+}
