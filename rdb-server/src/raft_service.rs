@@ -1,11 +1,12 @@
 //! The gRPC services of `raft_server.proto` and `peer.proto`: the mode endpoints and the peer stream.
 //!
-//! [`ModeService`] exposes namespaces, mode state and mismatches, replication lag, quorum status
+//! [`RaftService`] exposes namespaces, mode state and mismatches, replication lag, quorum status
 //! and conflicts to clients. Like every front end it only calls [`crate::api`]. [`peer_service`]
 //! connects the stream from other stores to this store's replicas.
 
 use crate::api::Api;
 use crate::config::Config;
+use crate::frontend::grpc::services::{Services, service};
 use crate::frontend::grpc::{Reply, ReplyStream, accept, reply, reply_stream};
 use crate::store::StoreCore;
 use futures::TryStreamExt;
@@ -50,96 +51,89 @@ pub(crate) fn peer_service(core: &StoreCore, options: &GrpcOptions) -> Arc<PeerS
     PeerService::new(core.manager().clone(), core.cluster().clone(), options)
 }
 
-/// The `RaftService` gRPC service.
-pub(crate) struct ModeService {
-    pub(crate) api: Arc<Api>,
-}
+service!(impl RaftService for Services {
+type UpdateNamespaceModeStream = ReplyStream<raft::ModeChange>;
+type ListConflictsStream = ReplyStream<raft::Conflict>;
 
-#[tonic::async_trait]
-impl RaftService for ModeService {
-    async fn get_mode(&self, request: Request<raft::GetModeRequest>) -> Reply<raft::NamespaceMode> {
+    async fn get_mode(services: &Services, request: Request<raft::GetModeRequest>) -> Reply<raft::NamespaceMode> {
         let (context, request) = accept(request);
-        reply(self.api.modes.get_mode(&context, &request.namespace).await)
+        reply(services.api().modes.get_mode(&context, &request.namespace).await)
     }
 
     async fn list_namespace_modes(
-        &self,
+        services: &Services,
         request: Request<raft::ListNamespaceModesRequest>,
     ) -> Reply<raft::ListNamespaceModesResponse> {
         let (context, _) = accept(request);
-        let namespaces = self.api.modes.list_namespace_modes(&context).await?;
+        let namespaces = services.api().modes.list_namespace_modes(&context).await?;
         Ok(Response::new(raft::ListNamespaceModesResponse { namespaces }))
     }
 
-    type UpdateNamespaceModeStream = ReplyStream<raft::ModeChange>;
-
     async fn update_namespace_mode(
-        &self,
+        services: &Services,
         request: Request<raft::UpdateNamespaceModeRequest>,
-    ) -> Reply<Self::UpdateNamespaceModeStream> {
+    ) -> Reply<ReplyStream<raft::ModeChange>> {
         let (context, request) = accept(request);
-        reply_stream(self.api.modes.update_namespace_mode(&context, &request).await)
+        reply_stream(services.api().modes.update_namespace_mode(&context, &request).await)
     }
 
     async fn create_namespace(
-        &self,
+        services: &Services,
         request: Request<raft::CreateNamespaceRequest>,
     ) -> Reply<raft::Namespace> {
         let (context, request) = accept(request);
-        reply(self.api.catalog.create_namespace(&context, &request).await)
+        reply(services.api().catalog.create_namespace(&context, &request).await)
     }
 
     async fn update_namespace(
-        &self,
+        services: &Services,
         request: Request<raft::UpdateNamespaceRequest>,
     ) -> Reply<raft::Namespace> {
         let (context, request) = accept(request);
-        reply(self.api.catalog.update_namespace(&context, &request).await)
+        reply(services.api().catalog.update_namespace(&context, &request).await)
     }
 
     async fn delete_namespace(
-        &self,
+        services: &Services,
         request: Request<raft::DeleteNamespaceRequest>,
     ) -> Reply<raft::DeleteNamespaceResponse> {
         let (context, request) = accept(request);
-        self.api.catalog.delete_namespace(&context, &request.name).await?;
+        services.api().catalog.delete_namespace(&context, &request.name).await?;
         Ok(Response::new(raft::DeleteNamespaceResponse {}))
     }
 
     async fn describe_namespace(
-        &self,
+        services: &Services,
         request: Request<raft::DescribeNamespaceRequest>,
     ) -> Reply<raft::Namespace> {
         let (context, request) = accept(request);
-        reply(self.api.catalog.describe_namespace(&context, &request.name).await)
+        reply(services.api().catalog.describe_namespace(&context, &request.name).await)
     }
 
     async fn list_namespaces(
-        &self,
+        services: &Services,
         request: Request<raft::ListNamespacesRequest>,
     ) -> Reply<raft::ListNamespacesResponse> {
         let (context, _) = accept(request);
-        let namespaces = self.api.catalog.list_namespaces(&context).await?;
+        let namespaces = services.api().catalog.list_namespaces(&context).await?;
         Ok(Response::new(raft::ListNamespacesResponse { namespaces }))
     }
 
     async fn replication_status(
-        &self,
+        services: &Services,
         request: Request<raft::ReplicationStatusRequest>,
     ) -> Reply<raft::ReplicationStatusResponse> {
         let (context, request) = accept(request);
-        let regions = self.api.catalog.replication_status(&context, &request.namespace).await?;
+        let regions = services.api().catalog.replication_status(&context, &request.namespace).await?;
         Ok(Response::new(raft::ReplicationStatusResponse { regions }))
     }
 
-    type ListConflictsStream = ReplyStream<raft::Conflict>;
-
     async fn list_conflicts(
-        &self,
+        services: &Services,
         request: Request<raft::ListConflictsRequest>,
-    ) -> Reply<Self::ListConflictsStream> {
+    ) -> Reply<ReplyStream<raft::Conflict>> {
         let (context, request) = accept(request);
-        let (rows, missing) = self.api.conflicts.list_conflicts(&context, &request).await?;
+        let (rows, missing) = services.api().conflicts.list_conflicts(&context, &request).await?;
         let mut response = Response::new(rows.err_into());
         let missing: Vec<String> = missing.iter().map(StoreId::to_string).collect();
         if !missing.is_empty()
@@ -151,24 +145,24 @@ impl RaftService for ModeService {
     }
 
     async fn restore_conflict(
-        &self,
+        services: &Services,
         request: Request<raft::RestoreConflictRequest>,
     ) -> Reply<raft::RestoreConflictResponse> {
         let cursor = cursor_of(&request);
         let (context, request) = accept(request);
         Ok(with_cursor(
-            self.api.conflicts.restore_conflicts(&context, &request, cursor.as_deref()).await?,
+            services.api().conflicts.restore_conflicts(&context, &request, cursor.as_deref()).await?,
         ))
     }
 
     async fn dismiss_conflicts(
-        &self,
+        services: &Services,
         request: Request<raft::DismissConflictsRequest>,
     ) -> Reply<raft::DismissConflictsResponse> {
         let cursor = cursor_of(&request);
         let (context, request) = accept(request);
         Ok(with_cursor(
-            self.api.conflicts.dismiss_conflicts(&context, &request, cursor.as_deref()).await?,
+            services.api().conflicts.dismiss_conflicts(&context, &request, cursor.as_deref()).await?,
         ))
     }
-}
+});

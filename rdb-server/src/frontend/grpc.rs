@@ -17,23 +17,14 @@ mod middleware;
 mod placement;
 mod request_body;
 mod scrub;
+pub(crate) mod services;
 mod slow_log;
 
-pub(crate) use admin::AdminService;
 pub(crate) use admission::AdmissionLayer;
-pub(crate) use auth::AuthService;
-pub(crate) use backup::BackupService;
 pub(crate) use cluster_id::ClusterIdLayer;
-pub(crate) use collections::CollectionsService;
-pub(crate) use events::EventsService;
 pub(crate) use health::{health_service, report_health};
-pub(crate) use join::JoinService;
 pub use join::join_client;
-pub(crate) use kv::KvService;
 pub(crate) use middleware::{ClientLayer, accept};
-pub(crate) use placement::PlacementService;
-pub(crate) use scrub::ScrubService;
-pub(crate) use slow_log::SlowLogService;
 
 use crate::api::{ApiError, ApiResult, ApiStream};
 use futures::TryStreamExt;

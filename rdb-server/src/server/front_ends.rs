@@ -9,25 +9,13 @@
 use super::task_scope::TaskScopeLayer;
 use crate::api::{Api, Health};
 use crate::frontend::grpc::{
-    AdminService, AdmissionLayer, AuthService, BackupService, ClientLayer, ClusterIdLayer,
-    CollectionsService, EventsService, JoinService, KvService, PlacementService, ScrubService,
-    SlowLogService, health_service, join_client, report_health,
+    AdmissionLayer, ClientLayer, ClusterIdLayer, health_service, join_client, report_health,
+    services,
 };
 use crate::frontend::http;
-use crate::raft_service::{self, ModeService};
+use crate::raft_service;
 use crate::store::{StartError, StoreCore, StoreSetup};
 use futures::TryStreamExt;
-use rdb_proto::admin::admin_server::AdminServer;
-use rdb_proto::auth::auth_server::AuthServer;
-use rdb_proto::backup::backup_server::BackupServer;
-use rdb_proto::collections::collections_server::CollectionsServer;
-use rdb_proto::events::events_server::EventsServer;
-use rdb_proto::kv::kv_server::KvServer;
-use rdb_proto::placement::placement_server::PlacementServer;
-use rdb_proto::raft::join_server::JoinServer;
-use rdb_proto::raft::raft_service_server::RaftServiceServer;
-use rdb_proto::scrub::scrub_server::ScrubServer;
-use rdb_proto::slowlog::slow_log_server::SlowLogServer;
 use rdb_raft::transport::SharedTransport;
 use rdb_raft::transport::grpc::{
     Dial, GrpcOptions, GrpcTransport, Incoming, Listen, PeerService, Prober, TcpWithTls,
@@ -148,31 +136,7 @@ impl FrontEnds {
         let config = core.config().load();
         let limits = &config.limits;
         let max_request = limits.max_request.as_bytes() as usize;
-        let api = || self.api.clone();
-        let kv = KvServer::new(KvService { api: api(), max_request_bytes: max_request as u64 })
-            .max_decoding_message_size(max_request)
-            .max_encoding_message_size(usize::MAX);
-        let modes = RaftServiceServer::new(ModeService { api: api() })
-            .max_decoding_message_size(max_request)
-            .max_encoding_message_size(usize::MAX);
-        let admin =
-            AdminServer::new(AdminService { api: api() }).max_decoding_message_size(max_request);
-        let backup = BackupServer::new(BackupService { api: api() })
-            .max_decoding_message_size(max_request)
-            .max_encoding_message_size(usize::MAX);
-        let collections = CollectionsServer::new(CollectionsService { api: api() })
-            .max_decoding_message_size(max_request)
-            .max_encoding_message_size(usize::MAX);
-        let scrub =
-            ScrubServer::new(ScrubService { api: api() }).max_decoding_message_size(max_request);
-        let slow_log = SlowLogServer::new(SlowLogService { api: api() })
-            .max_decoding_message_size(max_request);
         let (health_reporter, health) = health_service(self.health());
-        let reflection = || {
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(rdb_proto::DESCRIPTORS)
-                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        };
         let clients = ClientLayer::new(
             max_request as u64,
             self.tls().is_some(),
@@ -188,31 +152,11 @@ impl FrontEnds {
             .max_concurrent_streams(Some(1024))
             .layer(ClusterIdLayer::new(core.cluster().clone()))
             .layer(clients)
-            .layer(AdmissionLayer::new(api(), self.tls().is_some()))
+            .layer(AdmissionLayer::new(self.api.clone(), self.tls().is_some()))
             .layer(TaskScopeLayer::new(core.tasks().clone()))
+            .add_routes(services::routes(self.api.clone(), max_request))
             .add_service(health)
-            .add_optional_service(reflection().build_v1().ok())
-            .add_optional_service(reflection().build_v1alpha().ok())
             .add_service(self.peer_service.server())
-            .add_service(JoinServer::new(JoinService { api: api() }))
-            .add_service(kv)
-            .add_service(modes)
-            .add_service(admin)
-            .add_service(backup)
-            .add_service(collections)
-            .add_service(scrub)
-            .add_service(slow_log)
-            .add_service(
-                PlacementServer::new(PlacementService { api: api() })
-                    .max_decoding_message_size(max_request),
-            )
-            .add_service(
-                EventsServer::new(EventsService { api: api() })
-                    .max_decoding_message_size(max_request),
-            )
-            .add_service(
-                AuthServer::new(AuthService { api: api() }).max_decoding_message_size(max_request),
-            )
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         tasks.spawn(async move {
             if let Err(error) = server.await {

@@ -1,46 +1,42 @@
 //! The `Backup` gRPC service.
 
+use super::services::{Services, service};
 use super::{Reply, ReplyStream, accept, reply, reply_stream};
 use crate::api::Api;
 use rdb_proto::backup::{self, backup_server::Backup};
 use std::sync::Arc;
 use tonic::{Request, Response};
 
-pub(crate) struct BackupService {
-    pub(crate) api: Arc<Api>,
-}
+service!(impl Backup for Services {
+type CreateStream = ReplyStream<backup::Block>;
 
-#[tonic::async_trait]
-impl Backup for BackupService {
-    type CreateStream = ReplyStream<backup::Block>;
-
-    async fn create(&self, request: Request<backup::CreateRequest>) -> Reply<Self::CreateStream> {
+    async fn create(services: &Services, request: Request<backup::CreateRequest>) -> Reply<ReplyStream<backup::Block>> {
         let (context, request) = accept(request);
-        reply_stream(self.api.backup.create_backup(&context, &request).await)
+        reply_stream(services.api().backup.create_backup(&context, &request).await)
     }
 
     async fn confirm(
-        &self,
+        services: &Services,
         request: Request<backup::ConfirmRequest>,
     ) -> Reply<backup::ConfirmResponse> {
         let (context, request) = accept(request);
-        self.api.backup.confirm_backup(&context, request.created_at_ms).await?;
+        services.api().backup.confirm_backup(&context, request.created_at_ms).await?;
         Ok(Response::new(backup::ConfirmResponse {}))
     }
 
     async fn inspect(
-        &self,
+        services: &Services,
         request: Request<backup::InspectRequest>,
     ) -> Reply<backup::InspectResponse> {
         let (context, request) = accept(request);
-        reply(self.api.restore.inspect_restore(&context, &request.namespaces).await)
+        reply(services.api().restore.inspect_restore(&context, &request.namespaces).await)
     }
 
     async fn restore(
-        &self,
+        services: &Services,
         request: Request<backup::RestoreRequest>,
     ) -> Reply<backup::RestoreResponse> {
         let (context, request) = accept(request);
-        reply(self.api.restore.restore(&context, request).await)
+        reply(services.api().restore.restore(&context, request).await)
     }
-}
+});

@@ -1,5 +1,6 @@
 //! The `Collections` gRPC service.
 
+use super::services::{Services, service};
 use super::{Reply, ReplyStream, accept, reply, reply_stream};
 use crate::api::Api;
 use rdb_proto::collections::collections_server::Collections;
@@ -9,26 +10,21 @@ use rdb_proto::collections::{
 use std::sync::Arc;
 use tonic::Request;
 
-pub(crate) struct CollectionsService {
-    pub(crate) api: Arc<Api>,
-}
+service!(impl Collections for Services {
+type ExportStream = ReplyStream<ExportResponse>;
 
-#[tonic::async_trait]
-impl Collections for CollectionsService {
-    async fn read(&self, request: Request<ReadRequest>) -> Reply<ReadResponse> {
+    async fn read(services: &Services, request: Request<ReadRequest>) -> Reply<ReadResponse> {
         let (context, request) = accept(request);
-        reply(self.api.keys.read_collection(&context, request).await)
+        reply(services.api().keys.read_collection(&context, request).await)
     }
 
-    type ExportStream = ReplyStream<ExportResponse>;
-
-    async fn export(&self, request: Request<ExportRequest>) -> Reply<Self::ExportStream> {
+    async fn export(services: &Services, request: Request<ExportRequest>) -> Reply<ReplyStream<ExportResponse>> {
         let (context, request) = accept(request);
-        reply_stream(self.api.keys.export(&context, request).await)
+        reply_stream(services.api().keys.export(&context, request).await)
     }
 
-    async fn load(&self, request: Request<LoadRequest>) -> Reply<LoadResponse> {
+    async fn load(services: &Services, request: Request<LoadRequest>) -> Reply<LoadResponse> {
         let (context, request) = accept(request);
-        reply(self.api.loads.load_collection(&context, request).await.map(|()| LoadResponse {}))
+        reply(services.api().loads.load_collection(&context, request).await.map(|()| LoadResponse {}))
     }
-}
+});

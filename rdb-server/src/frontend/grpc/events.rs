@@ -1,19 +1,16 @@
 //! The `Events` gRPC service.
 
+use super::services::{Services, service};
 use super::{Reply, accept, reply};
 use crate::api::Api;
 use rdb_proto::events::{ListEventsRequest, ListEventsResponse, events_server::Events};
 use std::sync::Arc;
 use tonic::Request;
 
-pub(crate) struct EventsService {
-    pub(crate) api: Arc<Api>,
-}
+service!(impl Events for Services {
 
-#[tonic::async_trait]
-impl Events for EventsService {
-    async fn list_events(&self, request: Request<ListEventsRequest>) -> Reply<ListEventsResponse> {
+    async fn list_events(services: &Services, request: Request<ListEventsRequest>) -> Reply<ListEventsResponse> {
         let (context, request) = accept(request);
-        reply(self.api.events.list_events(&context, &request).await)
+        reply(services.api().events.list_events(&context, &request).await)
     }
-}
+});

@@ -1,5 +1,6 @@
 //! The `Join` gRPC service, and its client.
 
+use super::services::{Services, service};
 use super::{Reply, accept};
 use crate::api::Api;
 use crate::store::joining::{JOIN_TIMEOUT, SendJoin};
@@ -11,17 +12,13 @@ use std::sync::Arc;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response};
 
-pub(crate) struct JoinService {
-    pub(crate) api: Arc<Api>,
-}
+service!(impl Join for Services {
 
-#[tonic::async_trait]
-impl Join for JoinService {
-    async fn join(&self, request: Request<JoinRequest>) -> Reply<JoinReply> {
+    async fn join(services: &Services, request: Request<JoinRequest>) -> Reply<JoinReply> {
         let (context, request) = accept(request);
-        Ok(Response::new(self.api.members.join(&context, request).await))
+        Ok(Response::new(services.api().members.join(&context, request).await))
     }
-}
+});
 
 /// Sends join requests over connections from `dial`.
 pub fn join_client(dial: Arc<dyn Dial>) -> SendJoin {

@@ -1,5 +1,6 @@
 //! The `Placement` gRPC service.
 
+use super::services::{Services, service};
 use super::{Reply, accept, reply};
 use crate::api::Api;
 use rdb_proto::placement::placement_server::Placement;
@@ -12,65 +13,61 @@ use rdb_proto::placement::{
 use std::sync::Arc;
 use tonic::Request;
 
-pub(crate) struct PlacementService {
-    pub(crate) api: Arc<Api>,
-}
+service!(impl Placement for Services {
 
-#[tonic::async_trait]
-impl Placement for PlacementService {
     async fn enable_placement(
-        &self,
+        services: &Services,
         request: Request<EnablePlacementRequest>,
     ) -> Reply<EnablePlacementResponse> {
         let (context, request) = accept(request);
-        reply(self.api.placement.enable_placement(&context, &request).await)
+        reply(services.api().placement.enable_placement(&context, &request).await)
     }
 
     async fn set_placement_paused(
-        &self,
+        services: &Services,
         request: Request<SetPlacementPausedRequest>,
     ) -> Reply<SetPlacementPausedResponse> {
         let (context, request) = accept(request);
-        reply(self.api.placement.set_placement_paused(&context, &request).await)
+        reply(services.api().placement.set_placement_paused(&context, &request).await)
     }
 
     async fn set_replicas(
-        &self,
+        services: &Services,
         request: Request<SetReplicasRequest>,
     ) -> Reply<SetReplicasResponse> {
         let (context, request) = accept(request);
-        reply(self.api.placement.set_replicas(&context, &request).await)
+        reply(services.api().placement.set_replicas(&context, &request).await)
     }
 
     async fn shard_namespace(
-        &self,
+        services: &Services,
         request: Request<ShardNamespaceRequest>,
     ) -> Reply<ShardNamespaceResponse> {
         let (context, request) = accept(request);
-        reply(self.api.shards.shard_namespace(&context, &request).await)
+        reply(services.api().shards.shard_namespace(&context, &request).await)
     }
 
     async fn split_namespace(
-        &self,
+        services: &Services,
         request: Request<SplitNamespaceRequest>,
     ) -> Reply<SplitNamespaceResponse> {
         let (context, request) = accept(request);
-        reply(self.api.shards.split_namespace(&context, &request).await)
+        reply(services.api().shards.split_namespace(&context, &request).await)
     }
 
     async fn list_regions(
-        &self,
+        services: &Services,
         request: Request<ListRegionsRequest>,
     ) -> Reply<ListRegionsResponse> {
         let (context, request) = accept(request);
-        reply(self.api.placement.list_regions(&context, &request).await)
+        reply(services.api().placement.list_regions(&context, &request).await)
     }
 
     async fn move_replica(
-        &self,
+        services: &Services,
         request: Request<MoveReplicaRequest>,
     ) -> Reply<MoveReplicaResponse> {
         let (context, request) = accept(request);
-        reply(self.api.placement.move_replica(&context, &request).await)
+        reply(services.api().placement.move_replica(&context, &request).await)
     }
-}
+});

@@ -1,19 +1,16 @@
 //! The `Scrub` gRPC service.
 
+use super::services::{Services, service};
 use super::{Reply, accept, reply};
 use crate::api::Api;
 use rdb_proto::scrub::{PollRequest, PollResponse, scrub_server::Scrub};
 use std::sync::Arc;
 use tonic::Request;
 
-pub(crate) struct ScrubService {
-    pub(crate) api: Arc<Api>,
-}
+service!(impl Scrub for Services {
 
-#[tonic::async_trait]
-impl Scrub for ScrubService {
-    async fn poll(&self, request: Request<PollRequest>) -> Reply<PollResponse> {
+    async fn poll(services: &Services, request: Request<PollRequest>) -> Reply<PollResponse> {
         let (context, request) = accept(request);
-        reply(self.api.scrub.poll_scrub(&context, &request).await)
+        reply(services.api().scrub.poll_scrub(&context, &request).await)
     }
-}
+});

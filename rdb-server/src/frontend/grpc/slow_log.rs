@@ -1,5 +1,6 @@
 //! The `SlowLog` gRPC service.
 
+use super::services::{Services, service};
 use super::{Reply, accept, reply};
 use crate::api::Api;
 use rdb_proto::slowlog::slow_log_server::SlowLog;
@@ -7,22 +8,18 @@ use rdb_proto::slowlog::{ListSlowRequestsRequest, ResetSlowLogRequest, SlowLogs}
 use std::sync::Arc;
 use tonic::Request;
 
-pub(crate) struct SlowLogService {
-    pub(crate) api: Arc<Api>,
-}
+service!(impl SlowLog for Services {
 
-#[tonic::async_trait]
-impl SlowLog for SlowLogService {
     async fn list_slow_requests(
-        &self,
+        services: &Services,
         request: Request<ListSlowRequestsRequest>,
     ) -> Reply<SlowLogs> {
         let (context, request) = accept(request);
-        reply(self.api.slow_log.list_slow_requests(&context, request.store_id).await)
+        reply(services.api().slow_log.list_slow_requests(&context, request.store_id).await)
     }
 
-    async fn reset_slow_log(&self, request: Request<ResetSlowLogRequest>) -> Reply<SlowLogs> {
+    async fn reset_slow_log(services: &Services, request: Request<ResetSlowLogRequest>) -> Reply<SlowLogs> {
         let (context, request) = accept(request);
-        reply(self.api.slow_log.reset_slow_log(&context, request.store_id).await)
+        reply(services.api().slow_log.reset_slow_log(&context, request.store_id).await)
     }
-}
+});
