@@ -7,7 +7,7 @@ pub(crate) mod watches;
 
 use crate::cluster::Cluster;
 use crate::cluster::bootstrap::declared_namespaces;
-use crate::peer::resync::Sources;
+use crate::peer::resync::{Sources, Topology};
 use crate::peer::{Peer, PeerContext};
 use crate::reload::Reloader;
 use crate::scrub::{self, Scrubs};
@@ -90,7 +90,7 @@ impl PeerManager {
         reloader: Arc<Reloader>,
     ) -> Arc<PeerManager> {
         let (contacts, memory_limit_bytes) = (context.contacts.clone(), memory_limit_bytes());
-        Arc::new_cyclic(|this| PeerManager {
+        Arc::new_cyclic(|this: &Weak<PeerManager>| PeerManager {
             context,
             this: this.clone(),
             changes: watch::channel(0).0,
@@ -319,6 +319,24 @@ impl PeerManager {
     }
 }
 
+impl Topology for PeerManager {
+    fn sources(&self, region: RegionId) -> Vec<StoreId> {
+        let (tables, context) = (self.tables(), self.context());
+        let mut stores = Vec::from_iter(context.cluster.others());
+        if tables.plans.get(&region).is_some_and(|plan| !plan.is_splitting) {
+            let holders = tables.holders(region);
+            stores.retain(|store| holders.contains(store));
+            let is_far = |store| tables.zone(store) != tables.zone(context.me);
+            stores.sort_by_key(|store| (self.is_silent(*store), is_far(*store)));
+        }
+        stores
+    }
+
+    fn move_rate(&self) -> Option<u64> {
+        self.tables().placement().map(|_| self.context.config.load().placement.move_rate.as_bytes())
+    }
+}
+
 impl PeerHandler for PeerManager {
     fn handle(
         &self,
@@ -345,7 +363,7 @@ impl PeerHandler for PeerManager {
             let usage = body.usage_of.map(|namespace| self.usage.report(namespace, Instant::now()));
             let mut status = raft::StoreStatus { usage, ..self.status_of(&body.regions) };
             if body.brief {
-                crate::stores::abridge(&mut status);
+                abridge(&mut status);
             }
             return Box::pin(async move { Ok(peer_response::Body::Status(status)) });
         }
@@ -397,5 +415,14 @@ impl PeerHandler for PeerManager {
             return Box::pin(async move { progress.map(peer_response::Body::Scrub) });
         }
         self.dispatch(from, region, request, timeout)
+    }
+}
+
+/// Removes what a brief status leaves out.
+fn abridge(status: &mut raft::StoreStatus) {
+    (status.served, status.latency) = (Vec::new(), Vec::new());
+    for report in status.regions.iter_mut().flat_map(|region| &mut region.namespaces) {
+        (report.vector, report.written, report.skipped) = (Vec::new(), Vec::new(), Vec::new());
+        (report.lags, report.checkpoint) = (Vec::new(), None);
     }
 }

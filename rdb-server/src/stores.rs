@@ -22,7 +22,7 @@ pub(crate) const SILENCE: Duration = Duration::from_secs(3);
 pub(crate) struct Query(StoreStatusRequest);
 
 impl Query {
-    /// A status without the parts that grow with the number of stores. See [`abridge`].
+    /// A status without the parts that grow with the number of stores.
     pub(crate) fn brief() -> Query {
         Query(StoreStatusRequest { brief: true, ..StoreStatusRequest::default() })
     }
@@ -31,15 +31,6 @@ impl Query {
     pub(crate) fn of(mut self, regions: impl IntoIterator<Item = RegionId>) -> Query {
         self.0.regions = regions.into_iter().map(|region| region.0).collect();
         self
-    }
-}
-
-/// Removes what a brief status leaves out.
-pub(crate) fn abridge(status: &mut StoreStatus) {
-    (status.served, status.latency) = (Vec::new(), Vec::new());
-    for report in status.regions.iter_mut().flat_map(|region| &mut region.namespaces) {
-        (report.vector, report.written, report.skipped) = (Vec::new(), Vec::new(), Vec::new());
-        (report.lags, report.checkpoint) = (Vec::new(), None);
     }
 }
 

@@ -3,7 +3,6 @@
 //! Selects a source, downloads chunks into a spool slot, and retries on failure. The caller installs the snapshot.
 //! Any replica can be the source if it has applied the required entry and needs no resync itself.
 
-use crate::peer_manager::PeerManager;
 use futures::future::BoxFuture;
 use rdb_proto::raft::{ReadRegion, SnapshotPiece, peer_request, peer_response};
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
@@ -31,39 +30,35 @@ const BACKOFF: Duration = Duration::from_millis(200);
 /// writers to this disk.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5 * 60);
 
+/// The store's knowledge of other replicas.
+pub(crate) trait Topology: Send + Sync {
+    /// The stores to ask, the likeliest first. The region's own membership will not do, since it stops at the entry that
+    /// cannot be applied.
+    fn sources(&self, region: RegionId) -> Vec<StoreId>;
+
+    /// The bytes per second that a new replica may fetch. Only placement limits the rate.
+    fn move_rate(&self) -> Option<u64>;
+}
+
 /// Chooses the sources of a store's snapshots, and paces its new replicas.
 pub(crate) struct Sources {
-    manager: Weak<PeerManager>,
+    topology: Weak<dyn Topology>,
     /// Held while a new replica downloads its snapshot.
     turn: Mutex<()>,
 }
 
 impl Sources {
-    pub(crate) fn new(manager: Weak<PeerManager>) -> Sources {
-        Sources { manager, turn: Mutex::new(()) }
+    pub(crate) fn new(topology: Weak<dyn Topology>) -> Sources {
+        Sources { topology, turn: Mutex::new(()) }
     }
 
-    /// The stores to ask, the likeliest first. The region's own membership will not do, since it stops at the entry that
-    /// cannot be applied.
     fn of(&self, region: RegionId) -> Vec<StoreId> {
-        let Some(manager) = self.manager.upgrade() else {
-            return Vec::new();
-        };
-        let (tables, context) = (manager.tables(), manager.context());
-        let mut stores = Vec::from_iter(context.cluster.others());
-        if tables.plans.get(&region).is_some_and(|plan| !plan.is_splitting) {
-            let holders = tables.holders(region);
-            stores.retain(|store| holders.contains(store));
-            let is_far = |store| tables.zone(store) != tables.zone(context.me);
-            stores.sort_by_key(|store| (manager.is_silent(*store), is_far(*store)));
-        }
-        stores
+        self.topology.upgrade().map_or_else(Vec::new, |it| it.sources(region))
     }
 
-    /// The time that a new replica may take for this many bytes. Only placement limits the rate.
+    /// The time that a new replica may take for this many bytes.
     fn time_for(&self, bytes: usize) -> Duration {
-        let manager = self.manager.upgrade().filter(|it| it.tables().placement().is_some());
-        match manager.map(|it| it.context().config.load().placement.move_rate.as_bytes()) {
+        match self.topology.upgrade().and_then(|it| it.move_rate()) {
             None | Some(0) => Duration::ZERO,
             Some(rate) => Duration::from_secs_f64(bytes as f64 / rate as f64),
         }

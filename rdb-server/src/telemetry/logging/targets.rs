@@ -1,4 +1,4 @@
-//! Aliases for log targets, which keep the filters of release 0.1.0 working.
+//! Aliases for log targets, which keep the filters of earlier releases working.
 
 /// Each released target, and the module that writes its lines.
 #[rustfmt::skip]
@@ -6,6 +6,13 @@ const ALIASES: &[(&str, &str)] = &[
     ("rdb_server", "rdb_raft"),
     ("rdb_server", "rdb_region"),
     ("rdb_server", "rdb_runtime"),
+    ("rdb_server::api::slow::timer", "rdb_server::api::gate::timer"),
+    ("rdb_server::client_buffers", "rdb_request::client_buffers"),
+    ("rdb_server::events", "rdb_diagnostics::events"),
+    ("rdb_server::events::file", "rdb_diagnostics::events::file"),
+    ("rdb_server::frontend::resp", "rdb_redis_server::resp"),
+    ("rdb_server::frontend::resp::session", "rdb_redis_server::resp::session"),
+    ("rdb_server::store::reload", "rdb_server::reload"),
     ("rdb_server::clock", "rdb_runtime::clock"),
     ("rdb_server::raft::inbound", "rdb_raft::inbound"),
     ("rdb_server::raft::log_store", "rdb_raft::log_store"),
