@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 /// The FlareDB command-line client.
 #[derive(Parser, Debug)]
-#[command(name = "flaredb", version = rdb_server::version::FULL, about = "The FlareDB command-line client", after_help = exit::TABLE)]
+#[command(name = "flaredb", version = rdb_server::version::full(), about = "The FlareDB command-line client", after_help = exit::TABLE)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub(crate) struct Args {
     #[command(flatten)]

@@ -3,6 +3,9 @@
 
 use std::process::ExitCode;
 
+rdb_commit::rebuild_on_commit!();
+
 fn main() -> ExitCode {
+    rdb_server::version::set_commit(rdb_commit::commit!());
     rdb_cli::main()
 }

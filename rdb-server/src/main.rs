@@ -25,7 +25,10 @@ const EXIT_PERMANENT: u8 = 1;
 /// The exit code when a restart alone may help.
 const EXIT_RESTARTABLE: u8 = 3;
 
+rdb_commit::rebuild_on_commit!();
+
 fn main() -> ExitCode {
+    rdb_server::version::set_commit(rdb_commit::commit!());
     let code = run_process();
     // Flushes pending log lines, unless an early return has already ended logging.
     logging::end(None);

@@ -209,7 +209,7 @@ impl Store {
         }
         let (fatal, main_task) = (front_ends.core().failure(), front_ends.core().start());
         let cluster = front_ends.core().config().load().cluster.name.clone();
-        tracing::info!(store = front_ends.core().me().get(), %addr, %http_addr, resp_addr = resp_addr.map(tracing::field::display), cluster, version = crate::version::FULL, "listening");
+        tracing::info!(store = front_ends.core().me().get(), %addr, %http_addr, resp_addr = resp_addr.map(tracing::field::display), cluster, version = crate::version::full(), "listening");
         Ok(Store {
             addr,
             http_addr,

@@ -13,7 +13,7 @@ use super::value::Value;
 /// Without --peer or --join, the store forms a single-store cluster. Flags override environment variables,
 /// which override the --config file, which overrides the defaults shown here.
 #[derive(Debug, Clone, Default, Parser)]
-#[command(name = "rdb-server", version = crate::version::FULL, max_term_width = 100, after_long_help = AFTER_HELP)]
+#[command(name = "rdb-server", version = crate::version::full(), max_term_width = 100, after_long_help = AFTER_HELP)]
 pub struct Cli {
     /// Read the configuration from this TOML file (environment: FLAREDB_CONFIG)
     #[arg(long, value_name = "FILE")]

@@ -71,7 +71,7 @@ impl Collector for Machine {
 
 fn encode_store(encoder: &mut DescriptorEncoder<'_>, manager: &Arc<PeerManager>) -> fmt::Result {
     let info =
-        Info::new([("version", crate::version::VERSION), ("commit", crate::version::COMMIT)]);
+        Info::new([("version", crate::version::VERSION), ("commit", crate::version::commit())]);
     let help = "Build information";
     info.encode(encoder.encode_descriptor("build", help, None, info.metric_type())?)?;
     let uptime = std::iter::once((Vec::new(), manager.uptime()));
