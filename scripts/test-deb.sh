@@ -162,7 +162,7 @@ check_contents() {
   for page in rdb-server flaredb flaredb-ns-set-mode; do
     run man -w "$page" >/dev/null || fail "no manual page $page"
   done
-  for command in $(run flaredb --help | sed -n '/^Commands:/,/^$/s/^  \([a-z-]*\) .*/\1/p'); do
+  for command in $(run flaredb --help | sed -n '/ commands:$/,/^$/s/^  \([a-z-]*\) .*/\1/p'); do
     [[ $command == help ]] || run man -w "flaredb-$command" >/dev/null || fail "no manual page flaredb-$command"
   done
   # roff reports errors on stderr.

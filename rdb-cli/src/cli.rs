@@ -2,6 +2,8 @@
 //!
 //! Only the crate root imports this module. Arguments that commands share are in `args`.
 
+mod groups;
+
 use crate::args::Shared;
 use crate::cmd;
 use crate::exit::{self, Error};
@@ -22,7 +24,7 @@ pub(crate) struct Args {
 impl Args {
     /// Parses this process's arguments, or exits.
     pub(crate) fn of_process() -> Args {
-        let matches = ignoring_case(Args::command()).get_matches();
+        let matches = groups::with_grouped_help(ignoring_case(Args::command())).get_matches();
         let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         args.shared.resolve(&matches);
         args
