@@ -4,7 +4,6 @@
 //! and conflicts to clients. Like every front end it only calls [`crate::api`]. [`peer_service`]
 //! connects the stream from other stores to this store's replicas.
 
-use crate::api::Api;
 use crate::config::Config;
 use crate::frontend::grpc::services::{Services, service};
 use crate::frontend::grpc::{Reply, ReplyStream, accept, reply, reply_stream};

@@ -49,11 +49,6 @@ pub(crate) use watch::{RegionWatch, WatchSpec};
 pub(crate) use write::{Receipts, WriteResults, Written};
 
 use crate::peer::Peer;
-use rdb_request::admission::AdmissionLimiter;
-use rdb_request::claims::{Claim, Claims};
-use rdb_request::locate::is_moved;
-use rdb_request::read_budget::{ReadBudget, evaluate_within_budget};
-use rdb_request::retry::{is_unrecorded, mark_unrecorded, no_answer};
 use rdb_types::{GlobalKey, RegionId};
 use std::sync::Arc;
 

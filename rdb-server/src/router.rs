@@ -29,7 +29,7 @@ use rdb_proto::kv;
 use rdb_proto::raft::NamespaceRow;
 use rdb_proto::raft::forward::{self as wire, Request};
 use rdb_request::admission::{AdmissionLimiter, AdmissionPermit};
-use rdb_request::locate::{Locate, is_moved, is_out_of_range};
+use rdb_request::locate::{Locate, is_moved};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_types::{GlobalKey, NamespaceId, Reason, Record, StoreId};

@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use rdb_proto::raft::{SecurityStatus, TlsFailure};
 use rdb_request::context::hash;
 use rdb_tls::{Files, Tls};
-use ring::digest::{SHA256, digest};
 use std::io::Read;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

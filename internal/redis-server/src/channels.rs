@@ -1,7 +1,7 @@
 //! Pub/sub under grants. A channel is treated like a key of its namespace, and a pattern like a scan of its literal prefix.
 
 use crate::Redis;
-use crate::pubsub::{Hub, Mailbox, Topic};
+use crate::pubsub::{Mailbox, Topic};
 use bytes::Bytes;
 use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;

@@ -47,21 +47,17 @@ pub(crate) use job::{Done, Job, Watched, is_blocking};
 pub use load::kind_of;
 pub(crate) use local::is_contended;
 pub use reservation::Reservation;
-pub(crate) use storage::from_abort;
-pub use storage::{to_abort, write_of};
+pub use storage::{from_abort, to_abort, write_of};
 
 use crate::Redis;
 use crate::store::Pending;
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
-use rdb_proto::raft::forward::Request;
 use rdb_proto::raft::{self, RunJobs, RunJobsReply, SyncWaiters, peer_request, peer_response};
 use rdb_redis::reply::Reply;
 use rdb_redis::script_cache::Scripts;
 use rdb_redis::storage::Server;
 use rdb_redis::{script, table};
-use rdb_region::modes::data_regions;
 use rdb_request::context::RequestContext;
 use rdb_request::locate::is_moved;
 use rdb_request::operation::name_of;
@@ -71,7 +67,6 @@ use rdb_types::{Mode, Reason, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The most scripts and large transactions that run concurrently, outside batches.

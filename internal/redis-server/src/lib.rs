@@ -14,8 +14,10 @@ mod jobs;
 pub mod pubsub;
 mod resp;
 pub mod store;
+#[cfg(test)]
+mod tests;
 
-pub use jobs::{Reservation, kind_of, to_abort, write_of};
+pub use jobs::{Reservation, from_abort, kind_of, to_abort, write_of};
 pub use resp::serve;
 
 use clients::Clients;

@@ -23,7 +23,6 @@ use rdb_proto::raft::{
     ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
 };
 use rdb_proto::slowlog::SlowRequest;
-use rdb_redis::changes::Needs;
 use rdb_redis::glob::Glob;
 use rdb_redis::storage::Storage;
 use rdb_request::access::Principal;
@@ -31,13 +30,11 @@ use rdb_request::claims::Claim;
 use rdb_request::context::RequestContext;
 use rdb_request::locate::Locate;
 use rdb_request::operation::Operation;
-use rdb_request::read_budget::ReadBudget;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
+use rdb_types::Record;
 use rdb_types::collection::Kind;
-use rdb_types::{Atomics, Record};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -26,7 +26,7 @@ pub(super) fn with_grouped_help(command: Command) -> Command {
             template += &format!("  {literal}{name:13}{literal:#}  {about}\n");
         }
     }
-    template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    template += &format!("\n{header}Global options:{header:#}\n{{options}}{{after-help}}");
     command.help_template(template)
 }
 

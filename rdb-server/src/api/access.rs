@@ -16,16 +16,14 @@ use crate::region::Regions;
 use crate::store::StoreCore;
 use crate::store::local::LocalStore;
 use futures::{Stream, StreamExt};
-use rdb_proto::raft::TokenRow;
 use rdb_region::meta::auth::{AuthState, Token};
 use rdb_request::access::{Authorize, Principal, RECHECK_INTERVAL};
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::{Call, Need, Operation};
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_tls::Identity;
-use rdb_types::{Grant, Keys, Level, NamespaceName, Reason, RegionId};
+use rdb_types::{Reason, RegionId};
 use std::sync::Arc;
-use std::time::Duration;
 
 pub(super) struct Access {
     namespaces: Namespaces,

@@ -39,7 +39,7 @@ use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
 use prost::Message;
 use rdb_proto::WIRE_MINOR_BACKUPS;
 use rdb_proto::backup::{self, Block, block::Kind};
-use rdb_proto::raft::{self, NamespaceRow, command, peer_request, peer_response};
+use rdb_proto::raft::{self, NamespaceRow, command, peer_response};
 use rdb_region::meta::shards;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;

@@ -7,7 +7,6 @@
 //! - A substitute is made only of the caller's grants and a region id.
 //! - Every key that the caller may read is on the same side of a bound and of its substitute.
 
-use super::Api;
 use bytes::Bytes;
 use rdb_proto::admin::ClusterStatusResponse;
 use rdb_proto::kv::Receipt;

@@ -32,6 +32,11 @@ impl EventService {
         })
     }
 
+    /// The clock that dates events.
+    pub(crate) fn unix_ms(&self) -> u64 {
+        self.store.context().clock.unix_ms()
+    }
+
     /// Returns the matching events, after asking the other stores for their latest.
     pub(crate) async fn list_events(
         &self,

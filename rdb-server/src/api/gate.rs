@@ -10,35 +10,13 @@ use crate::config::{Config, LiveConfig};
 use crate::namespace::Namespaces;
 use crate::store::local::LocalStore;
 use crate::telemetry::metrics::{Metrics, Timed};
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::stream::BoxStream;
-use rdb_diagnostics::subject::Subject;
-use rdb_diagnostics::timeline::Timeline;
-use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
-use rdb_proto::raft::forward::LocalJob;
-use rdb_proto::raft::job::Mark;
-use rdb_proto::raft::{
-    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
-};
-use rdb_proto::slowlog::SlowRequest;
-use rdb_redis::changes::Needs;
-use rdb_redis::glob::Glob;
-use rdb_redis::storage::Storage;
 use rdb_request::access::{Authorize, Principal};
-use rdb_request::claims::Claim;
 use rdb_request::client_buffers::ClientBuffers;
 use rdb_request::context::{MAX_TIMEOUT, RequestContext, require_tls};
-use rdb_request::locate::Locate;
 use rdb_request::operation::{Call, Operation};
-use rdb_request::read_budget::ReadBudget;
-use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_types::collection::Kind;
-use rdb_types::{Atomics, Reason, Record};
-use std::collections::{BTreeMap, BTreeSet};
+use rdb_types::Reason;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// The checks that every call passes.

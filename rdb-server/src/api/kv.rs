@@ -49,8 +49,6 @@ use rdb_request::access::{Authorize, Principal};
 use rdb_request::client_buffers::{Charge, SMALL_BYTES};
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::{Operation, name_of};
-use rdb_request::retry::Backoff;
-use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, StoreId};
 use std::sync::Arc;

@@ -6,37 +6,16 @@ use super::handles::Handles;
 use super::kv::KeyService;
 use super::{ApiError, ApiResult};
 use crate::namespace::Namespaces;
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::stream::BoxStream;
-use rdb_diagnostics::subject::Subject;
-use rdb_diagnostics::timeline::{Timeline, Timing};
-use rdb_diagnostics::usage;
+use rdb_diagnostics::timeline::Timing;
 use rdb_proto::collections::LoadRequest;
-use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
-use rdb_proto::raft::forward::LocalJob;
-use rdb_proto::raft::job::Mark;
-use rdb_proto::raft::{
-    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
-};
-use rdb_proto::slowlog::SlowRequest;
-use rdb_redis::changes::Needs;
-use rdb_redis::glob::Glob;
-use rdb_redis::storage::Storage;
 use rdb_redis_server::{Redis, kind_of};
 use rdb_request::access::Principal;
-use rdb_request::claims::Claim;
 use rdb_request::context::RequestContext;
-use rdb_request::locate::Locate;
 use rdb_request::operation::{Operation, name_of};
-use rdb_request::read_budget::ReadBudget;
-use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::Kind;
-use rdb_types::{Atomics, Mode, Record, request_id};
-use std::collections::{BTreeMap, BTreeSet};
+use rdb_types::{Mode, request_id};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Loads collections.

@@ -18,7 +18,7 @@ use rdb_proto::raft::{NamespaceRow, WriteOp, write_op::Kind, write_result::Appli
 use rdb_region::apply::reserved_key;
 use rdb_region::session::SessionToken;
 use rdb_request::locate::is_moved;
-use rdb_request::retry::{is_unrecorded, mark_unrecorded};
+use rdb_request::retry::mark_unrecorded;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::collection::PREFIX;
 use rdb_types::{Epoch, GlobalKey, Mode, NamespaceId, Reason};

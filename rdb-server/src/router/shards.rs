@@ -15,7 +15,7 @@ use rdb_region::meta::shards::{self, SEPARATOR, address, is_pending};
 use rdb_region::session::{self, Token};
 use rdb_region::sharding::end_in;
 use rdb_request::locate::{Locate, is_out_of_range};
-use rdb_runtime::error::{Error, Kind};
+use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{NamespaceId, NamespaceName, Reason};
 use std::collections::BTreeMap;

@@ -7,8 +7,6 @@ use crate::security::Security;
 use rdb_diagnostics::slow_log::SlowLog;
 use rdb_diagnostics::usage::Usage;
 use rdb_proto::raft;
-use rdb_redis_server::clients::Clients;
-use rdb_redis_server::pubsub::Hub;
 use rdb_runtime::error::Error;
 use std::sync::Arc;
 use tokio::time::Instant;

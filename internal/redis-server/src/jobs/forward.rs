@@ -13,7 +13,6 @@ use crate::store::Support;
 use bytes::Bytes;
 use prost::Message;
 use rdb_diagnostics::timeline::{self, Phase};
-use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::job::{Placement, Watched};
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, Arguments};

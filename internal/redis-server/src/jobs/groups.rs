@@ -10,7 +10,6 @@ use rdb_diagnostics::timeline::keeping_label;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
-use rdb_region::meta::shards::address;
 use rdb_region::sharding::cross_group;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;

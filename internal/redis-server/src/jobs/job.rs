@@ -14,7 +14,6 @@ use rdb_redis::packed;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_redis::storage::{Budget, Server};
-use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks::in_place;
 use rdb_types::Reason;

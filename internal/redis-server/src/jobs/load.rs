@@ -8,21 +8,17 @@ use crate::Redis;
 use crate::store::Pending;
 use bytes::Bytes;
 use prost::Message;
-use rdb_diagnostics::timeline::Timing;
 use rdb_proto::collections::element::{self, Kind as Contents};
 use rdb_proto::collections::{self, LoadRequest};
 use rdb_redis::command::{Command, Handler};
 use rdb_redis::db::Db;
 use rdb_redis::elements::{self, Batch, Element, StreamId};
 use rdb_redis::reply::{self, Abort, Reply};
-use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
-use rdb_request::operation::Operation;
-use rdb_runtime::error::{Error, Kind as ErrorKind, Outcome};
+use rdb_runtime::error::{Error, Kind as ErrorKind};
 use rdb_types::collection::Kind;
-use rdb_types::{Expiry, Mode, Reason, request_id};
+use rdb_types::{Expiry, Reason};
 use std::sync::Arc;
-use tokio::time::Instant;
 
 /// Its arguments are the key and an encoded request. Without fixed keys, it runs on a blocking thread.
 pub(super) static LOAD: Command = Command {

@@ -17,7 +17,6 @@ use rdb_proto::raft::JobRecord;
 use rdb_redis::changes::Changes;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
-use rdb_request::context::MAX_TIMEOUT;
 use rdb_request::read_budget::evaluate_within_budget;
 use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::{Error, Outcome};

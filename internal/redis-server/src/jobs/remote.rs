@@ -11,7 +11,7 @@ use crate::Redis;
 use crate::store::Pending;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::raft::forward::{LocalJob, Request};
+use rdb_proto::raft::forward::LocalJob;
 use rdb_proto::raft::job::Watched;
 use rdb_proto::raft::{self, Arguments, JobResult};
 use rdb_redis::command::Command;

@@ -10,12 +10,12 @@ use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, collection_write}
 use rdb_redis::changes::{Changes, Message, Needs, Read, Rows};
 use rdb_redis::pubsub;
 use rdb_redis::reply::Abort;
-use rdb_redis::storage::{Budget, MAX_COMMIT_BYTES, Records, Storage, Value};
+use rdb_redis::storage::{Budget, MAX_COMMIT_BYTES, Storage, Value};
 use rdb_request::read_budget::ReadBudget;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
+use rdb_types::Expiry;
 use rdb_types::collection::{Kind, SORTED_BY_SCORE};
-use rdb_types::{Expiry, Record};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub fn to_abort(error: Error) -> Abort {
 }
 
 /// The inverse of [`to_abort`].
-pub(crate) fn from_abort(abort: Abort) -> Error {
+pub fn from_abort(abort: Abort) -> Error {
     let wrapped = match &abort {
         Abort::Storage(error) => error.downcast_ref::<Error>().cloned(),
         Abort::Rejected(_) | Abort::TimeLimit(_) => None,

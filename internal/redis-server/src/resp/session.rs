@@ -7,7 +7,6 @@ use super::clients::Names;
 use super::failure::{Failure, Outcome, err};
 use super::wait::Wait;
 use super::{Shared, direct, server_commands};
-use crate::Redis;
 use crate::channels::Subscriber;
 use crate::clients::Listing;
 use crate::jobs::{Job, Reservation, Watched, is_blocking};

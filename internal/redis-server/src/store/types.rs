@@ -1,35 +1,8 @@
 //! The plain data that a store returns.
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::stream::BoxStream;
-use rdb_diagnostics::subject::Subject;
-use rdb_diagnostics::timeline::Timeline;
-use rdb_diagnostics::usage;
-use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
-use rdb_proto::raft::forward::LocalJob;
-use rdb_proto::raft::job::Mark;
-use rdb_proto::raft::{
-    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
-};
-use rdb_proto::slowlog::SlowRequest;
-use rdb_redis::changes::Needs;
-use rdb_redis::glob::Glob;
-use rdb_redis::storage::Storage;
-use rdb_request::access::Principal;
-use rdb_request::claims::Claim;
-use rdb_request::context::RequestContext;
-use rdb_request::locate::Locate;
-use rdb_request::operation::Operation;
-use rdb_request::read_budget::ReadBudget;
-use rdb_request::write::Write;
-use rdb_runtime::error::Error;
-use rdb_types::collection::Kind;
-use rdb_types::{Atomics, Record};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use rdb_types::Atomics;
+use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// The configuration that the Redis server reads.
 #[derive(Clone, Copy, Debug)]

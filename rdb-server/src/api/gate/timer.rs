@@ -8,7 +8,6 @@
 use super::Gate;
 use crate::api::ApiResult;
 use crate::api::rate::Bucket;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_diagnostics::subject::Subject;
 use rdb_diagnostics::timeline::{Timeline, Timing};
@@ -17,7 +16,7 @@ use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::{Caller, RequestContext};
 use rdb_request::operation::Call;
 use rdb_runtime::error::Error;
-use rdb_types::{Keys, NamespaceName};
+use rdb_types::Keys;
 use std::cmp::Reverse;
 use tokio::time::Instant;
 

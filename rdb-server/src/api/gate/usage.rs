@@ -5,8 +5,6 @@
 
 use super::Gate;
 use rdb_diagnostics::usage::{Counts, Kind};
-use rdb_proto::kv::{Consistency, ReadOptions, TxnRequest, txn_op::Op};
-use rdb_proto::raft::write_op;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Operation, name_of};

@@ -7,7 +7,7 @@ use super::KeyService;
 use super::group::{OpOutput, Validated};
 use super::txn::response_of;
 use bytes::Bytes;
-use rdb_proto::kv::{Compare, TxnRequest, TxnResponse};
+use rdb_proto::kv::TxnResponse;
 use rdb_proto::raft::{CollectionWrites, JobRecord, TokenRow, WriteOp};
 use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;

@@ -16,24 +16,22 @@ use super::txn::response_of;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_diagnostics::usage;
 use rdb_diagnostics::usage::Kind as UsageKind;
 use rdb_proto::kv::{self, batch_request::Op};
-use rdb_proto::raft::{CollectionWrites, WriteOp, write_op::Kind};
+use rdb_proto::raft::{WriteOp, write_op::Kind};
 use rdb_redis::glob::Glob;
 use rdb_region::meta::shards::name_in;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
-use rdb_request::retry::{Backoff, is_unrecorded};
+use rdb_request::retry::Backoff;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
 use rdb_types::{Expiry, Reason, Record, collection};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// Maximum size of a key listing.
 const MAX_LISTED_BYTES: usize = 64 << 20;

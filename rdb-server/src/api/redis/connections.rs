@@ -7,13 +7,11 @@ use rdb_proto::raft::{
 };
 use rdb_raft::transport::Lane;
 use rdb_request::access::Authorize;
-use rdb_request::client_buffers::Account;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::{Call, Operation};
 use rdb_runtime::error::Error;
 use rdb_types::RegionId;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// A store that takes longer to list its connections is left out.

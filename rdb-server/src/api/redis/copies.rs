@@ -12,7 +12,6 @@ use rdb_request::context::RequestContext;
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 

@@ -1,47 +1,16 @@
 //! Routes Redis jobs to leaders and replicas.
 
 use super::RedisStore;
-use crate::config::EngineKind;
-use crate::region::Region;
-use crate::telemetry::metrics::Timed;
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt};
-use rdb_diagnostics::subject::Subject;
-use rdb_diagnostics::timeline::Timeline;
-use rdb_diagnostics::usage;
 use rdb_proto::WIRE_MINOR_COLLECTIONS;
-use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
 use rdb_proto::raft::forward::{LocalJob, Request};
-use rdb_proto::raft::job::Mark;
-use rdb_proto::raft::{
-    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
-};
-use rdb_proto::slowlog::SlowRequest;
-use rdb_redis::changes::Needs;
-use rdb_redis::glob::Glob;
+use rdb_proto::raft::{JobResult, RunJobs, RunJobsReply, peer_request, peer_response};
 use rdb_redis::storage::Storage;
-use rdb_redis_server::Reservation;
-use rdb_redis_server::store::{
-    Admission, Copies, Databases, Environment, Handler, Keys, Namespace, Operations, Pending,
-    Replica, Routing, Settings, Snapshot, Store, Support, Watch,
-};
+use rdb_redis_server::store::{Handler, Namespace, Pending, Routing, Support};
 use rdb_region::meta::shards::address;
-use rdb_region::modes::data_regions;
-use rdb_request::access::Principal;
-use rdb_request::claims::Claim;
-use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::locate::{Locate, is_moved};
-use rdb_request::operation::Operation;
-use rdb_request::read_budget::ReadBudget;
-use rdb_request::write::Write;
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
-use rdb_types::collection::Kind;
-use rdb_types::{Atomics, Record};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 

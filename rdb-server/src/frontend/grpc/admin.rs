@@ -2,9 +2,7 @@
 
 use super::services::{Services, service};
 use super::{Reply, accept, reply};
-use crate::api::Api;
 use rdb_proto::admin::{self, admin_server::Admin};
-use std::sync::Arc;
 use tonic::{Request, Response};
 
 service!(impl Admin for Services {

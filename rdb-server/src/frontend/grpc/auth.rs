@@ -2,9 +2,7 @@
 
 use super::services::{Services, service};
 use super::{Reply, accept, reply};
-use crate::api::Api;
 use rdb_proto::auth::{self, TokenChange, auth_server::Auth};
-use std::sync::Arc;
 use tonic::Request;
 
 service!(impl Auth for Services {

@@ -2,9 +2,7 @@
 
 use super::services::{Services, service};
 use super::{Reply, ReplyStream, accept, reply, reply_stream};
-use crate::api::Api;
 use rdb_proto::backup::{self, backup_server::Backup};
-use std::sync::Arc;
 use tonic::{Request, Response};
 
 service!(impl Backup for Services {

@@ -2,12 +2,10 @@
 
 use super::services::{Services, service};
 use super::{Reply, ReplyStream, accept, reply, reply_stream};
-use crate::api::Api;
 use rdb_proto::collections::collections_server::Collections;
 use rdb_proto::collections::{
     ExportRequest, ExportResponse, LoadRequest, LoadResponse, ReadRequest, ReadResponse,
 };
-use std::sync::Arc;
 use tonic::Request;
 
 service!(impl Collections for Services {

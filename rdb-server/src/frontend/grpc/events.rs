@@ -2,9 +2,7 @@
 
 use super::services::{Services, service};
 use super::{Reply, accept, reply};
-use crate::api::Api;
 use rdb_proto::events::{ListEventsRequest, ListEventsResponse, events_server::Events};
-use std::sync::Arc;
 use tonic::Request;
 
 service!(impl Events for Services {

@@ -2,7 +2,6 @@
 
 use super::services::{Services, service};
 use super::{Reply, accept};
-use crate::api::Api;
 use crate::store::joining::{JOIN_TIMEOUT, SendJoin};
 use rdb_proto::raft::join_client::JoinClient;
 use rdb_proto::raft::join_server::Join;

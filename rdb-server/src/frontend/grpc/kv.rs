@@ -3,12 +3,10 @@
 use super::middleware::convert_decode_error;
 use super::services::{Services, service};
 use super::{Reply, ReplyStream, accept, reply, reply_stream};
-use crate::api::Api;
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use rdb_proto::SINGLE_SNAPSHOT_HEADER;
 use rdb_proto::kv::{self, kv_server::Kv};
-use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Status, Streaming};
 

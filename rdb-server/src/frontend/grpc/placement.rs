@@ -2,7 +2,6 @@
 
 use super::services::{Services, service};
 use super::{Reply, accept, reply};
-use crate::api::Api;
 use rdb_proto::placement::placement_server::Placement;
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
@@ -10,7 +9,6 @@ use rdb_proto::placement::{
     SetReplicasRequest, SetReplicasResponse, ShardNamespaceRequest, ShardNamespaceResponse,
     SplitNamespaceRequest, SplitNamespaceResponse,
 };
-use std::sync::Arc;
 use tonic::Request;
 
 service!(impl Placement for Services {

@@ -2,9 +2,7 @@
 
 use super::services::{Services, service};
 use super::{Reply, accept, reply};
-use crate::api::Api;
 use rdb_proto::scrub::{PollRequest, PollResponse, scrub_server::Scrub};
-use std::sync::Arc;
 use tonic::Request;
 
 service!(impl Scrub for Services {

@@ -2,10 +2,8 @@
 
 use super::services::{Services, service};
 use super::{Reply, accept, reply};
-use crate::api::Api;
 use rdb_proto::slowlog::slow_log_server::SlowLog;
 use rdb_proto::slowlog::{ListSlowRequestsRequest, ResetSlowLogRequest, SlowLogs};
-use std::sync::Arc;
 use tonic::Request;
 
 service!(impl SlowLog for Services {

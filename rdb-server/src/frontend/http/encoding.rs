@@ -3,8 +3,6 @@
 //! URLs use percent-encoding. JSON carries valid UTF-8 as text, and anything else as base64 in a
 //! separate field.
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str};
 use rdb_runtime::error::Error;

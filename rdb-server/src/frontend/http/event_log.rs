@@ -41,7 +41,7 @@ pub(super) async fn list(
     request: Request,
 ) -> Result<Response, Problem> {
     let parsed = HttpRequest::of(&api, request)
-        .and_then(|mut call| Ok((filters(&mut call.query, api.unix_ms().unsigned_abs())?, call)));
+        .and_then(|mut call| Ok((filters(&mut call.query, api.events.unix_ms())?, call)));
     let (message, call) = parsed.map_err(|error| Problem::of(&error))?;
     let found = api.events.list_events(&call.context(), &message).await?;
     Ok(Json(ClusterEvents::from(found)).into_response())

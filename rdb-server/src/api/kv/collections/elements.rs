@@ -7,7 +7,7 @@ use rdb_proto::collections::Element as Message;
 use rdb_proto::collections::element::{self, Kind};
 use rdb_redis::elements::{Element, StreamId, read_page};
 use rdb_redis::reply::Abort;
-use rdb_redis_server::jobs::from_abort;
+use rdb_redis_server::from_abort;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::{Reason, Record};

@@ -1,0 +1,338 @@
+//! A store that leads one strong namespace, has no auth, and can inject a conflict or lose a reply.
+
+use super::map::{Map, View};
+use crate::Reservation;
+use crate::store::*;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::Timeline;
+use rdb_diagnostics::usage;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{
+    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
+};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::changes::Needs;
+use rdb_redis::glob::Glob;
+use rdb_redis::storage::Storage;
+use rdb_region::meta::auth::Token;
+use rdb_request::access::{Authorize, Principal};
+use rdb_request::claims::{Claim, Claims};
+use rdb_request::context::RequestContext;
+use rdb_request::locate::Locate;
+use rdb_request::operation::{Call, Operation};
+use rdb_request::read_budget::ReadBudget;
+use rdb_request::retry::no_answer;
+use rdb_request::write::Write;
+use rdb_runtime::error::Error;
+use rdb_types::collection::Kind;
+use rdb_types::{Atomics, Record};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+#[derive(Default)]
+pub(super) struct MapStore {
+    pub(super) map: watch::Sender<Map>,
+    /// Applied just before the next commit of jobs.
+    pub(super) before_commit: Mutex<Option<Write>>,
+    /// Whether the leader's next reply is lost.
+    pub(super) loses_reply: AtomicBool,
+    last_id: AtomicU64,
+}
+
+fn ready<'a, T: Send + 'a>(value: T) -> BoxFuture<'a, T> {
+    Box::pin(std::future::ready(value))
+}
+
+impl MapStore {
+    fn view(&self) -> Box<dyn Snapshot> {
+        Box::new(View::of(self.map.borrow().clone()))
+    }
+
+    fn apply(&self, write: Write, jobs: Vec<JobRecord>) -> Result<TxnResponse, Error> {
+        let mut result = None;
+        self.map.send_modify(|map| result = Some(map.apply(write, jobs)));
+        result.unwrap()
+    }
+}
+
+impl Store for MapStore {}
+
+impl Environment for MapStore {
+    fn settings(&self) -> Settings {
+        let (timeout, limit) = (Duration::from_secs(30), 1 << 20);
+        Settings {
+            request_timeout: timeout,
+            script_timeout: timeout,
+            slow_threshold: Duration::ZERO,
+            max_key_bytes: limit,
+            max_value_bytes: limit,
+            max_request_bytes: limit,
+            max_connections: 100,
+            is_durable: false,
+        }
+    }
+    fn databases(&self) -> Databases {
+        Databases { mapped: BTreeMap::new(), has_numbered: Some(false) }
+    }
+    fn unix_ms(&self) -> i64 {
+        1
+    }
+    fn new_request_id(&self) -> Bytes {
+        self.last_id.fetch_add(1, Relaxed).to_string().into()
+    }
+    fn is_leaving(&self) -> bool {
+        false
+    }
+}
+
+impl Admission for MapStore {
+    fn admit(&self, _: &RequestContext, _: &str) -> Result<Principal, Error> {
+        Ok(Principal::Unrestricted)
+    }
+    fn admit_retrying<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+    ) -> Pending<'a, (Principal, Instant)> {
+        ready(Ok((Principal::Unrestricted, Instant::now() + self.settings().request_timeout)))
+    }
+    fn check_rate(&self, _: &str) -> Result<(), Error> {
+        Ok(())
+    }
+    fn count_request(&self, _: Operation, _: &str, _: Instant, _: Option<&Error>) {}
+    fn count_usage(&self, _: &RequestContext, _: &str, _: &mut dyn Iterator<Item = usage::Kind>) {}
+    fn log_slow(&self, _: &RequestContext, _: &Subject, _: &Timeline, _: &str, _: &str) {}
+}
+
+impl Keys for MapStore {
+    fn get_all<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+        keys: &'a [Bytes],
+    ) -> BoxFuture<'a, Vec<Result<Option<Record>, Error>>> {
+        ready(keys.iter().map(|key| Ok(self.map.borrow().keys.get(key).cloned())).collect())
+    }
+    fn write_all<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+        writes: Vec<Write>,
+    ) -> BoxFuture<'a, Vec<Result<TxnResult, Error>>> {
+        ready(
+            writes
+                .into_iter()
+                .map(|write| Ok(self.apply(write, Vec::new())?.results.remove(0)))
+                .collect(),
+        )
+    }
+    fn list_keys<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: ScanRequest,
+        _: Option<&'a Glob>,
+        _: &'a Reservation,
+    ) -> Pending<'a, Vec<(Bytes, Kind)>> {
+        unreachable!()
+    }
+    fn count_keys<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, u64> {
+        unreachable!()
+    }
+    fn visible_keys<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> BoxFuture<'a, Option<u64>> {
+        unreachable!()
+    }
+    fn mark<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+        keys: &'a [Bytes],
+    ) -> Pending<'a, Vec<Option<Mark>>> {
+        ready(Ok(keys.iter().map(|key| self.map.borrow().mark(key)).collect()))
+    }
+    fn check_namespace<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, ()> {
+        unreachable!()
+    }
+    fn check_flush<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: BTreeSet<String>,
+    ) -> Pending<'a, BTreeSet<String>> {
+        unreachable!()
+    }
+}
+
+impl Replica for MapStore {
+    fn snapshot<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+        _: bool,
+    ) -> Pending<'a, Box<dyn Snapshot>> {
+        ready(Ok(self.view()))
+    }
+    fn leader_snapshot<'a>(
+        &'a self,
+        _: &'a str,
+        _: bool,
+        _: Instant,
+    ) -> Pending<'a, Box<dyn Snapshot>> {
+        ready(Ok(self.view()))
+    }
+    fn write_in_epochs<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+        _: Vec<(Write, u64)>,
+    ) -> BoxFuture<'a, Vec<Result<TxnResponse, Error>>> {
+        unreachable!()
+    }
+    fn commit_jobs<'a>(
+        &'a self,
+        _: &'a str,
+        write: Write,
+        jobs: Vec<JobRecord>,
+        _: (u64, Bytes),
+        _: Instant,
+    ) -> Pending<'a, TxnResponse> {
+        if let Some(rival) = self.before_commit.lock().take() {
+            self.apply(rival, Vec::new()).unwrap();
+        }
+        ready(self.apply(write, jobs))
+    }
+    fn flush_writes<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a Bytes,
+        _: bool,
+        _: Instant,
+    ) -> BoxFuture<'a, ()> {
+        ready(())
+    }
+    fn fence(&self, _: &str, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error> {
+        Ok(Claims::default().add(id, keys, true))
+    }
+    fn watch(&self, _: &str) -> Box<dyn Watch> {
+        Box::new(self.map.subscribe())
+    }
+}
+
+impl Routing for MapStore {
+    fn map(&self) -> &dyn Locate {
+        self
+    }
+    fn namespace(&self, _: &str) -> Option<Namespace> {
+        Some(Namespace { id: 1, atomics: Atomics::Reject, is_sharded: false })
+    }
+    fn is_eventual(&self, _: &str) -> bool {
+        false
+    }
+    fn shards<'a>(&'a self, _: &'a str, _: Instant) -> Pending<'a, Vec<String>> {
+        unreachable!()
+    }
+    fn support(&self) -> Support {
+        Support::Batches
+    }
+    fn is_leader(&self, _: &str) -> bool {
+        true
+    }
+    fn check_leader(&self, _: &str) -> Result<(), Error> {
+        Ok(())
+    }
+    fn ask_leader<'a>(
+        &'a self,
+        _: &'a str,
+        request: peer_request::Body,
+        _: Duration,
+        _: Duration,
+        here: &'a Handler<'a>,
+    ) -> Pending<'a, peer_response::Body> {
+        Box::pin(async move {
+            let reply = here(request).await;
+            if self.loses_reply.swap(false, Relaxed) { Err(no_answer()) } else { reply }
+        })
+    }
+    fn forward_eventual(
+        &self,
+        jobs: RunJobs,
+        _: Duration,
+    ) -> Result<Pending<'_, RunJobsReply>, RunJobs> {
+        Err(jobs)
+    }
+    fn forward_job<'a>(
+        &'a self,
+        _: &'a str,
+        _: LocalJob,
+        _: Instant,
+    ) -> Pending<'a, Pending<'a, JobResult>> {
+        unreachable!()
+    }
+}
+
+impl Operations for MapStore {
+    fn list_clients<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: Vec<ClientFilter>,
+    ) -> Pending<'a, Vec<String>> {
+        unreachable!()
+    }
+    fn kill_clients<'a>(&'a self, _: &'a RequestContext, _: Vec<ClientFilter>) -> Pending<'a, u64> {
+        unreachable!()
+    }
+    fn slow_log<'a>(&'a self, _: &'a RequestContext, _: bool) -> Pending<'a, Vec<SlowRequest>> {
+        unreachable!()
+    }
+    fn count_copies<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a BTreeSet<String>,
+    ) -> Pending<'a, BoxStream<'a, (Copies, usize)>> {
+        unreachable!()
+    }
+}
+
+impl Locate for MapStore {
+    fn address_of(&self, name: &str, _: &Bytes) -> String {
+        name.to_owned()
+    }
+    fn follow_split<'a>(&'a self, _: &'a str, error: Error, _: Instant) -> Pending<'a, ()> {
+        ready(Err(error))
+    }
+    fn is_remote(&self, _: &str) -> bool {
+        false
+    }
+}
+
+impl Authorize for MapStore {
+    fn has_tls(&self) -> bool {
+        false
+    }
+    fn authenticate(&self, _: &RequestContext, _: Operation) -> Result<Principal, Error> {
+        Ok(Principal::Unrestricted)
+    }
+    fn authorize(&self, _: &RequestContext, _: &Call<'_>) -> Result<Principal, Error> {
+        Ok(Principal::Unrestricted)
+    }
+    fn deny(&self, _: &RequestContext, _: Option<&Token>, _: &Call<'_>, error: Error) -> Error {
+        error
+    }
+}
+
+impl Watch for watch::Receiver<Map> {
+    fn read(&mut self, _: &dyn Fn(&[u8])) -> bool {
+        false
+    }
+    fn changed(&mut self, timeout: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move { _ = tokio::time::timeout(timeout, self.changed()).await })
+    }
+}
