@@ -2,6 +2,8 @@
 //!
 //! Only the crate root imports this module. Arguments that commands share are in `args`.
 
+mod groups;
+
 use crate::args::Shared;
 use crate::cmd;
 use crate::exit::{self, Error};
@@ -10,7 +12,7 @@ use std::process::ExitCode;
 
 /// The FlareDB command-line client.
 #[derive(Parser, Debug)]
-#[command(name = "flaredb", version = rdb_server::version::FULL, about = "The FlareDB command-line client", after_help = exit::TABLE)]
+#[command(name = "flaredb", version = rdb_server::version::full(), about = "The FlareDB command-line client", after_help = exit::TABLE)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -22,7 +24,7 @@ pub(crate) struct Args {
 impl Args {
     /// Parses this process's arguments, or exits.
     pub(crate) fn of_process() -> Args {
-        let matches = ignoring_case(Args::command()).get_matches();
+        let matches = groups::with_grouped_help(ignoring_case(Args::command())).get_matches();
         let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         args.shared.resolve(&matches);
         args

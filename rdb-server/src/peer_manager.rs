@@ -5,12 +5,10 @@ mod heartbeats;
 mod replicas;
 pub(crate) mod watches;
 
-use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::cluster::bootstrap::declared_namespaces;
-use crate::peer::resync::Sources;
+use crate::peer::resync::{Sources, Topology};
 use crate::peer::{Peer, PeerContext};
-use crate::pubsub::Hub;
 use crate::reload::Reloader;
 use crate::scrub::{self, Scrubs};
 use crate::security::Security;
@@ -21,6 +19,8 @@ use rdb_diagnostics::usage::Usage;
 use rdb_proto::raft::{self, peer_request, peer_response};
 use rdb_raft::contacts::Contacts;
 use rdb_raft::transport::PeerHandler;
+use rdb_redis_server::clients::Clients;
+use rdb_redis_server::pubsub::Hub;
 use rdb_region::modes::mismatch::Mismatches;
 use rdb_region::modes::since::SwitchTimes;
 use rdb_request::client_buffers::budget_for;
@@ -48,7 +48,7 @@ pub struct StoreFacts {
 }
 
 /// Serves Redis jobs, backups and forwarded requests, which run above the peers. Returns `None` once the store is stopping.
-type JobHandler = dyn Fn(StoreId, peer_request::Body, Duration) -> Option<Answer> + Send + Sync;
+type Dispatch = dyn Fn(StoreId, peer_request::Body, Duration) -> Option<Answer> + Send + Sync;
 type Answer = BoxFuture<'static, Result<peer_response::Body, Error>>;
 
 /// All peers of this store.
@@ -73,7 +73,7 @@ pub struct PeerManager {
     clients: Arc<Clients>,
     slow_log: SlowLog,
     usage: Usage,
-    jobs: OnceLock<Box<JobHandler>>,
+    services: OnceLock<Box<Dispatch>>,
     /// Set once this store sends heartbeats.
     echo_clock: OnceLock<heartbeats::EchoClock>,
     scrubs: Arc<Scrubs>,
@@ -90,7 +90,7 @@ impl PeerManager {
         reloader: Arc<Reloader>,
     ) -> Arc<PeerManager> {
         let (contacts, memory_limit_bytes) = (context.contacts.clone(), memory_limit_bytes());
-        Arc::new_cyclic(|this| PeerManager {
+        Arc::new_cyclic(|this: &Weak<PeerManager>| PeerManager {
             context,
             this: this.clone(),
             changes: watch::channel(0).0,
@@ -110,7 +110,7 @@ impl PeerManager {
             disk: DiskWatch::default(),
             memory_limit_bytes,
             watches: Watches::default(),
-            jobs: OnceLock::new(),
+            services: OnceLock::new(),
             echo_clock: OnceLock::new(),
             scrubs: Arc::default(),
             security: Arc::default(),
@@ -143,9 +143,9 @@ impl PeerManager {
         &self.usage
     }
 
-    /// Sets the handler of the requests about Redis jobs. Only the first call has an effect.
-    pub(crate) fn serve_jobs(&self, handler: Box<JobHandler>) {
-        self.jobs.get_or_init(|| handler);
+    /// Sets the handler of the requests that need a service. Only the first call has an effect.
+    pub(crate) fn dispatch_to(&self, handler: Box<Dispatch>) {
+        self.services.get_or_init(|| handler);
     }
 
     /// This store's certificates.
@@ -319,6 +319,24 @@ impl PeerManager {
     }
 }
 
+impl Topology for PeerManager {
+    fn sources(&self, region: RegionId) -> Vec<StoreId> {
+        let (tables, context) = (self.tables(), self.context());
+        let mut stores = Vec::from_iter(context.cluster.others());
+        if tables.plans.get(&region).is_some_and(|plan| !plan.is_splitting) {
+            let holders = tables.holders(region);
+            stores.retain(|store| holders.contains(store));
+            let is_far = |store| tables.zone(store) != tables.zone(context.me);
+            stores.sort_by_key(|store| (self.is_silent(*store), is_far(*store)));
+        }
+        stores
+    }
+
+    fn move_rate(&self) -> Option<u64> {
+        self.tables().placement().map(|_| self.context.config.load().placement.move_rate.as_bytes())
+    }
+}
+
 impl PeerHandler for PeerManager {
     fn handle(
         &self,
@@ -345,7 +363,7 @@ impl PeerHandler for PeerManager {
             let usage = body.usage_of.map(|namespace| self.usage.report(namespace, Instant::now()));
             let mut status = raft::StoreStatus { usage, ..self.status_of(&body.regions) };
             if body.brief {
-                crate::stores::abridge(&mut status);
+                abridge(&mut status);
             }
             return Box::pin(async move { Ok(peer_response::Body::Status(status)) });
         }
@@ -389,7 +407,7 @@ impl PeerHandler for PeerManager {
         | peer_request::Body::NextPiece(_) = request
         {
             let not_ready = async { Err(Error::joining().outcome(Outcome::NotApplied)) };
-            let answer = self.jobs.get().and_then(|handler| handler(from, request, timeout));
+            let answer = self.services.get().and_then(|handler| handler(from, request, timeout));
             return answer.unwrap_or_else(|| Box::pin(not_ready));
         }
         if let peer_request::Body::Scrub(poll) = &request {
@@ -397,5 +415,14 @@ impl PeerHandler for PeerManager {
             return Box::pin(async move { progress.map(peer_response::Body::Scrub) });
         }
         self.dispatch(from, region, request, timeout)
+    }
+}
+
+/// Removes what a brief status leaves out.
+fn abridge(status: &mut raft::StoreStatus) {
+    (status.served, status.latency) = (Vec::new(), Vec::new());
+    for report in status.regions.iter_mut().flat_map(|region| &mut region.namespaces) {
+        (report.vector, report.written, report.skipped) = (Vec::new(), Vec::new(), Vec::new());
+        (report.lags, report.checkpoint) = (Vec::new(), None);
     }
 }

@@ -1,237 +1,91 @@
-//! Runs Redis commands. A *job* is a command, a transaction or a script. `docs/internals/redis.md` has the design.
-//!
-//! A job runs on a snapshot, and its writes commit in a transaction that compares everything it read. A job that may
-//! write in a strong namespace travels to the region's leader, which commits many at once. In an eventual namespace, its own
-//! store does that.
-//!
-//! | Module | Runs on | Purpose |
-//! |---|---|---|
-//! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
-//! | [`local`] | the client's store | runs a job by itself: reads, plain eventual writes and older clusters |
-//! | [`remote`] | the client's store, and a replica | does the same for a store that has no replica |
-//! | [`groups`] | the client's store | the rules of a sharded namespace |
-//! | [`load`] | the client's store | the job behind `flaredb import` |
-//! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
-//! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
-//! | [`blocked`] | the client's store | blocked clients |
-//! | [`executor`], [`batch`], [`evaluation`], [`limits`] | the leader, or the client's store | queues jobs, and runs them in batches |
-//! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
-//!
-//! # Invariants
-//!
-//! - A job is applied at most once: its commit records its id, and apply rejects an id that it knows. In an eventual
-//!   namespace, a job whose outcome is unknown does not run again.
-//! - A commit applies only in the epoch of its snapshot, because its form depends on the mode.
-//! - No reply is sent before a commit or a read barrier has validated what the job read. Correctness therefore does not
-//!   depend on the executor being the leader.
+//! Implements the Redis server's [`Store`] with the other services.
 
-mod batch;
-mod blocked;
-mod evaluation;
-mod executor;
-mod forward;
-mod groups;
-mod job;
-mod limits;
-mod load;
-mod local;
-mod outbox;
-mod queues;
-mod remote;
-mod reservation;
-mod storage;
-mod turns;
-mod usage;
+mod connections;
+mod copies;
+mod routing;
+mod watch;
 
-pub(crate) use job::{Done, Job, Watched, is_blocking};
-pub(crate) use local::is_contended;
-pub(crate) use reservation::Reservation;
-pub(crate) use storage::from_abort;
-
-use super::{Api, ApiError, ApiResult};
-use crate::region::Region;
+use super::access::Access;
+use super::gate::Gate;
+use super::handles::Handles;
+use super::kv::KeyService;
+use super::slow::SlowLogService;
+use crate::config::{EngineKind, LiveConfig};
+use crate::namespace::Namespaces;
+use crate::region::{Region, Regions};
+use crate::router::Router;
+use crate::store::local::LocalStore;
+use crate::stores::Stores;
+use crate::telemetry::metrics::{Metrics, Timed};
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::BoxFuture;
-use rdb_proto::raft::forward::Request;
-use rdb_proto::raft::{self, RunJobs, RunJobsReply, SyncWaiters, peer_request, peer_response};
-use rdb_redis::reply::Reply;
-use rdb_redis::script_cache::Scripts;
-use rdb_redis::storage::Server;
-use rdb_redis::{script, table};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryFutureExt};
+use rdb_diagnostics::subject::Subject;
+use rdb_diagnostics::timeline::Timeline;
+use rdb_diagnostics::usage;
+use rdb_proto::kv::{ScanRequest, TxnResponse, TxnResult};
+use rdb_proto::raft::job::Mark;
+use rdb_proto::raft::{ClientFilter, JobRecord};
+use rdb_proto::slowlog::SlowRequest;
+use rdb_redis::glob::Glob;
+use rdb_redis::storage::Storage;
+use rdb_redis_server::Reservation;
+use rdb_redis_server::store::{
+    Admission, Copies, Databases, Environment, Keys, Operations, Pending, Replica, Routing,
+    Settings, Snapshot, Store, Watch,
+};
 use rdb_region::modes::data_regions;
-use rdb_request::context::RequestContext;
-use rdb_request::locate::is_moved;
+use rdb_request::access::Principal;
+use rdb_request::claims::Claim;
+use rdb_request::context::{MAX_TIMEOUT, RequestContext};
+use rdb_request::operation::Operation;
+use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
-use rdb_runtime::tasks;
-use rdb_types::{Mode, Reason, StoreId};
+use rdb_types::collection::Kind;
+use rdb_types::{Record, StoreId};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use watch::Followed;
 
-/// The most scripts and large transactions that run concurrently, outside batches.
-const THREADS: usize = 8;
-/// A longer script is not compiled on a worker. Lua takes quadratic time for some expressions.
-pub(crate) const INLINE_SCRIPT_BYTES: usize = 4 << 10;
-
-/// The state of all jobs and blocked clients on a store.
-pub(super) struct Jobs {
-    locks: local::KeyLocks,
-    outbox: outbox::Outbox,
-    blocked: blocked::BlockedClients,
-    executor: executor::Executor,
-    turns: turns::Turns,
-    /// The scripts of jobs that came without a connection to this store.
-    scripts: Scripts,
-    /// Cloned by each request to the leader, to count those in flight.
-    requests: Arc<()>,
-    /// Limits the jobs on blocking threads.
-    threads: Semaphore,
+/// This store, as its Redis server sees it.
+pub(crate) struct RedisStore {
+    gate: Arc<Gate>,
+    keys: Arc<KeyService>,
+    slow_log: Arc<SlowLogService>,
+    store_id: StoreId,
+    config: LiveConfig,
+    router: Router,
+    regions: Regions,
+    store: LocalStore,
+    namespaces: Namespaces,
+    stores: Stores,
+    metrics: Arc<Metrics>,
+    access: Arc<Access>,
 }
 
-impl Default for Jobs {
-    fn default() -> Jobs {
-        Jobs {
-            locks: Default::default(),
-            outbox: Default::default(),
-            blocked: Default::default(),
-            executor: Default::default(),
-            turns: Default::default(),
-            scripts: Default::default(),
-            requests: Arc::default(),
-            threads: Semaphore::new(THREADS),
-        }
-    }
-}
-
-/// The caller of a job.
-#[derive(Clone)]
-pub(crate) struct Client {
-    pub(crate) context: RequestContext,
-    /// The namespace's name, or while a job runs the address of its shard.
-    pub(crate) namespace: String,
-    /// The id for [`Api::unblock`].
-    pub(crate) id: i64,
-    pub(crate) server: Arc<dyn Server + Send + Sync>,
-    pub(crate) reservation: Arc<Reservation>,
-}
-
-impl Client {
-    /// Compiles and caches a script, and returns its digest. Running an invalid one gives its error.
-    fn load_script(&self, source: &Bytes) -> Option<String> {
-        let scripts = self.server.scripts();
-        let load = || script::load(scripts, source).ok();
-        scripts
-            .digest_of(source)
-            .or_else(|| tasks::in_place(source.len() > INLINE_SCRIPT_BYTES, load))
-    }
-}
-
-/// The store, as a job without a connection sees it.
-struct Host {
-    api: Arc<Api>,
-    /// Applies if it is shorter than `resp.script_timeout`.
-    script_timeout: Duration,
-}
-
-impl Server for Host {
-    fn unix_ms(&self) -> i64 {
-        self.api.unix_ms()
-    }
-
-    fn seed(&self) -> u64 {
-        rand::RngExt::random(&mut tasks::random())
-    }
-
-    fn max_value_bytes(&self) -> u64 {
-        self.api.max_value_bytes()
-    }
-
-    fn scripts(&self) -> &Scripts {
-        &self.api.jobs.scripts
-    }
-
-    fn script_timeout(&self) -> Duration {
-        self.api.config().resp.script_timeout.min(self.script_timeout)
-    }
-
-    fn info(&self) -> Vec<(&'static str, String)> {
-        Vec::new()
-    }
-}
-
-impl Api {
-    /// Runs Redis commands atomically, as `MULTI` and `EXEC` do, and returns a reply for each. A command's own error,
-    /// such as `WRONGTYPE`, is a reply. A blocking command waits if it is the only one, regardless of the deadline.
-    pub async fn run_redis(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        namespace: &str,
-        commands: Vec<Vec<Bytes>>,
-    ) -> ApiResult<Vec<Reply>> {
-        let client = self.client_without_connection(context, namespace);
-        let run = async {
-            let job = Job::parse(commands)?;
-            let may_block = matches!(&job.commands[..], [(command, _)] if is_blocking(command));
-            let is_transaction = job.commands.len() > 1;
-            let done = self.run_job(&client, Job { may_block, is_transaction, ..job }).await?;
-            if done.blocked.is_none() {
-                return Ok(done.replies.unwrap_or_default());
-            }
-            let reply =
-                self.clone().wait_and_repeat(client.clone(), done, CancellationToken::new());
-            reply.await.into_iter().collect()
-        };
-        run.await.map_err(|error| ApiError::new(error, false))
-    }
-
-    fn client_without_connection(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        namespace: &str,
-    ) -> Client {
-        Client {
-            context: context.clone(),
-            namespace: rdb_request::operation::name_of(namespace).to_owned(),
-            id: 0,
-            server: Arc::new(Host { api: self.clone(), script_timeout: Duration::MAX }),
-            reservation: Arc::new(Reservation::open(self.buffers())),
-        }
-    }
-
-    /// Runs a job where it belongs, and sends the messages that it published.
-    pub(crate) async fn run_job(
-        self: &Arc<Self>,
-        client: &Client,
-        job: Job,
-    ) -> Result<Done, Error> {
-        let shape = usage::Shape::of(&job);
-        let mut crosses_groups =
-            !job.is_optional && job.separable().is_none() && job.crossing().is_some();
-        let across = match self.is_sharded(&client.namespace) {
-            true => Box::pin(self.run_across_groups(client, &job)).await?,
-            false => None,
-        };
-        let done = match across {
-            Some(done) => done,
-            None => self.run_in_shard(client, job).await?,
-        };
-        crosses_groups |= done.crosses_groups;
-        let kinds = shape
-            .kinds(&done)
-            .chain(crosses_groups.then_some(rdb_diagnostics::usage::Kind::CrossGroup));
-        self.count_usage_of(&client.context, &client.namespace, kinds);
-        self.send_published(&client.namespace, &done.published).await;
-        Ok(done)
-    }
-
-    async fn run_in_shard(self: &Arc<Self>, client: &Client, job: Job) -> Result<Done, Error> {
-        match self.leader_form(client, &job) {
-            Some(form) => Box::pin(self.forward(client, job, form)).await,
-            None => self.run_alone(client, job, None).await,
-        }
+impl RedisStore {
+    pub(super) fn new(
+        handles: &Handles,
+        gate: &Arc<Gate>,
+        keys: &Arc<KeyService>,
+        slow_log: &Arc<SlowLogService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gate: gate.clone(),
+            keys: keys.clone(),
+            slow_log: slow_log.clone(),
+            store_id: handles.store_id,
+            config: handles.config.clone(),
+            router: handles.router.clone(),
+            regions: handles.regions.clone(),
+            store: handles.store.clone(),
+            namespaces: handles.namespaces.clone(),
+            stores: handles.stores.clone(),
+            metrics: handles.metrics.clone(),
+            access: handles.access.clone(),
+        })
     }
 
     /// This store's replica of the region whose leader runs a namespace's jobs and queues its blocked clients. For a
@@ -245,122 +99,269 @@ impl Api {
             data_regions(tables.cluster.as_ref()).first().and_then(|id| self.regions.get(*id));
         first.ok_or_else(|| Error::joining().outcome(Outcome::NotApplied))
     }
+}
 
-    /// Sends a request to the leader, which may be this store. An error says whether the request may have arrived.
-    async fn ask_leader(
-        self: &Arc<Self>,
-        namespace: &str,
-        request: peer_request::Body,
-        timeout: Duration,
-    ) -> Result<peer_response::Body, Error> {
-        let region = match self.job_region(namespace) {
-            Err(error) if is_moved(&error) => {
-                return Box::pin(self.find_leader(namespace, request, timeout)).await;
-            }
-            region => region?,
-        };
-        let in_flight = self.jobs.requests.clone();
-        let interval = limits::recheck_interval(Arc::strong_count(&in_flight));
-        let here = |request| self.handle_peer(self.store_id, request, timeout);
-        region.ask_leader(&self.regions.context().transport, request, timeout, interval, here).await
+impl Store for RedisStore {}
+
+impl Environment for RedisStore {
+    fn settings(&self) -> Settings {
+        let config = self.config.load();
+        Settings {
+            request_timeout: config.consistency.request_timeout.min(MAX_TIMEOUT),
+            script_timeout: config.resp.script_timeout,
+            slow_threshold: config.slowlog.threshold,
+            max_key_bytes: config.limits.max_key.as_bytes(),
+            max_value_bytes: config.limits.max_value.as_bytes(),
+            max_request_bytes: config.limits.max_request.as_bytes(),
+            max_connections: config.limits.max_connections.into(),
+            is_durable: config.store.engine == EngineKind::Rocksdb,
+        }
     }
 
-    /// Like [`Api::ask_leader`], on a store without a replica.
-    async fn find_leader(
+    fn databases(&self) -> Databases {
+        let resp = &self.config.load().resp;
+        let cluster_setting =
+            || Some(self.namespaces.tables().cluster.as_ref()?.numbered_databases);
+        Databases {
+            mapped: resp.databases.clone(),
+            has_numbered: resp.numbered_databases.or_else(cluster_setting),
+        }
+    }
+
+    fn unix_ms(&self) -> i64 {
+        i64::try_from(self.router.unix_ms()).unwrap_or(i64::MAX)
+    }
+
+    fn new_request_id(&self) -> Bytes {
+        self.keys.new_request_id()
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.namespaces.is_store_leaving()
+    }
+}
+
+impl Admission for RedisStore {
+    fn admit(&self, context: &RequestContext, namespace: &str) -> Result<Principal, Error> {
+        Ok(self.gate.admit(context, &Operation::UseNamespace.on(namespace))?.0)
+    }
+
+    fn admit_retrying<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, (Principal, Instant)> {
+        Box::pin(self.keys.admit_retrying(context, namespace))
+    }
+
+    fn check_rate(&self, namespace: &str) -> Result<(), Error> {
+        self.keys.check_rate(namespace)
+    }
+
+    fn count_request(
         &self,
+        operation: Operation,
         namespace: &str,
-        request: peer_request::Body,
-        timeout: Duration,
-    ) -> Result<peer_response::Body, Error> {
-        let forward =
-            |request| self.router.forward_to(namespace, request, Instant::now() + timeout);
-        match request {
-            peer_request::Body::RunJobs(jobs) => forward(Request::StrongJobs(jobs))
-                .await?
-                .only()
-                .await
-                .map(peer_response::Body::RunJobs),
-            peer_request::Body::SyncWaiters(sync) => forward(Request::SyncWaiters(sync))
-                .await?
-                .only()
-                .await
-                .map(peer_response::Body::Turns),
-            _ => Err(unexpected()),
-        }
+        started: Instant,
+        error: Option<&Error>,
+    ) {
+        Timed::since(&self.metrics, operation.name(), namespace, started).done(error);
     }
 
-    /// Handles a request of [`Api::ask_leader`], or a forwarded one.
-    pub(super) fn handle_peer(
-        self: &Arc<Self>,
-        from: StoreId,
-        request: peer_request::Body,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<peer_response::Body, Error>> {
-        let (api, tasks) = (self.clone(), self.regions.context().tasks.clone());
-        let answer = async move {
-            match request {
-                peer_request::Body::RunJobs(jobs) => {
-                    api.lead_jobs(from, jobs).await.map(peer_response::Body::RunJobs)
-                }
-                peer_request::Body::SyncWaiters(sync) => {
-                    api.lead_waiters(from, sync).await.map(peer_response::Body::Turns)
-                }
-                request => Box::pin(api.serve_forwarded(from, request, timeout)).await,
-            }
-        };
-        async move { tasks.enter(answer).await }.boxed()
+    fn count_usage(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        kinds: &mut dyn Iterator<Item = usage::Kind>,
+    ) {
+        self.gate.count_usage_of(context, namespace, kinds);
     }
 
-    fn check_leader(&self, namespace: &str) -> Result<(), Error> {
-        self.job_region(namespace)?.not_leader_error().map_or(Ok(()), Err)
-    }
-
-    pub(super) async fn lead_jobs(
-        self: &Arc<Self>,
-        from: StoreId,
-        jobs: RunJobs,
-    ) -> Result<RunJobsReply, Error> {
-        // In an eventual namespace, the batch tells the sender of the switch.
-        if let Err(error) = self.check_leader(&jobs.namespace)
-            && (is_moved(&error) || !self.is_eventual(&jobs.namespace))
-        {
-            return Err(error);
-        }
-        self.receive_jobs(from, Mode::Strong, jobs).await
-    }
-
-    pub(super) async fn lead_waiters(
-        self: &Arc<Self>,
-        from: StoreId,
-        sync: SyncWaiters,
-    ) -> Result<raft::Turns, Error> {
-        let namespace = sync.namespace.clone();
-        self.check_leader(&namespace)?;
-        let turns = self.sync_waiters(from, sync).await?;
-        // A poll can outlast the leadership, and the next leader would run these turns in any order.
-        self.check_leader(&namespace).map(|()| turns)
+    fn log_slow(
+        &self,
+        context: &RequestContext,
+        subject: &Subject,
+        timeline: &Timeline,
+        result: &str,
+        client_name: &str,
+    ) {
+        self.gate.log_slow(context, subject, timeline, result, client_name);
     }
 }
 
-impl Job {
-    fn parse(commands: Vec<Vec<Bytes>>) -> Result<Job, Error> {
-        let find = |args: Vec<Bytes>| {
-            if args.is_empty() {
-                return Err(Error::invalid("command", "a command is empty"));
-            }
-            match table::find(&args) {
-                Ok(command) => Ok((command, args)),
-                Err(rdb_redis::reply::Failure::Command(text)) => {
-                    Err(Error::invalid("command", text))
-                }
-                Err(rdb_redis::reply::Failure::Abort(abort)) => Err(from_abort(abort)),
-            }
-        };
-        commands.into_iter().map(find).collect::<Result<_, _>>().map(Job::of)
+impl Keys for RedisStore {
+    fn get_all<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        keys: &'a [Bytes],
+    ) -> BoxFuture<'a, Vec<Result<Option<Record>, Error>>> {
+        Box::pin(self.keys.get_all(context, namespace, keys))
+    }
+
+    fn write_all<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        writes: Vec<Write>,
+    ) -> BoxFuture<'a, Vec<Result<TxnResult, Error>>> {
+        Box::pin(self.keys.write_all(context, namespace, writes))
+    }
+
+    fn list_keys<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        range: ScanRequest,
+        pattern: Option<&'a Glob>,
+        reservation: &'a Reservation,
+    ) -> Pending<'a, Vec<(Bytes, Kind)>> {
+        Box::pin(self.keys.list_keys(context, range, pattern, |bytes| reservation.cover(bytes)))
+    }
+
+    fn count_keys<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, u64> {
+        Box::pin(self.keys.count_keys(context, namespace))
+    }
+
+    fn visible_keys<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> BoxFuture<'a, Option<u64>> {
+        Box::pin(self.keys.visible_keys(context, namespace))
+    }
+
+    fn mark<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        keys: &'a [Bytes],
+    ) -> Pending<'a, Vec<Option<Mark>>> {
+        Box::pin(self.keys.mark(context, namespace, keys))
+    }
+
+    fn check_namespace<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, ()> {
+        Box::pin(self.keys.check_namespace(context, namespace))
+    }
+
+    fn check_flush<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespaces: BTreeSet<String>,
+    ) -> Pending<'a, BTreeSet<String>> {
+        Box::pin(self.check_flush(context, namespaces))
     }
 }
 
-fn unexpected() -> Error {
-    Error::new(Reason::OutcomeUnknown, "unexpected message from another store")
-        .outcome(Outcome::Unknown)
+impl Replica for RedisStore {
+    fn snapshot<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        needs_strong: bool,
+    ) -> Pending<'a, Box<dyn Snapshot>> {
+        Box::pin(
+            self.keys.snapshot(context, namespace, needs_strong).map_ok(|it| Box::new(it) as _),
+        )
+    }
+
+    fn leader_snapshot<'a>(
+        &'a self,
+        namespace: &'a str,
+        needs_barrier: bool,
+        deadline: Instant,
+    ) -> Pending<'a, Box<dyn Snapshot>> {
+        Box::pin(
+            self.keys
+                .leader_snapshot(namespace, needs_barrier, deadline)
+                .map_ok(|it| Box::new(it) as _),
+        )
+    }
+
+    fn write_in_epochs<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        writes: Vec<(Write, u64)>,
+    ) -> BoxFuture<'a, Vec<Result<TxnResponse, Error>>> {
+        Box::pin(self.keys.write_in_epochs(context, namespace, writes))
+    }
+
+    fn commit_jobs<'a>(
+        &'a self,
+        namespace: &'a str,
+        write: Write,
+        jobs: Vec<JobRecord>,
+        epoch_and_id: (u64, Bytes),
+        deadline: Instant,
+    ) -> Pending<'a, TxnResponse> {
+        Box::pin(self.keys.commit_jobs(namespace, write, jobs, epoch_and_id, deadline))
+    }
+
+    fn flush_writes<'a>(
+        &'a self,
+        namespace: &'a str,
+        key: &'a Bytes,
+        is_strong: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(self.keys.flush_writes(namespace, key, is_strong, deadline))
+    }
+
+    fn fence(&self, namespace: &str, id: u32, keys: BTreeSet<Bytes>) -> Result<Claim, Error> {
+        Ok(self.job_region(namespace)?.fence(id, keys))
+    }
+
+    fn watch(&self, namespace: &str) -> Box<dyn Watch> {
+        Box::new(Followed::new(self.namespaces.clone(), self.regions.clone(), namespace))
+    }
+}
+
+impl Operations for RedisStore {
+    fn list_clients<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        filters: Vec<ClientFilter>,
+    ) -> Pending<'a, Vec<String>> {
+        Box::pin(self.list_clients(context, filters))
+    }
+
+    fn kill_clients<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        filters: Vec<ClientFilter>,
+    ) -> Pending<'a, u64> {
+        Box::pin(self.kill_clients(context, filters))
+    }
+
+    fn slow_log<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        reset: bool,
+    ) -> Pending<'a, Vec<SlowRequest>> {
+        Box::pin(async move {
+            let store = self.store_id.get().into();
+            let logs = match reset {
+                true => self.slow_log.reset_slow_log(context, store).await,
+                false => self.slow_log.list_slow_requests(context, store).await,
+            };
+            let logs = logs.map_err(|failed| failed.error)?.stores;
+            Ok(logs.into_iter().flat_map(|log| log.requests).collect())
+        })
+    }
+
+    fn count_copies<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespaces: &'a BTreeSet<String>,
+    ) -> Pending<'a, BoxStream<'a, (Copies, usize)>> {
+        Box::pin(self.count_copies(context, namespaces).map_ok(StreamExt::boxed))
+    }
 }

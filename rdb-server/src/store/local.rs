@@ -1,10 +1,8 @@
 //! The store-wide services that the API uses.
 
 use super::{StoreCore, clocks};
-use crate::clients::Clients;
 use crate::peer::PeerContext;
 use crate::peer_manager::PeerManager;
-use crate::pubsub::Hub;
 use crate::security::Security;
 use rdb_diagnostics::slow_log::SlowLog;
 use rdb_diagnostics::usage::Usage;
@@ -27,14 +25,6 @@ impl LocalStore {
     /// The clock, configuration, engine and transport.
     pub(crate) fn context(&self) -> &PeerContext {
         self.manager.context()
-    }
-
-    pub(crate) fn hub(&self) -> &Hub {
-        self.manager.hub()
-    }
-
-    pub(crate) fn clients(&self) -> &Arc<Clients> {
-        self.manager.clients()
     }
 
     pub(crate) fn slow_log(&self) -> &SlowLog {

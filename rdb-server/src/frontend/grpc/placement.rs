@@ -1,7 +1,7 @@
 //! The `Placement` gRPC service.
 
+use super::services::{Services, service};
 use super::{Reply, accept, reply};
-use crate::api::Api;
 use rdb_proto::placement::placement_server::Placement;
 use rdb_proto::placement::{
     EnablePlacementRequest, EnablePlacementResponse, ListRegionsRequest, ListRegionsResponse,
@@ -9,68 +9,63 @@ use rdb_proto::placement::{
     SetReplicasRequest, SetReplicasResponse, ShardNamespaceRequest, ShardNamespaceResponse,
     SplitNamespaceRequest, SplitNamespaceResponse,
 };
-use std::sync::Arc;
 use tonic::Request;
 
-pub(crate) struct PlacementService {
-    pub(crate) api: Arc<Api>,
-}
+service!(impl Placement for Services {
 
-#[tonic::async_trait]
-impl Placement for PlacementService {
     async fn enable_placement(
-        &self,
+        services: &Services,
         request: Request<EnablePlacementRequest>,
     ) -> Reply<EnablePlacementResponse> {
         let (context, request) = accept(request);
-        reply(self.api.enable_placement(&context, &request).await)
+        reply(services.api().placement.enable_placement(&context, &request).await)
     }
 
     async fn set_placement_paused(
-        &self,
+        services: &Services,
         request: Request<SetPlacementPausedRequest>,
     ) -> Reply<SetPlacementPausedResponse> {
         let (context, request) = accept(request);
-        reply(self.api.set_placement_paused(&context, &request).await)
+        reply(services.api().placement.set_placement_paused(&context, &request).await)
     }
 
     async fn set_replicas(
-        &self,
+        services: &Services,
         request: Request<SetReplicasRequest>,
     ) -> Reply<SetReplicasResponse> {
         let (context, request) = accept(request);
-        reply(self.api.set_replicas(&context, &request).await)
+        reply(services.api().placement.set_replicas(&context, &request).await)
     }
 
     async fn shard_namespace(
-        &self,
+        services: &Services,
         request: Request<ShardNamespaceRequest>,
     ) -> Reply<ShardNamespaceResponse> {
         let (context, request) = accept(request);
-        reply(self.api.shard_namespace(&context, &request).await)
+        reply(services.api().shards.shard_namespace(&context, &request).await)
     }
 
     async fn split_namespace(
-        &self,
+        services: &Services,
         request: Request<SplitNamespaceRequest>,
     ) -> Reply<SplitNamespaceResponse> {
         let (context, request) = accept(request);
-        reply(self.api.split_namespace(&context, &request).await)
+        reply(services.api().shards.split_namespace(&context, &request).await)
     }
 
     async fn list_regions(
-        &self,
+        services: &Services,
         request: Request<ListRegionsRequest>,
     ) -> Reply<ListRegionsResponse> {
         let (context, request) = accept(request);
-        reply(self.api.list_regions(&context, &request).await)
+        reply(services.api().placement.list_regions(&context, &request).await)
     }
 
     async fn move_replica(
-        &self,
+        services: &Services,
         request: Request<MoveReplicaRequest>,
     ) -> Reply<MoveReplicaResponse> {
         let (context, request) = accept(request);
-        reply(self.api.move_replica(&context, &request).await)
+        reply(services.api().placement.move_replica(&context, &request).await)
     }
-}
+});
