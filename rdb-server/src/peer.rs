@@ -50,7 +50,6 @@ use rdb_raft::{
     InFlightSnapshots, Inbound, QuorumView, RaftLogStore, RaftSettings, Replica, SnapshotSpool,
     StoreNode,
 };
-use rdb_region::RegionMachine;
 use rdb_region::eventual::tail::TailBudget;
 use rdb_region::layout;
 use rdb_region::layout::eventual as eventual_layout;
@@ -132,11 +131,11 @@ pub struct Peer {
     me: StoreId,
     cluster: ClusterTag,
     is_first_region: bool,
-    raft: Replica<RegionMachine>,
+    raft: Replica,
     cell: Arc<SummaryCell>,
     engine: Arc<dyn Engine>,
     log: RaftLogStore,
-    inbound: Inbound<rdb_raft::Adapter<RegionMachine>>,
+    inbound: Inbound,
     queue: StrongQueue,
     held_writes: admission::AdmissionLimiter,
     fences: claims::Claims,

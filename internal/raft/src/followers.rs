@@ -11,7 +11,7 @@ use crate::{TypeConfig, Vote};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use rdb_types::StoreId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use std::time::Duration;
 struct HeartbeatResult {
     from: u64,
     round: u64,
-    response: Result<StreamAppendResult<TypeConfig>, RpcError>,
+    response: Result<AppendResult<TypeConfig>, RpcError>,
 }
 
 /// A leader's in-flight confirmation heartbeats, by follower.
@@ -82,10 +82,10 @@ impl Followers {
             }
             match result.response {
                 // A follower with a conflicting log still acknowledges the leader.
-                Ok(Ok(_) | Err(StreamAppendError::Conflict(_))) => {
+                Ok(Ok(_) | Err(AppendError::Conflict { .. })) => {
                     acknowledged.insert(result.from);
                 }
-                Ok(Err(StreamAppendError::HigherVote(_))) => return false,
+                Ok(Err(AppendError::HigherVote(_))) => return false,
                 Err(_) => {}
             }
         }

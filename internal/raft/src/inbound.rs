@@ -11,13 +11,12 @@
 
 use crate::sleep::Sleep;
 use crate::snapshot_receiver::{Received, SnapshotReceiver, SnapshotSpool};
-use crate::{RaftOf, SnapshotData, TypeConfig, WireError, runtime, wire};
+use crate::{Raft, TypeConfig, WireError, runtime, wire};
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
 use futures::{FutureExt, TryFutureExt};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
-use openraft::storage::RaftStateMachine;
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use rdb_proto::raft;
@@ -40,12 +39,9 @@ const OPEN_APPENDS: usize = 64;
 pub(crate) type Reply<T> = BoxFuture<'static, Result<T, Error>>;
 
 /// The receiving end of one region's replica.
-pub struct Inbound<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+pub struct Inbound {
     region: RegionId,
-    raft: RaftOf<SM>,
+    raft: Raft,
     sleep: Arc<Sleep>,
     /// The append queue of each sender. Dropping a queue ends the task that drains it.
     senders: Mutex<BTreeMap<StoreId, mpsc::Sender<Append>>>,
@@ -69,17 +65,14 @@ struct Append {
     reply: AppendAnswer,
 }
 
-impl<SM> Inbound<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+impl Inbound {
     /// Serves `raft`, the replica of `region`. Holding the handle keeps the replica running.
-    pub fn new(
-        raft: RaftOf<SM>,
+    pub(crate) fn new(
+        raft: Raft,
         region: RegionId,
         spool: Arc<dyn SnapshotSpool>,
         sleep: Arc<Sleep>,
-    ) -> Inbound<SM> {
+    ) -> Inbound {
         let snapshots = Arc::new(tokio::sync::Mutex::new(SnapshotReceiver::new(region, spool)));
         Inbound {
             region,
@@ -173,7 +166,15 @@ where
     pub fn vote(&self, request: raft::VoteRequest) -> Reply<raft::VoteReply> {
         let (raft, region, sleep) = (self.raft.clone(), self.region, self.sleep.clone());
         async move {
-            let request = wire::vote_request(&request).map_err(|error| invalid("vote", &error))?;
+            let is_transfer = request.leadership_transfer;
+            let mut request =
+                wire::vote_request(&request).map_err(|error| invalid("vote", &error))?;
+            if is_transfer {
+                // A transfer overrides the lease of any leader. No read relies on a lease.
+                let own_vote = raft.with_raft_state(|state| *state.vote_ref()).await;
+                request.leadership_transfer_from =
+                    Some(own_vote.map_err(|error| stopped(region, error))?);
+            }
             let reply = raft.vote(request).await.map_err(|error| stopped(region, error))?;
             sleep.record_vote(reply.vote.leader_id.term);
             Ok(wire::vote_reply_to_wire(&reply))
@@ -226,10 +227,7 @@ where
 }
 
 /// Feeds the appends of one sender to openraft until the queue is dropped.
-async fn serve_appends<SM>(raft: RaftOf<SM>, region: RegionId, mut appends: mpsc::Receiver<Append>)
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+async fn serve_appends(raft: Raft, region: RegionId, mut appends: mpsc::Receiver<Append>) {
     while let Some(first) = appends.recv().await {
         if serve_stream(&raft, region, first, &mut appends).await.is_none() {
             return;
@@ -238,15 +236,12 @@ where
 }
 
 /// Serves one append stream, from `first` to the first rejection. Returns `None` if the queue was dropped.
-async fn serve_stream<SM>(
-    raft: &RaftOf<SM>,
+async fn serve_stream(
+    raft: &Raft,
     region: RegionId,
     first: Append,
     appends: &mut mpsc::Receiver<Append>,
-) -> Option<()>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+) -> Option<()> {
     let mut open = OpenAppends(VecDeque::new());
     // The channel holds all open appends, so a send never blocks.
     let (requests, mut input) = mpsc::channel(OPEN_APPENDS);
@@ -296,7 +291,7 @@ impl OpenAppends {
         }
     }
 
-    fn answer(&mut self, result: &StreamAppendResult<TypeConfig>) {
+    fn answer(&mut self, result: &AppendResult<TypeConfig>) {
         if let Some((last, reply)) = self.0.pop_front() {
             // The caller may have stopped waiting.
             let _ = reply.send(Ok(wire::append_reply_to_wire(result, last)));
@@ -310,15 +305,12 @@ impl OpenAppends {
     }
 }
 
-async fn receive_chunk<SM>(
-    raft: RaftOf<SM>,
+async fn receive_chunk(
+    raft: Raft,
     region: RegionId,
     snapshots: Arc<tokio::sync::Mutex<SnapshotReceiver>>,
     chunk: raft::SnapshotChunk,
-) -> Result<raft::SnapshotChunkReply, Error>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+) -> Result<raft::SnapshotChunkReply, Error> {
     let reply = |received, vote: super::Vote, installed| {
         Ok(raft::SnapshotChunkReply { received, vote: Some(wire::vote_to_wire(&vote)), installed })
     };

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`replica`], [`status`], [`machine`] | the interface for other crates; start here |
 //! | [`settings`], [`runtime`], [`wire`] | openraft's configuration, async runtime and protobuf encoding |
+//! | [`adapter`], [`deferred`] | how openraft drives the state machine, in bounded memory |
 //! | [`recovery`] | offline access to a log, after a permanent loss of quorum |
 //! | [`log_store`] | a region's log, on disk with its tail in memory |
 //! | [`network`] | outgoing messages |
@@ -20,8 +21,12 @@
 //! - A vote is durable before it is sent. An entry is durable before its replica counts toward a quorum, but it may
 //!   be read and sent earlier.
 //! - Raft reads the clock and the RNG only through [`runtime`].
+//! - openraft's core is compiled only in this crate. An `async fn` is compiled in every crate that polls it, so
+//!   [`Replica`] has no type parameter and boxes its cold futures.
 
+mod adapter;
 pub mod contacts;
+mod deferred;
 mod followers;
 mod inbound;
 mod log_disk;
@@ -43,11 +48,12 @@ mod status;
 pub mod transport;
 pub mod wire;
 
+pub use adapter::Adapter;
 pub use followers::Followers;
 pub use inbound::Inbound;
 pub use log_retention::{LogRetention, Purge, RetentionInputs};
 pub use log_store::{LogStoreOptions, RaftLogStore};
-pub use machine::{Adapter, StateMachine};
+pub use machine::StateMachine;
 pub use network::{NetworkSettings, OnCorruption, QuorumView, RegionNetwork};
 pub use replica::{MemberChange, ProposeError, Replica};
 pub use settings::{RaftSettings, SettingsError, raft_config};
@@ -127,8 +133,8 @@ pub struct StoreNode {
     pub address: String,
 }
 
-/// A replica of one region.
-pub type RaftOf<SM> = openraft::Raft<TypeConfig, SM>;
+/// openraft's handle to a replica.
+pub type Raft = openraft::Raft<TypeConfig, Adapter>;
 /// Term and index of an entry.
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 /// A replica's vote: the term, the candidate, and whether the candidate was elected.

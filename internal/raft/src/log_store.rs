@@ -21,7 +21,8 @@ use crate::log_keys as keys;
 use crate::log_retention::{LogRetention, Purge, RetentionInputs};
 use crate::log_state::{LogContents, ReadPlan};
 use crate::log_tail::ReadBudget;
-use crate::{Entry, LogId, LogState, TypeConfig, Vote, log_id, runtime, wire};
+use crate::{Entry, EntryPayload, LogId, LogState, TypeConfig, Vote, log_id, runtime, wire};
+use bytes::Bytes;
 use futures::Stream;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
@@ -56,6 +57,8 @@ impl Default for LogStoreOptions {
 #[derive(Clone)]
 pub struct RaftLogStore {
     shared: Arc<Shared>,
+    /// The bytes of commands that one `entries_stream` yields. It empties the others.
+    inline_bytes: usize,
 }
 
 struct Shared {
@@ -95,7 +98,12 @@ impl RaftLogStore {
         let contents = LogContents::new(stored, options.cache_bytes);
         let (contents, share_bytes) = (Mutex::new(contents), AtomicU64::new(u64::MAX));
         let shared = Shared { region, engine, committer, options, contents, share_bytes };
-        Ok(RaftLogStore { shared: Arc::new(shared) })
+        Ok(RaftLogStore { shared: Arc::new(shared), inline_bytes: usize::MAX })
+    }
+
+    /// A handle whose `entries_stream` empties the commands beyond `inline_bytes`; see [`crate::deferred`].
+    pub(crate) fn deferring_commands(self, inline_bytes: usize) -> RaftLogStore {
+        RaftLogStore { inline_bytes, ..self }
     }
 
     /// Advances the commit index to the state machine's applied entry, which is committed even if the log never
@@ -199,6 +207,11 @@ impl RaftLogStore {
     ) -> Option<Purge> {
         let share_bytes = self.shared.share_bytes.load(Ordering::Relaxed);
         retention.tick(&self.shared.contents.lock().sizes, inputs, share_bytes)
+    }
+
+    /// Reads the first entries in `start..end`, up to [`LogStoreOptions::read_bytes`].
+    pub(crate) async fn read_chunk(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.read(start, end, self.shared.options.read_bytes).await
     }
 
     /// Reads the existing entries in `start..end`, stopping at `limit_bytes`.
@@ -323,7 +336,7 @@ impl RaftLogReader<TypeConfig> for RaftLogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end, self.shared.options.read_bytes).await
+        self.read_chunk(start, end).await
     }
 
     /// Reads in chunks, because a replica that was down may have to apply the whole log.
@@ -335,7 +348,13 @@ impl RaftLogReader<TypeConfig> for RaftLogStore {
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let (start, end) = bounds(&range);
-        let reader = RangeRead { log: self.clone(), next: start, end, chunk: VecDeque::new() };
+        let reader = RangeRead {
+            log: self.clone(),
+            next: start,
+            end,
+            chunk: VecDeque::new(),
+            inline_bytes: self.inline_bytes,
+        };
         futures::stream::try_unfold(reader, RangeRead::next)
     }
 }
@@ -346,17 +365,24 @@ struct RangeRead {
     next: u64,
     end: u64,
     chunk: VecDeque<Entry>,
+    /// The bytes of commands that it may still yield.
+    inline_bytes: usize,
 }
 
 impl RangeRead {
     async fn next(mut self) -> io::Result<Option<(Entry, RangeRead)>> {
-        if self.chunk.is_empty() {
-            let limit_bytes = self.log.shared.options.read_bytes;
-            self.chunk = self.log.read(self.next, self.end, limit_bytes).await?.into();
+        if self.chunk.is_empty() && self.next < self.end {
+            self.chunk = self.log.read_chunk(self.next, self.end).await?.into();
         }
-        let Some(entry) = self.chunk.pop_front() else {
+        let Some(mut entry) = self.chunk.pop_front() else {
             return Ok(None);
         };
+        if let EntryPayload::Normal(command) = &mut entry.payload {
+            match self.inline_bytes.checked_sub(command.0.len()) {
+                Some(left) => self.inline_bytes = left,
+                None => command.0 = Bytes::new(),
+            }
+        }
         self.next = entry.log_id.index + 1;
         Ok(Some((entry, self)))
     }

@@ -19,7 +19,7 @@ use crate::settings::ElectionTimers;
 use crate::sleep::Sleep;
 use crate::transport::{Lane, SharedTransport, TransportError};
 use crate::{
-    RaftLogStore, RaftSettings, Snapshot, SnapshotData, TypeConfig, Vote, WireError, runtime, wire,
+    RaftLogStore, RaftSettings, Snapshot, SnapshotData, TypeConfig, Vote, WireError, wire,
 };
 use append_stream::{AppendStream, Timeouts};
 use futures::future::BoxFuture;
@@ -29,9 +29,8 @@ use heartbeats::Heartbeats;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use piggyback::Piggyback;
@@ -196,7 +195,7 @@ impl RegionNetwork {
         to: StoreId,
         heartbeat: &AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<StreamAppendResult<TypeConfig>, RpcError>> {
+    ) -> BoxFuture<'static, Result<AppendResult<TypeConfig>, RpcError>> {
         self.outbound.append(to, Lane::Control, heartbeat, None, timeout)
     }
 
@@ -252,7 +251,7 @@ impl PeerClient {
         let to = self.store()?;
         let timeout = self.outbound.settings.election.response_timeout();
         let response = self.outbound.call(to, Lane::Control, request, timeout);
-        runtime::exempt(response).await.map_err(rpc_error)
+        response.await.map_err(rpc_error)
     }
 }
 
@@ -275,7 +274,7 @@ impl Outbound {
         request: &AppendEntriesRequest<TypeConfig>,
         prev_checksum: Option<u64>,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<StreamAppendResult<TypeConfig>, RpcError>> {
+    ) -> BoxFuture<'static, Result<AppendResult<TypeConfig>, RpcError>> {
         let (prev, last) = (request.prev_log_id, wire::last_of(request));
         let message =
             AppendRequest { prev_checksum, ..wire::append_to_wire(request, &self.quorum) };
@@ -299,36 +298,27 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let to = self.store()?;
-        let last = wire::last_of(&request);
         let timeout = self.outbound.settings.append_timeout;
-        Ok(match self.outbound.append(to, Lane::Append, &request, None, timeout).await? {
-            Ok(matching) if matching == last => AppendEntriesResponse::Success,
-            Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        self.outbound.append(to, Lane::Append, &request, None, timeout).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
     where
         S: futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let opened = self.store().map(|to| {
             let outbound = &*self.outbound;
             if let Some(heartbeats) = self.heartbeats.as_mut().map(Mutex::get_mut) {
-                let prefer_own = option.hard_ttl() / 2;
+                let interval = option.hard_ttl();
                 let next = move |(mut input, heartbeats): (S, &'s mut Heartbeats)| async move {
                     let heartbeat = input.next().await?;
-                    let response = heartbeats.send(outbound, to, &heartbeat, prefer_own).await;
+                    let response = heartbeats.send(outbound, to, &heartbeat, interval).await;
                     Some((response, (input, heartbeats)))
                 };
                 return futures::stream::unfold((input, heartbeats), next).boxed();
@@ -378,7 +368,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             && self.target < request.vote.leader_id.voted_for
             && let Some(delay) = self.outbound.settings.election.head_start(sent.elapsed())
         {
-            runtime::exempt(sleep(delay)).await;
+            sleep(delay).await;
         }
         Ok(response)
     }

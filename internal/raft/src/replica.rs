@@ -1,29 +1,38 @@
 //! The handle to one member of a Raft group: proposals, read indexes, leadership and log compaction.
 
-use crate::machine::{Adapter, StateMachine};
 use crate::sleep::Sleep;
 use crate::{
-    Command, Followers, Inbound, LogId, Outcome, RaftLogStore, RaftOf, RaftSettings, RaftStatus,
-    RegionNetwork, Snapshot, SnapshotSpool, StoreNode, raft_config,
+    Adapter, Command, Followers, Inbound, LogId, Outcome, Raft, RaftLogStore, RaftSettings,
+    RaftStatus, RegionNetwork, Snapshot, SnapshotSpool, StoreNode, deferred, raft_config,
 };
+use futures::future::BoxFuture;
 use openraft::ChangeMembers;
 use openraft::LinearizerOption;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use openraft::raft::Precondition;
+use parking_lot::Mutex;
 use rdb_runtime::error::Error;
-use rdb_runtime::tasks;
 use rdb_types::{Reason, RegionId, StoreId};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A running replica of one region. Clones refer to the same replica.
-pub struct Replica<M: StateMachine> {
+#[derive(Clone)]
+pub struct Replica {
     region: RegionId,
-    raft: RaftOf<Adapter<M>>,
+    raft: Raft,
     status: RaftStatus,
     sleep: Arc<Sleep>,
+    elections: Arc<Mutex<Elections>>,
+}
+
+/// The two conditions for starting elections. openraft has one switch for both.
+struct Elections {
+    is_ticking: bool,
+    is_allowed: bool,
 }
 
 /// The reason that a proposal has no result.
@@ -59,38 +68,57 @@ pub enum MemberChange {
     LeaveJoint,
 }
 
-impl<M: StateMachine> Replica<M> {
+impl Replica {
     /// Starts the replica, after applying the committed entries that `machine` lacks.
-    pub async fn start(
+    pub fn start(
         me: StoreId,
         region: RegionId,
         settings: &RaftSettings,
         network: RegionNetwork,
         log: RaftLogStore,
-        machine: M,
-    ) -> Result<Replica<M>, Error> {
-        let config = raft_config(&format!("region {region}"), settings)
-            .map_err(|error| Error::new(Reason::InvalidArgument, error.to_string()))?;
-        let sleep = network.sleep().clone();
-        let network = network.with_checksums_of(log.clone());
-        let raft = RaftOf::new(me.get().into(), config, network, log, Adapter(machine))
-            .await
-            .map_err(cannot(region, "start"))?;
-        let status = RaftStatus(raft.metrics());
-        Ok(Replica { region, raft, status, sleep })
+        machine: Adapter,
+    ) -> BoxFuture<'_, Result<Replica, Error>> {
+        Box::pin(async move {
+            let config = raft_config(&format!("region {region}"), settings)
+                .map_err(|error| Error::new(Reason::InvalidArgument, error.to_string()))?;
+            let sleep = network.sleep().clone();
+            let network = network.with_checksums_of(log.clone());
+            let is_starting = Arc::new(AtomicBool::new(true));
+            let machine = machine.for_replica(log.clone(), is_starting.clone());
+            let log = log.deferring_commands(deferred::INLINE_BYTES);
+            let raft = Raft::build(me.get().into(), config, network, log, machine)
+                .await
+                .map_err(cannot(region, "start"))?;
+            is_starting.store(false, Ordering::Relaxed);
+            raft.run();
+            let elections = Arc::new(Mutex::new(Elections { is_ticking: true, is_allowed: true }));
+            let status = RaftStatus(raft.metrics());
+            Ok(Replica { region, raft, status, sleep, elections })
+        })
     }
 
     /// Forms the group with its first members. Does nothing if the group exists.
-    pub async fn initialize(&self, members: BTreeMap<u64, StoreNode>) -> Result<(), Error> {
-        let initialized = self.raft.is_initialized().await;
-        if initialized.map_err(cannot(self.region, "be initialized"))? {
-            return Ok(());
-        }
-        match self.raft.initialize(members).await {
-            // Another replica has asked for a vote in the meantime.
-            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            result => result.map_err(cannot(self.region, "be initialized")),
-        }
+    pub fn initialize(
+        &self,
+        members: BTreeMap<u64, StoreNode>,
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let initialized = self.raft.is_initialized().await;
+            if initialized.map_err(cannot(self.region, "be initialized"))? {
+                return Ok(());
+            }
+            match self.raft.initialize(members).await {
+                // Another replica has asked for a vote in the meantime.
+                Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+                result => result.map_err(cannot(self.region, "be initialized")),
+            }
+        })
+    }
+
+    /// openraft's own handle, for this crate's tests.
+    #[doc(hidden)]
+    pub fn raft(&self) -> &Raft {
+        &self.raft
     }
 
     /// The replica's live state.
@@ -104,12 +132,17 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Starts or stops the timers of heartbeats and elections, as [`Sleep::needs_ticks`] requires.
-    pub async fn set_ticks(&self, is_enabled: bool) {
-        self.raft.runtime_config().tick(is_enabled);
-        if is_enabled {
-            // A sleeping leader retries rarely. A stopped replica ignores this.
-            let _ = self.raft.trigger().reset_backoff([]).await;
-        }
+    pub fn set_ticks(&self, is_enabled: bool) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.raft.runtime_config().tick(is_enabled);
+            self.update_elections(|elections| elections.is_ticking = is_enabled);
+            if is_enabled {
+                // A sleeping leader retries rarely. A stopped replica ignores this.
+                let _ = self.raft.trigger().reset_backoff([]).await;
+                // A deadline fires once, and may have done so just as the timers stopped.
+                let _ = self.raft.trigger().tick().await;
+            }
+        })
     }
 
     /// Wakes the replica. openraft rejects proposals once a leader's lease has expired, as it does during sleep.
@@ -120,7 +153,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Creates the handler of Raft messages from other replicas.
-    pub fn inbound(&self, spool: Arc<dyn SnapshotSpool>) -> Inbound<Adapter<M>> {
+    pub fn inbound(&self, spool: Arc<dyn SnapshotSpool>) -> Inbound {
         Inbound::new(self.raft.clone(), self.region, spool, self.sleep.clone())
     }
 
@@ -156,81 +189,91 @@ impl<M: StateMachine> Replica<M> {
 
     /// Commits a membership change. Fails unless this replica leads, and the last change is the committed entry
     /// `after`. Never returns on an isolated leader.
-    pub async fn change_members(
+    pub fn change_members(
         &self,
         change: MemberChange,
         after: Option<LogId>,
-    ) -> Result<(), Error> {
-        let id = |store: StoreId| u64::from(store.get());
-        self.wake_to_propose().await;
-        let change = match change {
-            MemberChange::AddLearner(store, node) => {
-                ChangeMembers::AddNodes([(id(store), node)].into())
-            }
-            MemberChange::Promote(store) => ChangeMembers::AddVoterIds([id(store)].into()),
-            MemberChange::Demote(store) => ChangeMembers::RemoveVoters([id(store)].into()),
-            MemberChange::Exchange { from, to } => {
-                let voters = self.status.voters().into_iter().filter(|voter| *voter != from);
-                ChangeMembers::ReplaceAllVoters(voters.chain([to]).map(id).collect())
-            }
-            MemberChange::RemoveLearner(store) => ChangeMembers::RemoveNodes([id(store)].into()),
-            MemberChange::LeaveJoint => ChangeMembers::AddVoterIds([].into()),
-        };
-        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: after };
-        let changed = self.raft.change_membership_if(change, true, [unchanged]).await;
-        changed.map(drop).map_err(cannot(self.region, "change its members"))
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let id = |store: StoreId| u64::from(store.get());
+            self.wake_to_propose().await;
+            let change = match change {
+                MemberChange::AddLearner(store, node) => {
+                    ChangeMembers::AddNodes([(id(store), node)].into())
+                }
+                MemberChange::Promote(store) => ChangeMembers::AddVoterIds([id(store)].into()),
+                MemberChange::Demote(store) => ChangeMembers::RemoveVoters([id(store)].into()),
+                MemberChange::Exchange { from, to } => {
+                    let voters = self.status.voters().into_iter().filter(|voter| *voter != from);
+                    ChangeMembers::ReplaceAllVoters(voters.chain([to]).map(id).collect())
+                }
+                MemberChange::RemoveLearner(store) => {
+                    ChangeMembers::RemoveNodes([id(store)].into())
+                }
+                MemberChange::LeaveJoint => ChangeMembers::AddVoterIds([].into()),
+            };
+            let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: after };
+            let changed = self.raft.change_membership_if(change, true, [unchanged]).await;
+            changed.map(drop).map_err(cannot(self.region, "change its members"))
+        })
     }
 
     /// Sets whether this replica may start elections. It votes either way.
     pub fn allow_elections(&self, allow: bool) {
-        self.raft.runtime_config().elect(allow);
+        self.update_elections(|elections| elections.is_allowed = allow);
+    }
+
+    fn update_elections(&self, change: impl FnOnce(&mut Elections)) {
+        let mut elections = self.elections.lock();
+        change(&mut elections);
+        self.raft.runtime_config().elect(elections.is_ticking && elections.is_allowed);
     }
 
     /// Starts an election without waiting for the election timeout, unless the group has a leader.
-    pub async fn campaign(&self) {
-        // A stopped replica ignores this.
-        let _ = self.raft.trigger().elect(true).await;
+    pub fn campaign(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // A stopped replica ignores this.
+            let _ = self.raft.trigger().elect(true).await;
+        })
     }
 
-    /// Starts a leadership transfer without waiting for it.
-    pub async fn transfer_leader(&self, to: StoreId) -> Result<(), Error> {
-        self.sleep.wake();
-        let result = self.raft.trigger().transfer_leader(to.get().into()).await;
-        result.map_err(cannot(self.region, "transfer leadership"))
+    /// Starts a leadership transfer without waiting for it. If `to` has not taken over after an election timeout, this
+    /// replica campaigns again.
+    pub fn transfer_leader(&self, to: StoreId) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            self.sleep.wake();
+            let result = self.raft.trigger().transfer_leader(to.get().into()).await;
+            result.map_err(cannot(self.region, "transfer leadership"))
+        })
     }
 
     /// Freezes the state machine. `None` if it has applied nothing.
-    pub async fn snapshot(&self) -> Result<Option<Snapshot>, Error> {
-        let snapshot = self.raft.get_snapshot().await;
-        snapshot.map_err(cannot(self.region, "take a snapshot"))
+    pub fn snapshot(&self) -> BoxFuture<'_, Result<Option<Snapshot>, Error>> {
+        Box::pin(async move {
+            let snapshot = self.raft.get_snapshot().await;
+            snapshot.map_err(cannot(self.region, "take a snapshot"))
+        })
     }
 
     /// Requests a snapshot, so that the entries that it covers can be purged. A stopped replica ignores this.
-    pub async fn trigger_snapshot(&self) {
-        let _ = self.raft.trigger().snapshot().await;
+    pub fn trigger_snapshot(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _ = self.raft.trigger().snapshot().await;
+        })
     }
 
     /// Requests a purge up to `index`, or up to the last snapshot if that is lower. A stopped replica ignores this.
-    pub async fn purge_log(&self, index: u64) {
-        let _ = self.raft.trigger().purge_log(index).await;
+    pub fn purge_log(&self, index: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _ = self.raft.trigger().purge_log(index).await;
+        })
     }
 
     /// Stops the replica, unless it has stopped already.
-    pub async fn shutdown(&self) {
-        let raft = self.raft.clone();
-        // A full disk can delay the shutdown until the caller gives up, and openraft's future is not cancel-safe.
-        let _ = tasks::spawn(async move { raft.shutdown().await }).await;
-    }
-}
-
-impl<M: StateMachine> Clone for Replica<M> {
-    fn clone(&self) -> Self {
-        Replica {
-            region: self.region,
-            raft: self.raft.clone(),
-            status: self.status.clone(),
-            sleep: self.sleep.clone(),
-        }
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _ = self.raft.shutdown().await;
+        })
     }
 }
 

@@ -4,8 +4,6 @@
 //! channels ([`rdb_runtime::watch`]). Other Raft code uses it through `TypeConfig::spawn`,
 //! `TypeConfig::sleep` and similar methods.
 
-mod timeout;
-
 use openraft::async_runtime::watch::{RecvError, SendError};
 use openraft::async_runtime::{AsyncRuntime, Watch, WatchReceiver, WatchSender};
 #[allow(
@@ -19,7 +17,6 @@ use rdb_runtime::watch::{self, Receiver, Ref, Sender};
 use std::future::Future;
 use std::io;
 use std::time::Duration;
-pub(crate) use timeout::exempt;
 
 /// The runtime of [`super::TypeConfig`].
 #[derive(Debug)]
@@ -31,7 +28,7 @@ impl AsyncRuntime for Runtime {
     type Sleep = <Tokio as AsyncRuntime>::Sleep;
     type Instant = <Tokio as AsyncRuntime>::Instant;
     type TimeoutError = <Tokio as AsyncRuntime>::TimeoutError;
-    type Timeout<R, T: Future<Output = R> + Send> = timeout::Timeout<T>;
+    type Timeout<R, T: Future<Output = R> + Send> = <Tokio as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = Random;
     type Mpsc = <Tokio as AsyncRuntime>::Mpsc;
     type Watch = OrderedWatch;
@@ -58,14 +55,14 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        Tokio::timeout(duration, future).into()
+        Tokio::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        Tokio::timeout_at(deadline, future).into()
+        Tokio::timeout_at(deadline, future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {

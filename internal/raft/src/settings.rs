@@ -146,15 +146,14 @@ pub fn raft_config(name: &str, settings: &RaftSettings) -> Result<Arc<Config>, S
 
         // Off by default. Without it, a partitioned replica returns with a higher term and deposes a healthy leader.
         enable_pre_vote: Some(true),
-        // By default, a restarted leader resumes leadership in its old term. Here it must win a new election, so that a
-        // term's leadership never spans a restart.
+        // By default, a restarted leader campaigns at once and without a pre-vote, which can disturb its successor.
         enable_leader_restore: Some(false),
         // A replica whose log went backwards has lost acknowledged entries, and must not be silently refilled.
         allow_log_reversion: Some(false),
         // The network suspends the heartbeats of a leader without a quorum; see `network::heartbeats`.
         quorum_loss_probe_interval: None,
 
-        // Each advance of the commit index queues a command, and a full channel also blocks votes and acknowledgements.
+        // Each advance of the commit index queues a command, and a full channel also blocks votes and appends.
         // A snapshot resync can pause the state machine for minutes.
         state_machine_channel_size: Some(1 << 20),
 
@@ -169,7 +168,7 @@ pub fn raft_config(name: &str, settings: &RaftSettings) -> Result<Arc<Config>, S
         // This bounds the number of tiny entries. The log store's reads bound a message in bytes.
         max_payload_entries: *max_batch_entries,
         // Only a fallback, because the network supplies its own backoff. See `NetworkSettings`.
-        backoff: "50ms, 100ms, 200ms ..500ms".to_owned(),
+        backoff: Some("50ms, 100ms, 200ms ..500ms".to_owned()),
         ..Config::default()
     };
     let config = config.validate().map_err(|error| SettingsError(error.to_string()))?;

@@ -1,19 +1,20 @@
 //! Converts openraft types to and from protobuf, for both the network and the disk.
 //!
-//! Encoding cannot fail and every value round-trips. Decoding errors name the invalid field.
+//! Encoding cannot fail. Decoding errors name the invalid field.
 //!
-//! The `node` field of an encoded log id is always 0, because each term has only one leader.
+//! The `node` field of an encoded log id is always 0, because each term has only one leader. A conflict carries
+//! no hint, so the leader finds the follower's position by binary search.
 
 use crate::{
     Command, Entry, EntryPayload, LogId, Membership, QuorumView, StoreNode, StoredMembership,
     TypeConfig, Vote,
 };
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use rdb_proto::raft;
-use rdb_proto::raft::append_reply::Result as AppendResult;
+use rdb_proto::raft::append_reply::Result as ReplyKind;
 use rdb_proto::raft::entry::Payload;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -122,6 +123,9 @@ pub(crate) fn membership_to_wire(membership: &Membership) -> raft::Membership {
 pub fn membership(wire: &raft::Membership) -> Result<Membership, WireError> {
     let configs: Vec<BTreeSet<u64>> =
         wire.configs.iter().map(|config| config.store_ids.iter().copied().collect()).collect();
+    if configs.iter().any(BTreeSet::is_empty) {
+        return Err(WireError::invalid("Membership", "a configuration has no voters"));
+    }
     let nodes: BTreeMap<u64, StoreNode> = wire
         .members
         .iter()
@@ -236,23 +240,20 @@ pub(crate) fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogI
 
 /// Encodes the reply to an append request whose last log id was `last`.
 pub(crate) fn append_reply_to_wire(
-    result: &StreamAppendResult<TypeConfig>,
+    result: &AppendResult<TypeConfig>,
     last: Option<LogId>,
 ) -> raft::AppendReply {
-    let reply = |result: AppendResult| raft::AppendReply {
-        result: result as i32,
-        matching: None,
-        vote: None,
-    };
+    let reply =
+        |result: ReplyKind| raft::AppendReply { result: result as i32, matching: None, vote: None };
     match result {
-        Ok(matching) if *matching == last => reply(AppendResult::Success),
+        Ok(matching) if *matching == last => reply(ReplyKind::Success),
         Ok(matching) => raft::AppendReply {
             matching: matching.as_ref().map(log_id_to_wire),
-            ..reply(AppendResult::Partial)
+            ..reply(ReplyKind::Partial)
         },
-        Err(StreamAppendError::Conflict(_)) => reply(AppendResult::Conflict),
-        Err(StreamAppendError::HigherVote(vote)) => {
-            raft::AppendReply { vote: Some(vote_to_wire(vote)), ..reply(AppendResult::HigherVote) }
+        Err(AppendError::Conflict { .. }) => reply(ReplyKind::Conflict),
+        Err(AppendError::HigherVote(vote)) => {
+            raft::AppendReply { vote: Some(vote_to_wire(vote)), ..reply(ReplyKind::HigherVote) }
         }
     }
 }
@@ -266,13 +267,13 @@ pub fn append_reply(
     wire: &raft::AppendReply,
     prev: Option<LogId>,
     last: Option<LogId>,
-) -> Result<StreamAppendResult<TypeConfig>, WireError> {
+) -> Result<AppendResult<TypeConfig>, WireError> {
     const MESSAGE: &str = "AppendReply";
     let result =
-        AppendResult::try_from(wire.result).map_err(|error| WireError::invalid(MESSAGE, error))?;
+        ReplyKind::try_from(wire.result).map_err(|error| WireError::invalid(MESSAGE, error))?;
     match result {
-        AppendResult::Success => Ok(Ok(last)),
-        AppendResult::Partial => {
+        ReplyKind::Success => Ok(Ok(last)),
+        ReplyKind::Partial => {
             let matching = wire.matching.as_ref().map(log_id);
             if matching < prev || matching > last {
                 return Err(WireError::invalid(
@@ -282,13 +283,13 @@ pub fn append_reply(
             }
             Ok(Ok(matching))
         }
-        AppendResult::Conflict => {
+        ReplyKind::Conflict => {
             let prev = prev
                 .ok_or(WireError::invalid(MESSAGE, "a conflict with the beginning of the log"))?;
-            Ok(Err(StreamAppendError::Conflict(prev)))
+            Ok(Err(AppendError::Conflict { log_id: prev, hint: None }))
         }
-        AppendResult::HigherVote => {
-            Ok(Err(StreamAppendError::HigherVote(required_vote(wire.vote.as_ref(), MESSAGE)?)))
+        ReplyKind::HigherVote => {
+            Ok(Err(AppendError::HigherVote(required_vote(wire.vote.as_ref(), MESSAGE)?)))
         }
     }
 }
@@ -298,18 +299,19 @@ pub(crate) fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> raft::V
     raft::VoteRequest {
         vote: Some(vote_to_wire(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_to_wire),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
-/// Decodes a vote or pre-vote request.
+/// Decodes a vote or pre-vote request. The wire format does not name the leader that asked for a transfer, so the
+/// receiver fills in `leadership_transfer_from`.
 ///
 /// # Errors
 /// The vote is missing.
 pub(crate) fn vote_request(wire: &raft::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
     let vote = required_vote(wire.vote.as_ref(), "VoteRequest")?;
     let last_log_id = wire.last_log_id.as_ref().map(log_id);
-    Ok(VoteRequest { vote, last_log_id, leadership_transfer: wire.leadership_transfer })
+    Ok(VoteRequest::new(vote, last_log_id))
 }
 
 /// Encodes a vote reply.

@@ -24,7 +24,7 @@ use rand::Rng;
 use rdb_proto::raft::{self, SwitchStep, command, switch_step::Step};
 use rdb_raft::snapshot::{FrozenSnapshot, InFlightSnapshots, SnapshotData};
 use rdb_raft::{
-    EntryPayload, EntryResponder, LogId, Outcome, Snapshot, SnapshotMeta, SnapshotSpool,
+    Adapter, EntryPayload, EntryResponder, LogId, Outcome, Snapshot, SnapshotMeta, SnapshotSpool,
     StateMachine, StoredMembership,
 };
 use rdb_runtime::prefetch::{self, Readers, prefetch};
@@ -137,6 +137,11 @@ impl RegionMachine {
     /// Notifies `births` whenever a split may have created a replica on this store.
     pub fn observe_splits(&mut self, births: Arc<Notify>) {
         self.births = births;
+    }
+
+    /// Wraps the machine for Raft. Doing so here compiles its futures in this crate only.
+    pub fn into_adapter(self) -> Adapter {
+        Adapter::new(self)
     }
 
     /// Durably deletes the replica. `may_return` says whether the region still exists.

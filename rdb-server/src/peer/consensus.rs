@@ -31,7 +31,7 @@ pub(crate) struct Opening {
 
 /// A region's Raft node, log and state machine.
 pub(super) struct Consensus {
-    pub(super) raft: Replica<RegionMachine>,
+    pub(super) raft: Replica,
     /// The summary of the applied state, which the state machine publishes.
     pub(super) cell: Arc<SummaryCell>,
     pub(super) log: RaftLogStore,
@@ -116,7 +116,7 @@ impl Consensus {
             &context.raft,
             network.clone(),
             log.clone(),
-            machine,
+            machine.into_adapter(),
         )
         .await?;
         Ok(Consensus { raft, cell, log, snapshots_in_flight, view, network })

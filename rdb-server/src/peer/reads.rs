@@ -4,8 +4,8 @@
 //! "Consensus: Bridging Theory and Practice", 6.4). Each round asks the leader once for all reads that arrived
 //! before the round began. Leases are not used, because they need bounded clock drift.
 //!
-//! The leader confirms its leadership directly with its [`Followers`]. openraft's ReadIndex can count a delayed
-//! response towards a later message that ends at the same entry, which lets a paused leader serve a stale read.
+//! The leader confirms its leadership directly with its [`Followers`]. The network credits a late response to a later
+//! heartbeat, so openraft's ReadIndex would let a paused leader serve a stale read.
 //!
 //! A lagging replica fails fast. If it has not applied what was committed [`TIMEOUT`] ago, it rejects reads with
 //! `STALE_REPLICA` so that another store can serve them. After [`BEHIND_AFTER`] the store reports itself not ready. Both
@@ -19,7 +19,6 @@ use rdb_proto::raft::{ReadIndexRequest, peer_request, peer_response};
 use rdb_raft::sleep::Sleep;
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
 use rdb_raft::{Followers, RegionNetwork, Replica};
-use rdb_region::RegionMachine;
 use rdb_region::machine::SummaryCell;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Reason, RegionId, StoreId};
@@ -114,7 +113,7 @@ pub struct ReadCore {
     /// The region's id.
     pub region: RegionId,
     /// The Raft node.
-    pub raft: Replica<RegionMachine>,
+    pub raft: Replica,
     /// Tracks the leader and its quorum.
     pub quorum: Arc<QuorumWatch>,
     /// The summary of the applied state.

@@ -25,7 +25,6 @@ use hold::Holds;
 use rdb_proto::raft::{WriteOp, WriteResult, command_outcome};
 use rdb_raft::Replica;
 use rdb_raft::transport::SharedTransport;
-use rdb_region::RegionMachine;
 use rdb_region::machine::SummaryCell;
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::error::{Error, Outcome};
@@ -319,7 +318,7 @@ pub struct StrongCore {
     /// The region's id.
     pub region: RegionId,
     /// The Raft node.
-    pub raft: Replica<RegionMachine>,
+    pub raft: Replica,
     /// Tracks the leader and its quorum.
     pub quorum: Arc<QuorumWatch>,
     /// The summary of the applied state.

@@ -12,14 +12,14 @@ use crate::TypeConfig;
 use crate::transport::TransportError;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, Stream, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use rdb_types::StoreId;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
-type Response = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type Response = Result<AppendResult<TypeConfig>, RpcError>;
 
 /// The timeout of the oldest request in flight.
 pub(crate) struct Timeouts {
@@ -149,7 +149,7 @@ mod tests {
     use crate::{Vote, log_id};
     use futures::FutureExt;
     use futures::channel::{mpsc, oneshot};
-    use openraft::raft::StreamAppendError;
+    use openraft::raft::AppendError;
     use parking_lot::Mutex;
     use std::sync::Arc;
 
@@ -178,7 +178,7 @@ mod tests {
         }
     }
 
-    fn answer(sent: &Sent, nth: usize, answer: StreamAppendResult<TypeConfig>) {
+    fn answer(sent: &Sent, nth: usize, answer: AppendResult<TypeConfig>) {
         sent.lock()[nth].1.take().unwrap().send(Ok(answer)).unwrap();
     }
 
@@ -232,8 +232,8 @@ mod tests {
     #[test]
     fn rejection_ends_the_stream_and_stops_sending() {
         for rejection in [
-            StreamAppendError::Conflict(log_id(1, 0)),
-            StreamAppendError::HigherVote(Vote::new(9, 2)),
+            AppendError::Conflict { log_id: log_id(1, 0), hint: None },
+            AppendError::HigherVote(Vote::new(9, 2)),
         ] {
             let sent = Sent::default();
             let requests = futures::stream::iter((0..9).map(request));

@@ -1,8 +1,8 @@
 //! Sends a leader's periodic heartbeats to one follower.
 //!
-//! openraft sends one heartbeat at a time and abandons it after one heartbeat interval, so it would
-//! never see a response on a slower link. Heartbeats therefore stay in flight here, and a late
-//! response is reported as the response to the current heartbeat.
+//! openraft sends one heartbeat at a time and waits for its response, so a slow link or a lost message
+//! would let the leases expire. Here each call returns within one heartbeat interval. Its heartbeat
+//! stays in flight, and a late response is reported as the response to the current heartbeat.
 //!
 //! That overstates how recently the follower acknowledged the leader, by at most
 //! [`ElectionTimers::response_timeout`]. Only availability depends on that time: reads confirm
@@ -20,12 +20,12 @@ use crate::transport::Lane;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use rdb_types::StoreId;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-type Response = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type Response = Result<AppendResult<TypeConfig>, RpcError>;
 
 /// The heartbeats in flight to one follower. openraft creates one for each term of leadership.
 pub(super) struct Heartbeats {
@@ -47,14 +47,14 @@ impl Heartbeats {
         }
     }
 
-    /// Sends a heartbeat and returns its response. After `prefer_own`, the response to an earlier
-    /// heartbeat will do. If this future is dropped, the heartbeat stays in flight.
+    /// Sends a heartbeat and waits up to `interval` for its response. After half of that, the response
+    /// to an earlier heartbeat will do.
     pub(super) async fn send(
         &mut self,
         outbound: &Outbound,
         to: StoreId,
         heartbeat: &AppendEntriesRequest<TypeConfig>,
-        prefer_own: Duration,
+        interval: Duration,
     ) -> Response {
         let (timers, now) = (outbound.settings.election, Instant::now());
         if self.sent_at.is_some_and(|at| now - at < outbound.quorum.min_heartbeat_interval(to)) {
@@ -74,8 +74,10 @@ impl Heartbeats {
         loop {
             let next = self.in_flight.next();
             let next = match late {
-                None => next.await,
-                Some(_) => timeout_at(now + prefer_own, next).await.unwrap_or(None),
+                None => timeout_at(now + interval, next)
+                    .await
+                    .map_err(|_| unreachable_error("the heartbeat is still in flight"))?,
+                Some(_) => timeout_at(now + interval / 2, next).await.unwrap_or(None),
             };
             match next {
                 Some((number, _, response)) if number == own_number => {
@@ -83,7 +85,7 @@ impl Heartbeats {
                     return response;
                 }
                 // openraft would attribute the conflict to the current heartbeat's log position.
-                Some((_, _, Ok(Err(StreamAppendError::Conflict(_))))) => {}
+                Some((_, _, Ok(Err(AppendError::Conflict { .. })))) => {}
                 Some((_, sent, Ok(result))) if sent.elapsed() < timeout => late = Some(result),
                 Some(_) => {}
                 None => {

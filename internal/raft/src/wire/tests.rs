@@ -71,10 +71,12 @@ fn requests_round_trip() {
         );
         assert_eq!(last_of(&decoded), request.entries.last().map(|entry| entry.log_id));
     }
-    for leadership_transfer in [false, true] {
+    for leadership_transfer_from in [None, Some(Vote::new_committed(8, 1))] {
         let (vote, last_log_id) = (Vote::new(9, 3), Some(id(8, 80)));
-        let request = VoteRequest::<TypeConfig> { vote, last_log_id, leadership_transfer };
-        assert_eq!(vote_request(&round_trip(vote_request_to_wire(&request))).unwrap(), request);
+        let request = VoteRequest::<TypeConfig> { vote, last_log_id, leadership_transfer_from };
+        let wire = round_trip(vote_request_to_wire(&request));
+        assert_eq!(wire.leadership_transfer, leadership_transfer_from.is_some());
+        assert_eq!(vote_request(&wire).unwrap(), VoteRequest::new(vote, last_log_id));
     }
     let reply = VoteResponse::<TypeConfig>::new(Vote::new(9, 3), Some(id(8, 80)), true);
     assert_eq!(vote_reply(&round_trip(vote_reply_to_wire(&reply))).unwrap(), reply);
@@ -89,8 +91,8 @@ fn append_replies_round_trip() {
         Ok(last),
         Ok(Some(id(2, 6))),
         Ok(prev),
-        Err(StreamAppendError::Conflict(id(1, 4))),
-        Err(StreamAppendError::HigherVote(Vote::new(3, 2))),
+        Err(AppendError::Conflict { log_id: id(1, 4), hint: None }),
+        Err(AppendError::HigherVote(Vote::new(3, 2))),
     ] {
         let wire = round_trip(append_reply_to_wire(&result, last));
         assert_eq!(append_reply(&wire, prev, last).unwrap(), result);
@@ -103,17 +105,17 @@ fn invalid_messages_are_rejected_without_a_panic() {
         append_reply(&wire, None, Some(id(2, 9))).unwrap_err().to_string()
     };
     assert!(wrong_reply(raft::AppendReply { result: 77, ..Default::default() }).contains("77"));
-    let conflict = AppendResult::Conflict as i32;
+    let conflict = ReplyKind::Conflict as i32;
     assert!(
         wrong_reply(raft::AppendReply { result: conflict, ..Default::default() })
             .contains("conflict")
     );
-    let higher = AppendResult::HigherVote as i32;
+    let higher = ReplyKind::HigherVote as i32;
     assert!(
         wrong_reply(raft::AppendReply { result: higher, ..Default::default() }).contains("vote")
     );
     let matching = Some(log_id_to_wire(&id(2, 10)));
-    let partial = AppendResult::Partial as i32;
+    let partial = ReplyKind::Partial as i32;
     assert!(
         wrong_reply(raft::AppendReply { result: partial, matching, ..Default::default() })
             .contains("outside")

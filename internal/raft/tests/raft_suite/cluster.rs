@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use rdb_proto::raft::{peer_request, peer_response};
 use rdb_raft::transport::{Lane, PeerHandler, Transport, TransportError};
 use rdb_raft::{
-    Adapter, Command, Inbound, Metrics, NetworkSettings, QuorumView, RaftLogStore, RaftOf,
-    RaftSettings, RegionNetwork, SnapshotSpool, StoreNode, raft_config,
+    Adapter, Command, Inbound, Metrics, NetworkSettings, QuorumView, Raft, RaftLogStore,
+    RaftSettings, RegionNetwork, Replica, SnapshotSpool, StoreNode,
 };
 use rdb_runtime::error::Error;
 use rdb_storage::{Committer, MemoryEngine};
@@ -224,7 +224,7 @@ impl Net {
     }
 }
 
-struct Handler(Inbound<Adapter<TestMachine>>);
+struct Handler(Inbound);
 
 impl PeerHandler for Handler {
     fn handle(
@@ -245,7 +245,7 @@ impl PeerHandler for Handler {
 }
 
 pub(crate) struct Store {
-    pub(crate) raft: RaftOf<Adapter<TestMachine>>,
+    pub(crate) raft: Raft,
     pub(crate) network: RegionNetwork,
     /// The task that writes and syncs the committer's batches.
     disk: tokio::task::JoinHandle<()>,
@@ -335,15 +335,13 @@ impl Cluster {
             NetworkSettings { election: self.settings.election_timers(), ..self.network.clone() },
             Arc::new(|_| ()),
         );
-        let config = raft_config("test", &self.settings).unwrap();
-        let raft = RaftOf::new(id, config, network.clone(), log, Adapter(machine)).await.unwrap();
+        let machine = Adapter::new(machine);
+        let replica =
+            Replica::start(store_id(id), REGION, &self.settings, network.clone(), log, machine);
+        let replica = replica.await.unwrap();
+        let raft = replica.raft().clone();
         tokio::spawn(monitor_quorum(raft.metrics(), view, dead.clone()));
-        let handler = Handler(Inbound::new(
-            raft.clone(),
-            REGION,
-            self.spool.clone(),
-            network.sleep().clone(),
-        ));
+        let handler = Handler(replica.inbound(self.spool.clone()));
         self.net.state.lock().handlers.insert(store_id(id), Arc::new(handler));
         self.stores.insert(id, Store { raft, network, disk: writer, dead });
     }

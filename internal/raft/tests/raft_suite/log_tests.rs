@@ -28,10 +28,8 @@ fn never_fatal() -> rdb_storage::committer::OnFatal {
 
 struct InMemory;
 
-impl StoreBuilder<TypeConfig, RaftLogStore, Adapter<TestMachine>, ()> for InMemory {
-    async fn build(
-        &self,
-    ) -> Result<((), RaftLogStore, Adapter<TestMachine>), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RaftLogStore, Adapter, ()> for InMemory {
+    async fn build(&self) -> Result<((), RaftLogStore, Adapter), StorageError<TypeConfig>> {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let committer = Committer::start(engine.clone(), never_fatal());
         let log = RaftLogStore::open(engine.clone(), committer, REGION).unwrap();
@@ -47,10 +45,8 @@ fn openrafts_suite_passes_in_memory() {
 /// Like [`InMemory`], but without a cache, so written entries are read from disk.
 struct Uncached;
 
-impl StoreBuilder<TypeConfig, RaftLogStore, Adapter<TestMachine>, ()> for Uncached {
-    async fn build(
-        &self,
-    ) -> Result<((), RaftLogStore, Adapter<TestMachine>), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RaftLogStore, Adapter, ()> for Uncached {
+    async fn build(&self) -> Result<((), RaftLogStore, Adapter), StorageError<TypeConfig>> {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let committer = Committer::start(engine.clone(), never_fatal());
         let options = LogStoreOptions { cache_bytes: 0, read_bytes: 1 };

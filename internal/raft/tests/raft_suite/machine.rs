@@ -54,8 +54,8 @@ impl TestMachine {
         }
     }
 
-    pub(crate) fn lenient(self) -> Adapter<TestMachine> {
-        Adapter(TestMachine { strict: false, ..self })
+    pub(crate) fn lenient(self) -> Adapter {
+        Adapter::new(TestMachine { strict: false, ..self })
     }
 
     fn row_key(&self) -> Bytes {

@@ -36,10 +36,8 @@ impl Drop for Held {
     }
 }
 
-impl StoreBuilder<TypeConfig, RaftLogStore, Adapter<TestMachine>, Held> for OnDisk {
-    async fn build(
-        &self,
-    ) -> Result<(Held, RaftLogStore, Adapter<TestMachine>), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RaftLogStore, Adapter, Held> for OnDisk {
+    async fn build(&self) -> Result<(Held, RaftLogStore, Adapter), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (engine, committer, log) = open(dir.path());
         let held = Held { committer, _dir: dir };
