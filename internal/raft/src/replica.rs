@@ -2,8 +2,9 @@
 
 use crate::sleep::Sleep;
 use crate::{
-    Adapter, Command, Followers, Inbound, LogId, Outcome, Raft, RaftLogStore, RaftSettings,
-    RaftStatus, RegionNetwork, Snapshot, SnapshotSpool, StoreNode, deferred, raft_config,
+    Adapter, Command, EntryPayload, Followers, Inbound, LogId, Membership, Outcome, Raft,
+    RaftLogStore, RaftSettings, RaftStatus, RegionNetwork, Snapshot, SnapshotSpool, StoreNode,
+    TypeConfig, deferred, raft_config,
 };
 use futures::future::BoxFuture;
 use openraft::ChangeMembers;
@@ -18,6 +19,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+const CHANGE_MEMBERS: &str = "change its members";
 
 /// A running replica of one region. Clones refer to the same replica.
 #[derive(Clone)]
@@ -197,25 +200,51 @@ impl Replica {
         Box::pin(async move {
             let id = |store: StoreId| u64::from(store.get());
             self.wake_to_propose().await;
-            let change = match change {
+            let leave_joint = ChangeMembers::AddVoterIds([].into());
+            let (change, after) = match change {
                 MemberChange::AddLearner(store, node) => {
-                    ChangeMembers::AddNodes([(id(store), node)].into())
-                }
-                MemberChange::Promote(store) => ChangeMembers::AddVoterIds([id(store)].into()),
-                MemberChange::Demote(store) => ChangeMembers::RemoveVoters([id(store)].into()),
-                MemberChange::Exchange { from, to } => {
-                    let voters = self.status.voters().into_iter().filter(|voter| *voter != from);
-                    ChangeMembers::ReplaceAllVoters(voters.chain([to]).map(id).collect())
+                    (ChangeMembers::AddNodes([(id(store), node)].into()), after)
                 }
                 MemberChange::RemoveLearner(store) => {
-                    ChangeMembers::RemoveNodes([id(store)].into())
+                    (ChangeMembers::RemoveNodes([id(store)].into()), after)
                 }
-                MemberChange::LeaveJoint => ChangeMembers::AddVoterIds([].into()),
+                MemberChange::Promote(store) => {
+                    (leave_joint, self.enter_joint(None, Some(id(store)), after).await?)
+                }
+                MemberChange::Demote(store) => {
+                    (leave_joint, self.enter_joint(Some(id(store)), None, after).await?)
+                }
+                MemberChange::Exchange { from, to } => {
+                    (leave_joint, self.enter_joint(Some(id(from)), Some(id(to)), after).await?)
+                }
+                MemberChange::LeaveJoint => (leave_joint, after),
             };
-            let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: after };
-            let changed = self.raft.change_membership_if(change, true, [unchanged]).await;
-            changed.map(drop).map_err(cannot(self.region, "change its members"))
+            let changed =
+                self.raft.change_membership_if(change, true, unchanged_since(after)).await;
+            changed.map(drop).map_err(cannot(self.region, CHANGE_MEMBERS))
         })
+    }
+
+    /// Commits a joint configuration of the current voters and the new ones, and returns its entry.
+    ///
+    /// openraft would skip it where the quorums overlap. With it, a majority of the old voters agrees to every change.
+    async fn enter_joint(
+        &self,
+        removed: Option<u64>,
+        added: Option<u64>,
+        after: Option<LogId>,
+    ) -> Result<Option<LogId>, Error> {
+        let current = self.raft.with_raft_state(|state| state.membership_state.effective().clone());
+        let current = current.await.map_err(cannot(self.region, CHANGE_MEMBERS))?;
+        let current = current.membership();
+        let old = current.get_joint_config().last().cloned().unwrap_or_default();
+        let new = old.iter().copied().filter(|id| Some(*id) != removed).chain(added).collect();
+        let nodes = BTreeMap::from_iter(current.nodes().map(|(id, node)| (*id, node.clone())));
+        let joint =
+            Membership::new(vec![old, new], nodes).map_err(cannot(self.region, CHANGE_MEMBERS))?;
+        let entered =
+            self.raft.append_membership(joint, EntryPayload::Blank, unchanged_since(after));
+        Ok(Some(entered.await.map_err(cannot(self.region, CHANGE_MEMBERS))?.log_id))
     }
 
     /// Sets whether this replica may start elections. It votes either way.
@@ -275,6 +304,10 @@ impl Replica {
             let _ = self.raft.shutdown().await;
         })
     }
+}
+
+fn unchanged_since(last_membership_log_id: Option<LogId>) -> [Precondition<TypeConfig>; 1] {
+    [Precondition::LastMembershipLogId { last_membership_log_id }]
 }
 
 fn cannot<E: Display>(region: RegionId, action: &'static str) -> impl FnOnce(E) -> Error {
