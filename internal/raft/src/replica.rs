@@ -313,3 +313,6 @@ fn unchanged_since(last_membership_log_id: Option<LogId>) -> [Precondition<TypeC
 fn cannot<E: Display>(region: RegionId, action: &'static str) -> impl FnOnce(E) -> Error {
     move |error| Error::new(Reason::NotReady, format!("region {region} cannot {action}: {error}"))
 }
+
+#[cfg(test)]
+mod tests;
