@@ -16,6 +16,7 @@ use crate::eventual::conflicts::ConflictChanges;
 use crate::expiring;
 use crate::layout;
 use crate::meta;
+use crate::owned;
 use crate::request_ids::FreshIds;
 use crate::sharding::stage::Totals;
 use crate::state::{NamespaceState, RegionState};
@@ -449,14 +450,17 @@ impl<'a> Applier<'a> {
         if self.state.splits.contains_key(&namespace) {
             return Ok(refuse(self.missing_namespace_error(namespace)));
         }
-        layout::owned::delete(&mut self.batch, layout::owned::staged(self.state));
+        layout::ranges::delete(&mut self.batch, owned::staged(self.state));
         let removed = self.state.namespaces.remove(&namespace);
         let last = removed.map_or(rdb_types::Epoch(0), |state| state.epoch);
         self.state.dropped.insert(namespace, last);
         self.state.unswept.remove(&namespace);
         self.local_states.remove(&namespace);
         self.touched.insert(namespace);
-        layout::owned::delete(&mut self.batch, dropping::ranges(self.view, self.state, namespace)?);
+        layout::ranges::delete(
+            &mut self.batch,
+            dropping::ranges(self.view, self.state, namespace)?,
+        );
         Ok(done())
     }
 

@@ -5,7 +5,7 @@
 use crate::eventual::state::load_ids;
 use crate::layout;
 use crate::layout::eventual as eventual_layout;
-use crate::placement::home;
+use crate::layout::home;
 use crate::state::RegionState;
 use rdb_proto::raft::RegionDescriptor;
 use rdb_storage::{Family, KeyRange, StorageError, View};

@@ -26,8 +26,8 @@ use crate::dropping;
 use crate::eventual::EventualState;
 use crate::layout;
 use crate::layout::eventual as eventual_layout;
-use crate::layout::owned;
-use crate::placement::home;
+use crate::layout::home;
+use crate::owned;
 use crate::quarantine::{FenceScan, SnapshotCheck};
 use crate::replicas;
 use crate::state::{NamespaceState, RegionState};
@@ -283,8 +283,8 @@ impl Installer {
                 .map_err(io::Error::other)?;
             before.namespaces.remove(&NamespaceId(split.namespace_id));
         }
-        owned::delete(&mut batch, owned::replicated(&before, &plan.kept));
-        owned::delete(&mut batch, owned::staged(&before));
+        layout::ranges::delete(&mut batch, owned::replicated(&before, &plan.kept));
+        layout::ranges::delete(&mut batch, owned::staged(&before));
         self.replace(mark, batch).await
     }
 
@@ -333,7 +333,7 @@ impl Installer {
                 dropping::local_namespace_ranges(view, &self.descriptor, NamespaceId(*namespace));
             to_delete.extend(local.map_err(io::Error::other)?);
         }
-        owned::delete(&mut batch, to_delete);
+        layout::ranges::delete(&mut batch, to_delete);
         // No sync is needed. The batches share one write-ahead log, so a crash leaves a prefix of them, and any
         // non-empty prefix includes the marker.
         self.commit(batch, Durability::Written).await?;

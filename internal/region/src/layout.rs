@@ -17,16 +17,34 @@
 //! So does a split: only the `region` family uses a region's own id, and the others use its [`home`].
 
 pub mod eventual;
-pub mod owned;
+pub mod ranges;
 
-use crate::placement::home;
 use bytes::{BufMut, Bytes, BytesMut};
-use rdb_proto::raft::{RegionDescriptor, WriteOp};
+use rdb_proto::raft::{RegionDescriptor, Shard, WriteOp};
 use rdb_storage::{Family, KeyRange};
 use rdb_types::collection::PREFIX;
 use rdb_types::key::PREFIX_BYTES;
 use rdb_types::{Dot, GlobalKey, NamespaceId, RegionId, StoreId};
 use std::collections::BTreeSet;
+
+/// The id that prefixes a region's namespace rows, and that clients see.
+pub fn home(descriptor: &RegionDescriptor) -> RegionId {
+    RegionId(if descriptor.home_id == 0 { descriptor.id } else { descriptor.home_id })
+}
+
+/// The descriptor of a region that is not in the bootstrap config. Its namespaces decide its keys, so its range is all data.
+pub fn descriptor(id: u64, home_id: u64) -> RegionDescriptor {
+    let start = GlobalKey::namespace_start(NamespaceId::DEFAULT);
+    RegionDescriptor { id, start, generation: 1, home_id, ..RegionDescriptor::default() }
+}
+
+/// The keys of a shard.
+pub fn shard_range(shard: &Shard) -> KeyRange {
+    KeyRange {
+        start: shard.start.clone(),
+        end: Some(shard.end.clone()).filter(|it| !it.is_empty()),
+    }
+}
 
 fn key(parts: &[&[u8]]) -> Bytes {
     let mut key = BytesMut::with_capacity(parts.iter().map(|part| part.len()).sum());

@@ -21,6 +21,7 @@
 //! - Apply is deterministic. It uses no clock, RNG or hash-map order: the entry holds all of its inputs.
 
 pub mod apply;
+mod cell;
 pub mod change;
 pub mod checkpoint;
 mod dropping;
@@ -34,6 +35,7 @@ pub mod member_steps;
 pub mod members;
 pub mod meta;
 pub mod modes;
+pub mod owned;
 pub mod placement;
 pub mod quarantine;
 pub mod recovery;

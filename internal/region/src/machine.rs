@@ -4,16 +4,14 @@
 //! not synced. The Raft log is, and a log purge always follows the batch in the write-ahead log, so a crash can
 //! cause a replay but cannot lose an entry.
 
-mod cell;
-
-pub use cell::SummaryCell;
+pub use crate::cell::SummaryCell;
 
 use crate::apply::Applier;
 use crate::eventual::EventualState;
 use crate::history::History;
 use crate::install::Installer;
-use crate::layout::owned;
 use crate::meta::MetaState;
+use crate::owned;
 use crate::replicas;
 use crate::sharding::{self, staging::Staging};
 use crate::state::RegionState;

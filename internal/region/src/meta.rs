@@ -11,12 +11,14 @@
 //! - Initialisation is idempotent.
 
 pub mod auth;
+pub mod map;
 pub mod members;
 pub mod modes;
 mod namespaces;
 pub mod placement;
 pub(crate) mod recovery;
 pub mod shards;
+pub mod spread;
 
 pub use namespaces::updated_policies;
 

@@ -10,21 +10,16 @@ pub mod mismatch;
 pub mod reconciler;
 pub mod since;
 
+pub use crate::meta::map::data_regions;
+
 use rdb_proto::convert;
-use rdb_proto::raft::{ClusterRow, NamespaceReport, RegionReport, State, SwitchProgress};
+use rdb_proto::raft::{NamespaceReport, RegionReport, State, SwitchProgress};
 use rdb_types::{Mode, NamespaceId, RegionId};
 use std::collections::BTreeMap;
 
 /// The name of a wire-encoded mode.
 pub fn mode_name(mode: i32) -> &'static str {
     convert::mode(mode).map_or("nothing", Mode::as_str)
-}
-
-/// The regions that hold namespaces.
-pub fn data_regions(cluster: Option<&ClusterRow>) -> Vec<RegionId> {
-    let regions = cluster.into_iter().flat_map(|cluster| &cluster.regions);
-    let ids = regions.map(|region| RegionId(region.id));
-    ids.filter(|region| *region != RegionId::META).collect()
 }
 
 /// A namespace's state in one region, according to the newest reports.
@@ -58,7 +53,7 @@ impl RegionView {
 
     fn add(&mut self, report: &NamespaceReport) {
         self.replicas += 1;
-        let end = report.shard.as_ref().and_then(|shard| crate::sharding::range(shard).end);
+        let end = report.shard.as_ref().and_then(|shard| crate::layout::shard_range(shard).end);
         self.end = self.end.take().into_iter().chain(end).min();
         let newest = (report.epoch, report.attempt) >= (self.epoch, self.attempt);
         if report.epoch > self.epoch {

@@ -45,7 +45,7 @@ impl FenceScan {
         fence: VersionVector,
         local_state: &EventualState,
     ) -> FenceScan {
-        let region = crate::placement::home(descriptor);
+        let region = crate::layout::home(descriptor);
         let mut applied = local_state.vector.clone();
         applied.join(&local_state.partial);
         let origins_beyond_fence =

@@ -15,10 +15,9 @@ mod plan;
 
 pub use plan::{Plan, Surviving, shape};
 
-use crate::layout::owned;
 use crate::members::stores_to_wire;
 use crate::state::{NamespaceState, RegionState};
-use crate::{replicas, switching};
+use crate::{layout, owned, replicas, switching};
 use rdb_proto::convert;
 use rdb_proto::raft::recover_cluster::Held;
 use rdb_proto::raft::survivor_report::Replica;
@@ -134,7 +133,7 @@ fn predict(state: &mut RegionState, me: StoreId, command: raft::Command) -> bool
 /// Forgets a shard's pending split, and deletes the keys that were copied for it. Call it before the log is applied.
 pub fn abandon_split(mut state: RegionState) -> WriteBatch {
     let mut batch = WriteBatch::new();
-    owned::delete(&mut batch, owned::staged(&state));
+    layout::ranges::delete(&mut batch, owned::staged(&state));
     for id in Vec::from_iter(state.namespaces.keys().copied()) {
         if state.namespaces.get_mut(&id).and_then(|it| it.pending_split.take()).is_some() {
             state.write_namespace_row(id, &mut batch);

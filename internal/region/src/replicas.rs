@@ -9,10 +9,11 @@
 
 use crate::eventual::EventualState;
 use crate::eventual::state::{load_ids, write_ids};
-use crate::layout::{self, owned};
+use crate::layout;
 use crate::meta::MetaState;
+use crate::meta::map::{self, Role};
 use crate::meta::members::is_abandoned;
-use crate::placement::{self, Role};
+use crate::owned;
 use crate::state::{NamespaceState, RegionState};
 use prost::Message;
 use rdb_proto::raft::{self, RegionPlan, ReplicaRow};
@@ -62,7 +63,7 @@ pub fn has_data(view: &dyn View, region: RegionId) -> Result<bool, StorageError>
 
 /// The record of a replica that is about to be created for a plan. `earlier` is the store's last record of the region.
 pub fn planned(plan: &RegionPlan, earlier: Option<&ReplicaRow>) -> ReplicaRow {
-    let descriptor = placement::descriptor(plan.id, plan.home_id);
+    let descriptor = layout::descriptor(plan.id, plan.home_id);
     ReplicaRow {
         descriptor: Some(raft::RegionDescriptor { generation: plan.generation, ..descriptor }),
         sequence_bounds: earlier.map(|row| row.sequence_bounds.clone()).unwrap_or_default(),
@@ -85,7 +86,7 @@ pub fn found(me: StoreId, plan: &RegionPlan) -> Result<WriteBatch, StorageError>
     let state = RegionState {
         applied: Some(first),
         membership: StoredMembership::new(Some(first), membership),
-        ..RegionState::empty(placement::descriptor(plan.id, 0))
+        ..RegionState::empty(layout::descriptor(plan.id, 0))
     };
     state.write_row(&mut batch);
     recovery::begin_after(&mut batch, state.id(), me, first);
@@ -113,7 +114,7 @@ pub(crate) fn create_shard(
     (me, parent): (StoreId, &RegionState),
     (split, state): (&raft::Split, NamespaceState),
 ) -> Result<(), StorageError> {
-    let descriptor = Some(placement::descriptor(split.child_id, 0));
+    let descriptor = Some(layout::descriptor(split.child_id, 0));
     let row = ReplicaRow { descriptor, parent_id: parent.id().0, ..ReplicaRow::default() };
     let child = create(batch, view, parent, row, (NamespaceId(split.namespace_id), Some(state)))?;
     continue_from(batch, me, parent, child);
@@ -157,7 +158,7 @@ fn inherit(
     min_index: u64,
 ) -> Result<RegionState, StorageError> {
     let namespace = NamespaceId(split.namespace_id);
-    let descriptor = Some(placement::descriptor(split.child_id, parent.home().0));
+    let descriptor = Some(layout::descriptor(split.child_id, parent.home().0));
     let row = ReplicaRow { descriptor, min_index, ..ReplicaRow::default() };
     create(batch, view, parent, row, (namespace, parent.namespaces.get(&namespace).cloned()))
 }
@@ -187,7 +188,7 @@ pub fn erase(
     may_return: bool,
 ) -> Result<WriteBatch, StorageError> {
     let (mut batch, region) = (WriteBatch::new(), state.id());
-    owned::delete(&mut batch, owned::all(state, view)?);
+    layout::ranges::delete(&mut batch, owned::all(state, view)?);
     recovery::erase(&mut batch, region, may_return);
     let Some(mut row) = load(view, region)?.filter(|_| may_return) else {
         batch.delete(Family::Region, key(region));
@@ -238,7 +239,7 @@ pub fn next(tables: &MetaState, me: StoreId, region: RegionId, held: Held<'_>) -
     let Some(plan) = plan.filter(|plan| !plan.is_splitting && plan.generation >= generation) else {
         return held.has_data.then_some(Step::Run);
     };
-    let (role, entry) = (tables.role(region, me), placement::member(plan, me));
+    let (role, entry) = (tables.role(region, me), map::member(plan, me));
     if held.has_data {
         // A store that an operator has given up was not drained. It keeps its writes for `member unreplicated`.
         let is_abandoned = tables.member(me).is_ok_and(|row| is_abandoned(me, row));

@@ -8,7 +8,7 @@
 //! `rdb-client`. Other ids are treated as new after the retention period.
 
 use crate::layout;
-use crate::layout::owned::{self, Runs};
+use crate::layout::ranges::{Runs, delete};
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::{self, write_result::Applied};
@@ -16,6 +16,14 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::{Family, StorageError, View, WriteBatch};
 use rdb_types::{NamespaceId, Reason, RegionId, RequestId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
+
+/// A request id's row holds this much of its key.
+const KEY_PREFIX_BYTES: usize = 64;
+
+/// The part of a key that tells a split whether the child needs its request id.
+pub(crate) fn key_prefix(key: &[u8]) -> &[u8] {
+    &key[..key.len().min(KEY_PREFIX_BYTES)]
+}
 
 /// Maximum ids per generation. Each takes about 70 bytes on disk, and two generations are kept.
 pub(crate) const MAX_IDS_PER_GENERATION: u64 = 4_000_000;
@@ -194,7 +202,7 @@ impl IdTable {
             fingerprint: write.fingerprint,
             applied: Some(applied),
             timestamp: write.now.0,
-            key_prefix: Bytes::copy_from_slice(crate::sharding::key_prefix(written_key)),
+            key_prefix: Bytes::copy_from_slice(key_prefix(written_key)),
         };
         batch.put(Family::RequestIds, &key, row.encode_to_vec());
         batch_ids.insert(key, row);
@@ -220,7 +228,7 @@ impl IdTable {
         }
         if let Some(evicted) = self.generation.checked_sub(1) {
             let ranges = owned().under(&layout::request_ids(region, evicted)).into_iter();
-            owned::delete(batch, ranges.map(|range| (Family::RequestIds, range)));
+            delete(batch, ranges.map(|range| (Family::RequestIds, range)));
             // This drops every id applied before the current generation began.
             self.evicted_through_ms = self.evicted_through_ms.max(self.started_ms);
         }

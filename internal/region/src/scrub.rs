@@ -73,8 +73,8 @@ enum StoredState {
 impl Scrub {
     /// Prepares a scrub of the records of `namespaces`, and of the region's rows in all other families.
     pub fn new(descriptor: &RegionDescriptor, namespaces: &[NamespaceId]) -> Scrub {
-        let (region, home) = (RegionId(descriptor.id), crate::placement::home(descriptor));
-        let (mut pending, owned) = (Vec::new(), layout::owned::Runs::of(namespaces));
+        let (region, home) = (RegionId(descriptor.id), layout::home(descriptor));
+        let (mut pending, owned) = (Vec::new(), layout::ranges::Runs::of(namespaces));
         let inherited =
             |prefix: &[u8]| if home == region { Vec::new() } else { owned.under(prefix) };
         for family in Family::ALL.into_iter().filter(|it| *it != Family::Data) {

@@ -13,6 +13,8 @@ pub mod middle;
 pub(crate) mod stage;
 pub mod staging;
 
+pub use crate::layout::shard_range as range;
+
 use crate::state::{NamespaceState, RegionState};
 use crate::switching::{self, Change};
 use base64::Engine;
@@ -20,7 +22,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::Op;
 use rdb_proto::kv::{Compare, TxnRequest};
-use rdb_proto::raft::{self, Shard, WriteOp, command};
+use rdb_proto::raft::{self, WriteOp, command};
 use rdb_runtime::error::{Error, Kind, Outcome};
 use rdb_storage::KeyRange;
 use rdb_types::collection::{self, parse_row_key};
@@ -28,18 +30,8 @@ use rdb_types::{Mode, NamespaceId, Reason, RegionId, group};
 
 /// The metadata key of the shard's end, in base64, in a `Kind::OutOfRange` error.
 const END: &str = "shard_end";
-/// A request id's row holds this much of its key.
-const KEY_PREFIX_BYTES: usize = 64;
 /// An error shows this much of a key.
 const SHOWN_KEY_BYTES: usize = 200;
-
-/// The keys of a shard.
-pub fn range(shard: &Shard) -> KeyRange {
-    KeyRange {
-        start: shard.start.clone(),
-        end: Some(shard.end.clone()).filter(|it| !it.is_empty()),
-    }
-}
 
 /// The keys that are in both ranges.
 pub fn overlap(one: &KeyRange, other: &KeyRange) -> KeyRange {
@@ -113,11 +105,6 @@ pub fn crossing_range(key: &Bytes, keys: &KeyRange) -> Option<(Bytes, Bytes)> {
         None => [&start[..], b"0"].concat(),
     };
     (!group::holds_range(start, keys.end.as_deref())).then(|| (start.clone(), next().into()))
-}
-
-/// The part of a key that tells a split whether the child needs its request id.
-pub(crate) fn key_prefix(key: &[u8]) -> &[u8] {
-    &key[..key.len().min(KEY_PREFIX_BYTES)]
 }
 
 impl NamespaceState {

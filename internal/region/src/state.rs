@@ -6,9 +6,9 @@
 use crate::checkpoint::{Checkpoint, due_ms};
 use crate::eventual::EventualState;
 use crate::layout;
+use crate::layout::home;
 use crate::members::{Members, stores_from_wire, stores_to_wire};
 use crate::meta::MetaState;
-use crate::placement::home;
 use crate::request_ids::IdTable;
 use bytes::Bytes;
 use prost::Message;

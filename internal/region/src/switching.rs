@@ -26,7 +26,7 @@ use crate::members::stores_from_wire;
 use crate::state::{FENCES_KEPT, Fence, NamespaceState, Sealing};
 use rdb_proto::convert;
 use rdb_proto::raft::switch_step::Step;
-use rdb_proto::raft::{self, SwitchStep};
+use rdb_proto::raft::{self, NamespaceRow, SwitchStep};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Digest, Epoch, Mode, NamespaceId, Reason, StoreId};
 use std::collections::BTreeSet;
@@ -192,6 +192,16 @@ fn stale_step_error(namespace: NamespaceId, why: String) -> Error {
     Error::new(Reason::StaleEpoch, format!("the mode switch step was rejected: {why}"))
         .with("namespace", namespace)
         .outcome(Outcome::NotApplied)
+}
+
+/// Whether a replica in this state has yet to apply the last switch or rollback that the row records as complete.
+pub fn has_missed_switch(row: &NamespaceRow, state: Option<&NamespaceState>) -> bool {
+    let has_followed = |state: &NamespaceState| {
+        // The earlier steps of a switch have the same attempt number.
+        state.attempt > row.settled_attempt
+            || (state.attempt == row.settled_attempt && Some(state.mode) == convert::mode(row.mode))
+    };
+    row.settled_attempt > 0 && !state.is_some_and(has_followed)
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@
 
 use super::{Applier, done, refuse};
 use crate::eventual::{EventualState, conflicts};
+use crate::layout;
 use crate::layout::eventual::{self as lists, with_top_bit};
-use crate::layout::{self, owned};
+use crate::owned;
 use crate::session::SessionToken;
 use crate::sharding::{self, stage};
 use crate::state::{NamespaceState, Quarantine};
@@ -91,7 +92,7 @@ impl Applier<'_> {
             )?;
         } else {
             // There is no child, or this replica was removed and its store has yet to delete it.
-            owned::delete(&mut self.batch, stage::ranges(&halves.split));
+            layout::ranges::delete(&mut self.batch, owned::staged_by(&halves.split));
         }
         self.state.namespaces.insert(namespace, halves.parent);
         self.touched.insert(namespace);
@@ -138,7 +139,10 @@ impl Applier<'_> {
                 self.batch.delete(Family::Data, GlobalKey::new(*namespace, &marker?.0).as_bytes());
             }
         }
-        owned::delete(&mut self.batch, ranges.into_iter().map(|range| (Family::Data, range)));
+        layout::ranges::delete(
+            &mut self.batch,
+            ranges.into_iter().map(|range| (Family::Data, range)),
+        );
         Ok(())
     }
 

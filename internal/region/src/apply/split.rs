@@ -3,28 +3,14 @@
 //! Invariant: one batch takes the namespace from the parent and creates the child, with its log position and vote.
 
 use super::{Applier, done, refuse};
-use crate::layout::owned::{self, Runs};
+use crate::layout;
 use crate::members::stores_to_wire;
-use crate::state::NamespaceState;
 use crate::{dropping, replicas};
+use rdb_proto::raft;
 use rdb_proto::raft::command_outcome::Outcome as Answer;
-use rdb_proto::raft::{self, RegionDescriptor};
 use rdb_runtime::error::{Error, Outcome};
 use rdb_storage::StorageError;
 use rdb_types::{NamespaceId, Reason};
-use std::collections::BTreeMap;
-
-/// The namespaces whose request ids a region expires. A parent and its children keep theirs under one prefix.
-pub(crate) fn id_runs(
-    descriptor: &RegionDescriptor,
-    namespaces: &BTreeMap<NamespaceId, NamespaceState>,
-    splits: &BTreeMap<NamespaceId, raft::Split>,
-) -> Runs {
-    match descriptor.home_id {
-        0 => Runs::except(splits.keys()),
-        _ => Runs::of(namespaces.keys()),
-    }
-}
 
 impl Applier<'_> {
     /// Describes a split at the current entry. The child starts with the parent's members.
@@ -61,7 +47,10 @@ impl Applier<'_> {
             replicas::create_child(&mut self.batch, self.view, self.me, self.state, &split)?;
         } else {
             // This replica was removed, and its store has yet to delete it.
-            owned::delete(&mut self.batch, dropping::ranges(self.view, self.state, namespace)?);
+            layout::ranges::delete(
+                &mut self.batch,
+                dropping::ranges(self.view, self.state, namespace)?,
+            );
         }
         self.state.namespaces.remove(&namespace);
         self.state.unswept.remove(&namespace);

@@ -1,9 +1,9 @@
 //! Applies a batch of strong writes: timestamps in log order, request ids, epochs and compare-and-swap.
 
-use super::{Applier, ChangeKind, collections, restore, split, unknown_to_this_build};
+use super::{Applier, ChangeKind, collections, restore, unknown_to_this_build};
 use crate::request_ids::{IdentifiedWrite, Known, fingerprint};
 use crate::state::RegionState;
-use crate::{layout, sharding};
+use crate::{layout, owned, sharding};
 use bytes::Bytes;
 use rdb_proto::raft::write_op::Kind;
 use rdb_proto::raft::write_result::Applied;
@@ -26,7 +26,7 @@ impl Applier<'_> {
         let region = self.state.home();
         let now = reserved.at_least_after(self.state.last_timestamp);
         let RegionState { descriptor, namespaces, splits, ids, .. } = &mut *self.state;
-        let owned = || split::id_runs(descriptor, namespaces, splits);
+        let owned = || owned::id_runs(descriptor, namespaces, splits);
         ids.rotate_generation(&mut self.batch, (region, owned), now, retention_ms);
         self.vacant = self.vacant_range(&writes.ops);
         let row_bytes = |op: &WriteOp| op.key.len() + op.value.len() + ROW_OVERHEAD_BYTES;

@@ -186,7 +186,7 @@ fn late_writes_do_not_expire_recent_request_ids() {
         let now = Timestamp::pack(NOW_MS - ms_ago, 0, store(1));
         ids.rotate_generation(
             &mut WriteBatch::new(),
-            (REGION, || crate::layout::owned::Runs::except([])),
+            (REGION, || crate::layout::ranges::Runs::except([])),
             now,
             RETENTION_MS,
         );

@@ -20,7 +20,6 @@
 //! - Votes exist only for a mode that is not in effect, and never during a switch.
 
 use super::{MetaState, Rows, not_found};
-use crate::state::NamespaceState;
 use rdb_proto::convert;
 use rdb_proto::raft::{self, NamespaceRow, SwitchEnd};
 use rdb_runtime::error::{Error, Outcome};
@@ -38,16 +37,6 @@ pub fn is_switching(row: &NamespaceRow) -> bool {
 /// Whether an aborted or cancelled switch is being rolled back.
 pub fn is_rolling_back(row: &NamespaceRow) -> bool {
     is_switching(row) && row.target == row.mode
-}
-
-/// Whether a replica in this state has yet to apply the last switch or rollback that the row records as complete.
-pub fn has_missed_switch(row: &NamespaceRow, state: Option<&NamespaceState>) -> bool {
-    let has_followed = |state: &NamespaceState| {
-        // The earlier steps of a switch have the same attempt number.
-        state.attempt > row.settled_attempt
-            || (state.attempt == row.settled_attempt && Some(state.mode) == convert::mode(row.mode))
-    };
-    row.settled_attempt > 0 && !state.is_some_and(has_followed)
 }
 
 impl MetaState {

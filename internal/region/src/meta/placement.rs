@@ -1,4 +1,4 @@
-//! The commands that change the map of regions. [`crate::placement`] reads it.
+//! The commands that change the map of regions. [`super::map`] reads it.
 //!
 //! # Invariants
 //!
@@ -6,10 +6,10 @@
 //! - A replica that is `LEAVING` or `REMOVED` never stays. Its store gets another only after it has deleted that one.
 //! - A region always has a planned voter, unless it is still splitting.
 
+use super::map::{ALL, MAX_VOTERS_OF_ALL, Role, member, members, voters};
 use super::members::{refused, store_id};
 use super::shards::{self, parent_region};
-use super::{MetaState, Rows, not_found, not_initialised};
-use crate::placement::{ALL, MAX_VOTERS_OF_ALL, Role, member, members, spread, voters};
+use super::{MetaState, Rows, not_found, not_initialised, spread};
 use prost::Message;
 use rdb_proto::raft::change_placement::{Change, Enable, Removal, SetReplicas, SetVoters};
 use rdb_proto::raft::{self, NamespaceRow, PlacementSettings, PlannedReplica, RegionPlan};

@@ -4,10 +4,10 @@
 
 pub(crate) mod shards;
 
+use super::map::{ALL, MAX_VOTERS_OF_ALL, Role};
 use super::members::store_id;
 use super::shards::{MAX_SHARDS, root_id};
-use super::{MetaState, Rows, not_initialised};
-use crate::placement::{ALL, MAX_VOTERS_OF_ALL, Role, spread};
+use super::{MetaState, Rows, not_initialised, spread};
 use rdb_proto::raft::recover_cluster::{Held, Surviving};
 use rdb_proto::raft::{
     MemberState, NamespaceRow, PlannedReplica, RecoverCluster, RegionPlan, StoreRow,

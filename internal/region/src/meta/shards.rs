@@ -59,7 +59,7 @@ pub fn start(row: &NamespaceRow) -> Bytes {
 
 /// The keys of a row.
 pub fn range(row: &NamespaceRow) -> KeyRange {
-    row.shard.as_ref().map_or_else(KeyRange::all, crate::sharding::range)
+    row.shard.as_ref().map_or_else(KeyRange::all, crate::layout::shard_range)
 }
 
 /// Whether a row is that of a shard whose split the map has not recorded as finished.

@@ -4,12 +4,16 @@ use super::allocator::{
     Action, Cause, Limits, Observed, RegionState, StoreState, decide, manual_move,
 };
 use super::*;
+use crate::meta::MetaState;
 use crate::replicas::{self, Held, Step};
 use rdb_proto::raft::change_placement::{
     Change, Enable, FinishSplit, Removal, SetReplicas, SetVoters,
 };
 use rdb_proto::raft::{self, change_member};
+use rdb_proto::raft::{NamespaceRow, PlannedReplica, RegionPlan};
 use rdb_runtime::error::Error;
+use rdb_types::{NamespaceId, RegionId, StoreId};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;

@@ -5,12 +5,11 @@
 //! Invariant: once nothing remains and no change is left, the child's rows are the parent's live ones from the split key on, and
 //! [`Totals`] describes them. That is the same on all replicas whose parents are the same.
 
-use super::key_prefix;
 use crate::eventual::state::load_ids;
 use crate::layout::eventual::with_top_bit;
-use crate::layout::owned::{self, Ranges};
 use crate::layout::{self, global_range};
-use crate::request_ids::IdTable;
+use crate::owned;
+use crate::request_ids::{IdTable, key_prefix};
 use crate::sweep::Sweep;
 use bytes::Bytes;
 use prost::Message;
@@ -44,19 +43,6 @@ pub(crate) struct Stage {
     pub(crate) totals: Totals,
 }
 
-/// The rows that a pending split may have copied.
-pub(crate) fn ranges(split: &PendingSplit) -> Ranges {
-    let (region, namespace) =
-        (RegionId(split.child_region_id), NamespaceId(split.child_namespace_id));
-    let under = |region| KeyRange::prefix(&layout::region(region));
-    vec![
-        (Family::Data, global_range(namespace, &KeyRange::all())),
-        (Family::Expiry, under(region)),
-        (Family::RequestIds, under(region)),
-        (Family::RequestIds, under(with_top_bit(region))),
-    ]
-}
-
 fn corrupt(error: impl ToString) -> StorageError {
     StorageError::corruption("a row of a shard", error.to_string())
 }
@@ -73,7 +59,7 @@ impl Stage {
             let detail = format!("region {} exists already", split.child_region_id).into();
             return Err(StorageError::Internal { doing: "preparing a split", detail });
         }
-        let home = crate::placement::home(parent);
+        let home = layout::home(parent);
         let keys = KeyRange::from(split.key.clone().min(Bytes::from_static(PREFIX)));
         let mut remaining = VecDeque::from([(Family::Data, global_range(namespace, &keys))]);
         for (region, table) in
@@ -86,7 +72,7 @@ impl Stage {
                 .extend(prefixes.map(|prefix| (Family::RequestIds, KeyRange::prefix(&prefix))));
         }
         let mut batch = WriteBatch::new();
-        owned::delete(&mut batch, ranges(&split));
+        layout::ranges::delete(&mut batch, owned::staged_by(&split));
         let stage =
             Stage { home, split, remaining, expired_through_ms: 0, totals: Totals::default() };
         Ok((stage, batch))

@@ -8,9 +8,9 @@
 //! - Whatever ends a pending split holds [`Staging::lock`], so that no slice is written afterwards.
 
 use super::stage::{SLICE_ROWS, Stage, Totals};
+use crate::cell::SummaryCell;
 use crate::eventual::EventualState;
-use crate::machine::SummaryCell;
-use crate::placement::home;
+use crate::layout::home;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdb_proto::raft::PendingSplit;

@@ -203,3 +203,25 @@ fn periods_are_identified_by_the_last_seal() {
     assert_eq!(later.fences.len(), FENCES_KEPT);
     assert!(fence_after(&second, &later).unwrap().epoch > Epoch(3));
 }
+
+#[test]
+fn a_replica_has_missed_a_switch_until_it_applies_the_last_step() {
+    use Mode::{Eventual, Strong};
+    for (settled_attempt, mode, replica, has_missed) in [
+        (0, Eventual, None, false),
+        (1, Strong, None, true),
+        (1, Strong, Some((0, Eventual)), true),
+        (1, Strong, Some((1, Eventual)), true),
+        (1, Strong, Some((1, Strong)), false),
+        // The replica is ahead of the row.
+        (1, Strong, Some((2, Eventual)), false),
+        // The namespace was switched back, and the replica is in the earlier eventual period.
+        (2, Eventual, Some((0, Eventual)), true),
+    ] {
+        let mode = convert::mode_to_wire(mode);
+        let row = NamespaceRow { settled_attempt, mode, ..NamespaceRow::default() };
+        let state =
+            replica.map(|(attempt, it)| NamespaceState { attempt, ..NamespaceState::new(it) });
+        assert_eq!(has_missed_switch(&row, state.as_ref()), has_missed, "{row:?}, {replica:?}");
+    }
+}

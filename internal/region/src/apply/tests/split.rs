@@ -1,7 +1,7 @@
 //! Tests that a parent and its child share a store's rows without touching each other's.
 
 use super::*;
-use crate::layout::owned;
+use crate::owned;
 use crate::{placement, replicas};
 use rdb_types::RegionId;
 

@@ -1,6 +1,6 @@
 //! Chooses stores for a region's voters, so that they are in as many zones as possible.
 
-use crate::meta::MetaState;
+use super::MetaState;
 use rdb_types::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 

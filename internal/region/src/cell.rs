@@ -3,7 +3,7 @@
 use crate::change::Change;
 use crate::history::History;
 use crate::history::ring::{Head, Ring};
-use crate::layout::owned::Runs;
+use crate::layout::ranges::Runs;
 use crate::sharding::staging::Staging;
 use crate::state::{NamespaceState, Pause, RegionState, Summary};
 use parking_lot::{Mutex, RwLock};
@@ -29,7 +29,7 @@ pub struct SummaryCell {
 }
 
 impl SummaryCell {
-    pub(super) fn new(state: &RegionState, history: History) -> SummaryCell {
+    pub(crate) fn new(state: &RegionState, history: History) -> SummaryCell {
         let mut summary = state.summary();
         // Start the timeout of any seal that was in progress before this restart.
         let sealing = summary.namespaces.iter();
@@ -79,7 +79,7 @@ impl SummaryCell {
     }
 
     /// Publishes a shard's new end, before the keys beyond it are deleted.
-    pub(super) fn narrow(&self, namespace: NamespaceId, state: &RegionState) {
+    pub(crate) fn narrow(&self, namespace: NamespaceId, state: &RegionState) {
         if let Some(known) = self.summary.write().namespaces.get_mut(&namespace) {
             known.shard = state.namespaces.get(&namespace).and_then(|it| it.shard.clone());
         }
@@ -118,12 +118,12 @@ impl SummaryCell {
         while !*has_stopped.borrow() && has_stopped.changed().await.is_ok() {}
     }
 
-    pub(super) fn record_stop(&self) {
+    pub(crate) fn record_stop(&self) {
         self.has_stopped.send_if_modified(|it| !std::mem::replace(it, true));
     }
 
     pub(crate) fn id_runs(&self) -> Runs {
-        self.with(|it| crate::apply::split::id_runs(&self.descriptor, &it.namespaces, &it.splits))
+        self.with(|it| crate::owned::id_runs(&self.descriptor, &it.namespaces, &it.splits))
     }
 
     /// Returns a receiver of the applied index.
@@ -148,7 +148,7 @@ impl SummaryCell {
         while *applied.borrow() < index && applied.changed().await.is_ok() {}
     }
 
-    pub(super) fn publish(
+    pub(crate) fn publish(
         &self,
         state: &RegionState,
         touched: &BTreeSet<NamespaceId>,
@@ -212,19 +212,19 @@ impl SummaryCell {
     }
 
     /// Blocks reads of the region's rows, and eventual writes to the namespaces in `replacing`.
-    pub(super) fn begin_installing(&self, replacing: BTreeSet<NamespaceId>) {
+    pub(crate) fn begin_installing(&self, replacing: BTreeSet<NamespaceId>) {
         let mut summary = self.summary.write();
         summary.installs += 1;
         summary.replacing = replacing;
     }
 
     /// Stops serving until a snapshot resync completes.
-    pub(super) fn begin_resync(&self, why: &str) {
+    pub(crate) fn begin_resync(&self, why: &str) {
         self.summary.write().resync_reason = Some(why.to_owned());
     }
 
     /// Ends an install and publishes the new state.
-    pub(super) fn replace(&self, state: &RegionState) {
+    pub(crate) fn replace(&self, state: &RegionState) {
         let mut summary = self.summary.write();
         let installs = summary.installs + 1;
         let pauses = std::mem::take(&mut summary.pauses);
