@@ -4,11 +4,12 @@ use crate::change::Change;
 use crate::history::History;
 use crate::history::ring::{Head, Ring};
 use crate::layout::ranges::Runs;
-use crate::sharding::staging::Staging;
+use crate::sharding::staging::{Changed, Locked, Staging};
 use crate::state::{NamespaceState, Pause, RegionState, Summary};
 use parking_lot::{Mutex, RwLock};
-use rdb_proto::raft::RegionDescriptor;
+use rdb_proto::raft::{PendingSplit, RegionDescriptor};
 use rdb_runtime::watch;
+use rdb_storage::{Committer, Engine, StorageError, WriteBatch};
 use rdb_types::NamespaceId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -72,6 +73,29 @@ impl SummaryCell {
         &self.staging
     }
 
+    pub(crate) async fn lock_staging(&self) -> Locked<'_> {
+        self.staging.lock(&self.descriptor, &self.summary).await
+    }
+
+    /// The shard that has a pending split. It is alone in its region.
+    pub fn pending_split(&self) -> Option<(NamespaceId, PendingSplit)> {
+        self.with(Summary::pending_split)
+    }
+
+    /// Finds the rows to [record](Staging::record) once a batch is written.
+    pub fn changed_by(&self, batch: &WriteBatch) -> Changed {
+        self.pending_split().map(|(_, split)| Changed::of(batch, &split)).unwrap_or_default()
+    }
+
+    /// Copies a slice of a pending split. Returns whether more is due at once.
+    pub async fn prepare_split(
+        &self,
+        engine: &Arc<dyn Engine>,
+        committer: &Committer,
+    ) -> Result<bool, StorageError> {
+        self.lock_staging().await.advance(engine, committer, &self.owner).await
+    }
+
     /// The end of a shard. It is empty if there is none. A reader must check it after reading.
     pub fn end(&self, namespace: NamespaceId) -> bytes::Bytes {
         self.with(|it| Some(it.namespaces.get(&namespace)?.shard.as_ref()?.end.clone()))
@@ -99,7 +123,7 @@ impl SummaryCell {
 
     /// Ends all reads, eventual writes and watches, before the replica is deleted.
     pub async fn close(&self) {
-        let _staging = Staging::lock(self).await;
+        let _staging = self.lock_staging().await;
         let _owner = self.lock_owner().await;
         let namespaces = {
             let mut summary = self.summary.write();

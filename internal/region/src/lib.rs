@@ -1,18 +1,31 @@
-//! One region's state machine, in both consistency modes. This crate does no networking.
+//! One region's state machine in both consistency modes, and the decisions about all regions. This crate does no
+//! networking. Start at [`machine`].
 //!
-//! | Module | Contents |
-//! |---|---|
-//! | [`machine`] | the state machine that Raft drives; start here |
-//! | [`apply`] | the pure function from state and log entry to write batch and response |
-//! | [`state`], [`layout`] | a region's metadata, and the keys of its rows |
-//! | [`eventual`] | accepting, merging and garbage-collecting eventual writes |
-//! | [`switching`], [`modes`] | a mode switch within one region, and across regions |
-//! | [`member_steps`] | the next step of a join, a removal or a change of role |
-//! | [`meta`] | the meta region's tables of namespaces and stores |
-//! | [`placement`], [`replicas`] | which stores shall hold each region, and which regions one store holds |
-//! | [`history`], [`change`] | recent changes, for watches |
-//! | [`session`] | what a read with a session token must wait for |
-//! | [`scrub`] | reading all rows to find corruption |
+//! # Layers
+//!
+//! A module uses only its own layer and those below it.
+//!
+//! | Layer | Module | Contents |
+//! |---|---|---|
+//! | cluster decisions | [`placement`] | the allocator: which stores shall hold each region |
+//! | | [`member_steps`] | the next step of a join, a removal or a change of role |
+//! | | [`modes`] | a mode switch across regions |
+//! | | [`recovery`] | rebuilding the regions after a permanent loss of quorum |
+//! | a region's writers | [`machine`], [`install`] | the state machine that Raft drives, and its snapshots |
+//! | | [`apply`] | the pure function from state and log entry to write batch and response |
+//! | | [`eventual::applier`] | accepting, merging and garbage-collecting eventual writes |
+//! | a region's state | [`cell`] | what the writers publish to readers |
+//! | | [`history`], [`change`] | recent changes, for watches |
+//! | | [`switching`], [`sharding`] | the rules of a mode switch and of a split |
+//! | | [`session`] | what a read with a session token must wait for |
+//! | | [`scrub`] | reading all rows to find corruption |
+//! | | [`replicas`], [`owned`] | which regions one store holds, and which rows each owns |
+//! | | [`state`], the rest of [`eventual`] | a region's replicated and local metadata |
+//! | cluster tables | [`meta`] | namespaces, stores, tokens and the map of regions |
+//! | rows | [`layout`], [`request_ids`], [`members`] | keys and encodings |
+//!
+//! The tables are below a region's state because the meta region replicates them. They know nothing of that state, and
+//! no region's state depends on the allocator.
 //!
 //! # Invariants
 //!

@@ -13,7 +13,7 @@ use crate::install::Installer;
 use crate::meta::MetaState;
 use crate::owned;
 use crate::replicas;
-use crate::sharding::{self, staging::Staging};
+use crate::sharding;
 use crate::state::RegionState;
 use crate::switching;
 use futures::future::BoxFuture;
@@ -256,7 +256,7 @@ impl RegionMachine {
         };
         let replacing = plan.replacing();
         {
-            let mut staging = Staging::lock(&self.cell).await;
+            let mut staging = self.cell.lock_staging().await;
             let _owner = self.cell.lock_owner().await;
             self.cell.begin_installing(replacing.clone());
             staging.reset();
@@ -388,7 +388,7 @@ impl StateMachine for RegionMachine {
             let cell = self.cell.clone();
             let mut owner = None;
             if first.1.changes_owner() {
-                owner = Some((Staging::lock(&cell).await, cell.lock_owner().await));
+                owner = Some((cell.lock_staging().await, cell.lock_owner().await));
             }
             if let Some(step) = first.1.switch_step()
                 && let Some(why) = self.resync_reason(step)?

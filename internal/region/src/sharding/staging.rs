@@ -8,12 +8,12 @@
 //! - Whatever ends a pending split holds [`Staging::lock`], so that no slice is written afterwards.
 
 use super::stage::{SLICE_ROWS, Stage, Totals};
-use crate::cell::SummaryCell;
 use crate::eventual::EventualState;
 use crate::layout::home;
+use crate::state::Summary;
 use bytes::Bytes;
-use parking_lot::Mutex;
-use rdb_proto::raft::PendingSplit;
+use parking_lot::{Mutex, RwLock};
+use rdb_proto::raft::{PendingSplit, RegionDescriptor};
 use rdb_runtime::tasks;
 use rdb_storage::{Committer, Durability, Engine, Family, Op, StorageError, WriteBatch};
 use rdb_types::NamespaceId;
@@ -50,7 +50,9 @@ pub struct Staging {
 
 /// Exclusive access to the stage.
 pub(crate) struct Locked<'a> {
-    cell: &'a SummaryCell,
+    staging: &'a Staging,
+    descriptor: &'a RegionDescriptor,
+    summary: &'a RwLock<Summary>,
     stage: MutexGuard<'a, Option<Stage>>,
 }
 
@@ -89,24 +91,26 @@ impl Staging {
         backlog.rows.len() > rows || backlog.has_overflowed
     }
 
-    pub(crate) async fn lock(cell: &SummaryCell) -> Locked<'_> {
-        Locked { cell, stage: cell.staging().stage.lock().await }
+    pub(crate) async fn lock<'a>(
+        &'a self,
+        descriptor: &'a RegionDescriptor,
+        summary: &'a RwLock<Summary>,
+    ) -> Locked<'a> {
+        Locked { staging: self, descriptor, summary, stage: self.stage.lock().await }
     }
 }
 
-impl SummaryCell {
+impl Summary {
     /// The shard that has a pending split. It is alone in its region.
-    pub fn pending_split(&self) -> Option<(NamespaceId, PendingSplit)> {
-        self.with(|summary| {
-            let (id, state) = summary.namespaces.first_key_value()?;
-            let is_usable = !summary.is_closed && summary.installs.is_multiple_of(2);
-            Some((*id, state.pending_split.clone().filter(|_| is_usable)?))
-        })
+    pub(crate) fn pending_split(&self) -> Option<(NamespaceId, PendingSplit)> {
+        let (id, state) = self.namespaces.first_key_value()?;
+        let is_usable = !self.is_closed && self.installs.is_multiple_of(2);
+        Some((*id, state.pending_split.clone().filter(|_| is_usable)?))
     }
+}
 
-    /// Finds the rows to [record](Staging::record) once a batch is written.
-    pub fn changed_by(&self, batch: &WriteBatch) -> Changed {
-        let Some((_, split)) = self.pending_split() else { return Changed::default() };
+impl Changed {
+    pub(crate) fn of(batch: &WriteBatch, split: &PendingSplit) -> Changed {
         let changed = batch.ops().filter_map(|op| {
             let (Op::Put { family, key, .. } | Op::Delete { family, key }) = op else {
                 return None;
@@ -118,33 +122,37 @@ impl SummaryCell {
         });
         Changed(changed.collect())
     }
-
-    /// Copies a slice of a pending split. Returns whether more is due at once.
-    pub async fn prepare_split(
-        &self,
-        engine: &Arc<dyn Engine>,
-        committer: &Committer,
-    ) -> Result<bool, StorageError> {
-        let mut locked = Staging::lock(self).await;
-        let Some((namespace, _)) = self.pending_split() else { return Ok(false) };
-        if locked.stage.is_none() {
-            // A writer that has not seen the split may still be writing.
-            drop(self.lock_owner().await);
-        }
-        let local = EventualState::load(home(self.descriptor()), namespace, engine.as_ref())?;
-        let totals = locked.step(engine, committer, local.expired_through_ms).await?;
-        let is_ready = totals.is_some() && !self.staging().has_more_than(SLICE_ROWS);
-        self.staging().is_ready.store(is_ready, Ordering::Relaxed);
-        Ok(!is_ready)
-    }
 }
 
 impl Locked<'_> {
+    fn pending_split(&self) -> Option<(NamespaceId, PendingSplit)> {
+        self.summary.read().pending_split()
+    }
+
+    /// Copies a slice of a pending split. Returns whether more is due at once. `owner` is the writers' lock.
+    pub(crate) async fn advance(
+        &mut self,
+        engine: &Arc<dyn Engine>,
+        committer: &Committer,
+        owner: &tokio::sync::Mutex<()>,
+    ) -> Result<bool, StorageError> {
+        let Some((namespace, _)) = self.pending_split() else { return Ok(false) };
+        if self.stage.is_none() {
+            // A writer that has not seen the split may still be writing.
+            drop(owner.lock().await);
+        }
+        let local = EventualState::load(home(self.descriptor), namespace, engine.as_ref())?;
+        let totals = self.step(engine, committer, local.expired_through_ms).await?;
+        let is_ready = totals.is_some() && !self.staging.has_more_than(SLICE_ROWS);
+        self.staging.is_ready.store(is_ready, Ordering::Relaxed);
+        Ok(!is_ready)
+    }
+
     /// Forgets the copy. The caller deletes its rows, or gives them to the child.
     pub(crate) fn reset(&mut self) {
         *self.stage = None;
-        *self.cell.staging().backlog.lock() = Backlog::default();
-        self.cell.staging().is_ready.store(false, Ordering::Relaxed);
+        *self.staging.backlog.lock() = Backlog::default();
+        self.staging.is_ready.store(false, Ordering::Relaxed);
     }
 
     /// Completes the copy. Nothing may write the parent meanwhile. Returns `None` if the replica is closed.
@@ -155,9 +163,9 @@ impl Locked<'_> {
         expired_through_ms: u64,
     ) -> Result<Option<Totals>, StorageError> {
         self.stage.take_if(|stage| stage.expired_through_ms > expired_through_ms);
-        while self.cell.pending_split().is_some() {
+        while self.pending_split().is_some() {
             let totals = self.step(engine, committer, expired_through_ms).await?;
-            if totals.is_some() && !self.cell.staging().has_more_than(0) {
+            if totals.is_some() && !self.staging.has_more_than(0) {
                 self.reset();
                 return Ok(totals);
             }
@@ -172,10 +180,10 @@ impl Locked<'_> {
         committer: &Committer,
         expired_through_ms: u64,
     ) -> Result<Option<Totals>, StorageError> {
-        let (cell, view) = (self.cell, engine.clone());
+        let view = engine.clone();
         let is_expiring =
             self.stage.as_ref().is_some_and(|it| it.expired_through_ms < expired_through_ms);
-        let changed = if is_expiring { Some(Vec::new()) } else { cell.staging().take() };
+        let changed = if is_expiring { Some(Vec::new()) } else { self.staging.take() };
         let (stage, batch) = match (self.stage.take(), changed) {
             (Some(mut stage), Some(changed)) => {
                 let work = move || {
@@ -193,9 +201,9 @@ impl Locked<'_> {
             }
             _ => {
                 self.reset();
-                let Some((namespace, split)) = cell.pending_split() else { return Ok(None) };
-                let ids = cell.with(|summary| summary.ids);
-                Stage::begin(view.as_ref(), (cell.descriptor(), namespace), ids, split)?
+                let Some((namespace, split)) = self.pending_split() else { return Ok(None) };
+                let ids = self.summary.read().ids;
+                Stage::begin(view.as_ref(), (self.descriptor, namespace), ids, split)?
             }
         };
         if !batch.is_empty() {
