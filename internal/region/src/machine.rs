@@ -83,47 +83,50 @@ impl Drop for RegionMachine {
 
 impl RegionMachine {
     /// Opens the region from disk, first completing any interrupted install.
-    pub async fn open(
+    pub fn open(
         me: StoreId,
         descriptor: raft::RegionDescriptor,
         engine: Arc<dyn Engine>,
         committer: Committer,
         spool: Arc<dyn SnapshotSpool>,
         source: Option<Box<dyn SnapshotSource>>,
-    ) -> Result<RegionMachine, io::Error> {
-        let descriptor = Arc::new(descriptor);
-        let installer = Installer {
-            me,
-            descriptor: descriptor.clone(),
-            engine: engine.clone(),
-            committer: committer.clone(),
-            spool: spool.clone(),
-        };
-        let interrupted = installer.resume().await?;
-        let mut state = RegionState::load(descriptor, engine.as_ref()).map_err(io::Error::other)?;
-        if let Some(meta) = interrupted {
-            state.membership = meta.last_membership;
-        }
-        // A spooled snapshot is either fully installed by now, or was never started.
-        spool.discard(state.id())?;
-        spool.discard(installer.fetched_slot())?;
-        let history = History::open(&state, |namespace| {
-            EventualState::load(state.home(), namespace, engine.as_ref())
-        })
-        .map_err(io::Error::other)?;
-        let cell = Arc::new(SummaryCell::new(&state, history));
-        Ok(RegionMachine {
-            me,
-            state,
-            engine,
-            committer,
-            installer,
-            source,
-            cell,
-            snapshots_in_flight: InFlightSnapshots::default(),
-            received: None,
-            meta_observer: None,
-            births: Arc::default(),
+    ) -> BoxFuture<'static, Result<RegionMachine, io::Error>> {
+        Box::pin(async move {
+            let descriptor = Arc::new(descriptor);
+            let installer = Installer {
+                me,
+                descriptor: descriptor.clone(),
+                engine: engine.clone(),
+                committer: committer.clone(),
+                spool: spool.clone(),
+            };
+            let interrupted = installer.resume().await?;
+            let mut state =
+                RegionState::load(descriptor, engine.as_ref()).map_err(io::Error::other)?;
+            if let Some(meta) = interrupted {
+                state.membership = meta.last_membership;
+            }
+            // A spooled snapshot is either fully installed by now, or was never started.
+            spool.discard(state.id())?;
+            spool.discard(installer.fetched_slot())?;
+            let history = History::open(&state, |namespace| {
+                EventualState::load(state.home(), namespace, engine.as_ref())
+            })
+            .map_err(io::Error::other)?;
+            let cell = Arc::new(SummaryCell::new(&state, history));
+            Ok(RegionMachine {
+                me,
+                state,
+                engine,
+                committer,
+                installer,
+                source,
+                cell,
+                snapshots_in_flight: InFlightSnapshots::default(),
+                received: None,
+                meta_observer: None,
+                births: Arc::default(),
+            })
         })
     }
 
@@ -241,35 +244,37 @@ impl RegionMachine {
     }
 
     /// Replaces the region with a spooled snapshot.
-    async fn install(
-        &mut self,
-        meta: &SnapshotMeta,
+    fn install<'a>(
+        &'a mut self,
+        meta: &'a SnapshotMeta,
         slot: RegionId,
         first: bool,
-    ) -> io::Result<()> {
-        let plan = match self.installer.plan(meta, slot, first).await {
-            Ok(plan) => plan,
-            Err(error) => {
-                self.cell.begin_installing(BTreeSet::new());
-                return Err(error);
+    ) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let plan = match self.installer.plan(meta, slot, first).await {
+                Ok(plan) => plan,
+                Err(error) => {
+                    self.cell.begin_installing(BTreeSet::new());
+                    return Err(error);
+                }
+            };
+            let replacing = plan.replacing();
+            {
+                let mut staging = self.cell.lock_staging().await;
+                let _owner = self.cell.lock_owner().await;
+                self.cell.begin_installing(replacing.clone());
+                staging.reset();
             }
-        };
-        let replacing = plan.replacing();
-        {
-            let mut staging = self.cell.lock_staging().await;
-            let _owner = self.cell.lock_owner().await;
-            self.cell.begin_installing(replacing.clone());
-            staging.reset();
-        }
-        self.installer.fill(plan).await?;
-        let mut state = RegionState::load(self.state.descriptor.clone(), self.engine.as_ref())
-            .map_err(io::Error::other)?;
-        state.membership = meta.last_membership.clone();
-        self.state = state;
-        self.reset_history(&replacing).await?;
-        self.cell.replace(&self.state);
-        self.births.notify_one();
-        Ok(())
+            self.installer.fill(plan).await?;
+            let mut state = RegionState::load(self.state.descriptor.clone(), self.engine.as_ref())
+                .map_err(io::Error::other)?;
+            state.membership = meta.last_membership.clone();
+            self.state = state;
+            self.reset_history(&replacing).await?;
+            self.cell.replace(&self.state);
+            self.births.notify_one();
+            Ok(())
+        })
     }
 
     /// Resets the watch history after an install, except for eventual namespaces that kept their local data.
