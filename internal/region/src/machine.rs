@@ -4,18 +4,16 @@
 //! not synced. The Raft log is, and a log purge always follows the batch in the write-ahead log, so a crash can
 //! cause a replay but cannot lose an entry.
 
-mod cell;
-
-pub use cell::SummaryCell;
+pub use crate::cell::SummaryCell;
 
 use crate::apply::Applier;
 use crate::eventual::EventualState;
 use crate::history::History;
 use crate::install::Installer;
-use crate::layout::owned;
 use crate::meta::MetaState;
+use crate::owned;
 use crate::replicas;
-use crate::sharding::{self, staging::Staging};
+use crate::sharding;
 use crate::state::RegionState;
 use crate::switching;
 use futures::future::BoxFuture;
@@ -24,7 +22,7 @@ use rand::Rng;
 use rdb_proto::raft::{self, SwitchStep, command, switch_step::Step};
 use rdb_raft::snapshot::{FrozenSnapshot, InFlightSnapshots, SnapshotData};
 use rdb_raft::{
-    EntryPayload, EntryResponder, LogId, Outcome, Snapshot, SnapshotMeta, SnapshotSpool,
+    Adapter, EntryPayload, EntryResponder, LogId, Outcome, Snapshot, SnapshotMeta, SnapshotSpool,
     StateMachine, StoredMembership,
 };
 use rdb_runtime::prefetch::{self, Readers, prefetch};
@@ -85,47 +83,50 @@ impl Drop for RegionMachine {
 
 impl RegionMachine {
     /// Opens the region from disk, first completing any interrupted install.
-    pub async fn open(
+    pub fn open(
         me: StoreId,
         descriptor: raft::RegionDescriptor,
         engine: Arc<dyn Engine>,
         committer: Committer,
         spool: Arc<dyn SnapshotSpool>,
         source: Option<Box<dyn SnapshotSource>>,
-    ) -> Result<RegionMachine, io::Error> {
-        let descriptor = Arc::new(descriptor);
-        let installer = Installer {
-            me,
-            descriptor: descriptor.clone(),
-            engine: engine.clone(),
-            committer: committer.clone(),
-            spool: spool.clone(),
-        };
-        let interrupted = installer.resume().await?;
-        let mut state = RegionState::load(descriptor, engine.as_ref()).map_err(io::Error::other)?;
-        if let Some(meta) = interrupted {
-            state.membership = meta.last_membership;
-        }
-        // A spooled snapshot is either fully installed by now, or was never started.
-        spool.discard(state.id())?;
-        spool.discard(installer.fetched_slot())?;
-        let history = History::open(&state, |namespace| {
-            EventualState::load(state.home(), namespace, engine.as_ref())
-        })
-        .map_err(io::Error::other)?;
-        let cell = Arc::new(SummaryCell::new(&state, history));
-        Ok(RegionMachine {
-            me,
-            state,
-            engine,
-            committer,
-            installer,
-            source,
-            cell,
-            snapshots_in_flight: InFlightSnapshots::default(),
-            received: None,
-            meta_observer: None,
-            births: Arc::default(),
+    ) -> BoxFuture<'static, Result<RegionMachine, io::Error>> {
+        Box::pin(async move {
+            let descriptor = Arc::new(descriptor);
+            let installer = Installer {
+                me,
+                descriptor: descriptor.clone(),
+                engine: engine.clone(),
+                committer: committer.clone(),
+                spool: spool.clone(),
+            };
+            let interrupted = installer.resume().await?;
+            let mut state =
+                RegionState::load(descriptor, engine.as_ref()).map_err(io::Error::other)?;
+            if let Some(meta) = interrupted {
+                state.membership = meta.last_membership;
+            }
+            // A spooled snapshot is either fully installed by now, or was never started.
+            spool.discard(state.id())?;
+            spool.discard(installer.fetched_slot())?;
+            let history = History::open(&state, |namespace| {
+                EventualState::load(state.home(), namespace, engine.as_ref())
+            })
+            .map_err(io::Error::other)?;
+            let cell = Arc::new(SummaryCell::new(&state, history));
+            Ok(RegionMachine {
+                me,
+                state,
+                engine,
+                committer,
+                installer,
+                source,
+                cell,
+                snapshots_in_flight: InFlightSnapshots::default(),
+                received: None,
+                meta_observer: None,
+                births: Arc::default(),
+            })
         })
     }
 
@@ -137,6 +138,11 @@ impl RegionMachine {
     /// Notifies `births` whenever a split may have created a replica on this store.
     pub fn observe_splits(&mut self, births: Arc<Notify>) {
         self.births = births;
+    }
+
+    /// Wraps the machine for Raft. Doing so here compiles its futures in this crate only.
+    pub fn into_adapter(self) -> Adapter {
+        Adapter::new(self)
     }
 
     /// Durably deletes the replica. `may_return` says whether the region still exists.
@@ -238,35 +244,37 @@ impl RegionMachine {
     }
 
     /// Replaces the region with a spooled snapshot.
-    async fn install(
-        &mut self,
-        meta: &SnapshotMeta,
+    fn install<'a>(
+        &'a mut self,
+        meta: &'a SnapshotMeta,
         slot: RegionId,
         first: bool,
-    ) -> io::Result<()> {
-        let plan = match self.installer.plan(meta, slot, first).await {
-            Ok(plan) => plan,
-            Err(error) => {
-                self.cell.begin_installing(BTreeSet::new());
-                return Err(error);
+    ) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let plan = match self.installer.plan(meta, slot, first).await {
+                Ok(plan) => plan,
+                Err(error) => {
+                    self.cell.begin_installing(BTreeSet::new());
+                    return Err(error);
+                }
+            };
+            let replacing = plan.replacing();
+            {
+                let mut staging = self.cell.lock_staging().await;
+                let _owner = self.cell.lock_owner().await;
+                self.cell.begin_installing(replacing.clone());
+                staging.reset();
             }
-        };
-        let replacing = plan.replacing();
-        {
-            let mut staging = Staging::lock(&self.cell).await;
-            let _owner = self.cell.lock_owner().await;
-            self.cell.begin_installing(replacing.clone());
-            staging.reset();
-        }
-        self.installer.fill(plan).await?;
-        let mut state = RegionState::load(self.state.descriptor.clone(), self.engine.as_ref())
-            .map_err(io::Error::other)?;
-        state.membership = meta.last_membership.clone();
-        self.state = state;
-        self.reset_history(&replacing).await?;
-        self.cell.replace(&self.state);
-        self.births.notify_one();
-        Ok(())
+            self.installer.fill(plan).await?;
+            let mut state = RegionState::load(self.state.descriptor.clone(), self.engine.as_ref())
+                .map_err(io::Error::other)?;
+            state.membership = meta.last_membership.clone();
+            self.state = state;
+            self.reset_history(&replacing).await?;
+            self.cell.replace(&self.state);
+            self.births.notify_one();
+            Ok(())
+        })
     }
 
     /// Resets the watch history after an install, except for eventual namespaces that kept their local data.
@@ -385,7 +393,7 @@ impl StateMachine for RegionMachine {
             let cell = self.cell.clone();
             let mut owner = None;
             if first.1.changes_owner() {
-                owner = Some((Staging::lock(&cell).await, cell.lock_owner().await));
+                owner = Some((cell.lock_staging().await, cell.lock_owner().await));
             }
             if let Some(step) = first.1.switch_step()
                 && let Some(why) = self.resync_reason(step)?

@@ -24,7 +24,6 @@ use rdb_diagnostics::timeline::{self, Phase, Progress, Responder, Response};
 use rdb_proto::raft::{WriteOp, WriteResult, command_outcome};
 use rdb_raft::Replica;
 use rdb_raft::transport::SharedTransport;
-use rdb_region::RegionMachine;
 use rdb_region::machine::SummaryCell;
 use rdb_request::admission::{AdmissionLimiter, AdmissionPermit, QueueBudget};
 use rdb_runtime::clock::StoreClock;
@@ -319,7 +318,7 @@ pub struct StrongCore {
     /// The region's id.
     pub region: RegionId,
     /// The Raft node.
-    pub raft: Replica<RegionMachine>,
+    pub raft: Replica,
     /// Tracks the leader and its quorum.
     pub quorum: Arc<QuorumWatch>,
     /// The summary of the applied state.

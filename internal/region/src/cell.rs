@@ -3,12 +3,13 @@
 use crate::change::Change;
 use crate::history::History;
 use crate::history::ring::{Head, Ring};
-use crate::layout::owned::Runs;
-use crate::sharding::staging::Staging;
+use crate::layout::ranges::Runs;
+use crate::sharding::staging::{Changed, Locked, Staging};
 use crate::state::{NamespaceState, Pause, RegionState, Summary};
 use parking_lot::{Mutex, RwLock};
-use rdb_proto::raft::RegionDescriptor;
+use rdb_proto::raft::{PendingSplit, RegionDescriptor};
 use rdb_runtime::watch;
+use rdb_storage::{Committer, Engine, StorageError, WriteBatch};
 use rdb_types::NamespaceId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +30,7 @@ pub struct SummaryCell {
 }
 
 impl SummaryCell {
-    pub(super) fn new(state: &RegionState, history: History) -> SummaryCell {
+    pub(crate) fn new(state: &RegionState, history: History) -> SummaryCell {
         let mut summary = state.summary();
         // Start the timeout of any seal that was in progress before this restart.
         let sealing = summary.namespaces.iter();
@@ -72,6 +73,29 @@ impl SummaryCell {
         &self.staging
     }
 
+    pub(crate) async fn lock_staging(&self) -> Locked<'_> {
+        self.staging.lock(&self.descriptor, &self.summary).await
+    }
+
+    /// The shard that has a pending split. It is alone in its region.
+    pub fn pending_split(&self) -> Option<(NamespaceId, PendingSplit)> {
+        self.with(Summary::pending_split)
+    }
+
+    /// Finds the rows to [record](Staging::record) once a batch is written.
+    pub fn changed_by(&self, batch: &WriteBatch) -> Changed {
+        self.pending_split().map(|(_, split)| Changed::of(batch, &split)).unwrap_or_default()
+    }
+
+    /// Copies a slice of a pending split. Returns whether more is due at once.
+    pub async fn prepare_split(
+        &self,
+        engine: &Arc<dyn Engine>,
+        committer: &Committer,
+    ) -> Result<bool, StorageError> {
+        self.lock_staging().await.advance(engine, committer, &self.owner).await
+    }
+
     /// The end of a shard. It is empty if there is none. A reader must check it after reading.
     pub fn end(&self, namespace: NamespaceId) -> bytes::Bytes {
         self.with(|it| Some(it.namespaces.get(&namespace)?.shard.as_ref()?.end.clone()))
@@ -79,7 +103,7 @@ impl SummaryCell {
     }
 
     /// Publishes a shard's new end, before the keys beyond it are deleted.
-    pub(super) fn narrow(&self, namespace: NamespaceId, state: &RegionState) {
+    pub(crate) fn narrow(&self, namespace: NamespaceId, state: &RegionState) {
         if let Some(known) = self.summary.write().namespaces.get_mut(&namespace) {
             known.shard = state.namespaces.get(&namespace).and_then(|it| it.shard.clone());
         }
@@ -99,7 +123,7 @@ impl SummaryCell {
 
     /// Ends all reads, eventual writes and watches, before the replica is deleted.
     pub async fn close(&self) {
-        let _staging = Staging::lock(self).await;
+        let _staging = self.lock_staging().await;
         let _owner = self.lock_owner().await;
         let namespaces = {
             let mut summary = self.summary.write();
@@ -118,12 +142,12 @@ impl SummaryCell {
         while !*has_stopped.borrow() && has_stopped.changed().await.is_ok() {}
     }
 
-    pub(super) fn record_stop(&self) {
+    pub(crate) fn record_stop(&self) {
         self.has_stopped.send_if_modified(|it| !std::mem::replace(it, true));
     }
 
     pub(crate) fn id_runs(&self) -> Runs {
-        self.with(|it| crate::apply::split::id_runs(&self.descriptor, &it.namespaces, &it.splits))
+        self.with(|it| crate::owned::id_runs(&self.descriptor, &it.namespaces, &it.splits))
     }
 
     /// Returns a receiver of the applied index.
@@ -148,7 +172,7 @@ impl SummaryCell {
         while *applied.borrow() < index && applied.changed().await.is_ok() {}
     }
 
-    pub(super) fn publish(
+    pub(crate) fn publish(
         &self,
         state: &RegionState,
         touched: &BTreeSet<NamespaceId>,
@@ -212,19 +236,19 @@ impl SummaryCell {
     }
 
     /// Blocks reads of the region's rows, and eventual writes to the namespaces in `replacing`.
-    pub(super) fn begin_installing(&self, replacing: BTreeSet<NamespaceId>) {
+    pub(crate) fn begin_installing(&self, replacing: BTreeSet<NamespaceId>) {
         let mut summary = self.summary.write();
         summary.installs += 1;
         summary.replacing = replacing;
     }
 
     /// Stops serving until a snapshot resync completes.
-    pub(super) fn begin_resync(&self, why: &str) {
+    pub(crate) fn begin_resync(&self, why: &str) {
         self.summary.write().resync_reason = Some(why.to_owned());
     }
 
     /// Ends an install and publishes the new state.
-    pub(super) fn replace(&self, state: &RegionState) {
+    pub(crate) fn replace(&self, state: &RegionState) {
         let mut summary = self.summary.write();
         let installs = summary.installs + 1;
         let pauses = std::mem::take(&mut summary.pauses);
