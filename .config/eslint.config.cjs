@@ -25,7 +25,7 @@ module.exports = [
   },
   {
     // Playwright runs some of their functions in the page.
-    files: ["rdb-server/tests/test_console/**", "testing/bench/console.js"],
+    files: ["testing/e2e/tests/console/**", "testing/bench/console.js"],
     languageOptions: { globals: { ...globals.node, ...globals.browser } },
   },
 ];

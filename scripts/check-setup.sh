@@ -8,7 +8,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$work"/{bin,home,repo/.cargo}
 cp -r --parents Makefile Cargo.toml scripts examples/python/requirements.txt examples/node/package.json \
-  rdb-server/tests/test_redis_clients/requirements.txt "$work/repo"
+  testing/e2e/tests/redis_clients/requirements.txt "$work/repo"
 for program in bash sh env make cat chmod cksum cp cut dirname grep ln mkdir mktemp mv rm sed sort tail timeout touch xargs; do
   ln -s "$(type -P "$program")" "$work/bin/"
 done

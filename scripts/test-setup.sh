@@ -7,7 +7,7 @@ me=test-setup
 # shellcheck source=scripts/toolchain.sh
 . scripts/toolchain.sh
 
-mapfile -t python_clients < <(cat examples/python/requirements.txt rdb-server/tests/test_redis_clients/requirements.txt)
+mapfile -t python_clients < <(cat examples/python/requirements.txt testing/e2e/tests/redis_clients/requirements.txt)
 mapfile -t node_clients < <(node_example_packages)
 
 want_toolchain

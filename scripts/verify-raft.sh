@@ -7,4 +7,4 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 scripts/setup.sh
-exec cargo test --workspace --test test_consistency -- basic:: crashes:: writes:: eventual:: modes:: "$@"
+exec cargo test --workspace --test test_consistency -- "$@"

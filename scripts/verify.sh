@@ -28,7 +28,7 @@ scripts/check-setup.sh
 
 step "Python (ruff, mypy)"
 if have python-lint; then
-  python=(--no-cache --config .config/ruff.toml examples rdb-server/tests/test_redis_clients scripts/test-chart)
+  python=(--no-cache --config .config/ruff.toml examples testing/e2e/tests/redis_clients scripts/test-chart)
   python-lint -m ruff check "${python[@]}"
   python-lint -m ruff format --check "${python[@]}"
   python-lint -m mypy --strict --cache-dir "${CARGO_TARGET_DIR:-target}/mypy-cache" examples/python scripts/test-chart
@@ -40,7 +40,7 @@ step "JavaScript (eslint, tsc)"
 modules=$tools/node-lint/node_modules
 if have node && [[ -d $modules ]]; then
   NODE_PATH=$modules "$modules/.bin/eslint" --config .config/eslint.config.cjs --max-warnings 0 \
-    examples/node/*.js rdb-server/tests/{test_redis_clients,test_console}/*.js rdb-server/console testing/bench/*.js
+    examples/node/*.js testing/e2e/tests/{redis_clients,console}/*.js rdb-server/console testing/bench/*.js
   "$modules/.bin/tsc" --project rdb-server/console
   # tsc ignores NODE_PATH, so it checks a copy that has node_modules beside it.
   (

@@ -1,8 +1,5 @@
 //! Tests the committer's callback order, sync counts and failure propagation.
 
-#![allow(clippy::expect_used, reason = "helpers of tests may stop at what they did not expect")]
-
-#[path = "committer/inline.rs"]
 mod inline;
 
 use std::{

@@ -1,7 +1,5 @@
 //! Runs the conformance suite on every engine and checks random histories against a `BTreeMap`.
 
-#![allow(clippy::expect_used, reason = "helpers of tests may stop at what they did not expect")]
-
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;

@@ -1,8 +1,6 @@
 //! Tests data directory identity checks. A rejected directory gets a one-line error and is not
 //! modified.
 
-#![allow(clippy::expect_used, reason = "helpers of tests may stop at what they did not expect")]
-
 use std::{
     collections::BTreeMap,
     fs,

@@ -4,12 +4,6 @@
 //! Each test re-executes itself in a private mount namespace with a small file system. This
 //! requires root or unprivileged user namespaces. Without them, the test prints why it was skipped.
 
-#![allow(
-    clippy::expect_used,
-    clippy::print_stdout,
-    reason = "helpers of tests may stop at what they did not expect, and show what they measured"
-)]
-
 use std::{
     fs::{self, File},
     io::Write,
@@ -29,11 +23,14 @@ const DISK: &str = "FLAREDB_TEST_SMALL_DISK";
 /// RocksDB checks for free space every five seconds.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs `test` on a file system of `size_mib`, by re-executing the test called `name`.
-fn on_a_small_disk(name: &str, size_mib: u32, test: fn(&Path)) {
+/// Runs `test` on a file system of `size_mib`, by re-executing the calling test.
+fn on_a_small_disk(size_mib: u32, test: fn(&Path)) {
     if let Some(disk) = std::env::var_os(DISK) {
         return test(Path::new(&disk));
     }
+    // The test harness names the thread after the test.
+    let thread = std::thread::current();
+    let name = thread.name().unwrap();
     let parent = tempfile::tempdir().expect("a temporary directory");
     let mount = format!("mount -t tmpfs -o size={size_mib}m none \"$0\"");
     let enter = |how: &[&str], script: &str| {
@@ -152,7 +149,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn a_full_disk_refuses_writes_and_recovers() {
-    on_a_small_disk("a_full_disk_refuses_writes_and_recovers", 256, |disk| {
+    on_a_small_disk(256, |disk| {
         let path = disk.join("db");
         // Disable the free space check, so that RocksDB itself hits the full disk.
         let options = RocksOptions { spare_disk_bytes: 0, ..RocksOptions::default() };
@@ -204,8 +201,7 @@ fn a_full_disk_refuses_writes_and_recovers() {
 /// failed record. The flush that followed then ran out of space too.
 #[test]
 fn a_store_reopens_after_enospc() {
-    let name = "a_store_reopens_after_enospc";
-    on_a_small_disk(name, 64, |disk| {
+    on_a_small_disk(64, |disk| {
         // A family's buffer is half of this. RocksDB tries to resume once that much is free.
         let options = RocksOptions {
             write_buffer_bytes: 8 << 20,
@@ -265,8 +261,7 @@ fn a_store_reopens_after_enospc() {
 
 #[test]
 fn what_was_deleted_is_given_back_when_it_is_asked_for() {
-    let name = "what_was_deleted_is_given_back_when_it_is_asked_for";
-    on_a_small_disk(name, 256, |disk| {
+    on_a_small_disk(256, |disk| {
         let options = RocksOptions { write_buffer_bytes: 8 << 20, ..RocksOptions::default() };
         let path = disk.join("db");
         let engine = RocksEngine::open(&path, options).expect("a new one");
@@ -306,8 +301,7 @@ fn what_was_deleted_is_given_back_when_it_is_asked_for() {
 /// rejects such operations on a full disk.
 #[test]
 fn a_full_disk_is_left_at_once_whatever_was_tried_on_it() {
-    let name = "a_full_disk_is_left_at_once_whatever_was_tried_on_it";
-    on_a_small_disk(name, 64, |disk| {
+    on_a_small_disk(64, |disk| {
         let options = RocksOptions { write_buffer_bytes: 2 << 20, ..RocksOptions::default() };
         let engine = RocksEngine::open(&disk.join("db"), options).expect("a new one");
         put(&engine, 0, 64 << 10).expect("there is room");
@@ -333,8 +327,7 @@ fn a_full_disk_is_left_at_once_whatever_was_tried_on_it() {
 
 #[test]
 fn grown_write_buffers_are_flushed_after_another_program_fills_the_disk() {
-    let name = "grown_write_buffers_are_flushed_after_another_program_fills_the_disk";
-    on_a_small_disk(name, 512, |disk| {
+    on_a_small_disk(512, |disk| {
         // The buffers grow from 2 MiB to 16 MiB.
         let (options, scaling) = Scaling::plan(128 << 20, 2 << 20, 1 << 40);
         let path = disk.join("db");
@@ -366,7 +359,7 @@ fn grown_write_buffers_are_flushed_after_another_program_fills_the_disk() {
 
 #[test]
 fn a_journal_rejects_whole_batches_on_a_full_disk_and_resumes() {
-    on_a_small_disk("a_journal_rejects_whole_batches_on_a_full_disk_and_resumes", 128, |disk| {
+    on_a_small_disk(128, |disk| {
         let path = disk.join("db");
         let engine = JournalEngine::open_default(&path).expect("a new one");
         engine.start_journal().expect("there is space");
@@ -386,7 +379,7 @@ fn a_journal_rejects_whole_batches_on_a_full_disk_and_resumes() {
 /// Regression: a spill waited inside RocksDB for the failed flush, and held up all writes and maintenance.
 #[test]
 fn a_journal_survives_a_flush_that_meets_a_full_disk() {
-    on_a_small_disk("a_journal_survives_a_flush_that_meets_a_full_disk", 128, |disk| {
+    on_a_small_disk(128, |disk| {
         // Without the free space check, and with a segment that outlasts the write buffer, RocksDB meets the full disk first.
         let options = RocksOptions {
             write_buffer_bytes: 2 << 20,

@@ -3,12 +3,6 @@
 //!
 //! The test re-executes itself as the writer, because a single thread cannot be killed.
 
-#![allow(
-    clippy::expect_used,
-    clippy::print_stdout,
-    reason = "helpers of tests may stop at what they did not expect, and show what they measured"
-)]
-
 use std::{
     io::{BufRead, BufReader, Write},
     path::Path,
@@ -122,7 +116,7 @@ fn kill_9_loses_nothing_durable() {
     let mut rows = Vec::new();
     for round in 0..8_u64 {
         let mut writer = Command::new(std::env::current_exe().expect("this test"))
-            .args(["--exact", "kill_9_loses_nothing_durable", "--nocapture"])
+            .args(["--exact", "power_loss::kill_9_loses_nothing_durable", "--nocapture"])
             .env(DIRECTORY, &path)
             .env(SWITCHES, (round >= 3).to_string())
             .stdout(Stdio::piped())

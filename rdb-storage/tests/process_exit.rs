@@ -3,8 +3,6 @@
 //! Without the exit handler, closing a database after RocksDB's statics are destroyed raises
 //! SIGABRT ("pthread lock: Invalid argument").
 
-#![allow(clippy::expect_used, reason = "helpers of tests may stop at what they did not expect")]
-
 use std::{path::PathBuf, process::Command, sync::mpsc, thread};
 
 use rdb_storage::{RocksEngine, RocksOptions, StorageError};
@@ -24,7 +22,7 @@ fn a_process_ends_well_while_threads_open_and_close() {
     for run in 0..RUNS {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let ended = Command::new(std::env::current_exe().expect("the test knows itself"))
-            .args(["--exact", "a_process_ends_well_while_threads_open_and_close"])
+            .args(["--exact", "process_exit::a_process_ends_well_while_threads_open_and_close"])
             .env(DIRECTORY, directory.path())
             .output()
             .expect("it can be started");

@@ -1,17 +1,8 @@
 //! Tests RocksDB recovery after power loss or disk faults. A torn tail of the write-ahead log is
 //! truncated; any other corruption fails the open.
 
-#![allow(
-    clippy::expect_used,
-    clippy::print_stdout,
-    reason = "helpers of tests may stop at what they did not expect, and show what they measured"
-)]
-
-#[path = "recovery/blobs.rs"]
 mod blobs;
-#[path = "recovery/maintenance.rs"]
 mod maintenance;
-#[path = "recovery/reads.rs"]
 mod reads;
 
 use std::{

@@ -38,3 +38,6 @@ pub mod script;
 pub mod script_cache;
 pub mod storage;
 pub mod table;
+
+#[cfg(test)]
+mod tests;

@@ -1,8 +1,8 @@
 //! Reads, writes and receipts on a healthy cluster.
 
-use crate::support::calls::{Plain, linearizable, text};
-use crate::support::cluster::{Cluster, DATA};
-use crate::support::load::{Workload, WorkloadOptions};
+use rdb_e2e::calls::{Plain, linearizable, text};
+use rdb_e2e::cluster::{Cluster, DATA};
+use rdb_e2e::load::{Workload, WorkloadOptions};
 use rdb_proto::kv::{self, Mode, Receipt};
 
 /// Clients accept messages of up to 4 MiB by default. `Plain` checks the size of each page.

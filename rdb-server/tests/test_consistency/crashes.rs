@@ -1,9 +1,9 @@
 //! kill -9 of a leader, of a majority, of all.
 
-use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, refused, text};
-use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
-use crate::support::load::{Workload, WorkloadOptions};
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, refused, text};
+use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS};
+use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv;
 use rdb_testkit::wait::ensure;
 use std::time::Duration;
@@ -151,7 +151,7 @@ async fn majority_killed_is_no_quorum_and_nothing_is_lost() {
         assert!(bounds.windows(2).all(|pair| pair[1] >= pair[0] + 250), "{bounds:?}");
         let (entries, _) = store
             .scan(kv::ScanRequest {
-                read: Some(crate::support::calls::stale()),
+                read: Some(rdb_e2e::calls::stale()),
                 limit: 5,
                 ..Default::default()
             })

@@ -1,9 +1,13 @@
 //! Requesting, declaring, planning, cancelling and aborting mode switches, and mode mismatches.
 
-use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, channel, text};
-use crate::support::cluster::Cluster;
-use crate::support::http;
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, channel, text};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
+use rdb_e2e::modes::{
+    EVENTUAL, NAME, STRONG, created_meshed, declare, declared, file, is_stable, metric, mode_at,
+    modes, request, settles, switch, update,
+};
+use rdb_e2e::wait::eventually;
 use rdb_proto::admin::ReloadRequest;
 use rdb_proto::admin::admin_client::AdminClient;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
@@ -18,142 +22,13 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-pub(super) const NAME: &str = "logs";
-pub(super) const STRONG: i32 = 1;
-pub(super) const EVENTUAL: i32 = 2;
-
-/// Three stores, each with its own configuration file that declares `logs` in this mode.
-pub(super) async fn declared(mode: &str, args: &[&str]) -> Cluster {
-    let mut cluster = Cluster::prepare(3, args);
-    for store in 0..3 {
-        declare(&cluster, store, mode);
-        let file = file(&cluster, store).display().to_string();
-        cluster.node_mut(store).set_flag("--config", &file);
-        cluster.launch(store);
-    }
-    cluster.wait_all_ready().await;
-    for store in 0..3 {
-        eventually(LONG_TIMEOUT, "every store knows the namespace", async || {
-            let mode = mode_at(&cluster, store).await?;
-            let known = mode.stores.iter().filter(|store| store.applied != 0);
-            ensure(known.count() == 3, format!("{mode:?}"))
-        })
-        .await;
-    }
-    cluster
-}
-
-/// Three stores on a mesh, with `logs` created as eventual and declared by none.
-pub(super) async fn created_meshed(args: &[&str]) -> Cluster {
-    let cluster = Cluster::start_meshed(3, args).await;
-    let create = CreateNamespaceRequest {
-        name: NAME.to_owned(),
-        mode: EVENTUAL,
-        ..CreateNamespaceRequest::default()
-    };
-    let created = modes(&cluster, 0).await.create_namespace(create).await;
-    created.unwrap();
-    settles(&cluster, 0, "all stores know the namespace", |mode| {
-        mode.stores.iter().all(|store| store.applied == EVENTUAL)
-    })
-    .await;
-    cluster
-}
-
-fn file(cluster: &Cluster, store: usize) -> PathBuf {
-    cluster.dir().join(format!("store-{}.toml", store + 1))
-}
-
-fn declare(cluster: &Cluster, store: usize, mode: &str) {
-    let declared = format!("[namespaces.{NAME}]\nmode = \"{mode}\"\n");
-    fs::write(file(cluster, store), declared).unwrap();
-}
-
 fn hang_up(cluster: &Cluster, store: usize) {
     cluster.node(store).signal("HUP").unwrap();
-}
-
-pub(super) async fn modes(cluster: &Cluster, store: usize) -> RaftServiceClient<Channel> {
-    RaftServiceClient::new(channel(cluster.addr(store)).await)
-}
-
-pub(super) async fn mode_at(cluster: &Cluster, store: usize) -> Result<NamespaceMode, String> {
-    let namespace = NAME.to_owned();
-    let asked = modes(cluster, store).await.get_mode(GetModeRequest { namespace }).await;
-    asked.map(tonic::Response::into_inner).map_err(|status| status.to_string())
-}
-
-/// Waits until the namespace's mode, as a store reports it, satisfies `is_so`.
-pub(super) async fn settles(
-    cluster: &Cluster,
-    store: usize,
-    what: &str,
-    is_so: impl Fn(&NamespaceMode) -> bool,
-) -> NamespaceMode {
-    eventually(LONG_TIMEOUT, what, async || {
-        let mode = mode_at(cluster, store).await?;
-        if is_so(&mode) { Ok(mode) } else { Err(format!("{mode:#?}")) }
-    })
-    .await
-}
-
-pub(super) fn is_stable(mode: &NamespaceMode, in_force: i32) -> bool {
-    mode.state == State::Stable as i32 && mode.mode == in_force && mode.target == in_force
 }
 
 fn of_store(mode: &NamespaceMode, store: usize) -> &StoreMode {
     let mut stores = mode.stores.iter();
     stores.find(|of| of.store_id == store as u32 + 1).expect("it is listed")
-}
-
-pub(super) fn request(mode: i32) -> UpdateNamespaceModeRequest {
-    UpdateNamespaceModeRequest {
-        namespace: NAME.to_owned(),
-        mode,
-        wait: true,
-        ..Default::default()
-    }
-}
-
-/// Requests a mode change. Returns the progress messages and the final status.
-pub(super) async fn update(
-    cluster: &Cluster,
-    store: usize,
-    request: UpdateNamespaceModeRequest,
-) -> (Vec<ModeChange>, Result<(), Status>) {
-    let mut changes = Vec::new();
-    let mut client = modes(cluster, store).await;
-    let mut stream = match client.update_namespace_mode(request).await {
-        Ok(answer) => answer.into_inner(),
-        Err(status) => return (changes, Err(status)),
-    };
-    loop {
-        match stream.message().await {
-            Ok(Some(change)) => changes.push(change),
-            Ok(None) => return (changes, Ok(())),
-            Err(status) => return (changes, Err(status)),
-        }
-    }
-}
-
-/// Switches the mode, waits for completion and returns the last progress message.
-pub(super) async fn switch(cluster: &Cluster, store: usize, mode: i32) -> ModeChange {
-    let (changes, ended) = update(cluster, store, request(mode)).await;
-    ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
-    let last = changes.last().expect("there is a last word").clone();
-    assert_eq!(last.step, "done", "{changes:#?}");
-    assert_eq!(last.regions_done, last.regions_total);
-    last
-}
-
-pub(super) async fn metric(cluster: &Cluster, store: usize, line: &str) -> Result<(), String> {
-    let page = http::get(cluster.http_addr(store), "/metrics").await?.body;
-    if page.lines().any(|found| found == line) {
-        Ok(())
-    } else {
-        let of_modes = page.lines().filter(|line| line.contains("mode"));
-        Err(format!("no {line} in {:#?}", of_modes.collect::<Vec<_>>()))
-    }
 }
 
 /// T016, T018: a mismatch is reported with its store and start time, in the listing, the log, and the metrics of that
@@ -193,7 +68,7 @@ async fn mismatch_is_reported_and_cleared() {
         .await;
     let log = cluster.says(1, odd_in_log).await;
     assert_eq!(log.matches(odd_in_log).count(), 1);
-    let leader = cluster.leader_of(crate::support::cluster::META).await;
+    let leader = cluster.leader_of(rdb_e2e::cluster::META).await;
     eventually(LONG_TIMEOUT, "those of the leader say it", async || {
         metric(&cluster, leader, &line(1)).await
     })
@@ -291,7 +166,7 @@ async fn a_namespace_of_two_regions_switches_as_one() {
     }
     let version = plain.get("a").await.unwrap().version;
     assert!(plain.cas("a", version, "3", "").await.unwrap().success);
-    let leader = cluster.leader_of(crate::support::cluster::META).await;
+    let leader = cluster.leader_of(rdb_e2e::cluster::META).await;
     let labels = format!("namespace=\"{NAME}\",from=\"eventual\",to=\"strong\",outcome=\"done\"");
     metric(&cluster, leader, &format!("flaredb_mode_switches_total{{{labels}}} 1")).await.unwrap();
 }
@@ -409,7 +284,7 @@ async fn blocked_switch_aborts_and_names_the_missing_store() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switch_goes_on_without_its_caller_and_without_the_leader_that_began_it() {
     let mut cluster = declared("eventual", &["--switch-timeout", "60s"]).await;
-    let leader = cluster.leader_of(crate::support::cluster::META).await;
+    let leader = cluster.leader_of(rdb_e2e::cluster::META).await;
     let other = cluster.other_than(&[leader]);
     let mut client = modes(&cluster, other).await;
     let stream = client.update_namespace_mode(request(STRONG)).await.unwrap();
@@ -426,7 +301,7 @@ async fn a_switch_goes_on_without_its_caller_and_without_the_leader_that_began_i
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn modes_are_reported_without_a_quorum() {
     let cluster = created_meshed(&[]).await;
-    let leader = cluster.leader_of(crate::support::cluster::META).await;
+    let leader = cluster.leader_of(rdb_e2e::cluster::META).await;
     let away = (leader + 1) % 3;
     cluster.mesh().isolate(away);
     eventually(LONG_TIMEOUT, "the one that is alone tells its modes", async || {

@@ -1,8 +1,8 @@
 //! Retried writes, TTLs and the first write to a namespace.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, linearizable, refused, stale, text};
-use crate::support::cluster::{Cluster, DATA};
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, linearizable, refused, stale, text};
+use rdb_e2e::cluster::{Cluster, DATA};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{self, Mode};
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::raft::{CreateNamespaceRequest, ListNamespacesRequest};
@@ -273,8 +273,7 @@ async fn namespace_created_by_first_write_is_usable_at_once_everywhere() {
 
     let mut listed = Vec::new();
     for store in 0..3 {
-        let mut client =
-            RaftServiceClient::new(crate::support::calls::channel(cluster.addr(store)).await);
+        let mut client = RaftServiceClient::new(rdb_e2e::calls::channel(cluster.addr(store)).await);
         let answer = client.list_namespaces(ListNamespacesRequest {}).await.unwrap().into_inner();
         let mut names: Vec<(String, u32)> =
             answer.namespaces.into_iter().map(|namespace| (namespace.name, namespace.id)).collect();
@@ -285,7 +284,7 @@ async fn namespace_created_by_first_write_is_usable_at_once_everywhere() {
     assert_eq!(listed[0].len(), 8, "default, six fresh ones, one contended: {:?}", listed[0]);
     assert!(listed.iter().all(|names| *names == listed[0]), "{listed:?}");
 
-    let mut client = RaftServiceClient::new(crate::support::calls::channel(cluster.addr(1)).await);
+    let mut client = RaftServiceClient::new(rdb_e2e::calls::channel(cluster.addr(1)).await);
     let mode = client
         .get_mode(rdb_proto::raft::GetModeRequest { namespace: "contended".into() })
         .await
@@ -305,13 +304,13 @@ async fn without_auto_create_an_unknown_namespace_is_refused() {
     refused(store.put("k", "v").await)
         .is(Code::NotFound, "NAMESPACE_NOT_FOUND")
         .outcome("not_applied");
-    let mut client = RaftServiceClient::new(crate::support::calls::channel(cluster.addr(0)).await);
+    let mut client = RaftServiceClient::new(rdb_e2e::calls::channel(cluster.addr(0)).await);
     let request = CreateNamespaceRequest { name: "unknown".into(), ..Default::default() };
     let made = client.create_namespace(request.clone()).await.unwrap().into_inner();
     assert_eq!((made.name.as_str(), made.mode()), ("unknown", Mode::Strong));
     store.put("k", "v").await.unwrap();
     let other = CreateNamespaceRequest { mode: Mode::Eventual as i32, ..request };
     let rejection =
-        crate::support::calls::CallError::of(&client.create_namespace(other).await.unwrap_err());
+        rdb_e2e::calls::CallError::of(&client.create_namespace(other).await.unwrap_err());
     rejection.is(Code::AlreadyExists, "ALREADY_EXISTS");
 }

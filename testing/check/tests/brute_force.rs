@@ -2,12 +2,10 @@
 //!
 //! A reduction in the search that changed a verdict would show up here.
 
-mod support;
-
+use crate::support::{Random, Workload, linearizable_by_brute_force, simulate};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rdb_check::{Call, Op, Outcome, Value, Verdict, check_linearizable};
-use support::{Random, Workload, linearizable_by_brute_force, simulate};
 
 fn content() -> impl Strategy<Value = Option<Value>> {
     prop_oneof![Just(None), (0..3_u64).prop_map(Some)]

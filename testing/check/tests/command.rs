@@ -1,10 +1,5 @@
 //! Tests the output and exit codes of `rdb-check`.
 
-#![allow(
-    clippy::expect_used,
-    reason = "a helper of tests stops at what it did not expect, as a test may"
-)]
-
 use std::fs;
 use std::process::{Command, Output};
 

@@ -3,15 +3,11 @@
 //! Generated logs are always checked. Recorded logs are checked too if `../shared/histories` exists next to the repository.
 //! That directory holds `*.log` files and a `verdicts.txt` with a `NAME VERDICT` line for each.
 
-#![allow(clippy::expect_used, reason = "tests panic on unexpected results")]
-
-mod support;
-
 use std::fs;
 use std::path::Path;
 
+use crate::support::Random;
 use rdb_check::{Verdict, check_linearizable, jepsen};
-use support::Random;
 
 #[test]
 fn recorded_histories_get_their_known_verdicts() {

@@ -1,10 +1,5 @@
 //! Tests the Jepsen log parser: accepted input, and errors with file, line and reason.
 
-#![allow(
-    clippy::expect_used,
-    reason = "a helper of tests stops at what it did not expect, as a test may"
-)]
-
 use rdb_check::jepsen::{Error, parse, read_file};
 use rdb_check::{Call, Op, Outcome};
 

@@ -1,18 +1,11 @@
 //! Checks verdicts and run time on histories as large as those that FlareDB's tests record, with and without planted
 //! violations.
 
-#![allow(
-    clippy::expect_used,
-    reason = "a helper of tests stops at what it did not expect, as a test may"
-)]
-
-mod support;
-
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::support::{Random, Workload, simulate};
 use rdb_check::{Call, Explanation, Op, Outcome, Verdict, check_linearizable};
-use support::{Random, Workload, simulate};
 
 /// A check takes about 50 ms. This limit tolerates a busy machine, but is far below the time of a search without
 /// reductions.

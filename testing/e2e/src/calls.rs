@@ -1,6 +1,6 @@
 //! gRPC calls to one store without client retries, and assertions on error details.
 
-use super::cluster::Cluster;
+use crate::cluster::Cluster;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::kv::kv_client::KvClient;
@@ -12,25 +12,25 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-pub(crate) use rdb_testkit::cluster::timed;
+pub use rdb_testkit::cluster::timed;
 
 /// The timeout for calls that should succeed. It is far more than a busy machine needs.
-pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(20);
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A decoded gRPC error.
 #[derive(Clone, Debug)]
-pub(crate) struct CallError {
-    pub(crate) code: Code,
+pub struct CallError {
+    pub code: Code,
     /// Empty if the status had no `ErrorInfo`.
-    pub(crate) reason: String,
-    pub(crate) domain: String,
-    pub(crate) message: String,
-    pub(crate) metadata: BTreeMap<String, String>,
-    pub(crate) retry_after: Option<Duration>,
+    pub reason: String,
+    pub domain: String,
+    pub message: String,
+    pub metadata: BTreeMap<String, String>,
+    pub retry_after: Option<Duration>,
 }
 
 impl CallError {
-    pub(crate) fn of(status: &Status) -> CallError {
+    pub fn of(status: &Status) -> CallError {
         let details = status.get_error_details();
         let info = details.error_info();
         CallError {
@@ -46,13 +46,13 @@ impl CallError {
     }
 
     /// A metadata value, or empty if absent.
-    pub(crate) fn meta(&self, key: &str) -> &str {
+    pub fn meta(&self, key: &str) -> &str {
         self.metadata.get(key).map_or("", String::as_str)
     }
 
     /// Asserts the error's code and reason.
     #[track_caller]
-    pub(crate) fn is(&self, code: Code, reason: &str) -> &CallError {
+    pub fn is(&self, code: Code, reason: &str) -> &CallError {
         assert_eq!(
             (self.code, self.reason.as_str(), self.domain.as_str()),
             (code, reason, "flaredb"),
@@ -63,13 +63,13 @@ impl CallError {
     }
 
     #[track_caller]
-    pub(crate) fn field(&self, field: &str) -> &CallError {
+    pub fn field(&self, field: &str) -> &CallError {
         assert_eq!(self.meta("field"), field, "{self:?}");
         self
     }
 
     #[track_caller]
-    pub(crate) fn outcome(&self, outcome: &str) -> &CallError {
+    pub fn outcome(&self, outcome: &str) -> &CallError {
         assert_eq!(self.meta("outcome"), outcome, "{self:?}");
         self
     }
@@ -77,33 +77,33 @@ impl CallError {
 
 /// Asserts that a call failed, and returns its error.
 #[track_caller]
-pub(crate) fn refused<T: std::fmt::Debug>(answer: Result<T, Status>) -> CallError {
+pub fn refused<T: std::fmt::Debug>(answer: Result<T, Status>) -> CallError {
     match answer {
         Ok(answer) => panic!("this must be refused, but was answered: {answer:?}"),
         Err(status) => CallError::of(&status),
     }
 }
 
-pub(crate) async fn channel(addr: SocketAddr) -> Channel {
+pub async fn channel(addr: SocketAddr) -> Channel {
     Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy()
 }
 
 /// A `Kv` client for one store, without retries. Deletes and compare-and-swaps without a request id get a new one. Keys
 /// and values are text, as in most tests.
 #[derive(Clone)]
-pub(crate) struct Plain {
-    pub(crate) kv: KvClient<Channel>,
-    pub(crate) namespace: String,
-    pub(crate) timeout: Duration,
+pub struct Plain {
+    pub kv: KvClient<Channel>,
+    pub namespace: String,
+    pub timeout: Duration,
 }
 
 impl Plain {
     /// Connects to a cluster's store by index.
-    pub(crate) async fn on(cluster: &Cluster, store: usize) -> Plain {
+    pub async fn on(cluster: &Cluster, store: usize) -> Plain {
         Plain::at(cluster.addr(store)).await
     }
 
-    pub(crate) async fn at(addr: SocketAddr) -> Plain {
+    pub async fn at(addr: SocketAddr) -> Plain {
         Plain {
             kv: KvClient::new(channel(addr).await),
             namespace: String::new(),
@@ -111,16 +111,16 @@ impl Plain {
         }
     }
 
-    pub(crate) fn namespace(&self, namespace: &str) -> Plain {
+    pub fn namespace(&self, namespace: &str) -> Plain {
         Plain { namespace: namespace.to_owned(), ..self.clone() }
     }
 
-    pub(crate) fn timeout(&self, timeout: Duration) -> Plain {
+    pub fn timeout(&self, timeout: Duration) -> Plain {
         Plain { timeout, ..self.clone() }
     }
 
     /// Sends a new request id, so that an election only delays the write and does not fail the test.
-    pub(crate) async fn put(&self, key: &str, value: &str) -> Result<kv::PutResponse, Status> {
+    pub async fn put(&self, key: &str, value: &str) -> Result<kv::PutResponse, Status> {
         let request = kv::PutRequest {
             key: key.to_owned().into(),
             value: value.to_owned().into(),
@@ -131,16 +131,12 @@ impl Plain {
     }
 
     /// Sends `request` in this client's namespace.
-    pub(crate) async fn put_as(&self, request: kv::PutRequest) -> Result<kv::PutResponse, Status> {
+    pub async fn put_as(&self, request: kv::PutRequest) -> Result<kv::PutResponse, Status> {
         let request = kv::PutRequest { namespace: self.namespace.clone(), ..request };
         Ok(self.kv.clone().put(timed(request, self.timeout)).await?.into_inner())
     }
 
-    pub(crate) async fn delete(
-        &self,
-        key: &str,
-        request_id: &str,
-    ) -> Result<kv::DeleteResponse, Status> {
+    pub async fn delete(&self, key: &str, request_id: &str) -> Result<kv::DeleteResponse, Status> {
         let request = kv::DeleteRequest {
             namespace: self.namespace.clone(),
             key: key.to_owned().into(),
@@ -150,7 +146,7 @@ impl Plain {
         Ok(self.kv.clone().delete(timed(request, self.timeout)).await?.into_inner())
     }
 
-    pub(crate) async fn cas(
+    pub async fn cas(
         &self,
         key: &str,
         expected_version: u64,
@@ -169,15 +165,15 @@ impl Plain {
     }
 
     /// Reads with the default consistency, which is linearizable in a strong namespace.
-    pub(crate) async fn get(&self, key: &str) -> Result<kv::GetResponse, Status> {
+    pub async fn get(&self, key: &str) -> Result<kv::GetResponse, Status> {
         self.get_as(key, kv::ReadOptions::default()).await
     }
 
-    pub(crate) async fn get_stale(&self, key: &str) -> Result<kv::GetResponse, Status> {
+    pub async fn get_stale(&self, key: &str) -> Result<kv::GetResponse, Status> {
         self.get_as(key, stale()).await
     }
 
-    pub(crate) async fn get_as(
+    pub async fn get_as(
         &self,
         key: &str,
         read: kv::ReadOptions,
@@ -191,7 +187,7 @@ impl Plain {
     }
 
     /// All entries of a scan, and the receipts of its pages.
-    pub(crate) async fn scan(
+    pub async fn scan(
         &self,
         request: kv::ScanRequest,
     ) -> Result<(Vec<kv::KeyValue>, Vec<kv::Receipt>), Status> {
@@ -209,7 +205,7 @@ impl Plain {
     }
 
     /// Every key with a prefix, with its value.
-    pub(crate) async fn all(
+    pub async fn all(
         &self,
         prefix: &str,
         read: kv::ReadOptions,
@@ -233,16 +229,16 @@ fn id_or_fresh(given: &str) -> Bytes {
 }
 
 /// Options for a stale read from the local replica.
-pub(crate) fn stale() -> kv::ReadOptions {
+pub fn stale() -> kv::ReadOptions {
     kv::ReadOptions { consistency: Consistency::Stale as i32, ..Default::default() }
 }
 
 /// Options for a read that must be linearizable.
-pub(crate) fn linearizable() -> kv::ReadOptions {
+pub fn linearizable() -> kv::ReadOptions {
     kv::ReadOptions { consistency: Consistency::Linearizable as i32, ..Default::default() }
 }
 
 /// The response's value as text, or `None` if the key was not found.
-pub(crate) fn text(answer: &kv::GetResponse) -> Option<String> {
+pub fn text(answer: &kv::GetResponse) -> Option<String> {
     answer.found.then(|| String::from_utf8_lossy(&answer.value).into_owned())
 }

@@ -1,7 +1,7 @@
 //! Wraps the test kit's cluster so that it runs this build's `rdb-server` and panics on failure.
 
-use super::process::server;
-use super::wait::eventually;
+use crate::process::server;
+use crate::wait::eventually;
 use rdb_client::{Client, ClientOptions};
 use rdb_proto::admin::SetMemberRoleRequest;
 use rdb_proto::placement::EnablePlacementRequest;
@@ -14,14 +14,13 @@ use std::ops::{Deref, DerefMut};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-pub(crate) use rdb_testkit::cluster::{DATA, META, START};
+pub use rdb_testkit::cluster::{DATA, META, START};
 
 /// For tests that assert that no election happens. A busy machine may starve a store for longer than the default
 /// timeouts.
-pub(crate) const SLOW_ELECTIONS: [&str; 4] =
-    ["--election-min", "800ms", "--election-max", "1600ms"];
+pub const SLOW_ELECTIONS: [&str; 4] = ["--election-min", "800ms", "--election-max", "1600ms"];
 
-pub(crate) struct Cluster {
+pub struct Cluster {
     /// The store that has the replicas; see [`Cluster::start_all`]. It stops before its directory is removed.
     hidden: Option<Node>,
     inner: cluster::Cluster,
@@ -44,19 +43,19 @@ impl DerefMut for Cluster {
 
 impl Cluster {
     /// Starts `count` stores with extra arguments and waits until they are ready.
-    pub(crate) async fn start(count: usize, args: &[&str]) -> Cluster {
+    pub async fn start(count: usize, args: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare(count, args);
         cluster.start_all().await.unwrap();
         cluster
     }
 
     /// Like [`Cluster::start`], with proxies between the stores.
-    pub(crate) async fn start_meshed(count: usize, args: &[&str]) -> Cluster {
+    pub async fn start_meshed(count: usize, args: &[&str]) -> Cluster {
         Cluster::start_delayed(count, args, Duration::ZERO).await
     }
 
     /// Like [`Cluster::start_meshed`], with a one-way delay.
-    pub(crate) async fn start_delayed(count: usize, args: &[&str], delay: Duration) -> Cluster {
+    pub async fn start_delayed(count: usize, args: &[&str], delay: Duration) -> Cluster {
         let mut cluster = Cluster::prepare(count, args);
         cluster.add_mesh(delay).await;
         cluster.start_all().await.unwrap();
@@ -64,18 +63,18 @@ impl Cluster {
     }
 
     /// Puts proxies between stores that have not started yet.
-    pub(crate) async fn add_mesh(&mut self, delay: Duration) {
+    pub async fn add_mesh(&mut self, delay: Duration) {
         self.mesh = Some(Mesh::between(&mut self.nodes, delay).await.unwrap());
     }
 
-    pub(crate) fn prepare(count: usize, args: &[&str]) -> Cluster {
+    pub fn prepare(count: usize, args: &[&str]) -> Cluster {
         let inner = cluster::Cluster::prepare(server(), count, args).unwrap();
         Cluster { inner, mesh: None, hidden: None }
     }
 
     /// Launches all stores and waits until they are ready. With `FLAREDB_TEST_FORWARDING` set, a single store then gives
     /// its namespaces to a hidden second one, so that it forwards the test's requests.
-    pub(crate) async fn start_all(&mut self) -> Result<(), rdb_testkit::Error> {
+    pub async fn start_all(&mut self) -> Result<(), rdb_testkit::Error> {
         self.inner.start_all().await?;
         if self.len() > 1 || std::env::var_os("FLAREDB_TEST_FORWARDING").is_none() {
             return Ok(());
@@ -108,49 +107,49 @@ impl Cluster {
         Ok(())
     }
 
-    pub(crate) fn launch(&mut self, store: usize) {
+    pub fn launch(&mut self, store: usize) {
         self.inner.launch(store).unwrap();
     }
 
-    pub(crate) async fn stop(&mut self, store: usize) -> ExitStatus {
+    pub async fn stop(&mut self, store: usize) -> ExitStatus {
         self.inner.stop(store).await.unwrap()
     }
 
-    pub(crate) async fn restart(&mut self, store: usize) {
+    pub async fn restart(&mut self, store: usize) {
         self.inner.restart(store).await.unwrap();
     }
 
     /// Restarts stores that need each other to become ready.
-    pub(crate) async fn restart_all(&mut self, stores: &[usize]) {
+    pub async fn restart_all(&mut self, stores: &[usize]) {
         stores.iter().for_each(|store| self.launch(*store));
         for store in stores {
             self.wait_ready(*store).await;
         }
     }
 
-    pub(crate) async fn wait_ready(&mut self, store: usize) {
+    pub async fn wait_ready(&mut self, store: usize) {
         self.inner.wait_ready(store).await.unwrap();
     }
 
-    pub(crate) async fn wait_all_ready(&mut self) {
+    pub async fn wait_all_ready(&mut self) {
         self.inner.wait_all_ready().await.unwrap();
     }
 
-    pub(crate) async fn leader_of(&self, region: u64) -> usize {
+    pub async fn leader_of(&self, region: u64) -> usize {
         self.inner.leader_of(region).await.unwrap()
     }
 
-    pub(crate) async fn leader_among(&self, region: u64, stores: &[usize]) -> usize {
+    pub async fn leader_among(&self, region: u64, stores: &[usize]) -> usize {
         self.inner.leader_among(region, stores).await.unwrap()
     }
 
-    pub(crate) async fn move_leader(&self, region: u64, to: usize) {
+    pub async fn move_leader(&self, region: u64, to: usize) {
         self.inner.move_leader(region, to).await.unwrap();
     }
 
     /// Restarts a store with a clock offset such as `+3600s`. Without libfaketime, returns `false`
     /// and does nothing.
-    pub(crate) async fn restart_with_clock(&mut self, store: usize, offset: &str) -> bool {
+    pub async fn restart_with_clock(&mut self, store: usize, offset: &str) -> bool {
         let Some(env) = faketime_env(&[("FAKETIME", offset)]) else {
             return false;
         };
@@ -160,57 +159,52 @@ impl Cluster {
         true
     }
 
-    pub(crate) fn mesh(&self) -> &Mesh {
+    pub fn mesh(&self) -> &Mesh {
         self.mesh.as_ref().expect("started with start_meshed")
     }
 
     /// The client endpoints, starting with the given store.
-    pub(crate) fn endpoints_from(&self, first: usize) -> Vec<String> {
+    pub fn endpoints_from(&self, first: usize) -> Vec<String> {
         (0..self.len()).map(|turn| self.addr((first + turn) % self.len()).to_string()).collect()
     }
 
     /// A client of the whole cluster.
-    pub(crate) fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         Client::new(ClientOptions::new(self.endpoints_from(0))).unwrap()
     }
 
     /// Sends SIGSTOP. The process freezes and its connections stay open.
-    pub(crate) fn pause(&self, store: usize) {
+    pub fn pause(&self, store: usize) {
         self.nodes[store].signal("STOP").unwrap();
     }
 
     /// SIGCONT.
-    pub(crate) fn resume(&self, store: usize) {
+    pub fn resume(&self, store: usize) {
         self.nodes[store].signal("CONT").unwrap();
     }
 
-    pub(crate) fn is_running(&self, store: usize) -> bool {
+    pub fn is_running(&self, store: usize) -> bool {
         self.nodes[store].is_running()
     }
 
     /// Any store but these.
-    pub(crate) fn other_than(&self, stores: &[usize]) -> usize {
+    pub fn other_than(&self, stores: &[usize]) -> usize {
         (0..self.len()).find(|store| !stores.contains(store)).expect("a store is left")
     }
 
     /// Everything that a store has logged since its first start. A running store logs asynchronously, so use
     /// [`Self::says`] to wait for a line.
-    pub(crate) fn log(&self, store: usize) -> String {
+    pub fn log(&self, store: usize) -> String {
         self.nodes[store].log()
     }
 
     /// Waits until a store has logged `words`, and returns its log.
-    pub(crate) async fn says(&self, store: usize, words: &str) -> String {
+    pub async fn says(&self, store: usize, words: &str) -> String {
         self.wait_for_log_after(store, 0, words).await
     }
 
     /// Like [`Self::says`], but ignores the first `before` bytes of the log.
-    pub(crate) async fn wait_for_log_after(
-        &self,
-        store: usize,
-        before: usize,
-        words: &str,
-    ) -> String {
+    pub async fn wait_for_log_after(&self, store: usize, before: usize, words: &str) -> String {
         let what = format!("store {} logs {words:?}", store + 1);
         eventually(Duration::from_secs(30), &what, async || {
             let log = self.log(store);

@@ -2,7 +2,7 @@
 //!
 //! Invariant: everything that a test starts is cleaned up, however the test ends.
 
-#![allow(dead_code, unused_imports, reason = "every test binary uses its own part of this")]
+#![allow(missing_docs, reason = "only tests use these items, and most wrap a documented one")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -14,13 +14,21 @@
     reason = "a test says what it measured, and one that fails shows the logs of its stores"
 )]
 
-pub(crate) mod calls;
-pub(crate) mod cluster;
-pub(crate) mod load;
-pub(crate) mod process;
-pub(crate) mod resp;
-pub(crate) mod small_disk;
-pub(crate) mod tool;
-pub(crate) mod wait;
+pub mod calls;
+pub mod cluster;
+pub mod eventual;
+pub mod load;
+pub mod modes;
+pub mod process;
+pub mod resp;
+pub mod small_disk;
+pub mod tool;
+pub mod wait;
 
-pub(crate) use rdb_testkit::http;
+pub use rdb_testkit::http;
+use std::path::Path;
+
+/// The root of the source tree.
+pub fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+}

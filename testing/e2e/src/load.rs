@@ -1,6 +1,6 @@
 //! Wraps the test kit's workload so that it panics on failure.
 
-use super::cluster::Cluster;
+use crate::cluster::Cluster;
 use rdb_testkit::workload;
 use rdb_testkit::workload::registers::FlareDb;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,32 +8,32 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-pub(crate) use workload::WorkloadOptions;
+pub use workload::WorkloadOptions;
 
-pub(crate) struct Workload(workload::Workload);
+pub struct Workload(workload::Workload);
 
-pub(crate) struct History(Arc<workload::History>);
+pub struct History(Arc<workload::History>);
 
 impl Workload {
-    pub(crate) fn start(cluster: &Cluster, options: WorkloadOptions) -> Workload {
+    pub fn start(cluster: &Cluster, options: WorkloadOptions) -> Workload {
         Workload(workload::Workload::on(&cluster.endpoints(), options).unwrap())
     }
 
-    pub(crate) async fn more(&self, count: usize) {
+    pub async fn more(&self, count: usize) {
         self.0.more(count).await.unwrap();
     }
 
-    pub(crate) async fn stop(self) -> History {
+    pub async fn stop(self) -> History {
         History(self.0.stop().await.unwrap())
     }
 }
 
 impl History {
-    pub(crate) async fn check(self, cluster: &Cluster) {
+    pub async fn check(self, cluster: &Cluster) {
         self.check_at(&cluster.endpoints()).await;
     }
 
-    pub(crate) async fn check_at(self, endpoints: &[String]) {
+    pub async fn check_at(self, endpoints: &[String]) {
         let readers = FlareDb::readers(endpoints, &self.0.options).unwrap();
         match self.0.check(&readers).await {
             Ok(summary) => println!("{summary}"),
@@ -41,19 +41,19 @@ impl History {
         }
     }
 
-    pub(crate) fn acknowledged(&self) -> BTreeSet<String> {
+    pub fn acknowledged(&self) -> BTreeSet<String> {
         self.0.observed().unique.acknowledged.clone()
     }
 
-    pub(crate) fn errors(&self) -> BTreeMap<String, u64> {
+    pub fn errors(&self) -> BTreeMap<String, u64> {
         self.0.errors()
     }
 
-    pub(crate) fn outage(&self, fault: Instant) -> Duration {
+    pub fn outage(&self, fault: Instant) -> Duration {
         self.0.observed().acks.outage(fault).expect("writes resume")
     }
 
-    pub(crate) fn longest_pause(&self) -> Duration {
+    pub fn longest_pause(&self) -> Duration {
         self.0.observed().acks.longest_pause()
     }
 }

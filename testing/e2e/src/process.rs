@@ -1,33 +1,52 @@
-//! Locates this build's `rdb-server` and runs it to completion.
+//! Locates this build's programs, and runs `rdb-server` to completion.
 
-pub(crate) use rdb_testkit::node::Node;
+pub use rdb_testkit::node::Node;
 use rdb_testkit::process::clean;
-use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The program under test. `TESTED_SERVER` can name an optimized build of the same source, to save time.
-pub(crate) fn server() -> &'static Path {
-    static OTHER: LazyLock<Option<OsString>> = LazyLock::new(|| std::env::var_os("TESTED_SERVER"));
-    Path::new(OTHER.as_deref().unwrap_or(env!("CARGO_BIN_EXE_rdb-server").as_ref()))
+/// A program in the target directory of the running test. Cargo does not rebuild it for a single test binary.
+pub fn program(name: &str) -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    let program = test.parent().unwrap().with_file_name(name);
+    assert!(
+        program.is_file(),
+        "{} is missing: use scripts/test.sh, or run `cargo build --workspace` first",
+        program.display()
+    );
+    program
+}
+
+/// The `rdb-server` under test. `TESTED_SERVER` selects another build.
+pub fn server() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
+        std::env::var_os("TESTED_SERVER").map_or_else(|| program("rdb-server"), PathBuf::from)
+    });
+    &PATH
+}
+
+/// The `flaredb` under test.
+pub fn cli() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| program("flaredb"));
+    &PATH
 }
 
 /// The result of a process that exited by itself.
 #[derive(Clone, Debug)]
-pub(crate) struct Exit {
-    pub(crate) status: ExitStatus,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
+pub struct Exit {
+    pub status: ExitStatus,
+    pub stdout: String,
+    pub stderr: String,
 }
 
 impl Exit {
     /// Asserts exit code 1 without a panic, and returns the last line of stderr.
     #[track_caller]
-    pub(crate) fn refused(&self) -> &str {
+    pub fn refused(&self) -> &str {
         assert_eq!(self.status.code(), Some(1), "{self:?}");
         assert!(!self.stderr.contains("panicked"), "{self:?}");
         self.stderr.lines().last().unwrap_or_default()
@@ -35,7 +54,7 @@ impl Exit {
 }
 
 /// Runs the program with these arguments until it exits.
-pub(crate) async fn run_to_exit(args: &[String], limit: Duration) -> Exit {
+pub async fn run_to_exit(args: &[String], limit: Duration) -> Exit {
     let mut process =
         clean(server()).args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let started = Instant::now();

@@ -1,13 +1,13 @@
 //! A minimal Redis client that shows replies as text, and clusters that serve it.
 
-use super::cluster::{Cluster, START};
+use rdb_testkit::cluster::{Cluster, START};
 use rdb_testkit::ports::Port;
 use std::net::SocketAddr;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 /// Gives every store a Redis port. Keep the result for as long as they run.
-pub(crate) fn add_ports(cluster: &mut Cluster) -> Vec<Port> {
+pub fn add_ports(cluster: &mut Cluster) -> Vec<Port> {
     let ports = cluster.nodes.iter_mut().map(|node| {
         let port = Port::take().unwrap();
         node.set_flag("--resp-addr", &port.addr().to_string());
@@ -16,7 +16,7 @@ pub(crate) fn add_ports(cluster: &mut Cluster) -> Vec<Port> {
     ports.collect()
 }
 
-pub(crate) fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
+pub fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args.iter().map(AsRef::as_ref) {
         bytes.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
@@ -24,10 +24,10 @@ pub(crate) fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     bytes
 }
 
-pub(crate) struct Resp<S = TcpStream>(BufReader<S>);
+pub struct Resp<S = TcpStream>(BufReader<S>);
 
 impl Resp {
-    pub(crate) async fn connect(addr: SocketAddr) -> Resp {
+    pub async fn connect(addr: SocketAddr) -> Resp {
         let stream = TcpStream::connect(addr).await.unwrap();
         stream.set_nodelay(true).unwrap();
         Resp::over(stream)
@@ -35,21 +35,21 @@ impl Resp {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
-    pub(crate) fn over(stream: S) -> Resp<S> {
+    pub fn over(stream: S) -> Resp<S> {
         Resp(BufReader::new(stream))
     }
 
-    pub(crate) async fn write(&mut self, bytes: &[u8]) {
+    pub async fn write(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).await.unwrap();
         self.0.flush().await.unwrap();
     }
 
     /// Runs a command whose arguments are separated by spaces.
-    pub(crate) async fn run(&mut self, command: &str) -> String {
+    pub async fn run(&mut self, command: &str) -> String {
         self.call(&Vec::from_iter(command.split(' '))).await
     }
 
-    pub(crate) async fn call(&mut self, args: &[impl AsRef<[u8]>]) -> String {
+    pub async fn call(&mut self, args: &[impl AsRef<[u8]>]) -> String {
         // If the connection has already closed, the reply says so.
         let _ = self.0.write_all(&encode(args)).await;
         let _ = self.0.flush().await;
@@ -57,7 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
     }
 
     /// Checks the start of each command's reply.
-    pub(crate) async fn expect(&mut self, steps: &[(&str, &str)]) {
+    pub async fn expect(&mut self, steps: &[(&str, &str)]) {
         for (command, start) in steps {
             let reply = self.run(command).await;
             assert!(reply.starts_with(start), "{command}: {reply}, not {start}");
@@ -65,12 +65,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Resp<S> {
     }
 
     /// The next reply: `+OK`, `-ERR text`, `:1`, `"bulk"`, `$-1`, `[a, b]` and so on, or `closed`.
-    pub(crate) async fn reply(&mut self) -> String {
+    pub async fn reply(&mut self) -> String {
         tokio::time::timeout(START, self.read()).await.expect("a reply")
     }
 
     /// Discards bytes without parsing them.
-    pub(crate) async fn skip(&mut self, bytes: usize) {
+    pub async fn skip(&mut self, bytes: usize) {
         self.0.read_exact(&mut vec![0; bytes]).await.unwrap();
     }
 

@@ -12,12 +12,8 @@ use std::process::Command;
 /// The environment variable that passes the mount point to the inner run.
 const DISK: &str = "FLAREDB_TEST_SMALL_DISK";
 
-/// Runs `test` on a file system of `size_mib`, by re-executing the test called `name`.
-pub(crate) fn on_a_small_disk<F: Future<Output = ()>>(
-    name: &str,
-    size_mib: u32,
-    test: impl FnOnce(PathBuf) -> F,
-) {
+/// Runs `test` on a file system of `size_mib`, by re-executing the calling test.
+pub fn on_a_small_disk<F: Future<Output = ()>>(size_mib: u32, test: impl FnOnce(PathBuf) -> F) {
     if let Some(disk) = std::env::var_os(DISK) {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
@@ -26,6 +22,9 @@ pub(crate) fn on_a_small_disk<F: Future<Output = ()>>(
             .unwrap();
         return runtime.block_on(test(PathBuf::from(disk)));
     }
+    // The test harness names the thread after the test.
+    let thread = std::thread::current();
+    let name = thread.name().unwrap();
     let parent = tempfile::tempdir().unwrap();
     let mount = format!("mount -t tmpfs -o size={size_mib}m none \"$0\"");
     let enter = |how: &[&str], script: &str| {
@@ -60,11 +59,11 @@ pub(crate) fn on_a_small_disk<F: Future<Output = ()>>(
 }
 
 /// A file that occupies disk space, as another program's would.
-pub(crate) struct Filler(PathBuf);
+pub struct Filler(PathBuf);
 
 impl Filler {
     /// Allocates `bytes`.
-    pub(crate) fn take(disk: &Path, bytes: u64) -> Filler {
+    pub fn take(disk: &Path, bytes: u64) -> Filler {
         let path = disk.join("filler");
         let file = File::create(&path).unwrap();
         fallocate(&file, FallocateFlags::empty(), 0, bytes).unwrap();
@@ -72,7 +71,7 @@ impl Filler {
     }
 
     /// Fills all remaining space. A second call extends the same file.
-    pub(crate) fn take_all(disk: &Path) -> Filler {
+    pub fn take_all(disk: &Path) -> Filler {
         let path = disk.join("filler");
         let mut file = File::options().create(true).append(true).open(&path).unwrap();
         for size in [1 << 20, 4096] {
@@ -82,7 +81,7 @@ impl Filler {
     }
 
     /// Removes the file.
-    pub(crate) fn give_back(self) {
+    pub fn give_back(self) {
         fs::remove_file(self.0).unwrap();
     }
 }

@@ -1,21 +1,21 @@
 //! Runs the optional programs that `scripts/test-setup.sh` installs.
 
 use rdb_testkit::process::{clean, find_on_path};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 /// Only catches a program that hangs.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(100);
+pub const TIMEOUT: Duration = Duration::from_secs(100);
 
 /// An installed client program.
-pub(crate) struct Tool(PathBuf);
+pub struct Tool(PathBuf);
 
 impl Tool {
     /// Reports the test as skipped if the program is missing.
-    pub(crate) fn find(name: &str) -> Option<Tool> {
+    pub fn find(name: &str) -> Option<Tool> {
         let found = find_on_path(name);
         if found.is_none() {
             println!("\nSKIPPED: {name} is not installed (scripts/test-setup.sh)\n");
@@ -24,11 +24,11 @@ impl Tool {
     }
 
     /// A command that runs in the repository root, with pipes for stdin and stdout.
-    pub(crate) fn command(&self, args: &[&str]) -> Command {
+    pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::from(clean(&self.0));
         command
             .args(args)
-            .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
+            .current_dir(crate::repository())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true);
@@ -36,7 +36,7 @@ impl Tool {
     }
 
     /// Requires the program to succeed. Returns its stdout followed by its stderr.
-    pub(crate) async fn run(&self, args: &[&str], input: &[u8]) -> String {
+    pub async fn run(&self, args: &[&str], input: &[u8]) -> String {
         let mut child = self.command(args).stderr(Stdio::piped()).spawn().unwrap();
         let mut stdin = child.stdin.take().unwrap();
         let write = async move { stdin.write_all(input).await };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Polls `probe` until it returns `Ok`. Panics with `what` and the last error after `limit`.
-pub(crate) async fn eventually<T>(
+pub async fn eventually<T>(
     limit: Duration,
     what: &str,
     probe: impl AsyncFnMut() -> Result<T, String>,

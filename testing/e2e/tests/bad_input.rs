@@ -1,28 +1,16 @@
 //! Invalid input must get a clear error (code, reason and field), and the store must keep serving.
 //! The limits are specified in `contracts/grpc.md`.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-
-#[path = "test_bad_input/arguments.rs"]
 mod arguments;
-#[path = "test_bad_input/connections.rs"]
 mod connections;
-#[path = "test_bad_input/messages.rs"]
 mod messages;
-#[path = "test_bad_input/ports.rs"]
 mod ports;
-mod support;
-#[path = "test_bad_input/unknown_namespaces.rs"]
 mod unknown_namespaces;
 
+use rdb_e2e::calls::{CallError, Plain, refused, text};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
 use rdb_proto::kv;
-use support::calls::{CallError, Plain, refused, text};
-use support::cluster::Cluster;
-use support::http;
 use tonic::Code;
 
 const KIB: usize = 1 << 10;

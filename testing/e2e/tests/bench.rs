@@ -1,11 +1,6 @@
 //! Tests a short run of `rdb-bench` and its error handling. No test asserts on speed.
 
-#![allow(
-    clippy::expect_used,
-    clippy::unwrap_used,
-    reason = "a test may panic on an unexpected result"
-)]
-
+use rdb_e2e::process::{program, server};
 use rdb_testkit::process::find_on_path;
 use serde_json::Value;
 use std::ffi::OsStr;
@@ -13,28 +8,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 fn bench(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_rdb-bench")).args(args).output().expect("rdb-bench starts")
-}
-
-/// The server binary, built on demand. A workspace `cargo test` builds it, but a test of this crate alone does not.
-fn rdb_server() -> PathBuf {
-    let program = Path::new(env!("CARGO_BIN_EXE_rdb-bench")).with_file_name("rdb-server");
-    if !program.exists() {
-        let built = Command::new(env!("CARGO"))
-            .args(["build", "-p", "rdb-server", "--bin", "rdb-server"])
-            .status();
-        assert!(built.expect("cargo starts").success(), "rdb-server does not build");
-    }
-    program
+    Command::new(program("rdb-bench")).args(args).output().expect("rdb-bench starts")
 }
 
 /// Runs one short round with `flags`. Returns the output, the JSON results and the names of the files.
 fn short_run(flags: &str, path: &OsStr) -> (String, Value, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
-    let run = Command::new(env!("CARGO_BIN_EXE_rdb-bench"))
+    let run = Command::new(program("rdb-bench"))
         .args(format!("--rounds=1 --seconds=0.2 --keys=200 {flags}").split(' '))
         .arg("--rdb-server")
-        .arg(rdb_server())
+        .arg(server())
         .arg("--results")
         .arg(dir.path())
         .env("PATH", path)
@@ -184,7 +167,7 @@ fn startup_failure_is_reported_and_exits_with_1() {
     assert_eq!(dies.status.code(), Some(1), "{err}");
     assert!(err.contains("exited unexpectedly"), "{err}");
 
-    let server = format!("--rdb-server={}", rdb_server().display());
+    let server = format!("--rdb-server={}", server().display());
     let rejected = bench(&["--target=flaredb", &server, "--server-arg=--no-such-flag"]);
     let err = String::from_utf8_lossy(&rejected.stderr);
     assert_eq!(rejected.status.code(), Some(1), "{err}");
@@ -192,23 +175,8 @@ fn startup_failure_is_reported_and_exits_with_1() {
 }
 
 #[test]
-fn usage_error_exits_with_2() {
-    for args in [
-        &["--seconds=0"][..],
-        &["--callers=0"],
-        &["--target=redis"],
-        &["--value-bytes=0"],
-        &["--keys=0"],
-        &["--sections=none"],
-        &["--commands=del"],
-    ] {
-        assert_eq!(bench(args).status.code(), Some(2), "{args:?}");
-    }
-}
-
-#[test]
 fn the_memory_run_restarts_its_store_and_passes_on_the_budget() {
-    let server = rdb_server();
+    let server = server();
     let run = |memory| {
         bench(&[
             "memory",
@@ -230,7 +198,7 @@ fn the_import_run_reports_its_floor() {
     if find_on_path("valkey-server").is_none() {
         return;
     }
-    let server = format!("--rdb-server={}", rdb_server().display());
+    let server = format!("--rdb-server={}", server().display());
     let run = bench(&["import", "--keys=1600", "--rounds=1", &server]);
     let [out, err] = [run.stdout, run.stderr].map(|it| String::from_utf8(it).unwrap());
     assert!(run.status.success(), "{out}\n{err}");

@@ -3,25 +3,16 @@
 //!
 //! A store that cannot start must print one clear line, exit with 1 and leave its data untouched.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-#![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
-
-mod support;
-
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, refused, text};
+use rdb_e2e::cluster::{Cluster, DATA};
+use rdb_e2e::http;
+use rdb_e2e::process::{Node, run_to_exit, server};
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use support::calls::{LONG_TIMEOUT, Plain, refused, text};
-use support::cluster::{Cluster, DATA};
-use support::http;
-use support::process::{Node, run_to_exit, server};
-use support::wait::eventually;
 use tokio::time::Instant;
 use tonic::Code;
 

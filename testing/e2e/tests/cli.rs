@@ -1,45 +1,24 @@
 //! Runs `flaredb` against a mock store and checks stdout, stderr and the exit code.
 
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
-
-#[path = "commands/backup.rs"]
 mod backup;
-#[path = "commands/bench.rs"]
 mod bench;
-#[path = "commands/collections.rs"]
 mod collections;
-#[path = "commands/credentials.rs"]
 mod credentials;
-#[path = "commands/events.rs"]
 mod events;
-#[path = "commands/export.rs"]
 mod export;
 mod fixtures;
-#[path = "commands/forwarded.rs"]
 mod forwarded;
-#[path = "commands/import_redis.rs"]
 mod import_redis;
-#[path = "commands/lock.rs"]
 mod lock;
-#[path = "commands/placement.rs"]
 mod placement;
-#[path = "commands/ready.rs"]
 mod ready;
-#[path = "commands/real_stores.rs"]
 mod real_stores;
-#[path = "commands/s3.rs"]
 mod s3;
-#[path = "commands/scrub.rs"]
 mod scrub;
-#[path = "commands/slow_log.rs"]
 mod slow_log;
-#[path = "commands/survivor.rs"]
 mod survivor;
-#[path = "commands/terminal.rs"]
 mod terminal;
-#[path = "commands/transfer.rs"]
 mod transfer;
-#[path = "commands/txn.rs"]
 mod txn;
 
 use fixtures::{CONFLICT, Store, no_quorum};
@@ -68,7 +47,7 @@ impl Ran {
 }
 
 fn flaredb(endpoint: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_flaredb"));
+    let mut command = Command::new(rdb_e2e::process::cli());
     command.env_remove("NO_COLOR").env("FLAREDB_ENDPOINTS", endpoint);
     command
 }
@@ -553,7 +532,8 @@ fn an_interrupted_set_mode_says_that_the_switch_continues() {
     let running = Store::start();
     // A test that runs in the background inherits an ignored SIGINT.
     let mut child = Command::new("env")
-        .args(["--default-signal", env!("CARGO_BIN_EXE_flaredb")])
+        .arg("--default-signal")
+        .arg(rdb_e2e::process::cli())
         .args(["ns", "set-mode", "headless", "strong", "--timeout", "60s", "-o", "raw"])
         .env("FLAREDB_ENDPOINTS", &running.address)
         .stdout(Stdio::null())

@@ -1,26 +1,18 @@
 //! Drives the web console in Chromium against three real stores. `scripts/test-setup.sh` installs the tools.
 //!
-//! The scenarios are in `test_console/`. Each line that one prints is a command for the cluster, and gets a line in reply.
-
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-
-mod support;
+//! The scenarios are in `console/`. Each line that one prints is a command for the cluster, and gets a line in reply.
 
 use rdb_client::{Client, ClientOptions};
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::http;
+use rdb_e2e::resp::{self, Resp};
+use rdb_e2e::tool::Tool;
+use rdb_e2e::wait::eventually;
 use rdb_proto::auth::CreateTokenRequest;
 use rdb_proto::backup::Header;
 use rdb_testkit::ports::Port;
 use rdb_testkit::security::{Authority, ROOT_TOKEN};
 use rdb_testkit::wait::ensure;
-use support::cluster::{Cluster, START};
-use support::http;
-use support::resp::{self, Resp};
-use support::tool::Tool;
-use support::wait::eventually;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 const CART: [&str; 2] = ["--namespace-mode", "cart=eventual"];
@@ -114,7 +106,7 @@ async fn play(
     let Some(node) = Tool::find(NODE) else {
         return;
     };
-    let mut command = node.command(&[&format!("rdb-server/tests/test_console/{scenario}")]);
+    let mut command = node.command(&[&format!("testing/e2e/tests/console/{scenario}")]);
     command.args((0..3).map(|store| format!("{scheme}://{}", cluster.http_addr(store))));
     let mut child = command.spawn().unwrap();
     let mut replies = child.stdin.take().unwrap();

@@ -3,26 +3,17 @@
 //!
 //! The full-disk tests are skipped with a message if no small file system can be mounted.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-#![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
-
-#[path = "test_full_disk/churn.rs"]
 mod churn;
-mod support;
 
+use rdb_e2e::calls::{CallError, Plain};
+use rdb_e2e::cluster::{Cluster, DATA};
+use rdb_e2e::http;
+use rdb_e2e::small_disk::{Filler, on_a_small_disk};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv;
 use rdb_testkit::wait::ensure;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use support::calls::{CallError, Plain};
-use support::cluster::{Cluster, DATA};
-use support::http;
-use support::small_disk::{Filler, on_a_small_disk};
-use support::wait::eventually;
 use tonic::Code;
 
 /// Size of one incompressible value.
@@ -165,8 +156,7 @@ async fn metric(cluster: &Cluster, store: usize, name: &str) -> f64 {
 
 #[test]
 fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
-    let name = "a_full_store_serves_reads_and_deletes_and_recovers_with_free_space";
-    on_a_small_disk(name, 512, async |disk| {
+    on_a_small_disk(512, async |disk| {
         occupy(&disk, 256);
         let mut cluster = start_on(&disk, 1, &[0]).await;
         let store = Plain::on(&cluster, 0).await;
@@ -238,8 +228,7 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
 
 #[test]
 fn a_store_starts_on_a_full_disk_and_serves_reads_and_deletes() {
-    let name = "a_store_starts_on_a_full_disk_and_serves_reads_and_deletes";
-    on_a_small_disk(name, 512, async |disk| {
+    on_a_small_disk(512, async |disk| {
         let mut cluster = start_on(&disk, 1, &[0]).await;
         let store = Plain::on(&cluster, 0).await;
         for number in 0..50 {
@@ -274,8 +263,7 @@ fn a_store_starts_on_a_full_disk_and_serves_reads_and_deletes() {
 
 #[test]
 fn an_eventual_namespace_accepts_writes_on_stores_with_disk_space() {
-    let name = "an_eventual_namespace_accepts_writes_on_stores_with_disk_space";
-    on_a_small_disk(name, 512, async |disk| {
+    on_a_small_disk(512, async |disk| {
         let mut cluster = start_on(&disk, 3, &[2]).await;
         cluster
             .client()
@@ -313,8 +301,7 @@ fn an_eventual_namespace_accepts_writes_on_stores_with_disk_space() {
 
 #[test]
 fn a_region_goes_on_without_the_store_whose_disk_is_full() {
-    let name = "a_region_goes_on_without_the_store_whose_disk_is_full";
-    on_a_small_disk(name, 512, async |disk| {
+    on_a_small_disk(512, async |disk| {
         let mut cluster = start_on(&disk, 3, &[2]).await;
         cluster.move_leader(DATA, 2).await;
         let store = Plain::on(&cluster, 0).await;
@@ -354,8 +341,7 @@ fn a_region_goes_on_without_the_store_whose_disk_is_full() {
 
 #[test]
 fn stores_that_share_a_full_disk_read_and_delete_and_go_on() {
-    let name = "stores_that_share_a_full_disk_read_and_delete_and_go_on";
-    on_a_small_disk(name, 1024, async |disk| {
+    on_a_small_disk(1024, async |disk| {
         occupy(&disk, 448);
         let mut cluster = start_on(&disk, 3, &[0, 1, 2]).await;
         let store = Plain::on(&cluster, 0).await;
@@ -383,13 +369,12 @@ fn stores_that_share_a_full_disk_read_and_delete_and_go_on() {
 
 #[test]
 fn a_full_store_deletes_its_checkpoint_from_before_a_recovery() {
-    let name = "a_full_store_deletes_its_checkpoint_from_before_a_recovery";
-    on_a_small_disk(name, 256, async |disk| {
+    on_a_small_disk(256, async |disk| {
         let mut cluster = start_on(&disk, 1, &[0]).await;
         put_soon(&Plain::on(&cluster, 0).await, 0).await;
         cluster.stop(0).await;
         let args = [cluster.node(0).args(), &["--recover".into(), "--yes".into()]].concat();
-        let done = support::process::run_to_exit(&args, RECOVERY_TIMEOUT).await;
+        let done = rdb_e2e::process::run_to_exit(&args, RECOVERY_TIMEOUT).await;
         cluster.restart(0).await;
         let checkpoint = cluster.node(0).data_dir().join("before-recovery-1");
         assert!(checkpoint.exists(), "{done:?}");

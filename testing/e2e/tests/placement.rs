@@ -1,36 +1,20 @@
 //! Tests placement with real stores. Store index `i` has the id `i + 1`.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-
-#[path = "test_placement/backups.rs"]
 mod backups;
-#[path = "test_placement/forwarding.rs"]
 mod forwarding;
-#[path = "test_placement/growth.rs"]
 mod growth;
-#[path = "test_placement/left_out.rs"]
 mod left_out;
-#[path = "test_placement/moves.rs"]
 mod moves;
-#[path = "test_placement/recovery.rs"]
 mod recovery;
-#[path = "test_placement/shard_switches.rs"]
 mod shard_switches;
-#[path = "test_placement/shards.rs"]
 mod shards;
-#[path = "test_placement/sleep.rs"]
 mod sleep;
-mod support;
 
 use rdb_client::{Client, ClientOptions};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::wait::eventually;
 use rdb_proto::placement::{EnablePlacementRequest, ListRegionsRequest, RegionInfo, RegionState};
 use std::time::Duration;
-use support::cluster::Cluster;
-use support::wait::eventually;
 
 /// How long moves and splits may take on a busy machine.
 const SETTLE: Duration = Duration::from_secs(90);

@@ -1,9 +1,9 @@
-//! Runs the shell examples of the quickstart, of [`PAGES`] and of the runbooks in order, and `scripts/verify-raft.sh`.
+//! Runs the shell examples of the quickstart, of [`PAGES`] and of the runbooks in order.
 //! They use the real programs, with their own ports and directory.
 //!
 //! Invariant: every command on those pages is run, or is listed in [`LEFT_OUT`] with the reason.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
+use rdb_e2e::repository;
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -13,18 +13,9 @@ use std::sync::Mutex;
 /// Long enough for a heavily loaded machine.
 const TIMEOUT_SECONDS: &str = "300";
 
-fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().into()
-}
-
 /// The directory that contains `flaredb` and `rdb-server`.
 fn programs() -> PathBuf {
-    let directory = Path::new(env!("CARGO_BIN_EXE_flaredb")).parent().unwrap();
-    assert!(
-        directory.join("rdb-server").exists(),
-        "there is no rdb-server beside flaredb: run the tests of the whole workspace, or build it with `cargo build -p rdb-server`"
-    );
-    directory.to_owned()
+    rdb_e2e::process::program("rdb-server").parent().unwrap().to_owned()
 }
 
 /// `PATH`, with this build's programs first.
@@ -181,7 +172,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("flaredb top", "needs a terminal; rdb-cli has tests of its screen"),
     (
         "flaredb conflicts cart restore ID",
-        "ID stands for a conflict, and there is none; rdb-cli/tests/commands.rs has one",
+        "ID stands for a conflict, and there is none; testing/e2e/tests/cli.rs has one",
     ),
 ];
 

@@ -1,49 +1,26 @@
 //! Tests the Redis protocol with real stores.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-#![allow(clippy::print_stdout, reason = "a skipped check says so")]
-
-#[path = "test_redis/blocking.rs"]
 mod blocking;
-#[path = "test_redis/clients.rs"]
 mod clients;
-#[path = "test_redis/combining.rs"]
 mod combining;
-#[path = "test_redis/costly.rs"]
 mod costly;
-#[path = "test_redis/differential.rs"]
 mod differential;
-#[path = "test_redis/jobs.rs"]
 mod jobs;
-#[path = "test_redis/merging.rs"]
 mod merging;
-#[path = "test_redis/modes.rs"]
 mod modes;
-#[path = "test_redis/protocol.rs"]
 mod protocol;
-#[path = "test_redis/pubsub.rs"]
 mod pubsub;
-#[path = "test_redis/scripts.rs"]
 mod scripts;
-#[path = "test_redis/server.rs"]
 mod server;
-#[path = "test_redis/slow_log.rs"]
 mod slow_log;
-#[path = "test_redis/storage.rs"]
 mod storage;
-mod support;
-#[path = "test_redis/transactions.rs"]
 mod transactions;
 
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::resp::{self, Resp};
 use rdb_testkit::ports::Port;
 use std::net::SocketAddr;
 use std::time::Duration;
-use support::cluster::Cluster;
-use support::resp::{self, Resp};
 
 /// A cluster that serves the Redis protocol. Database 1 is the eventual namespace `cart`.
 struct Redis {

@@ -1,32 +1,19 @@
 //! Runs unmodified Redis clients against real stores. `scripts/test-setup.sh` installs them.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-#![allow(clippy::print_stdout, reason = "a skipped check says so")]
-
-#[path = "test_redis_clients/applications.rs"]
 mod applications;
-#[path = "test_redis_clients/command_line.rs"]
 mod command_line;
-#[path = "test_redis_clients/failover.rs"]
 mod failover;
-#[path = "test_redis_clients/libraries.rs"]
 mod libraries;
-#[path = "test_redis_clients/partition.rs"]
 mod partition;
-#[path = "../../examples/rust/shop.rs"]
+#[path = "../../../examples/rust/shop.rs"]
 #[allow(dead_code, reason = "the test calls `run`, not `main`")]
 mod shop;
-mod support;
 
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::resp;
+use rdb_e2e::tool::{TIMEOUT, Tool};
 use rdb_testkit::ports::Port;
 use std::time::Duration;
-use support::cluster::Cluster;
-use support::resp;
-use support::tool::{TIMEOUT, Tool};
 
 /// A Python that can import redis-py, Django, django-redis, limits, Celery and RQ.
 const PYTHON: &str = "python-redis";

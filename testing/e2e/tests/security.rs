@@ -1,49 +1,26 @@
 //! Tests TLS, tokens, quotas, the audit log and the browser checks with real stores.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-#![allow(clippy::print_stdout, reason = "a skipped check says so")]
-
-#[path = "test_security/bounds.rs"]
 mod bounds;
-#[path = "test_security/browsers.rs"]
 mod browsers;
-#[path = "test_security/diagnostics.rs"]
 mod diagnostics;
-#[path = "test_security/dry_run.rs"]
 mod dry_run;
-#[path = "test_security/endings.rs"]
 mod endings;
-#[path = "test_security/events.rs"]
 mod events;
-#[path = "test_security/fuzz.rs"]
-mod fuzz;
-#[path = "test_security/matrix.rs"]
 mod matrix;
-#[path = "test_security/peers.rs"]
 mod peers;
-#[path = "test_security/quotas.rs"]
 mod quotas;
-#[path = "test_security/redis.rs"]
 mod redis;
-#[path = "test_security/redis_jobs.rs"]
 mod redis_jobs;
-#[path = "test_security/renewal.rs"]
 mod renewal;
-mod support;
-#[path = "test_security/tls.rs"]
 mod tls;
-#[path = "test_security/tokens.rs"]
 mod tokens;
-#[path = "test_security/unauthenticated.rs"]
 mod unauthenticated;
-#[path = "test_security/unusable.rs"]
 mod unusable;
 
 use rdb_client::{Client, ClientError, ClientOptions, Credentials, PutOptions, ReadOptions};
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::http;
+use rdb_e2e::wait::eventually;
 use rdb_proto::auth::CreateTokenRequest;
 use rdb_testkit::security::{Authority, ROOT_TOKEN, in_a_year};
 use rdb_testkit::wait::ensure;
@@ -51,9 +28,6 @@ use rdb_tls::{Files, Identity};
 use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
-use support::cluster::{Cluster, START};
-use support::http;
-use support::wait::eventually;
 use tonic::Code;
 
 /// Lifetime of a credential that a test uses and then lets expire.

@@ -1,22 +1,18 @@
 //! Tests transactions and locks through `rdb-client` and HTTP, with real stores.
 
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
-
-mod support;
-
 use futures::StreamExt;
 use futures::future::join_all;
 use rdb_client::{
     Client, ClientError, ClientOptions, Compare, LockOptions, Outcome, PutOptions, ReadOptions,
     TxnOp, TxnRequest, TxnResponse, WatchOptions, WriteOptions,
 };
+use rdb_e2e::cluster::{Cluster, DATA, START};
+use rdb_e2e::http;
 use rdb_testkit::workload::switching::{Switching, switch};
 use rdb_testkit::workload::transfers::Transfers;
 use rdb_types::{Mode, Reason};
 use serde_json::{Value, json};
 use std::time::Duration;
-use support::cluster::{Cluster, DATA, START};
-use support::http;
 use tokio::time::timeout;
 
 const CART: [&str; 2] = ["--namespace-mode", "cart=eventual"];

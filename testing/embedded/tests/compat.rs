@@ -2,52 +2,34 @@
 //!
 //! Tests that need the released binaries are ignored by default. `make upgrade-check` builds the binaries and runs them.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests panic on unexpected results")]
-
-#[path = "test_compat/data_dirs.rs"]
 mod data_dirs;
-#[path = "test_compat/data_dirs_0_2.rs"]
 mod data_dirs_0_2;
-#[path = "test_compat/data_dirs_0_3.rs"]
 mod data_dirs_0_3;
-#[path = "test_compat/dataset.rs"]
 mod dataset;
-#[path = "test_compat/fixture.rs"]
 mod fixture;
-#[path = "test_compat/frozen_client.rs"]
 #[rustfmt::skip]
 mod frozen_client;
-#[path = "test_compat/frozen_client_0_2.rs"]
 #[rustfmt::skip]
 mod frozen_client_0_2;
-#[path = "test_compat/frozen_client_0_3.rs"]
 #[rustfmt::skip]
 mod frozen_client_0_3;
-#[path = "test_compat/frozen_embedded.rs"]
 #[rustfmt::skip]
-mod frozen_embedded;
-#[path = "test_compat/frozen_embedded_0_2.rs"]
+pub(crate) mod frozen_embedded;
 #[rustfmt::skip]
 mod frozen_embedded_0_2;
-#[path = "test_compat/frozen_embedded_0_3.rs"]
 #[rustfmt::skip]
 mod frozen_embedded_0_3;
-#[path = "test_compat/migration.rs"]
 mod migration;
-mod support;
-#[path = "test_compat/upgrade.rs"]
 mod upgrade;
-#[path = "test_compat/upgrade_0_2.rs"]
 mod upgrade_0_2;
-#[path = "test_compat/upgrade_0_3.rs"]
 mod upgrade_0_3;
 
 use rdb_client::proto::{kv, raft};
 use rdb_client::{Client, ClientOptions};
+use rdb_e2e::cluster::Cluster;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
-use support::cluster::Cluster;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 /// Keeps a busy machine from causing elections and aborted switches.

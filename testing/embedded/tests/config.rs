@@ -1,20 +1,9 @@
 //! The public behaviour of `rdb_server::config`: accepted values, precedence and error messages.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-
-#[path = "config/documents.rs"]
 mod documents;
-#[path = "config/errors.rs"]
 mod errors;
-#[path = "config/garbage.rs"]
 mod garbage;
-#[path = "config/host.rs"]
 mod host;
-#[path = "config/reload.rs"]
 mod reload;
 
 use std::collections::BTreeMap;

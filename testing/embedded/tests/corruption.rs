@@ -1,9 +1,9 @@
 //! Disk corruption is detected and reported, and does not affect other stores.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, refused, text};
-use crate::support::cluster::{Cluster, DATA, START};
-use crate::support::http;
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, refused, text};
+use rdb_e2e::cluster::{Cluster, DATA, START};
+use rdb_e2e::http;
+use rdb_e2e::wait::eventually;
 use rdb_storage::JournalEngine;
 use rdb_testkit::corrupt::flip_bit;
 use std::fs;

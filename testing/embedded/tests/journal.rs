@@ -1,8 +1,8 @@
 //! A store that has lost the end of its journal does not start. Such a loss once passed for a torn write.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, text};
-use crate::support::cluster::{Cluster, DATA, START};
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, text};
+use rdb_e2e::cluster::{Cluster, DATA, START};
+use rdb_e2e::wait::eventually;
 use rdb_storage::{DataDir, Family};
 use rdb_testkit::wait::ensure;
 use std::fs;

@@ -1,38 +1,22 @@
 //! Tests membership changes and recovery with real stores.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-#![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
-
-#[path = "test_membership/addresses.rs"]
 mod addresses;
-#[path = "test_membership/auto_ids.rs"]
 mod auto_ids;
-#[path = "test_membership/copies.rs"]
 mod copies;
-#[path = "test_membership/joining.rs"]
 mod joining;
-#[path = "test_membership/recovery.rs"]
 mod recovery;
-#[path = "test_membership/removal.rs"]
 mod removal;
-#[path = "test_membership/rivals.rs"]
 mod rivals;
-#[path = "test_membership/second_cluster.rs"]
 mod second_cluster;
-mod support;
 
 use rdb_client::{Client, ClientError, ClientOptions};
+use rdb_e2e::calls::{Plain, text};
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::wait::eventually;
 use rdb_proto::admin::{MemberInfo, RemoveMemberRequest};
 use rdb_proto::raft::MemberState;
 use rdb_testkit::security::Authority;
 use rdb_testkit::wait::ensure;
-use support::calls::{Plain, text};
-use support::cluster::{Cluster, START};
-use support::wait::eventually;
 
 /// Declares the eventual namespace `cart`.
 const CART: [&str; 2] = ["--namespace-mode", "cart=eventual"];

@@ -1,5 +1,4 @@
 //! Checks that the shipped crates neither depend on the simulator nor contain a planted bug.
-#![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,6 @@
 //! Tests that runs are deterministic, invariants hold, planted bugs are caught and failing plans shrink.
 //!
 //! These runs are short. `make sim` runs many more seeds.
-#![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
 use rdb_sim::bugs::Bug;
 use rdb_sim::disk::Point;

@@ -1,5 +1,4 @@
 //! Tests a store's responses in an eventual namespace while its disk lags.
-#![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};

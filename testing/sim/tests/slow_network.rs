@@ -1,9 +1,6 @@
 //! Tests clusters with default timers on slow and pausing networks, on simulated time.
-#![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
-#[path = "slow_network/left_out.rs"]
 mod left_out;
-#[path = "slow_network/sleeping.rs"]
 mod sleeping;
 
 use bytes::Bytes;

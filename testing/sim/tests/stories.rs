@@ -1,5 +1,4 @@
 //! Regression tests for defects found by seed searches, each reduced to a minimal fault plan.
-#![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
 use rdb_sim::plan::{Fault, Keep, Planned, Shape, Step, SwitchDriver, SwitchRequest};
 use rdb_sim::world::{Layout, Report, RunOptions, run};

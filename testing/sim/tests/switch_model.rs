@@ -30,37 +30,21 @@
 //!
 //! Each test prints the number of distinct states in which it checked the properties.
 
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
-#![allow(clippy::print_stdout, reason = "what was measured is worth reading")]
 #![allow(unreachable_pub, reason = "the modules of a test are seen by the test alone")]
 
-#[path = "switch_model/gc.rs"]
 mod gc;
-#[path = "switch_model/joins.rs"]
 mod joins;
-#[path = "switch_model/leader.rs"]
 mod leader;
-#[path = "switch_model/log.rs"]
 mod log;
-#[path = "switch_model/membership.rs"]
 mod membership;
-#[path = "switch_model/model.rs"]
 mod model;
-#[path = "switch_model/moves.rs"]
 mod moves;
-#[path = "switch_model/placement.rs"]
 mod placement;
-#[path = "switch_model/properties.rs"]
 mod properties;
-#[path = "switch_model/removals.rs"]
 mod removals;
-#[path = "switch_model/replica.rs"]
 mod replica;
-#[path = "switch_model/rules.rs"]
 mod rules;
-#[path = "switch_model/switches.rs"]
 mod switches;
-#[path = "switch_model/world.rs"]
 mod world;
 
 use rules::Rule;

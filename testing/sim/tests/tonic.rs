@@ -1,7 +1,6 @@
 //! Tests that runs over simulated TCP are deterministic, satisfy the invariants and catch planted bugs.
 //!
 //! These runs are few and short. `make sim` runs two dozen seeds.
-#![allow(clippy::unwrap_used, reason = "a test may panic on an unexpected result")]
 
 use rdb_sim::tcp::bugs::Bug;
 use rdb_sim::tcp::{Options, Report, run};

@@ -4,7 +4,7 @@
 //! Everything between the state machine and the transport is production code. Each store uses a
 //! [`MemoryEngine`] whose committer runs as a task, so stopping a store loses its unsynced writes.
 
-use crate::machine::{TestMachine, contents};
+use crate::raft_suite::machine::{TestMachine, contents};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;

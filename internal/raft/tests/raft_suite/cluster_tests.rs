@@ -1,6 +1,6 @@
 //! Tests elections, partitions, crashes and snapshots with three replicas.
 
-use crate::cluster::{Cluster, eventually, keys};
+use crate::raft_suite::cluster::{Cluster, eventually, keys};
 use rdb_proto::raft::{self, peer_request::Body};
 use rdb_raft::{FileSpool, Followers, MemorySpool, NetworkSettings, RaftSettings, Vote, wire};
 use rdb_types::Reason;

@@ -1,7 +1,7 @@
 //! Tests the Raft log with openraft's storage suite on both engines, and with cases that the suite
 //! omits.
 
-use crate::machine::TestMachine;
+use crate::raft_suite::machine::TestMachine;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;

@@ -1,6 +1,6 @@
 //! Tests the Raft log on RocksDB.
 
-use crate::machine::TestMachine;
+use crate::raft_suite::machine::TestMachine;
 use openraft::StorageError;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};

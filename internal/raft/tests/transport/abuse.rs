@@ -1,7 +1,7 @@
 //! Tests that misconfigured, stalled and non-store callers get a clear error and do not affect the
 //! store.
 
-use crate::harness::*;
+use crate::transport::harness::*;
 use bytes::{Buf, BufMut, Bytes};
 use futures::stream::StreamExt;
 use rdb_proto::raft::peer_client::PeerClient;

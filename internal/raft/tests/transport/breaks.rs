@@ -1,6 +1,6 @@
 //! Tests connections that break, stop responding or cannot be established.
 
-use crate::harness::*;
+use crate::transport::harness::*;
 use rdb_raft::transport::grpc::GrpcOptions;
 use rdb_raft::transport::{Lane, Transport, TransportError};
 use rdb_types::RegionId;

@@ -1,6 +1,6 @@
 //! Tests calls over a healthy connection.
 
-use crate::harness::*;
+use crate::transport::harness::*;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use rdb_raft::transport::grpc::GrpcOptions;

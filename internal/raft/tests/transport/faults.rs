@@ -1,6 +1,6 @@
 //! Tests fault injection over a transport that calls the handler directly.
 
-use crate::harness::*;
+use crate::transport::harness::*;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use rdb_proto::raft::{peer_request, peer_response};

@@ -1,23 +1,16 @@
 //! Compares the data commands, on a map, with Valkey. [`harness`] describes the cases.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    reason = "a test may stop at what it did not expect"
-)]
-#![allow(clippy::print_stdout, reason = "a skipped check says so")]
-
 mod harness;
 
+use crate::command::Handler;
+use crate::memory::Memory;
+use crate::output::Output;
+use crate::reply::Reply;
+use crate::{float, table};
 use bytes::{Buf, Bytes};
 use harness::{Args, Connection, Frame, Target};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use rdb_redis::command::Handler;
-use rdb_redis::memory::Memory;
-use rdb_redis::output::Output;
-use rdb_redis::reply::Reply;
-use rdb_redis::{float, table};
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -82,7 +75,8 @@ impl Valkey {
             let addr = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
             let child = Command::new("valkey-server")
                 .args(["--bind", "127.0.0.1", "--port", &addr.port().to_string()])
-                .args(["--save", "", "--hz", "500", "--dir", env!("CARGO_TARGET_TMPDIR")])
+                .args(["--save", "", "--hz", "500", "--dir"])
+                .arg(std::env::temp_dir())
                 .stdout(Stdio::piped())
                 .spawn();
             let mut valkey = match child {

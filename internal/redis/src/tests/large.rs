@@ -1,10 +1,10 @@
 //! Tests commands on collections and namespaces that are too large to be read whole, and at their limits.
 
+use crate::memory::Memory;
+use crate::reply::Reply;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use rdb_redis::memory::Memory;
-use rdb_redis::reply::Reply;
 use std::collections::{BTreeMap, BTreeSet};
 
 fn run(memory: &mut Memory, command: &str) -> Reply {

@@ -1,14 +1,12 @@
 //! Counts the rows that commands on lists and sorted sets read and write.
 
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
-
+use crate::changes::{Changes, Needs};
+use crate::db::{Db, Wait};
+use crate::memory::Memory;
+use crate::reply::{Abort, Reply};
+use crate::storage::{Records, Storage, Value};
+use crate::table;
 use bytes::Bytes;
-use rdb_redis::changes::{Changes, Needs};
-use rdb_redis::db::{Db, Wait};
-use rdb_redis::memory::Memory;
-use rdb_redis::reply::{Abort, Reply};
-use rdb_redis::storage::{Records, Storage, Value};
-use rdb_redis::table;
 use rdb_types::Record;
 use rdb_types::collection::{Kind, row_key};
 use std::cell::Cell;

@@ -3,8 +3,6 @@
 //! The store applies each call at one instant, so its histories are linearizable unless it is configured to lose
 //! writes.
 
-#![allow(dead_code, reason = "each test binary uses a part of it")]
-
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 

@@ -1,8 +1,8 @@
 //! Keys, values, names, lifetimes and deadlines beyond what `contracts/grpc.md` allows.
 
-use crate::support::calls::{channel, refused, text, timed};
-use crate::{KIB, MIB, assert_invalid, assert_serves, one, put_request};
+use crate::bad_input::{KIB, MIB, assert_invalid, assert_serves, one, put_request};
 use bytes::Bytes;
+use rdb_e2e::calls::{channel, refused, text, timed};
 use rdb_proto::kv;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::raft::{CreateNamespaceRequest, GetModeRequest, Policies};

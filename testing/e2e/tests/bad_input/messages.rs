@@ -1,9 +1,9 @@
 //! Oversized, malformed and wrong-version messages, alone and in batches.
 
-use crate::support::calls::{CallError, Plain, channel, refused};
-use crate::support::cluster::Cluster;
-use crate::{MIB, assert_serves, one, put_request};
+use crate::bad_input::{MIB, assert_serves, one, put_request};
 use bytes::{BufMut, Bytes, BytesMut};
+use rdb_e2e::calls::{CallError, Plain, channel, refused};
+use rdb_e2e::cluster::Cluster;
 use rdb_proto::admin::TransferLeaderRequest;
 use rdb_proto::admin::admin_client::AdminClient;
 use rdb_proto::kv::{self, batch_request, batch_response};

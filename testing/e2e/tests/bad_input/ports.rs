@@ -1,10 +1,10 @@
 //! Garbage bytes, idle connections, and requests from probes and tools.
 
-use crate::support::calls::{Plain, channel, refused};
-use crate::support::cluster::Cluster;
-use crate::support::http;
-use crate::support::wait::eventually;
-use crate::{KIB, MIB, assert_serves, one};
+use crate::bad_input::{KIB, MIB, assert_serves, one};
+use rdb_e2e::calls::{Plain, channel, refused};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{self, batch_request};
 use rdb_testkit::wait::ensure;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! A mistyped namespace is created only by a write that stores a value.
 
-use crate::one;
-use crate::support::calls::{Plain, refused};
-use crate::support::cluster::Cluster;
-use crate::support::http;
+use crate::bad_input::one;
 use rdb_client::WriteOptions;
+use rdb_e2e::calls::{Plain, refused};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
 use tonic::Code;
 
 async fn assert_unknown(store: &Plain) {

@@ -395,7 +395,7 @@ async fn an_interrupted_backup_leaves_the_previous_one() {
 async fn a_file_of_format_1_restores() {
     let cluster = start(1, &[]).await;
     let at = endpoints(&cluster);
-    let file = include_bytes!("../fixtures/format-1.backup");
+    let file = include_bytes!("../../../../rdb-cli/tests/fixtures/format-1.backup");
     let ran = run_with_input(&at, &["backup", "restore", "-"], file);
     assert_eq!(ran.code, 0, "{}", ran.err);
     let restored = records(&client(&cluster), "default").await;

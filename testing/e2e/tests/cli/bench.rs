@@ -130,7 +130,7 @@ async fn under_nohup_a_hangup_is_ignored() {
     let line =
         format!("--endpoints {} bench --keys 10 --rate 10 --duration 2s", endpoints(&cluster));
     let mut child = Command::new("nohup")
-        .arg(env!("CARGO_BIN_EXE_flaredb"))
+        .arg(rdb_e2e::process::cli())
         .args(words(&line))
         .stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::piped())

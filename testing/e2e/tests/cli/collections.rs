@@ -1,29 +1,17 @@
 //! Backs up, restores, exports, imports and shows collections. The Redis protocol is the reference for their contents.
 
-#[path = "../../../rdb-server/tests/support/resp.rs"]
-#[allow(dead_code, clippy::expect_used, reason = "it is shared with the server's tests")]
-pub(super) mod resp;
-
-#[path = "collections/merging.rs"]
 mod merging;
-#[path = "collections/released.rs"]
 mod released;
-
-/// The names that `resp` uses.
-mod cluster {
-    pub(super) use crate::real_stores::TIMEOUT as START;
-    pub(super) use rdb_testkit::cluster::Cluster;
-}
 
 use super::real_stores::{TIMEOUT, client, endpoints, json, prepare};
 use super::{run, run_with_input};
 use rdb_client::{PageOptions, WriteOptions};
+use rdb_e2e::resp::{self, Resp};
 use rdb_proto::collections::element::Kind;
 use rdb_proto::collections::{Element, LoadRequest};
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::{ensure, eventually};
-use resp::Resp;
 use serde_json::{Value, json};
 
 /// Enough for several parts of an export, and for a delete to leave its rows to a sweep.

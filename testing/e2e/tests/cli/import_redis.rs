@@ -1,14 +1,12 @@
 //! Imports from a real Valkey. Its replies are the reference for those of the store.
 
-#[path = "import_redis/changing.rs"]
 mod changing;
-#[path = "import_redis/connecting.rs"]
 mod connecting;
 
-use super::collections::resp::{self, Resp};
 use super::collections::{fill, run_all};
 use super::real_stores::{TIMEOUT, endpoints, json, prepare};
 use super::{flaredb, nowhere, run};
+use rdb_e2e::resp::{self, Resp};
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::node::Node;
 use rdb_testkit::ports::Port;

@@ -217,7 +217,8 @@ async fn nohup_protects_the_holder_and_the_command() {
     let script = "echo $$ >command.pid; until [ -e finish ]; do sleep 0.05; done";
     let mut holder = scene.spawn(
         Command::new("nohup")
-            .args([env!("CARGO_BIN_EXE_flaredb"), "lock", "job", "--", "sh", "-c", script])
+            .arg(rdb_e2e::process::cli())
+            .args(["lock", "job", "--", "sh", "-c", script])
             .env("FLAREDB_ENDPOINTS", &scene.endpoints),
     );
     kill_process(scene.pid("command").await, Signal::HUP).unwrap();

@@ -15,9 +15,7 @@ use std::time::Duration;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn prepare(count: usize, args: &[&str]) -> Cluster {
-    let server = Path::new(env!("CARGO_BIN_EXE_flaredb")).with_file_name("rdb-server");
-    let server = std::env::var_os("TESTED_SERVER").map_or(server, Into::into);
-    Cluster::prepare(&server, count, args).unwrap()
+    Cluster::prepare(rdb_e2e::process::server(), count, args).unwrap()
 }
 
 pub(super) async fn start(count: usize, args: &[&str]) -> Cluster {

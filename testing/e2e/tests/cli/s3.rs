@@ -2,7 +2,6 @@
 //!
 //! Every command gets a loopback endpoint and static keys, so the S3 client contacts nothing else.
 
-#[path = "s3/faults.rs"]
 mod faults;
 
 use super::real_stores::{client, endpoints, put_all, records, start};
@@ -77,7 +76,7 @@ impl Seaweed {
     }
 
     async fn flaredb(&self, stores: &str, secret: &str, args: &[&str]) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_flaredb"));
+        let mut command = Command::new(rdb_e2e::process::cli());
         command
             .env_clear()
             .env("AWS_ENDPOINT_URL", format!("http://{}", self.ports[6].addr()))

@@ -87,5 +87,5 @@ async fn check_restore(file: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_of_format_3_restores() {
-    check_restore(include_bytes!("../fixtures/format-3.backup")).await;
+    check_restore(include_bytes!("../../../../rdb-cli/tests/fixtures/format-3.backup")).await;
 }

@@ -42,7 +42,7 @@ impl Terminal {
         for file in [&keyboard, &device] {
             fcntl_setfd(file, FdFlags::CLOEXEC).unwrap();
         }
-        let programs = Path::new(env!("CARGO_BIN_EXE_flaredb")).parent().unwrap();
+        let programs = rdb_e2e::process::cli().parent().unwrap();
         let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
         let mut shell = Command::new("bash");
         shell

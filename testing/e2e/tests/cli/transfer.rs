@@ -90,8 +90,8 @@ async fn the_exports_of_release_0_2_0_import() {
     let cluster = start(1, &[]).await;
     let (client, at) = (client(&cluster), endpoints(&cluster));
     for (namespace, file) in [
-        ("csv", &include_bytes!("../fixtures/export-0.2.0.csv")[..]),
-        ("jsonl", include_bytes!("../fixtures/export-0.2.0.jsonl")),
+        ("csv", &include_bytes!("../../../../rdb-cli/tests/fixtures/export-0.2.0.csv")[..]),
+        ("jsonl", include_bytes!("../../../../rdb-cli/tests/fixtures/export-0.2.0.jsonl")),
     ] {
         let ran = run_with_input(&at, &["import", "-", "-n", namespace], file);
         assert_eq!((ran.code, ran.err.as_str()), (0, ""));

@@ -1,5 +1,4 @@
 //! Routing, retries and session tokens in eventual namespaces.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use bytes::Bytes;
 use rdb_client::proto::kv::batch_request::Op;

@@ -1,5 +1,4 @@
 //! Retries hide a mode switch from callers and never apply a write twice.
-#![allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect")]
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;

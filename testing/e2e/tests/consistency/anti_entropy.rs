@@ -1,10 +1,10 @@
 //! Anti-entropy sync, for a replica that needs writes which no origin log holds any more.
 
-use super::eventual::{NAME, agree, at, converge, create, report, value};
-use super::modes::{STRONG, request, update};
-use crate::support::calls::LONG_TIMEOUT;
-use crate::support::cluster::{Cluster, DATA};
-use crate::support::wait::eventually;
+use rdb_e2e::calls::LONG_TIMEOUT;
+use rdb_e2e::cluster::{Cluster, DATA};
+use rdb_e2e::eventual::{NAME, agree, at, converge, create, report, value};
+use rdb_e2e::modes::{STRONG, request, update};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv;
 use rdb_proto::raft::{Policies, UpdateNamespaceModeRequest};
 use rdb_testkit::wait::ensure;

@@ -1,12 +1,12 @@
 //! The atomics policy, and conditions, increments and transactions in eventual namespaces.
 
-use super::eventual::{NAME, converge, create};
-use crate::support::calls::{channel, refused};
-use crate::support::cluster::Cluster;
 use rdb_client::{
     Change, Client, Compare, LockOptions, PageOptions, PutOptions, ReadOptions, TxnOp, TxnRequest,
     WriteOptions,
 };
+use rdb_e2e::calls::{channel, refused};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::eventual::{NAME, converge, create};
 use rdb_proto::collections::{Element, LoadRequest, element};
 use rdb_proto::kv::kv_client::KvClient;
 use rdb_proto::raft::join_client::JoinClient;

@@ -1,8 +1,8 @@
 //! Skewed and unconfirmed clocks, and advancing the cluster's clock.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, channel, refused, text};
-use crate::support::cluster::{Cluster, DATA};
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, channel, refused, text};
+use rdb_e2e::cluster::{Cluster, DATA};
+use rdb_e2e::wait::eventually;
 use rdb_proto::admin::{AdvanceClockRequest, admin_client::AdminClient};
 use rdb_proto::kv;
 use rdb_proto::raft::CreateNamespaceRequest;

@@ -1,12 +1,10 @@
 //! Replication lag, conflicts, policies and metrics of eventual namespaces.
 
-use crate::support::calls::{
-    CallError, LONG_TIMEOUT, Plain, channel, linearizable, refused, stale, text,
-};
-use crate::support::cluster::Cluster;
-use crate::support::http;
-use crate::support::wait::eventually;
 use bytes::Bytes;
+use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, channel, linearizable, refused, stale, text};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::Mode;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::raft::{

@@ -1,13 +1,13 @@
 //! A deleted namespace disappears from every store, including those that were down. Recreating it
 //! gives an empty one.
 
-use super::modes::{EVENTUAL, NAME, STRONG, declared, switch};
 use super::switches::declared_meshed;
-use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, channel, refused, text};
-use crate::support::cluster::{Cluster, DATA};
-use crate::support::http;
-use crate::support::wait::eventually;
 use rdb_client::{Client, ClientError, ClientOptions, PutOptions};
+use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, channel, refused, text};
+use rdb_e2e::cluster::{Cluster, DATA};
+use rdb_e2e::http;
+use rdb_e2e::modes::{EVENTUAL, NAME, STRONG, declared, switch};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::kv_client::KvClient;
 use rdb_proto::kv::{ReadOptions, WatchRequest};
 use rdb_testkit::wait::ensure;

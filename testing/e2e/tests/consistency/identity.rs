@@ -1,7 +1,5 @@
 //! A client stays with one cluster, and no cluster accepts another's tokens.
 
-use crate::support::cluster::{Cluster, START};
-use crate::support::wait::eventually;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -9,6 +7,8 @@ use futures::StreamExt;
 use rdb_client::{
     Change, Client, ClientError, ClientOptions, Outcome, PutOptions, ReadOptions, WatchOptions,
 };
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::wait::eventually;
 use rdb_testkit::http;
 use rdb_types::Reason;
 

@@ -1,11 +1,11 @@
 //! Partitioned and suspended stores.
 
-use crate::replicas::assert_replicas_agree;
-use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, text};
-use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
-use crate::support::load::{Workload, WorkloadOptions};
-use crate::support::wait::eventually;
+use crate::consistency::replicas::assert_replicas_agree;
 use rdb_check::{Op, Outcome, Recorder, check_linearizable};
+use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, text};
+use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS};
+use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::wait::eventually;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

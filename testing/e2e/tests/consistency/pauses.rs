@@ -1,15 +1,15 @@
 //! A healthy switch is only a pause, even for callers that never retry.
 
-use super::modes::{EVENTUAL, NAME, STRONG, is_stable, request, settles, switch, update};
 use super::switches::{BEING_SEALED, logs_again};
-use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, linearizable, refused, text};
-use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
-use crate::support::http;
-use crate::support::resp::{self, Resp};
-use crate::support::wait::eventually;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
+use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, linearizable, refused, text};
+use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS};
+use rdb_e2e::http;
+use rdb_e2e::modes::{EVENTUAL, NAME, STRONG, is_stable, request, settles, switch, update};
+use rdb_e2e::resp::{self, Resp};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_proto::raft::UpdateNamespaceModeRequest;
 use rdb_testkit::wait::ensure;

@@ -1,8 +1,8 @@
 //! Concurrent updates of different policies all take effect.
 
-use crate::support::calls::{channel, refused};
-use crate::support::cluster::Cluster;
 use rdb_client::PolicyChange;
+use rdb_e2e::calls::{channel, refused};
+use rdb_e2e::cluster::Cluster;
 use rdb_proto::raft::UpdateNamespaceRequest;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_testkit::http;

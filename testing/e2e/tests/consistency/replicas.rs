@@ -1,12 +1,12 @@
 //! Regions and replicas: several regions at once, snapshots, equal digests.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, channel, linearizable, refused, stale, text};
-use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
-use crate::support::http;
-use crate::support::load::{Workload, WorkloadOptions};
-use crate::support::wait::eventually;
 use rdb_check::convergence::{self, Replica};
 use rdb_client::{Client, ClientOptions, ReadOptions};
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, channel, linearizable, refused, stale, text};
+use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS};
+use rdb_e2e::http;
+use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{self, batch_request, batch_response};
 use rdb_proto::raft::ReplicationStatusRequest;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;

@@ -1,10 +1,10 @@
 //! Sessions keep read-your-writes and monotonic reads across stores and mode switches. Retries hide a
 //! switch from the caller.
 
-use super::modes::{EVENTUAL, NAME, STRONG, declared, request, switch, update};
 use super::switches::declared_meshed;
-use crate::support::cluster::{Cluster, SLOW_ELECTIONS};
 use rdb_client::{Client, ClientError, ClientOptions, PutOptions, ReadOptions, RetryPolicy};
+use rdb_e2e::cluster::{Cluster, SLOW_ELECTIONS};
+use rdb_e2e::modes::{EVENTUAL, NAME, STRONG, declared, request, switch, update};
 use rdb_proto::kv::{GetResponse, Mode};
 use rdb_proto::raft::UpdateNamespaceModeRequest;
 use rdb_types::Reason;

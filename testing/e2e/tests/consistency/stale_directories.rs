@@ -3,9 +3,9 @@
 //! Such a store lacks writes that it acknowledged, so a majority may no longer have them. It could
 //! also vote twice in one term.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, text};
-use crate::support::cluster::{Cluster, DATA, META, SLOW_ELECTIONS};
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, text};
+use rdb_e2e::cluster::{Cluster, DATA, META, SLOW_ELECTIONS};
+use rdb_e2e::wait::eventually;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;

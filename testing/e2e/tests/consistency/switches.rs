@@ -1,13 +1,13 @@
 //! Mode switches under load and faults. An acknowledged write is lost only if the request allowed it,
 //! and is then quarantined.
 
-use super::modes::{
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, refused, text};
+use rdb_e2e::cluster::{Cluster, DATA, META};
+use rdb_e2e::modes::{
     EVENTUAL, NAME, STRONG, created_meshed, declared, is_stable, metric, mode_at, modes, request,
     settles, switch, update,
 };
-use crate::support::calls::{LONG_TIMEOUT, Plain, refused, text};
-use crate::support::cluster::{Cluster, DATA, META};
-use crate::support::wait::eventually;
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv;
 use rdb_proto::raft::{
     Conflict, ListConflictsRequest, RestoreConflictRequest, State, UpdateNamespaceModeRequest,
@@ -16,7 +16,7 @@ use rdb_testkit::wait::ensure;
 use std::collections::BTreeSet;
 use tokio::task::JoinSet;
 
-use crate::support::load::{Workload, WorkloadOptions};
+use rdb_e2e::load::{Workload, WorkloadOptions};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;

@@ -1,14 +1,14 @@
 //! Strong watches deliver every change once and in order, despite crashes. Eventual watches deliver
 //! every visible change. Expired history and slow consumers get an error.
 
-use super::modes::{EVENTUAL, NAME, STRONG, switch};
 use super::switches::declared_meshed;
-use crate::support::calls::{CallError, LONG_TIMEOUT, Plain, channel, timed};
-use crate::support::cluster::{Cluster, DATA};
-use crate::support::wait::eventually;
 use bytes::Bytes;
 use futures::StreamExt;
 use rdb_client::{Client, ClientError, ClientOptions, PutOptions, WatchOptions, WatchResponse};
+use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, channel, timed};
+use rdb_e2e::cluster::{Cluster, DATA};
+use rdb_e2e::modes::{EVENTUAL, NAME, STRONG, switch};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::kv_client::KvClient;
 use rdb_proto::kv::watch_response::{Event, event::Type};
 use rdb_proto::kv::{PutRequest, WatchRequest};
@@ -258,10 +258,8 @@ async fn any_store_honors_the_watch_filter_and_start_position() {
     let quiet = one.message().await.unwrap();
     assert!(quiet.events.is_empty() && quiet.revision == last.revision, "{quiet:?}");
     // A watch token works as the session token of a read.
-    let read = rdb_proto::kv::ReadOptions {
-        session: last.session.clone(),
-        ..crate::support::calls::stale()
-    };
+    let read =
+        rdb_proto::kv::ReadOptions { session: last.session.clone(), ..rdb_e2e::calls::stale() };
     let read = Plain::on(&cluster, follower).await.get_as("ab", read).await.unwrap();
     assert!(read.found);
 

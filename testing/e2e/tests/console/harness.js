@@ -1,4 +1,4 @@
-// Runs one scenario in Chromium for test_console.rs, which passes the stores' HTTP origins as arguments.
+// Runs one scenario in Chromium for console.rs, which passes the stores' HTTP origins as arguments.
 //
 // A scenario fails on any script error, policy violation or request to another origin.
 "use strict";

@@ -1,10 +1,10 @@
 //! Disk use and idle work follow the live data, however the rest was removed.
 
 use super::{RECOVERY_TIMEOUT, VALUE_BYTES, value};
-use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
-use crate::support::wait::eventually;
 use futures::{StreamExt, stream};
 use rdb_client::{Client, PutOptions, ReadOptions, WriteOptions};
+use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS};
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use rdb_types::Mode;
 use std::time::Duration;

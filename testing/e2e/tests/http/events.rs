@@ -1,9 +1,9 @@
 //! Server-sent events: watches, and the progress of a switch.
 
-use crate::one;
-use crate::support::cluster::{Cluster, START};
-use crate::support::wait::eventually;
-use crate::web::{Answer, ask, get, put};
+use crate::http::one;
+use crate::http::web::{Answer, ask, get, put};
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};

@@ -1,9 +1,9 @@
 //! Single-key requests: values, versions, preconditions, request ids and sessions.
 
-use crate::one;
-use crate::support::cluster::Cluster;
-use crate::support::wait::eventually;
-use crate::web::{ask, get, put, raw};
+use crate::http::one;
+use crate::http::web::{ask, get, put, raw};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::wait::eventually;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,8 +1,8 @@
 //! Key listings: pagination, order, binary data and streaming.
 
-use crate::one;
-use crate::support::cluster::Cluster;
-use crate::web::{ask, get, put};
+use crate::http::one;
+use crate::http::web::{ask, get, put};
+use rdb_e2e::cluster::Cluster;
 use serde_json::Value;
 
 async fn fill(cluster: &Cluster, keys: &[&str]) {

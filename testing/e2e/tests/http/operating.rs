@@ -1,9 +1,9 @@
 //! Administrative routes: namespaces, modes, conflicts and cluster status.
 
-use crate::one;
-use crate::support::cluster::Cluster;
-use crate::support::wait::eventually;
-use crate::web::{ask, get, put};
+use crate::http::one;
+use crate::http::web::{ask, get, put};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Routes, methods, the OpenAPI document, probes and metrics.
 
-use crate::one;
-use crate::support::cluster::Cluster;
-use crate::web::{ask, get, put};
+use crate::http::one;
+use crate::http::web::{ask, get, put};
+use rdb_e2e::cluster::Cluster;
 use rdb_testkit::wait::ensure;
 use serde_json::Value;
 
@@ -70,7 +70,7 @@ async fn the_docs_page_loads_no_external_resources() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_file_of_the_console_is_served_with_a_strict_policy() {
     let cluster = one().await;
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+    let root = rdb_e2e::repository().join("rdb-server/console");
     let mut paths = vec!["/ui/".to_owned(), "/ui/namespaces/a.js".to_owned()];
     for dir in ["lib", "parts", "pages"] {
         let names = std::fs::read_dir(root.join(dir)).unwrap().flatten();
@@ -135,15 +135,11 @@ async fn readyz_verbose_has_a_line_for_each_check() {
     let switch = ask(&cluster, 0, "PUT", "/v1/namespaces/cart/mode").json(r#"{"mode":"strong"}"#);
     put(&cluster, "/v1/kv/cart/k", b"v").await.is(200);
     switch.send().await.is(202);
-    crate::support::wait::eventually(
-        std::time::Duration::from_secs(30),
-        "it is warned",
-        async || {
-            let ready = get(&cluster, "/readyz?verbose").await;
-            let text = ready.is(200).text();
-            ensure(text.contains("[!] modes: ") && text.contains("cart"), text)
-        },
-    )
+    rdb_e2e::wait::eventually(std::time::Duration::from_secs(30), "it is warned", async || {
+        let ready = get(&cluster, "/readyz?verbose").await;
+        let text = ready.is(200).text();
+        ensure(text.contains("[!] modes: ") && text.contains("cart"), text)
+    })
     .await;
     let document: Value = get(&cluster, "/v1/namespaces/cart/mode").await.json();
     assert_eq!(document["mismatched"], true);

@@ -1,8 +1,8 @@
 //! RFC 9110: preconditions, content codings, partial content and bodiless responses.
 
-use crate::one;
-use crate::support::cluster::Cluster;
-use crate::web::{ask, get, put, raw};
+use crate::http::one;
+use crate::http::web::{ask, get, put, raw};
+use rdb_e2e::cluster::Cluster;
 
 const KEY: &str = "/v1/kv/default/k";
 const PAST: &str = "Sun, 06 Nov 1994 08:49:37 GMT";

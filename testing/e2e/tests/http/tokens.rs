@@ -1,7 +1,7 @@
-//! Managing tokens. `test_security` checks who may, and `test_console` that the secrets log in.
+//! Managing tokens. `security` checks who may, and `console` that the secrets log in.
 
-use crate::one;
-use crate::web::{ask, get};
+use crate::http::one;
+use crate::http::web::{ask, get};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

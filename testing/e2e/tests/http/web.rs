@@ -1,7 +1,7 @@
 //! A request builder and response assertions on top of the test kit's HTTP client.
 
-use crate::support::cluster::Cluster;
-use crate::support::http;
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
 use serde_json::Value;
 use std::net::SocketAddr;
 

@@ -1,10 +1,10 @@
 //! Administration of a store whose clients hold every connection.
 
-use crate::raw::Connection;
-use crate::support::calls::{LONG_TIMEOUT, Plain, refused};
-use crate::support::cluster::Cluster;
-use crate::support::resp::{self, Resp};
-use crate::support::wait::eventually;
+use crate::network::raw::Connection;
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, refused};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::resp::{self, Resp};
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use tonic::Code;
 

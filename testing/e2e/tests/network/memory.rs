@@ -1,11 +1,11 @@
 //! Small requests that take a lot of memory to parse or to answer.
 
-use crate::raw::{Connection, get};
-use crate::support::calls::{CallError, Plain};
-use crate::support::cluster::{Cluster, START};
-use crate::support::http;
-use crate::support::resp::{self, Resp, encode};
+use crate::network::raw::{Connection, get};
 use futures::future::join_all;
+use rdb_e2e::calls::{CallError, Plain};
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::http;
+use rdb_e2e::resp::{self, Resp, encode};
 use rdb_proto::kv::{self, TxnOp, TxnRequest, batch_request::Op};
 use rdb_testkit::ports::Port;
 use std::collections::BTreeSet;

@@ -1,9 +1,9 @@
 //! Distant stores, paused stores and blocked clients.
 
-use crate::raw::{Connection, frame, get};
-use crate::support::calls::{Plain, text};
-use crate::support::cluster::Cluster;
+use crate::network::raw::{Connection, frame, get};
 use futures::future::join_all;
+use rdb_e2e::calls::{Plain, text};
+use rdb_e2e::cluster::Cluster;
 use rdb_testkit::mesh::Mesh;
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! A gRPC connection that does not reconnect, and that reads a response only when told to.
 
-use crate::support::calls::LONG_TIMEOUT;
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use prost::Message;
+use rdb_e2e::calls::LONG_TIMEOUT;
 use rdb_proto::kv;
 use std::net::SocketAddr;
 use tokio::net::TcpStream;

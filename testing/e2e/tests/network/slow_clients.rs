@@ -1,11 +1,11 @@
 //! Clients that do not read their responses.
 
-use crate::raw::{Connection, frame, get};
-use crate::support::calls::{CallError, LONG_TIMEOUT, Plain};
-use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS};
-use crate::support::wait::eventually;
-use crate::terms;
+use crate::network::raw::{Connection, frame, get};
+use crate::network::terms;
 use futures::{StreamExt, stream};
+use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain};
+use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{self, batch_request::Op};
 use rdb_testkit::wait::ensure;
 use rustix::process::{Resource, getrlimit, setrlimit};

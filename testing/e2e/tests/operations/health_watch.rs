@@ -1,8 +1,8 @@
 //! The `Watch` method of `grpc.health.v1`.
 
-use crate::support::calls::{Plain, channel};
-use crate::support::cluster::{Cluster, START};
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{Plain, channel};
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::wait::eventually;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;

@@ -1,9 +1,9 @@
 //! Graceful shutdown as a load balancer sees it.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain};
-use crate::support::cluster::Cluster;
-use crate::support::http;
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -62,7 +62,7 @@ async fn a_draining_store_answers_probes_and_finishes_in_flight_requests() {
 async fn a_store_serves_during_its_shutdown_delay_until_a_second_signal() {
     // The delay is longer than any timeout in this test.
     let mut cluster = Cluster::start(3, &["--shutdown-delay", "1m"]).await;
-    let leader = cluster.leader_of(crate::support::cluster::DATA).await;
+    let leader = cluster.leader_of(rdb_e2e::cluster::DATA).await;
     let addr = cluster.http_addr(leader);
     cluster.node(leader).signal("TERM").unwrap();
     wait_for_leaving(addr).await;

@@ -1,8 +1,8 @@
 //! Changing the log level at run time, through the Admin service or a reload.
 
-use crate::support::calls::{LONG_TIMEOUT, Plain, channel, refused};
-use crate::support::cluster::Cluster;
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, channel, refused};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::wait::eventually;
 use rdb_proto::admin::admin_client::AdminClient;
 use rdb_proto::admin::{SetLogLevelRequest, SetLogLevelResponse};
 use rdb_testkit::wait::ensure;

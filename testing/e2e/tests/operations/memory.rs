@@ -1,8 +1,8 @@
 //! A store whose data is larger than `storage.memory`.
 
-use crate::support::cluster::Cluster;
 use futures::{StreamExt, stream};
 use rdb_client::{Client, ClientOptions, PutOptions, ReadOptions};
+use rdb_e2e::cluster::Cluster;
 use rdb_types::Mode;
 
 const MIB: f64 = (1 << 20) as f64;
@@ -44,7 +44,7 @@ async fn the_caches_stay_within_the_budget_and_misses_read_the_latest_values() {
 #[test]
 fn a_budget_above_the_memory_of_the_host_is_warned_about() {
     let warnings = |memory| {
-        let mut server = std::process::Command::new(env!("CARGO_BIN_EXE_rdb-server"));
+        let mut server = std::process::Command::new(rdb_e2e::process::server());
         let output = server.args(["--print-config", "--memory", memory]).output().unwrap();
         String::from_utf8(output.stderr).unwrap()
     };

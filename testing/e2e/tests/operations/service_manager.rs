@@ -1,8 +1,8 @@
 //! systemd notifications (`Type=notify`), received on `NOTIFY_SOCKET`.
 
-use crate::support::calls::LONG_TIMEOUT;
-use crate::support::cluster::Cluster;
-use crate::support::http;
+use rdb_e2e::calls::LONG_TIMEOUT;
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
 use std::path::PathBuf;
 use tokio::net::{TcpStream, UnixDatagram};
 
@@ -136,7 +136,7 @@ async fn a_name_that_does_not_resolve_yet_is_restartable() {
         cluster.node_mut(0).add_args(&["--check-config".to_owned()]);
         assert_eq!(failed_start(&mut cluster).await, Some(1), "{flag}");
     }
-    let unit = include_str!("../../../deploy/systemd/flaredb.service");
+    let unit = include_str!("../../../../deploy/systemd/flaredb.service");
     for line in ["RestartPreventExitStatus=1 2", "StartLimitIntervalSec=0"] {
         assert!(unit.lines().any(|it| it == line), "{line}");
     }

@@ -1,11 +1,11 @@
 //! Tests that a store without a replica serves every protocol, and that its clients notice no move or split.
 
 use super::*;
-use crate::support::calls::{Plain, channel, refused, text};
-use crate::support::cluster::SLOW_ELECTIONS;
-use crate::support::http;
-use crate::support::resp::{self, Resp};
 use bytes::Bytes;
+use rdb_e2e::calls::{Plain, channel, refused, text};
+use rdb_e2e::cluster::SLOW_ELECTIONS;
+use rdb_e2e::http;
+use rdb_e2e::resp::{self, Resp};
 use rdb_proto::collections::collections_client::CollectionsClient;
 use rdb_proto::collections::{Element, ExportRequest, LoadRequest, element};
 use rdb_proto::kv::{self, TxnOp, TxnRequest};
@@ -55,7 +55,7 @@ async fn check_grpc(plain: &Plain, region: &RegionInfo) {
     assert_eq!(plain.put_as(put).await.unwrap().version, written.version, "a retry applies once");
     let receipt = written.receipt.unwrap();
     assert!(receipt.region_id == region.id && region.stores.contains(&receipt.store_id));
-    let in_session = kv::ReadOptions { session: receipt.session, ..crate::support::calls::stale() };
+    let in_session = kv::ReadOptions { session: receipt.session, ..rdb_e2e::calls::stale() };
     assert_eq!(plain.get_as("k", in_session).await.unwrap().version, written.version);
     assert!(plain.cas("k", written.version, "swapped", "").await.unwrap().success);
     for (op, value) in [(TxnOp::increment("n", 5), 5), (TxnOp::get("k"), 0)] {

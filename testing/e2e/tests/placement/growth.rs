@@ -1,6 +1,5 @@
 //! Grows a cluster from three stores to nine, loses a zone and shrinks it again, under load in both modes. It takes minutes,
 //! so `make scale-test` runs it.
-#![allow(clippy::print_stdout, reason = "the results are worth reading")]
 
 use super::*;
 use rdb_proto::admin::RemoveMemberRequest;

@@ -5,11 +5,11 @@
 use super::forwarding::{select, watch};
 use super::shards::{create, regions, split, switch};
 use super::*;
-use crate::support::calls::{Plain, channel, refused};
-use crate::support::cluster::META;
-use crate::support::resp;
 use futures::TryStreamExt;
 use futures::future::join_all;
+use rdb_e2e::calls::{Plain, channel, refused};
+use rdb_e2e::cluster::META;
+use rdb_e2e::resp;
 use rdb_proto::backup::{CreateRequest, backup_client::BackupClient};
 use rdb_proto::kv;
 use rdb_proto::raft::UpdateNamespaceModeRequest;

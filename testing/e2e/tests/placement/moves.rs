@@ -1,8 +1,8 @@
 //! Tests moves, splits and repair.
 
 use super::*;
-use crate::support::cluster::{DATA, META};
 use rdb_client::{PutOptions, ReadOptions};
+use rdb_e2e::cluster::{DATA, META};
 use rdb_proto::admin::SetMemberRoleRequest;
 use rdb_proto::admin::{MemberInfo, RemoveMemberRequest};
 use rdb_proto::raft::MemberState;

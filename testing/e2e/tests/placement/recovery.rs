@@ -3,9 +3,9 @@
 use super::backups::{create_on, put, through};
 use super::shards::{create, regions, split};
 use super::*;
-use crate::support::process::{Exit, run_to_exit};
 use futures::TryStreamExt;
 use rdb_client::ReadOptions;
+use rdb_e2e::process::{Exit, run_to_exit};
 use rdb_proto::admin::RemoveMemberRequest;
 use rdb_proto::raft::MemberState;
 use rdb_testkit::wait::ensure;

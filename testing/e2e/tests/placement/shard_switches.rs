@@ -2,8 +2,8 @@
 
 use super::shards::{create, regions, split, switch};
 use super::*;
-use crate::support::cluster::META;
-use crate::support::load::{Workload, WorkloadOptions};
+use rdb_e2e::cluster::META;
+use rdb_e2e::load::{Workload, WorkloadOptions};
 use rdb_proto::convert::mode_to_wire;
 use rdb_proto::raft::UpdateNamespaceModeRequest;
 use rdb_testkit::wait::ensure;

@@ -3,11 +3,11 @@
 use super::backups::{Backup, assert_one_time, put, through, while_counting};
 use super::forwarding::{identified, select, values_until, watch};
 use super::*;
-use crate::support::calls::{Plain, refused, text};
-use crate::support::load::{Workload, WorkloadOptions};
-use crate::support::{http, resp};
 use futures::TryStreamExt;
 use rdb_client::{PutOptions, ReadOptions, ScanOptions, WatchOptions};
+use rdb_e2e::calls::{Plain, refused, text};
+use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::{http, resp};
 use rdb_proto::convert::mode_to_wire;
 use rdb_proto::kv::{self, TxnOp, TxnRequest};
 use rdb_proto::raft::{CreateNamespaceRequest, ModeChange, SetQuota, UpdateNamespaceModeRequest};

@@ -1,9 +1,9 @@
 //! Tests blocking commands across stores.
 
 use super::Redis;
-use crate::support::cluster::{DATA, START};
-use crate::support::resp::Resp;
-use crate::support::wait::eventually;
+use rdb_e2e::cluster::{DATA, START};
+use rdb_e2e::resp::Resp;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;

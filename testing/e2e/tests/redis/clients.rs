@@ -1,7 +1,7 @@
 //! Tests the fields of `CLIENT LIST`, `CLIENT KILL`, and the counters of `INFO`.
 
 use super::Redis;
-use crate::support::resp::Resp;
+use rdb_e2e::resp::Resp;
 use std::collections::BTreeMap;
 
 /// The fields of a reply that has pairs of a name, `between` and a value.

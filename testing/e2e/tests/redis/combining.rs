@@ -1,8 +1,8 @@
 //! Tests that the writes of concurrent connections keep their own results, order, quotas and counts.
 
 use super::Redis;
-use crate::support::resp::Resp;
 use futures::future::join_all;
+use rdb_e2e::resp::Resp;
 use rdb_proto::raft::SetQuota;
 
 const CONNECTIONS: usize = 32;

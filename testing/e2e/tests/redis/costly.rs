@@ -1,9 +1,9 @@
 //! Tests that costly requests leave the async workers, which also run Raft. Eight clients of `ZRANK` once deposed the leader.
 
 use super::*;
-use crate::support::calls::Plain;
-use crate::support::cluster::{DATA, SLOW_ELECTIONS};
 use futures::future::join_all;
+use rdb_e2e::calls::Plain;
+use rdb_e2e::cluster::{DATA, SLOW_ELECTIONS};
 use rdb_proto::kv::{Compare, TxnRequest};
 
 const MEMBERS: usize = 30_000;

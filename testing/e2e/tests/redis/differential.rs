@@ -1,14 +1,14 @@
 //! Compares a store with Valkey, with the cases of `rdb-redis`. This adds `WATCH`, `DISCARD` and pipelines, and an
 //! eventual namespace.
 
-#[path = "../../../internal/redis/tests/differential/harness/mod.rs"]
+#[path = "../../../../internal/redis/src/tests/differential/harness/mod.rs"]
 mod harness;
 
 use super::Redis;
-use crate::support::cluster::START;
-use crate::support::process::server;
-use crate::support::wait::eventually;
 use harness::{Connection, Plan, Target};
+use rdb_e2e::cluster::START;
+use rdb_e2e::process::server;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::node::Node;
 use rdb_testkit::process::find_on_path;
 

@@ -1,10 +1,10 @@
 //! Tests jobs that the leader runs in batches.
 
 use super::Redis;
-use crate::support::calls::Plain;
-use crate::support::cluster::{DATA, START};
-use crate::support::wait::eventually;
 use futures::future::join_all;
+use rdb_e2e::calls::Plain;
+use rdb_e2e::cluster::{DATA, START};
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

@@ -2,10 +2,10 @@
 
 use super::Redis;
 use super::modes::tick;
-use crate::support::calls::channel;
-use crate::support::cluster::START;
-use crate::support::wait::eventually;
 use futures::future::join_all;
+use rdb_e2e::calls::channel;
+use rdb_e2e::cluster::START;
+use rdb_e2e::wait::eventually;
 use rdb_proto::collections::collections_client::CollectionsClient;
 use rdb_proto::collections::{Element, LoadRequest, element};
 use rdb_proto::raft::raft_service_client::RaftServiceClient;

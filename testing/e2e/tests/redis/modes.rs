@@ -1,9 +1,9 @@
 //! Tests eventual namespaces, mode switches and leader changes.
 
 use super::Redis;
-use crate::support::cluster::{DATA, START};
-use crate::support::resp::Resp;
-use crate::support::wait::eventually;
+use rdb_e2e::cluster::{DATA, START};
+use rdb_e2e::resp::Resp;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use rdb_testkit::workload::switching::Switching;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,8 +1,8 @@
 //! Tests connections, pipelines, bad input and what the protocols share.
 
 use super::{Redis, resp};
-use crate::support::http;
 use rdb_client::{PutOptions, ReadOptions};
+use rdb_e2e::http;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -98,9 +98,8 @@ async fn a_pipeline_keeps_its_order_is_batched_and_may_be_sent_before_reading() 
     let redis = Redis::start(1, &[]).await;
     let mut connection = redis.connect(0).await;
     connection.expect(&[("SET n 0", "+OK")]).await;
-    let applied = async || {
-        redis.cluster.report(0, crate::support::cluster::DATA).await.unwrap().applied_index
-    };
+    let applied =
+        async || redis.cluster.report(0, rdb_e2e::cluster::DATA).await.unwrap().applied_index;
     let before = applied().await;
     connection
         .write("SET n 5\r\nINCR n\r\nAPPEND n 0\r\nINCRBY n 2\r\n".repeat(250).as_bytes())
@@ -169,8 +168,8 @@ async fn a_key_is_gone_as_soon_as_its_time_has_passed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_manual_lists_every_command() {
     let manual = concat!(
-        include_str!("../../../docs/redis.md"),
-        include_str!("../../../docs/redis-types.md")
+        include_str!("../../../../docs/redis.md"),
+        include_str!("../../../../docs/redis-types.md")
     );
     let redis = Redis::start(1, &[]).await;
     let names = redis.connect(0).await.run("COMMAND LIST").await.to_uppercase();

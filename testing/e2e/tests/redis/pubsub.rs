@@ -1,8 +1,8 @@
 //! Tests pub/sub within one store and across several.
 
 use super::{Redis, resp};
-use crate::support::cluster::START;
-use crate::support::resp::Resp;
+use rdb_e2e::cluster::START;
+use rdb_e2e::resp::Resp;
 use std::time::Duration;
 
 /// Repeats a command until it has this reply.

@@ -1,8 +1,8 @@
 //! Tests the script cache, the sandbox and its limits.
 
 use super::Redis;
-use crate::support::cluster::DATA;
-use crate::support::resp;
+use rdb_e2e::cluster::DATA;
+use rdb_e2e::resp;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scripts_are_cached_by_digest() {

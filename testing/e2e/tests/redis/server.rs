@@ -1,9 +1,9 @@
 //! Tests numbered databases, and the commands about the server.
 
 use super::Redis;
-use crate::support::cluster::START;
-use crate::support::wait::eventually;
 use rdb_client::{PutOptions, ReadOptions};
+use rdb_e2e::cluster::START;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,7 +123,7 @@ async fn client_list_copy_and_wait_work_across_stores() {
         let steps = [("SET k 1", "+OK"), ("WAIT 2 0", ":2"), ("WAITAOF 1 2 0", "[:1, :2]")];
         connection.expect(&steps).await;
     }
-    redis.cluster.move_leader(crate::support::cluster::DATA, 0).await;
+    redis.cluster.move_leader(rdb_e2e::cluster::DATA, 0).await;
     redis.cluster.mesh().isolate(2);
     for database in ["0", "1"] {
         let mut connection = redis.select(0, database).await;

@@ -1,11 +1,11 @@
 //! Tests the slow log. A delay between the stores, or a script that runs into its limit, gives each phase a lower bound.
 
 use super::Redis;
-use crate::support::calls::Plain;
-use crate::support::cluster::{Cluster, DATA, SLOW_ELECTIONS, START};
-use crate::support::wait::eventually;
-use crate::support::{http, resp};
 use rdb_client::{Client, PutOptions, ReadOptions};
+use rdb_e2e::calls::Plain;
+use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS, START};
+use rdb_e2e::wait::eventually;
+use rdb_e2e::{http, resp};
 use rdb_proto::kv::{PutRequest, TxnOp, TxnRequest, WatchRequest};
 use rdb_proto::slowlog::SlowRequest;
 use rdb_testkit::workload::switching::switch;

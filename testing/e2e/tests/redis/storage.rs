@@ -1,10 +1,10 @@
 //! Tests how the rest of the store treats collections: other interfaces, sweeps, switches, snapshots and quotas.
 
 use super::Redis;
-use crate::support::calls::{Plain, refused};
-use crate::support::cluster::{DATA, START};
-use crate::support::resp::Resp;
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{Plain, refused};
+use rdb_e2e::cluster::{DATA, START};
+use rdb_e2e::resp::Resp;
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{self, ValueType};
 use rdb_proto::raft::{SetQuota, UpdateNamespaceModeRequest};
 use rdb_testkit::http;

@@ -7,7 +7,7 @@ async fn run_application(interpreter: &str, file: &str) {
         return;
     };
     let stores = Stores::start(&[]).await;
-    let path = format!("rdb-server/tests/test_redis_clients/{file}");
+    let path = format!("testing/e2e/tests/redis_clients/{file}");
     tool.run(&[&path, &stores.url(0), &stores.url(1), &stores.url(2)], b"").await;
 }
 
@@ -43,7 +43,7 @@ async fn bullmq_works_in_a_sharded_namespace_while_it_splits() {
             tokio::time::sleep(std::time::Duration::from_millis(300)).await;
         }
     };
-    let (path, urls) = ("rdb-server/tests/test_redis_clients/bullmq.js", stores.urls_from(0));
+    let (path, urls) = ("testing/e2e/tests/redis_clients/bullmq.js", stores.urls_from(0));
     let args = [path, &urls[0], &urls[1], &urls[2], "{queue}"];
     tokio::join!(splits, tool.run(&args, b""));
 }

@@ -1,7 +1,7 @@
 //! Runs redis-cli and redis-benchmark.
 
 use super::{Stores, Tool};
-use crate::support::resp::{Resp, encode};
+use rdb_e2e::resp::{Resp, encode};
 
 /// Runs a tool against the first store. The arguments are separated by spaces.
 async fn run(tool: &Tool, stores: &Stores, args: &str, input: &[u8]) -> String {

@@ -4,9 +4,9 @@
 //! `failover.py`. `queues.js` checks its own invariants. `FAILOVER_ROUNDS=n` repeats the faults.
 
 use super::{NODE, PYTHON, Stores, TIMEOUT, Tool};
-use crate::support::cluster::{DATA, START};
-use crate::support::resp::Resp;
-use crate::support::wait::eventually;
+use rdb_e2e::cluster::{DATA, START};
+use rdb_e2e::resp::Resp;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -105,7 +105,7 @@ struct Workload {
 impl Workload {
     fn start(interpreter: &Tool, file: &str, stores: &Stores) -> Workload {
         let mut command =
-            interpreter.command(&[&format!("rdb-server/tests/test_redis_clients/{file}")]);
+            interpreter.command(&[&format!("testing/e2e/tests/redis_clients/{file}")]);
         let mut child = command.args(stores.urls_from(0)).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         Workload { child, lines }

@@ -1,7 +1,7 @@
 //! Runs the programs in `examples/`, and the test suites for client libraries in this directory.
 
 use super::{NODE, PYTHON, Stores, TIMEOUT, Tool, shop};
-use crate::support::cluster::DATA;
+use rdb_e2e::cluster::DATA;
 use std::collections::BTreeSet;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
@@ -77,7 +77,7 @@ async fn run_suite(interpreter: &str, file: &str, args: &[&str]) {
         return;
     };
     let stores = Stores::start(&[]).await;
-    let path = format!("rdb-server/tests/test_redis_clients/{file}");
+    let path = format!("testing/e2e/tests/redis_clients/{file}");
     tool.run(&[&[path.as_str(), &stores.url(0)], args].concat(), b"").await;
 }
 

@@ -4,9 +4,9 @@
 //! waits for a line: `ready` before the partition, `written` during it, and `merged` after it.
 
 use super::{NODE, PYTHON, Stores, TIMEOUT, Tool};
-use crate::support::cluster::START;
-use crate::support::resp::Resp;
-use crate::support::wait::eventually;
+use rdb_e2e::cluster::START;
+use rdb_e2e::resp::Resp;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use rdb_types::Atomics;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
@@ -65,7 +65,7 @@ struct Program {
 
 impl Program {
     fn start(interpreter: &Tool, file: &'static str, stores: &Stores) -> Program {
-        let path = format!("rdb-server/tests/test_redis_clients/{file}");
+        let path = format!("testing/e2e/tests/redis_clients/{file}");
         let urls = [0, 1].map(|store| format!("{}/1", stores.url(store)));
         let mut child = interpreter.command(&[&path]).args(urls).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();

@@ -1,9 +1,9 @@
 //! The bounds of shards are keys, so only a caller who may read them sees them.
 
 use super::{Secure, put};
-use crate::support::cluster::START;
-use crate::support::wait::eventually;
 use rdb_client::{Client, ReadOptions, Receipt, ScanOptions, TxnOp, TxnRequest};
+use rdb_e2e::cluster::START;
+use rdb_e2e::wait::eventually;
 use rdb_proto::admin::ClusterStatusRequest;
 use rdb_proto::admin::admin_client::AdminClient;
 use rdb_proto::placement::ListRegionsRequest;

@@ -2,7 +2,7 @@
 
 use super::Secure;
 use super::redis::connect_with;
-use crate::support::resp;
+use rdb_e2e::resp;
 use rdb_testkit::security::ROOT_TOKEN;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

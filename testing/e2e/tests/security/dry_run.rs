@@ -2,11 +2,11 @@
 
 use super::redis::connect_with;
 use super::{Secure, get_stale, put};
-use crate::support::cluster::START;
-use crate::support::resp;
-use crate::support::wait::eventually;
 use futures::future::join_all;
 use rdb_client::{Client, ReadOptions, WriteOptions};
+use rdb_e2e::cluster::START;
+use rdb_e2e::resp;
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{Mode, TxnOp, TxnRequest};
 use rdb_proto::raft::{UpdateNamespaceModeRequest, Usage};
 use rdb_testkit::wait::ensure;

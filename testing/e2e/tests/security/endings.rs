@@ -1,10 +1,10 @@
 //! Every way in which a client's credential can end, against every connection and stream that it had opened.
 
 use super::*;
-use crate::redis::{connect_with, tunnel};
-use crate::support::resp::{self, Resp};
+use crate::security::redis::{connect_with, tunnel};
 use futures::{Stream, StreamExt, TryStreamExt};
 use rdb_client::ScanOptions;
+use rdb_e2e::resp::{self, Resp};
 use rdb_proto::auth::{EnableRequest, RotateTokenRequest};
 use rdb_proto::backup::backup_client::BackupClient;
 use rdb_proto::kv::{self, batch_request::Op, kv_client::KvClient};

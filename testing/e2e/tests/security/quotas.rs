@@ -17,7 +17,7 @@ fn is_over<T>(result: &Result<T, ClientError>) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_namespace_rejects_only_growth() {
     let cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
-    let follower = cluster.other_than(&[cluster.leader_of(support::cluster::DATA).await]);
+    let follower = cluster.other_than(&[cluster.leader_of(rdb_e2e::cluster::DATA).await]);
     let client = cluster.client().on_endpoint(follower);
     for name in ["default", "cart"] {
         client.set_quota(SetQuota { max_keys: Some(10), ..quota(name) }).await.unwrap();
@@ -49,7 +49,7 @@ async fn a_full_namespace_rejects_only_growth() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_requests_to_one_store_fill_a_quota_exactly() {
     let cluster = Cluster::start(3, &["--namespace-mode", "cart=eventual"]).await;
-    let follower = cluster.other_than(&[cluster.leader_of(support::cluster::DATA).await]);
+    let follower = cluster.other_than(&[cluster.leader_of(rdb_e2e::cluster::DATA).await]);
     let client = Client::new(ClientOptions {
         batch: false,
         ..ClientOptions::new([cluster.addr(follower).to_string()])

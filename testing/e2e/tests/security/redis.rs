@@ -1,7 +1,7 @@
 //! Tests that the Redis port has the TLS, grants and quotas of the others.
 
 use super::{Client, ClientError, START, Secure, ensure, eventually};
-use crate::support::resp::{self, Resp};
+use rdb_e2e::resp::{self, Resp};
 use rdb_proto::raft::SetQuota;
 use rdb_testkit::security::ROOT_TOKEN;
 use rdb_tls::Files;

@@ -2,9 +2,9 @@
 
 use super::Secure;
 use super::redis::connect_with;
-use crate::support::cluster::START;
-use crate::support::resp;
-use crate::support::wait::eventually;
+use rdb_e2e::cluster::START;
+use rdb_e2e::resp;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::security::ROOT_TOKEN;
 use rdb_testkit::wait::ensure;
 

@@ -1,7 +1,7 @@
 //! Certificates, their errors and their rotation.
 
 use super::*;
-use crate::matrix::call;
+use crate::security::matrix::call;
 use prost::Message;
 use rdb_proto::raft;
 use rdb_testkit::process::find_on_path;
@@ -114,7 +114,7 @@ async fn a_store_is_only_the_one_that_its_certificate_names() {
     // A second store dials store 1, expecting store 3.
     let peers = ["--peer", &format!("3={}", secure.cluster.addr(0))];
     let mut node =
-        support::process::Node::new(support::process::server(), secure.cluster.dir(), 1, &peers)
+        rdb_e2e::process::Node::new(rdb_e2e::process::server(), secure.cluster.dir(), 1, &peers)
             .unwrap();
     secure.ca.secure(&mut node).unwrap();
     secure.cluster.nodes.push(node);

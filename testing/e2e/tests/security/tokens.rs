@@ -89,7 +89,7 @@ async fn a_joining_store_serves_nothing_before_it_has_the_tokens() {
     secure.cluster.pause(0);
     let (dir, seed) = (secure.cluster.dir().to_owned(), secure.cluster.addr(0).to_string());
     let mut node =
-        support::process::Node::new(support::process::server(), &dir, 1, &["--join", &seed])
+        rdb_e2e::process::Node::new(rdb_e2e::process::server(), &dir, 1, &["--join", &seed])
             .unwrap();
     secure.ca.secure(&mut node).unwrap();
     secure.cluster.nodes.push(node);

@@ -56,7 +56,8 @@ const CASES: [(&str, &str); 14] = [
 async fn stores_and_clients_name_the_defect() {
     let mut secure = Secure::prepare(1, &[]);
     let mut openssl = Command::new("bash");
-    crate::tls::run(openssl.args(["-c", CERTIFICATES]).current_dir(secure.ca.path(""))).await;
+    crate::security::tls::run(openssl.args(["-c", CERTIFICATES]).current_dir(secure.ca.path("")))
+        .await;
     let ca = secure.ca.clone();
     let paths = |case: &str| ["crt", "key"].map(|kind| ca.path(&format!("{case}.{kind}")));
     let present = |cluster: &mut Cluster, case: &str| {

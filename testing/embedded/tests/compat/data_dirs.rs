@@ -1,11 +1,13 @@
 //! Data directories written by release 0.1.0 open with all their contents.
 
-use crate::fixture::{self, Fixture, SHORT_DOWNTIME, all_read, converged_listing, put, with_id};
-use crate::support::cluster::Cluster;
-use crate::{client_of, mixed_cluster, switch};
+use crate::compat::fixture::{
+    self, Fixture, SHORT_DOWNTIME, all_read, converged_listing, put, with_id,
+};
+use crate::compat::{client_of, mixed_cluster, switch};
 use futures::future::join_all;
 use rdb_client::proto::kv;
 use rdb_client::{Client, PutOptions, ReadOptions, WriteOptions};
+use rdb_e2e::cluster::Cluster;
 use rdb_server::server::Store;
 use rdb_types::{Durability, Mode, Policies};
 use std::fs;

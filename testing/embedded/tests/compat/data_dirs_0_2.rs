@@ -4,10 +4,8 @@
 //! Stores 1 to 3 formed the cluster, store 4 joined as a non-voter, and store 3 was removed. The fixture has no
 //! certificates, because they would expire.
 
-use crate::fixture::{self, Fixture, SHORT_DOWNTIME, converged_listing, put, with_id};
-use crate::support::cluster::Cluster;
-use crate::support::wait::eventually;
-use crate::{LONG_TIMEOUTS, TIMEOUT, released};
+use crate::compat::fixture::{self, Fixture, SHORT_DOWNTIME, converged_listing, put, with_id};
+use crate::compat::{LONG_TIMEOUTS, TIMEOUT, released};
 use futures::future::join_all;
 use rdb_client::proto::admin::RemoveMemberRequest;
 use rdb_client::proto::auth::{CreateTokenRequest, EnableRequest, RotateTokenRequest};
@@ -17,6 +15,8 @@ use rdb_client::{
     Client, ClientError, ClientOptions, Compare, Credentials, ReadOptions, TxnOp, TxnRequest,
     TxnResponse, WriteOptions,
 };
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::wait::eventually;
 use rdb_server::config::Config;
 use rdb_server::server::Store;
 use rdb_testkit::node::Node;

@@ -6,17 +6,17 @@
 //! | `placed-killed` | 4 | killed; the last writes are only in the journals, and each store has increments that no other has |
 //! | `full-stopped`, `full-killed` | 3 | store 3, which had no disk space to start the journal |
 
-use crate::dataset::{self, cli, contents, redis};
-use crate::fixture::{self, Fixture, SHORT_DOWNTIME, all_read, converged_listing};
-use crate::migration::{data_dir, has_format};
-use crate::support::cluster::Cluster;
-use crate::support::resp::add_ports;
-use crate::support::small_disk::{Filler, on_a_small_disk};
-use crate::support::wait::eventually;
-use crate::{LONG_TIMEOUTS, TIMEOUT, client_of, released, switch};
+use crate::compat::dataset::{self, cli, contents, redis};
+use crate::compat::fixture::{self, Fixture, SHORT_DOWNTIME, all_read, converged_listing};
+use crate::compat::migration::{data_dir, has_format};
+use crate::compat::{LONG_TIMEOUTS, TIMEOUT, client_of, released, switch};
 use futures::future::join_all;
 use rdb_client::Client;
 use rdb_client::proto::kv::Mode;
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::resp::add_ports;
+use rdb_e2e::small_disk::{Filler, on_a_small_disk};
+use rdb_e2e::wait::eventually;
 use rdb_server::config::Config;
 use rdb_server::server::Store;
 use rdb_testkit::ports::Port;
@@ -179,7 +179,7 @@ async fn write_fixtures_of_0_3_0() {
     cluster.mesh().heal();
     archive("placed-killed", &mut cluster).await;
 
-    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../rdb-cli/tests/fixtures");
+    let files = rdb_e2e::repository().join("rdb-cli/tests/fixtures");
     for (command, name) in [
         ("backup create", "format-2.backup"),
         ("export -n big", "export-0.3.0.jsonl"),
@@ -194,7 +194,7 @@ async fn write_fixtures_of_0_3_0() {
 #[test]
 #[ignore = "overwrites the fixtures; needs the released binaries"]
 fn write_fixtures_of_0_3_0_in_format_3() {
-    on_a_small_disk("data_dirs_0_3::write_fixtures_of_0_3_0_in_format_3", 640, async |disk| {
+    on_a_small_disk(640, async |disk| {
         let (mut cluster, ports) = prepare_release();
         let (path, third) = (disk.join("store-3"), [client_of(cluster.addr(2))]);
         std::os::unix::fs::symlink(&path, cluster.node(2).data_dir()).unwrap();

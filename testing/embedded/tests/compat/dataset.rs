@@ -3,11 +3,11 @@
 //! `default` is strong, and `cart` is eventual with local atomics. With placement, `solo` has one replica, and the strong `big`
 //! and the eventual `wide` have three shards each.
 
-use crate::support::cluster::Cluster;
-use crate::support::resp::Resp;
-use crate::support::wait::eventually;
-use crate::upgrade::released_cli;
-use crate::{TIMEOUT, client_of};
+use crate::compat::upgrade::released_cli;
+use crate::compat::{TIMEOUT, client_of};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::resp::Resp;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
 use std::net::SocketAddr;
 

@@ -6,12 +6,12 @@
 //! The stores run in this process on a clock that continues from the time of the fixture, so TTLs and request ids do not
 //! age. They listen on new ports: configured peer addresses override the stored ones.
 
-use crate::support::cluster::Cluster;
-use crate::support::wait::eventually;
-use crate::{LONG_TIMEOUTS, TIMEOUT};
+use crate::compat::{LONG_TIMEOUTS, TIMEOUT};
 use clap::Parser;
 use futures::future::join_all;
 use rdb_client::{Client, ClientError, PutOptions, ReadOptions, ScanOptions};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::wait::eventually;
 use rdb_server::clock::{PhysicalClock, SystemClock, Uptime};
 use rdb_server::config::{self, ByteSize, Cli, Config};
 use rdb_server::server::{StartError, Store, StoreOptions};
@@ -184,8 +184,7 @@ pub(crate) fn with_id(id: &str) -> PutOptions {
 }
 
 pub(crate) fn path(name: &str, extension: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join(format!("tests/test_compat/fixtures/{name}.{extension}"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/compat/fixtures/{name}.{extension}"))
 }
 
 fn tar(name: &str, dir: &Path, args: &str) {

@@ -1,11 +1,11 @@
 //! The migration of a released data directory from format 2 to the journal.
 
-use crate::data_dirs::check_contents;
-use crate::fixture::{Fixture, SHORT_DOWNTIME, put};
-use crate::support::process::run_to_exit;
-use crate::support::wait::eventually;
-use crate::{TIMEOUT, client_of};
+use crate::compat::data_dirs::check_contents;
+use crate::compat::fixture::{Fixture, SHORT_DOWNTIME, put};
+use crate::compat::{TIMEOUT, client_of};
 use futures::future::join_all;
+use rdb_e2e::process::run_to_exit;
+use rdb_e2e::wait::eventually;
 use rdb_runtime::store_keys;
 use rdb_server::server::Store;
 use rdb_server::server::offline::StoppedStore;

@@ -1,14 +1,14 @@
 //! The released binaries together with this build: the old CLI, a rolling upgrade, and leadership transfer.
 
-use crate::support::cluster::{Cluster, DATA, META};
-use crate::support::load::{Workload, WorkloadOptions};
-use crate::support::process::server;
-use crate::support::wait::eventually;
-use crate::{TIMEOUT, client_of, is_first_release, mixed_cluster, released, switch};
+use crate::compat::{TIMEOUT, client_of, is_first_release, mixed_cluster, released, switch};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use rdb_client::proto::kv;
 use rdb_client::{PutOptions, ReadOptions, ScanOptions};
+use rdb_e2e::cluster::{Cluster, DATA, META};
+use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::process::server;
+use rdb_e2e::wait::eventually;
 use rdb_types::{Mode, Reason};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

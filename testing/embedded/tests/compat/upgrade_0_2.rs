@@ -1,12 +1,12 @@
 //! The commands and membership changes that release 0.2.0 added, with its binaries and this build together.
 
-use crate::support::cluster::Cluster;
-use crate::support::load::{Workload, WorkloadOptions};
-use crate::support::process::server;
-use crate::support::resp::{self, Resp};
-use crate::upgrade::released_cli;
-use crate::{LONG_TIMEOUTS, client_of, mixed_cluster, released};
+use crate::compat::upgrade::released_cli;
+use crate::compat::{LONG_TIMEOUTS, client_of, mixed_cluster, released};
 use rdb_client::{PutOptions, ReadOptions};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::process::server;
+use rdb_e2e::resp::{self, Resp};
 use rdb_proto::backup::{Record, Records, RestoreRequest, restore_request::Step};
 use rdb_proto::events::ListEventsRequest;
 use rdb_testkit::node::Node;
@@ -107,7 +107,7 @@ async fn each_build_joins_through_the_other_and_removes_it() {
         let args = format!("member remove {} --yes", store + 1);
         let (status, output) = released_cli(&cluster, &args).await;
         assert_eq!(status, Some(0), "{output}");
-        let exit = cluster.node_mut(store).wait_exit(crate::TIMEOUT).await;
+        let exit = cluster.node_mut(store).wait_exit(crate::compat::TIMEOUT).await;
         assert!(exit.unwrap().success());
     }
 }
@@ -169,7 +169,7 @@ async fn assert_join_refused(cluster: &Cluster, store: usize, replace: Option<&s
         node.set_flag("--replace", replace);
     }
     node.launch().unwrap();
-    let status = node.wait_exit(crate::TIMEOUT).await.unwrap();
+    let status = node.wait_exit(crate::compat::TIMEOUT).await.unwrap();
     let log = node.log();
     assert!(status.code() == Some(1) && log.contains("upgrade this store"), "{status}\n{log}");
     let status = cluster.cluster_status(0).await.unwrap();
@@ -179,7 +179,7 @@ async fn assert_join_refused(cluster: &Cluster, store: usize, replace: Option<&s
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released binaries: make upgrade-check"]
 async fn pubsub_skips_an_older_store_and_its_cluster_opts_in_to_numbered_databases() {
-    if crate::is_first_release() {
+    if crate::compat::is_first_release() {
         return;
     }
     let mut cluster = Cluster::prepare(3, &LONG_TIMEOUTS);
@@ -233,7 +233,7 @@ async fn a_partial_upgrade_rolls_back_and_a_complete_one_starts_the_journal() {
     assert!(cluster.stop(0).await.success());
     cluster.node_mut(0).set_program(old);
     cluster.launch(0);
-    assert!(!cluster.node_mut(0).wait_exit(crate::TIMEOUT).await.unwrap().success());
+    assert!(!cluster.node_mut(0).wait_exit(crate::compat::TIMEOUT).await.unwrap().success());
     assert!(cluster.node(0).log_since_start().contains("format version 4"));
 }
 
@@ -252,7 +252,9 @@ async fn a_mixed_cluster_has_an_event_log_that_survives_a_rollback() {
             let old = found.missing.iter().filter(|it| it.unsupported).count();
             ensure((found.events.len(), old) == (1, 2), format!("{found:?}")).map(|()| found.events)
         };
-        eventually(crate::TIMEOUT, "the upgraded store has the event", attempt).await.unwrap()
+        eventually(crate::compat::TIMEOUT, "the upgraded store has the event", attempt)
+            .await
+            .unwrap()
     };
     let before = listed(&cluster).await;
     for program in [&released("rdb-server"), server()] {
@@ -277,7 +279,7 @@ async fn put_step(cluster: &Cluster, store: usize, step: usize) {
 async fn read_steps(cluster: &Cluster, store: usize, last: usize) {
     let client = client_of(cluster.addr(store));
     for step in 0..=last {
-        eventually(crate::TIMEOUT, "the value of a step is present", async || {
+        eventually(crate::compat::TIMEOUT, "the value of a step is present", async || {
             let got = client.get("logs", step.to_string(), ReadOptions::stale()).await;
             let value = got.map_err(|error| error.to_string())?.value;
             ensure(value == step_value(step), format!("store {} lacks step {step}", store + 1))

@@ -1,15 +1,15 @@
 //! Collections, placement and shards, with the binaries of release 0.3.0 and this build together.
 
-use crate::dataset::{self, cli, contents, redis};
-use crate::fixture::{all_read, converged_listing};
-use crate::support::cluster::Cluster;
-use crate::support::load::{Workload, WorkloadOptions};
-use crate::support::process::server;
-use crate::support::resp::add_ports;
-use crate::support::wait::eventually;
-use crate::upgrade::released_cli;
-use crate::{LONG_TIMEOUTS, TIMEOUT, client_of, released};
+use crate::compat::dataset::{self, cli, contents, redis};
+use crate::compat::fixture::{all_read, converged_listing};
+use crate::compat::upgrade::released_cli;
+use crate::compat::{LONG_TIMEOUTS, TIMEOUT, client_of, released};
 use futures::future::join_all;
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::process::server;
+use rdb_e2e::resp::add_ports;
+use rdb_e2e::wait::eventually;
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::ensure;
 use std::path::Path;
@@ -29,7 +29,7 @@ async fn populated(program: &Path) -> (Cluster, Vec<Port>) {
 #[ignore = "needs the released binaries: make upgrade-check"]
 async fn the_released_cli_works_with_new_stores() {
     let (cluster, _ports) = populated(server()).await;
-    let gaps = include_bytes!("../../../rdb-cli/tests/fixtures/format-3.backup");
+    let gaps = include_bytes!("../../../../rdb-cli/tests/fixtures/format-3.backup");
     std::fs::write(cluster.dir().join("gaps.backup"), gaps).unwrap();
     // Arguments, exit code, and part of the output.
     for (args, code, text) in [

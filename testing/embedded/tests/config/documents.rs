@@ -5,7 +5,7 @@ use rdb_server::config::{Cli, Config, Mode};
 
 use super::{ALL_KEYS, config, try_load};
 
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/flaredb.example.toml");
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/flaredb.example.toml");
 
 fn example() -> String {
     std::fs::read_to_string(EXAMPLE).expect("deploy/flaredb.example.toml")

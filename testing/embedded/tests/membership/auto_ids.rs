@@ -2,12 +2,12 @@
 
 use super::*;
 use rdb_client::PutOptions;
+use rdb_e2e::calls::refused;
+use rdb_e2e::http;
 use rdb_proto::raft::JoinRequest;
 use rdb_proto::raft::join_client::JoinClient;
 use rdb_testkit::security::{channel, in_a_year};
 use rdb_tls::{ANY_STORE, Files, Identity};
-use support::calls::refused;
-use support::http;
 
 /// Prepares `count` stores, of which the first `listed` form the cluster.
 fn prepare(count: usize, listed: usize) -> Cluster {

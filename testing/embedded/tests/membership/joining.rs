@@ -1,11 +1,11 @@
 //! Adding stores, changing their roles and moving them.
 
 use super::*;
-use crate::support::calls::{refused, stale};
-use crate::support::cluster::{DATA, META};
-use crate::support::http;
-use crate::support::load::{Workload, WorkloadOptions};
 use rdb_client::PutOptions;
+use rdb_e2e::calls::{refused, stale};
+use rdb_e2e::cluster::{DATA, META};
+use rdb_e2e::http;
+use rdb_e2e::load::{Workload, WorkloadOptions};
 use rdb_proto::admin::SetMemberRoleRequest;
 use rdb_proto::kv::PutRequest;
 use rdb_testkit::ports::Port;

@@ -1,10 +1,10 @@
 //! Recovery from a permanent loss of quorum.
 
 use super::*;
-use crate::support::calls::refused;
-use crate::support::cluster::DATA;
-use crate::support::process::{Exit, run_to_exit};
 use rdb_client::PutOptions;
+use rdb_e2e::calls::refused;
+use rdb_e2e::cluster::DATA;
+use rdb_e2e::process::{Exit, run_to_exit};
 use rdb_proto::kv::WatchRequest;
 use rdb_testkit::workload::switching::switch;
 use rdb_types::Mode;

@@ -1,8 +1,8 @@
 //! Removing and replacing stores.
 
 use super::*;
-use crate::support::cluster::DATA;
-use crate::support::http;
+use rdb_e2e::cluster::DATA;
+use rdb_e2e::http;
 use rdb_proto::kv::WatchRequest;
 use rdb_proto::raft::ConflictRow;
 use rdb_server::server::offline::StoppedStore;

@@ -1,10 +1,10 @@
 //! `--check-config`, `--print-config`, paths and lowered limits, with real processes.
 
-use crate::support::calls::{Plain, channel, refused, text};
-use crate::support::cluster::{Cluster, START};
-use crate::support::http;
-use crate::support::process::{Exit, run_to_exit, server};
-use crate::support::wait::eventually;
+use rdb_e2e::calls::{Plain, channel, refused, text};
+use rdb_e2e::cluster::{Cluster, START};
+use rdb_e2e::http;
+use rdb_e2e::process::{Exit, run_to_exit, server};
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::{self, kv_client::KvClient};
 use rdb_testkit::process::clean;
 use rdb_testkit::wait::ensure;

@@ -1,6 +1,6 @@
 //! Checks that `deploy/`, the manual and the metric catalog agree. `scripts/check-deploy.sh` runs the rules' own tests.
 
-use crate::story::CONTRACT;
+use crate::operations::story::CONTRACT;
 use rdb_server::metrics::catalog::{CATALOG, Exported};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use std::process::Command;
 const RUNBOOK: &str = "file:///usr/share/doc/flaredb/docs/alerts.md#";
 
 fn read(path: &str) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let root = rdb_e2e::repository();
     fs::read_to_string(root.join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 

@@ -1,10 +1,10 @@
 //! A store does not block when the pipe on its standard error is not read.
 
-use crate::support::calls::LONG_TIMEOUT;
-use crate::support::cluster::Cluster;
-use crate::support::http;
-use crate::support::process::server;
-use crate::support::wait::eventually;
+use rdb_e2e::calls::LONG_TIMEOUT;
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::http;
+use rdb_e2e::process::server;
+use rdb_e2e::wait::eventually;
 use rdb_server::config::{LogConfig, LogFormat};
 use rdb_server::logging;
 use rdb_testkit::process::clean;
@@ -167,7 +167,7 @@ fn a_process_that_panics() {
 fn panic_messages_and_the_exit_message_reach_stderr() {
     for format in ["text", "json"] {
         let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "log_reader::a_process_that_panics"])
+            .args(["--exact", "operations::log_reader::a_process_that_panics"])
             .arg("--nocapture")
             .env("LOG_READER_FORMAT", format)
             .env("RUST_BACKTRACE", "0")

@@ -1,11 +1,11 @@
 //! Drives a cluster through every operational event. Each metric must change and each decision must
 //! be logged, without exposing keys or values.
 
-use crate::scrape::{Sample, Seen, samples};
-use crate::support::calls::{LONG_TIMEOUT, Plain, channel, refused, stale};
-use crate::support::cluster::{Cluster, DATA, META};
-use crate::support::http;
-use crate::support::wait::eventually;
+use crate::operations::scrape::{Sample, Seen, samples};
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, channel, refused, stale};
+use rdb_e2e::cluster::{Cluster, DATA, META};
+use rdb_e2e::http;
+use rdb_e2e::wait::eventually;
 use rdb_proto::kv::ScanRequest;
 use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::raft::{
@@ -57,12 +57,12 @@ pub(crate) const CONTRACT: &[(&str, &[&str])] = &[
 const MAY_STAY_CONSTANT: &[(&str, &[&str])] = &[
     ("flaredb_build_info", &["1"]),
     ("flaredb_clock_max_skew_ms", &["500"]),
-    // test_consistency/corruption.rs covers corruption.
+    // corruption.rs covers corruption.
     ("flaredb_storage_damaged_reads_total", &["0"]),
     // rdb-storage/tests/recovery.rs covers a lost directory.
     ("flaredb_storage_background_errors_total", &["0"]),
     ("flaredb_storage_pending_compaction_bytes", &["0"]),
-    // Too little is written and deleted here: rdb-storage/tests/recovery/ and test_full_disk/churn.rs cover these.
+    // Too little is written and deleted here: rdb-storage/tests/recovery/ and full_disk/churn.rs cover these.
     ("flaredb_storage_write_stalled", &["0"]),
     ("flaredb_storage_write_stall_seconds_total", &["0.0"]),
     ("flaredb_storage_skipped_tombstones_total", &[]),
@@ -72,16 +72,16 @@ const MAY_STAY_CONSTANT: &[(&str, &[&str])] = &[
     // The log is a file here. log_reader.rs covers an unread pipe.
     ("flaredb_log_dropped_lines_total", &["0"]),
     ("flaredb_conflicts_dropped_total", &["0"]),
-    // test_full_disk.rs covers full disks.
+    // full_disk.rs covers full disks.
     ("flaredb_no_space_rejections_total", &["0"]),
     ("flaredb_storage_room_level", &["0"]),
     ("flaredb_storage_reserve_bytes", &[]),
     ("flaredb_storage_reserve_held_bytes", &[]),
-    // rdb-cli/tests/commands/scrub.rs runs background scrubs.
+    // testing/e2e/tests/cli/scrub.rs runs background scrubs.
     ("flaredb_last_scrub_timestamp_seconds", &["0"]),
-    // rdb-cli/tests/commands/backup.rs makes backups.
+    // testing/e2e/tests/cli/backup.rs makes backups.
     ("flaredb_last_backup_timestamp_seconds", &["0"]),
-    // test_consistency/watch.rs covers watches.
+    // consistency/watch.rs covers watches.
     ("flaredb_watch_streams", &["0"]),
     ("flaredb_watch_events_total", &["0"]),
     ("flaredb_watch_cuts_total", &["0"]),
@@ -550,8 +550,8 @@ async fn every_metric_moves_every_decision_is_logged_and_no_key_or_value_is_show
     for it in CATALOG {
         let labels = story.seen.labels(it.name);
         let expected: Vec<String> = it.labels.iter().map(|label| (*label).to_owned()).collect();
-        // A stream is held only after a clock jump at run time, or one recorded on disk: see tampered.rs. test_security
-        // covers certificates, quotas and tokens, test_redis covers pub/sub, and the CLI's tests cover placement.
+        // A stream is held only after a clock jump at run time, or one recorded on disk: see tampered.rs. security.rs
+        // covers certificates, quotas and tokens, redis.rs covers pub/sub, and the CLI's tests cover placement.
         if ["_held_streams", "_tls_", "_quota_", "_token_", "_pubsub_", "_placement_"]
             .iter()
             .any(|part| it.name.contains(part))

@@ -1,11 +1,11 @@
 //! Tampers with stored data to trigger alert metrics that never change on a healthy cluster.
 
-use crate::scrape::samples;
-use crate::support::calls::{LONG_TIMEOUT, Plain, text};
-use crate::support::cluster::{Cluster, DATA};
-use crate::support::http;
-use crate::support::wait::eventually;
+use crate::operations::scrape::samples;
 use prost::Message;
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, text};
+use rdb_e2e::cluster::{Cluster, DATA};
+use rdb_e2e::http;
+use rdb_e2e::wait::eventually;
 use rdb_proto::raft::OriginEntry;
 use rdb_region::eventual::EventualState;
 use rdb_region::layout::eventual as layout;
@@ -29,8 +29,9 @@ async fn wait_for_nonzero(
             let page = http::get(cluster.http_addr(*store), "/metrics").await?;
             seen.extend(samples(&page.body).into_iter().filter(|it| it.name == name));
         }
-        let is_wanted =
-            |label: &(&str, &str), it: &crate::scrape::Sample| it.label(label.0) == Some(label.1);
+        let is_wanted = |label: &(&str, &str), it: &crate::operations::scrape::Sample| {
+            it.label(label.0) == Some(label.1)
+        };
         let mut wanted = seen.iter().filter(|it| labels.iter().all(|label| is_wanted(label, it)));
         ensure(wanted.any(|it| it.number > 0.0), format!("{seen:?}"))
     })

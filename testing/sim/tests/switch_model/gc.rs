@@ -17,18 +17,14 @@
 //! than the server, which keeps complete rounds of reports. An anti-entropy sync may also start at any time, even
 //! if the log entries are still available. Log truncation therefore makes no difference and is omitted.
 
-#[path = "gc/model.rs"]
 mod model;
-#[path = "gc/properties.rs"]
 mod properties;
-#[path = "gc/replica.rs"]
 mod replica;
-#[path = "gc/world.rs"]
 mod world;
 
-use crate::log::voters;
-use crate::rules::{Rule, Rules};
-use crate::world::Set;
+use crate::switch_model::log::voters;
+use crate::switch_model::rules::{Rule, Rules};
+use crate::switch_model::world::Set;
 use model::GcModel;
 use properties::Reach;
 use world::Budget;

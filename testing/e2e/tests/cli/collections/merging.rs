@@ -1,9 +1,9 @@
 //! Conflicts, quarantine, backups and imports of the types that merge in an eventual namespace, which is `db1`.
 
-use super::resp::{self, Resp};
 use super::{MANY, run_all};
-use crate::real_stores::{TIMEOUT, endpoints, json, prepare};
-use crate::{run, run_with_input};
+use crate::cli::real_stores::{TIMEOUT, endpoints, json, prepare};
+use crate::cli::{run, run_with_input};
+use rdb_e2e::resp::{self, Resp};
 use rdb_testkit::cluster::Cluster;
 use rdb_testkit::mesh::Mesh;
 use rdb_testkit::ports::Port;

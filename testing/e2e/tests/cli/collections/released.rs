@@ -1,8 +1,8 @@
-//! The backup and the exports of release 0.3.0. `rdb-server/tests/test_compat/dataset.rs` describes their data.
+//! The backup and the exports of release 0.3.0. `testing/embedded/tests/compat/dataset.rs` describes their data.
 
 use super::start;
-use crate::real_stores::{endpoints, json};
-use crate::run;
+use crate::cli::real_stores::{endpoints, json};
+use crate::cli::run;
 use serde_json::json;
 
 /// Each export with its namespace and format.
@@ -23,7 +23,7 @@ const REPLIES: [(&str, &str); 8] = [
 ];
 
 fn path(name: &str) -> String {
-    format!("{}/tests/fixtures/{name}", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/rdb-cli/tests/fixtures/{name}", rdb_e2e::repository().display())
 }
 
 fn assert_exports_are_unchanged(at: &str) {

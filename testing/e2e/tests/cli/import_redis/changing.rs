@@ -1,10 +1,10 @@
 //! Sources that change during the import, or that lack their data.
 
 use super::{Valkey, start, timeless};
-use crate::collections::resp::Resp;
-use crate::collections::run_all;
-use crate::real_stores::{TIMEOUT, endpoints};
-use crate::{flaredb, run};
+use crate::cli::collections::run_all;
+use crate::cli::real_stores::{TIMEOUT, endpoints};
+use crate::cli::{flaredb, run};
+use rdb_e2e::resp::Resp;
 use rdb_testkit::ports::Port;
 use rdb_testkit::wait::{ensure, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,9 +1,9 @@
 //! Passwords, TLS, and servers that are no source. These are dry runs, which need no cluster.
 
 use super::{Valkey, start};
-use crate::collections::run_all;
-use crate::real_stores::TIMEOUT;
-use crate::{flaredb, http_port, nowhere};
+use crate::cli::collections::run_all;
+use crate::cli::real_stores::TIMEOUT;
+use crate::cli::{flaredb, http_port, nowhere};
 use rdb_testkit::ports::Port;
 use rdb_testkit::security::{Authority, in_a_year};
 use rdb_testkit::wait::{ensure, eventually};

@@ -1,6 +1,7 @@
 //! Uses a mock S3 service that breaks connections, hangs, and requires checksums as Object Lock does.
 
-use crate::real_stores::{TIMEOUT, endpoints, json, prepare, start};
+use crate::cli::real_stores::{TIMEOUT, endpoints, json, prepare, start};
+use rdb_e2e::process::cli;
 use rdb_testkit::wait::{ensure, eventually};
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -10,9 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::io::AsyncBufReadExt;
 use tokio::process::Command;
 
-const FLAREDB: &str = env!("CARGO_BIN_EXE_flaredb");
 const URL: &str = "s3://backups/daily";
-const BACKUP: &[u8] = include_bytes!("../../fixtures/format-1.backup");
+const BACKUP: &[u8] = include_bytes!("../../../../../rdb-cli/tests/fixtures/format-1.backup");
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Request {
@@ -79,7 +79,7 @@ impl S3 {
     }
 
     fn verify(&self) -> Command {
-        let mut command = self.command(FLAREDB, &self.address);
+        let mut command = self.command(cli().to_str().unwrap(), &self.address);
         command.args(["backup", "verify", URL]);
         command
     }
@@ -202,8 +202,12 @@ async fn a_signal_aborts_an_upload_at_any_stage() {
         let s3 = S3::start(Bucket { hangs, ..Bucket::default() });
         // A test runner under `nohup` would pass on its ignored SIGHUP.
         let mut upload = s3.command("/usr/bin/env", &at);
-        let upload =
-            upload.args(["--default-signal", FLAREDB]).args(command).arg(URL).spawn().unwrap();
+        let upload = upload
+            .args(["--default-signal", cli().to_str().unwrap()])
+            .args(command)
+            .arg(URL)
+            .spawn()
+            .unwrap();
         s3.wait_for(stage).await;
         let kill = Command::new("kill").args([signal, &upload.id().unwrap().to_string()]).status();
         assert!(kill.await.unwrap().success());
@@ -218,9 +222,10 @@ async fn a_signal_aborts_an_upload_at_any_stage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_timer_backs_up_at_boot_to_a_prefix_with_a_trailing_slash() {
-    let unit = include_str!("../../../../deploy/systemd/flaredb-backup.service");
+    let unit = include_str!("../../../../../deploy/systemd/flaredb-backup.service");
     let script = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/bin/sh -c '"));
-    let script = script.unwrap().trim_end_matches('\'').replace("/usr/bin/flaredb", FLAREDB);
+    let script =
+        script.unwrap().trim_end_matches('\'').replace("/usr/bin/flaredb", cli().to_str().unwrap());
     let script = script.replace("$$", "$").replace("%%", "%");
     let (s3, mut cluster) = (S3::start(Bucket::default()), prepare(2, &[]));
     cluster.start_all().await.unwrap();
@@ -235,7 +240,7 @@ async fn the_timer_backs_up_at_boot_to_a_prefix_with_a_trailing_slash() {
     // The local store comes up first, without a quorum.
     cluster.launch(0).unwrap();
     let alone = async || {
-        let ran = crate::run(&cluster.addr(0).to_string(), &["backup", "create", "/dev/null"]);
+        let ran = crate::cli::run(&cluster.addr(0).to_string(), &["backup", "create", "/dev/null"]);
         ensure(ran.err.contains("NO_QUORUM"), ran.err)
     };
     eventually(TIMEOUT, "it has no quorum", alone).await.unwrap();

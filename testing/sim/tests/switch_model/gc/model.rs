@@ -2,9 +2,9 @@
 
 use super::properties::{self, Reach};
 use super::world::{Budget, Node, ReceivedReport, Replica, World, Write};
-use crate::log::{Entry, Log, Role, voters};
-use crate::rules::{Rule, Rules};
-use crate::world::{LOG, NAMESPACE, REPLICAS, Set, Vector, store};
+use crate::switch_model::log::{Entry, Log, Role, voters};
+use crate::switch_model::rules::{Rule, Rules};
+use crate::switch_model::world::{LOG, NAMESPACE, REPLICAS, Set, Vector, store};
 use rdb_proto::convert::vector_to_wire;
 use rdb_proto::raft::switch_step::Step;
 use rdb_proto::raft::{AbortSeal, BeginSeal, Seal, SetEventual, SwitchStep};

@@ -2,8 +2,8 @@
 
 use super::model::GcModel;
 use super::world::{Replica, World, Write};
-use crate::ModelState;
-use crate::world::{REPLICAS, Vector, store};
+use crate::switch_model::ModelState;
+use crate::switch_model::world::{REPLICAS, Vector, store};
 use stateright::Property;
 
 /// The safety properties.

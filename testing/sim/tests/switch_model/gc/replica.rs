@@ -5,8 +5,8 @@
 //! watermark advances and what survives a snapshot resync.
 
 use super::world::{ReceivedReport, Replica, World, Write};
-use crate::rules::{Rule, Rules};
-use crate::world::{NAMESPACE, REPLICAS, Set, Vector, store};
+use crate::switch_model::rules::{Rule, Rules};
+use crate::switch_model::world::{NAMESPACE, REPLICAS, Set, Vector, store};
 use rdb_region::eventual::{Report, Reports};
 use rdb_region::switching::{self, Change};
 use rdb_types::{Dot, Epoch, VersionVector};

@@ -3,8 +3,8 @@
 //! The key has a value initially, and is then written and deleted. The model tracks only each replica's record and
 //! its knowledge of what the other replicas hold.
 
-use crate::log::Log;
-use crate::world::{LOG, REPLICAS, Vector, store};
+use crate::switch_model::log::Log;
+use crate::switch_model::world::{LOG, REPLICAS, Vector, store};
 use rdb_region::eventual::EventualState;
 use rdb_types::merge::{Winner, winner};
 use rdb_types::{Record, Timestamp};
