@@ -1,8 +1,12 @@
 #!/usr/bin/env bash
 # Runs the workspace's tests (`make test`). Uses cargo-nextest if it is installed, which isolates tests in processes, kills
-# hung tests and limits concurrent clusters (.config/nextest.toml).
+# hung tests, shares the cores between them (.config/nextest.toml), and records their times in target/nextest/*/junit.xml.
 #
-#   scripts/test.sh [--build]     --build: only compile
+#   scripts/test.sh [--build] [--quick] [ARGUMENT...]
+#
+#   --build    only compile
+#   --quick    only the tests that start no process and run no long search (`make quick`)
+#   ARGUMENT   passed to nextest, for example security::tokens or -E 'package(rdb-raft)'
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -10,34 +14,44 @@ me='test'
 # shellcheck source=scripts/tools.sh
 . scripts/tools.sh
 
-# Simulations and model checking, which are about ten times slower without optimization.
-readonly long=(stories runs tonic switch_model)
-readonly optimized=(--config .cargo/optimized.toml)
+only_build=false quick=false arguments=()
+for argument; do
+  case $argument in
+    --build) only_build=true ;;
+    --quick) quick=true ;;
+    *) arguments+=("$argument") ;;
+  esac
+done
 
-only_build=()
-[[ ${1:-} != --build ]] || only_build=(--no-run)
+# Selecting a package with -p would change the dependencies' features and recompile them. --tests leaves out the examples.
+targets=(--workspace --tests)
+if $quick; then
+  targets=(--workspace --lib --test={check,e2e,embedded,raft,seeded,storage})
+  export NEXTEST_PROFILE=quick
+fi
+if $only_build; then exec cargo test --no-run "${targets[@]}"; fi
 
-# Cluster tests mostly wait for timers, so more of them run than there are cores.
-threads=${NEXTEST_TEST_THREADS:-$((2 * $(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)))}
-((threads <= 16)) || threads=16
+if ! cargo nextest --version >/dev/null 2>&1; then
+  # Plain cargo cannot apply the quick profile's filter.
+  if $quick; then targets=(--workspace --lib); else targets=(--workspace); fi
+  exec cargo test "${targets[@]}" -- "${arguments[@]}"
+fi
 
-# Their stores use tmpfs if it has 2 GiB for each test. The storage crate's tests and `make chaos` use the disk.
+# Cluster tests mostly wait, so each core has four slots. A slot needs about 1 GiB of memory.
+readonly gib_in_kib=$((1024 * 1024))
+slots=$((4 * $(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)))
+memory_kib=$(awk '/^MemAvailable:/ { print $2 }' /proc/meminfo 2>/dev/null) || true
+[[ -z $memory_kib ]] || ((slots * gib_in_kib <= memory_kib)) || slots=$((1 + memory_kib / gib_in_kib))
+slots=${NEXTEST_TEST_THREADS:-$slots}
+
+# Stores use tmpfs if it is large enough. The storage crate's tests and `make chaos` use the disk.
 free_kib=$(df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 { print $4 }') || true
-if [[ -z ${TEST_CLUSTER_DIR:-} && -w /dev/shm ]] && ((${free_kib:-0} >= threads * 2 * 1024 * 1024)); then
+if [[ -z ${TEST_CLUSTER_DIR:-} && -w /dev/shm ]] && ((${free_kib:-0} >= slots * gib_in_kib)); then
   TEST_CLUSTER_DIR=$(mktemp -d /dev/shm/flaredb.XXXXXX)
   export TEST_CLUSTER_DIR
   trap 'rm -rf "$TEST_CLUSTER_DIR"' EXIT
 fi
 
-if cargo nextest --version >/dev/null 2>&1; then
-  # nextest does not run doctests.
-  ((${#only_build[@]})) || cargo test --workspace --doc --quiet
-  failed=0
-  cargo nextest run "${only_build[@]}" --workspace "${optimized[@]}" "${long[@]/#/--test=}" || failed=$?
-  others=$(printf ' & !binary(%s)' "${long[@]}")
-  NEXTEST_TEST_THREADS=$threads cargo nextest run "${only_build[@]}" --workspace --filterset "all()$others" || failed=$?
-  exit "$failed"
-fi
-
-# Plain cargo cannot exclude a test binary, so the long tests run unoptimized.
-cargo test "${only_build[@]}" --workspace
+NEXTEST_TEST_THREADS=$slots cargo nextest run "${targets[@]}" "${arguments[@]}"
+# nextest does not run doctests.
+$quick || ((${#arguments[@]})) || cargo test --workspace --doc --quiet
