@@ -4,7 +4,6 @@ use rdb_e2e::process::{program, server};
 use rdb_testkit::process::find_on_path;
 use serde_json::Value;
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 fn bench(args: &[&str]) -> Output {

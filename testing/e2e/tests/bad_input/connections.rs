@@ -3,12 +3,10 @@
 use bytes::Bytes;
 use rdb_e2e::calls::{LONG_TIMEOUT, Plain, refused, text};
 use rdb_e2e::cluster::Cluster;
-use rdb_e2e::http;
 use rdb_e2e::wait::eventually;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use tokio::time::Instant;
 use tonic::Code;
 
 const CONNECTION_LIMIT: usize = 8;

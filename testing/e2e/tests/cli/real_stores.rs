@@ -9,7 +9,6 @@ use rdb_testkit::mesh::Mesh;
 use rdb_testkit::proxy;
 use rdb_testkit::wait::{ensure, eventually};
 use serde_json::Value;
-use std::path::Path;
 use std::time::Duration;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
