@@ -1,0 +1,175 @@
+//! Compares the data commands, on a map, with Valkey. [`harness`] describes the cases.
+
+mod harness;
+
+use crate::command::Handler;
+use crate::memory::Memory;
+use crate::output::Output;
+use crate::reply::Reply;
+use crate::{float, table};
+use bytes::{Buf, Bytes};
+use harness::{Args, Connection, Frame, Target};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::process::{Child, Command, Stdio};
+
+/// A map with the part of a session that the harness needs: `HELLO`, `MULTI` and `EXEC`.
+#[derive(Default)]
+struct Session {
+    memory: Memory,
+    is_resp3: bool,
+    queue: Option<Vec<Vec<Bytes>>>,
+}
+
+impl Session {
+    fn run(&mut self, args: Vec<Bytes>) -> Reply {
+        match (&args[0][..], &mut self.queue) {
+            (b"HELLO", _) => self.is_resp3 = args[1] == "3",
+            (b"MULTI", _) => self.queue = Some(Vec::new()),
+            (b"EXEC", _) => return self.exec(),
+            (_, None) => return self.memory.execute(&args),
+            (_, Some(queue)) => {
+                let reply = table::find(&args).map(|_| Reply::Status("QUEUED".to_owned()));
+                queue.push(args);
+                return reply.into();
+            }
+        }
+        Reply::ok()
+    }
+
+    fn exec(&mut self) -> Reply {
+        let queue = self.queue.take().unwrap();
+        if queue.iter().any(|args| table::find(args).is_err()) {
+            let text = "EXECABORT Transaction discarded because of previous errors.";
+            return Reply::Error(text.to_owned());
+        }
+        let outcome = self.memory.transact(|db| {
+            let replies = queue.iter().map(|args| table::find(args).unwrap().run(db, args));
+            Ok(Reply::Array(replies.collect::<Result<_, _>>()?))
+        });
+        outcome.into()
+    }
+}
+
+impl Target for Session {
+    fn send(&mut self, commands: &[&Args]) -> Vec<Frame> {
+        let replies = commands.iter().map(|args| {
+            let mut output = Output::default();
+            let reply = self.run(args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect());
+            reply.encode(self.is_resp3, &mut output);
+            Frame::read(&mut output.reader())
+        });
+        replies.collect()
+    }
+}
+
+struct Valkey(Child);
+
+impl Valkey {
+    /// Returns `None` if it is not installed.
+    fn start() -> Option<(Valkey, Connection)> {
+        // Another process can take the port first.
+        for _ in 0..5 {
+            let addr = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+            let child = Command::new("valkey-server")
+                .args(["--bind", "127.0.0.1", "--port", &addr.port().to_string()])
+                .args(["--save", "", "--hz", "500", "--dir"])
+                .arg(std::env::temp_dir())
+                .stdout(Stdio::piped())
+                .spawn();
+            let mut valkey = match child {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                    println!("SKIPPED: valkey-server is not installed");
+                    return None;
+                }
+                child => Valkey(child.unwrap()),
+            };
+            let mut log = BufReader::new(valkey.0.stdout.as_mut().unwrap()).lines();
+            if log.any(|line| line.unwrap().contains("Ready to accept connections")) {
+                return Some((valkey, Connection::open(addr)));
+            }
+        }
+        panic!("valkey-server did not start");
+    }
+}
+
+impl Drop for Valkey {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn replies_match_those_of_valkey() {
+    let Some((_process, mut valkey)) = Valkey::start() else { return };
+    let time = valkey.send(&[&vec!["TIME".into()]]).remove(0);
+    let mut ours = Session::default();
+    ours.memory.now_ms = time.items()[0].number().unwrap() * 1000;
+    harness::compare(
+        &mut ours,
+        &mut valkey,
+        harness::Plan { sequences: 400, has_session: false, is_eventual: false },
+    );
+}
+
+#[test]
+fn every_data_command_has_a_template() {
+    let covered = harness::command_names();
+    let data = table::all().filter(|it| matches!(it.handler, Handler::Data(_) | Handler::Whole(_)));
+    let missing: Vec<_> = data.map(|it| it.name).filter(|it| !covered.contains(*it)).collect();
+    assert!(missing.is_empty(), "no template for {missing:?}");
+}
+
+fn words(command: &str) -> Args {
+    command.split(' ').map(Vec::from).collect()
+}
+
+#[test]
+fn encodings_match_those_of_valkey() {
+    let Some((_process, mut valkey)) = Valkey::start() else { return };
+    let mut ours = Session::default();
+    for add in
+        ["SET k @", "SET k #", "HSET k # @", "SADD k #", "SADD k #@", "ZADD k 1 #@", "RPUSH k @"]
+    {
+        let counts = [128, 129, 512, 513].map(|count| (count, 1));
+        let lengths = [44, 45, 63, 64, 65, 9000].map(|length| (1, length));
+        for (count, length) in counts.into_iter().chain(lengths).chain([(100, 100)]) {
+            let element =
+                |at: usize| add.replace('#', &at.to_string()).replace('@', &"x".repeat(length));
+            let mut commands = Vec::from_iter((0..count).map(|at| words(&element(at))));
+            commands.extend(["OBJECT ENCODING k", "DEL k"].map(words));
+            let commands = Vec::from_iter(&commands);
+            let [ours, theirs] = [ours.send(&commands), valkey.send(&commands)];
+            // Later versions embed longer strings.
+            if !(add.starts_with("SET") && (45..200).contains(&length)) {
+                assert_eq!(ours[count], theirs[count], "{add}: {count} of {length} bytes");
+            }
+        }
+    }
+}
+
+#[test]
+fn float_notation_matches_that_of_valkey() {
+    let Some((_process, mut valkey)) = Valkey::start() else { return };
+    let rng = &mut StdRng::seed_from_u64(0);
+    for round in 0..5000 {
+        let digits = rng.random::<i64>() >> rng.random_range(0..64);
+        let number: f64 = match round % 4 {
+            0 => rng.random_range(1.0..2.0) * 2_f64.powi(rng.random_range(-1000..1000)),
+            _ => format!("{digits}e{}", rng.random_range(-25..25)).parse().unwrap(),
+        };
+        let commands = [words("DEL z"), words(&format!("ZINCRBY z {number:e} a"))];
+        let reply = valkey.send(&commands.each_ref()).remove(1);
+        let (ours, theirs) = (float::format(number), String::from_utf8_lossy(reply.bytes()));
+        // Valkey's algorithm sometimes misses the shortest or the closest digits.
+        let is_long = theirs.bytes().filter(u8::is_ascii_digit).count() >= 16;
+        let is_alike = ours.contains('e') == theirs.contains('e') || ours.len() != theirs.len();
+        assert!(
+            ours == theirs || (is_long && is_alike && ours.parse() == Ok(number)),
+            "{ours}, not {theirs}"
+        );
+    }
+}

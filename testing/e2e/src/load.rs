@@ -1,0 +1,59 @@
+//! Wraps the test kit's workload so that it panics on failure.
+
+use crate::cluster::Cluster;
+use rdb_testkit::workload;
+use rdb_testkit::workload::registers::FlareDb;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub use workload::WorkloadOptions;
+
+pub struct Workload(workload::Workload);
+
+pub struct History(Arc<workload::History>);
+
+impl Workload {
+    pub fn start(cluster: &Cluster, options: WorkloadOptions) -> Workload {
+        Workload(workload::Workload::on(&cluster.endpoints(), options).unwrap())
+    }
+
+    pub async fn more(&self, count: usize) {
+        self.0.more(count).await.unwrap();
+    }
+
+    pub async fn stop(self) -> History {
+        History(self.0.stop().await.unwrap())
+    }
+}
+
+impl History {
+    pub async fn check(self, cluster: &Cluster) {
+        self.check_at(&cluster.endpoints()).await;
+    }
+
+    pub async fn check_at(self, endpoints: &[String]) {
+        let readers = FlareDb::readers(endpoints, &self.0.options).unwrap();
+        match self.0.check(&readers).await {
+            Ok(summary) => println!("{summary}"),
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    pub fn acknowledged(&self) -> BTreeSet<String> {
+        self.0.observed().unique.acknowledged.clone()
+    }
+
+    pub fn errors(&self) -> BTreeMap<String, u64> {
+        self.0.errors()
+    }
+
+    pub fn outage(&self, fault: Instant) -> Duration {
+        self.0.observed().acks.outage(fault).expect("writes resume")
+    }
+
+    pub fn longest_pause(&self) -> Duration {
+        self.0.observed().acks.longest_pause()
+    }
+}

@@ -1,0 +1,599 @@
+//! Mode switches under load and faults. An acknowledged write is lost only if the request allowed it,
+//! and is then quarantined.
+
+use rdb_e2e::calls::{LONG_TIMEOUT, Plain, refused, text};
+use rdb_e2e::cluster::{Cluster, DATA, META};
+use rdb_e2e::modes::{
+    EVENTUAL, NAME, STRONG, created_meshed, declared, is_stable, metric, mode_at, modes, request,
+    settles, switch, update,
+};
+use rdb_e2e::wait::eventually;
+use rdb_proto::kv;
+use rdb_proto::raft::{
+    Conflict, ListConflictsRequest, RestoreConflictRequest, State, UpdateNamespaceModeRequest,
+};
+use rdb_testkit::wait::ensure;
+use std::collections::BTreeSet;
+use tokio::task::JoinSet;
+
+use rdb_e2e::load::{Workload, WorkloadOptions};
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Code;
+
+/// Starts `each` unpaced writers of unique keys on every store.
+fn start_writers(cluster: &Cluster, each: usize) -> Workload {
+    let options = WorkloadOptions {
+        clients: 0,
+        pinned: each * cluster.len(),
+        keys: 0,
+        pace: Duration::ZERO,
+        timeout: LONG_TIMEOUT,
+        namespace: NAME.to_owned(),
+        ..WorkloadOptions::default()
+    };
+    Workload::start(cluster, options)
+}
+
+/// Waits until every store shows all of these keys.
+async fn holds_all(cluster: &Cluster, acknowledged: &BTreeSet<String>) {
+    for store in 0..cluster.len() {
+        let plain = Plain::on(cluster, store).await.namespace(NAME);
+        let what = format!("store {} shows all that was acknowledged", store + 1);
+        eventually(LONG_TIMEOUT, &what, async || {
+            let rows = plain.all("", kv::ReadOptions::default()).await;
+            let rows = rows.map_err(|status| status.to_string())?;
+            let found: BTreeSet<String> = rows
+                .into_iter()
+                .map(|(key, _)| String::from_utf8_lossy(&key).into_owned())
+                .collect();
+            let lost: Vec<_> = acknowledged.difference(&found).take(5).collect();
+            ensure(lost.is_empty(), format!("not there, for example: {lost:?}"))
+        })
+        .await;
+    }
+}
+
+/// Strong to eventual and back, ten times, while all stores accept writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ten_switches_there_and_back_under_load_lose_nothing() {
+    let cluster = declared("strong", &[]).await;
+    let writers = start_writers(&cluster, 2);
+    let (mut pauses, mut took) = (Vec::new(), Duration::ZERO);
+    for round in 0..10 {
+        let began = Instant::now();
+        let there = switch(&cluster, round % 3, EVENTUAL).await;
+        took = took.max(began.elapsed());
+        assert_eq!(there.write_pause_us, 0);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        pauses.push(switch(&cluster, (round + 1) % 3, STRONG).await.write_pause_us);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let history = writers.stop().await;
+    let (acknowledged, longest) = (history.acknowledged(), history.longest_pause());
+    pauses.sort_unstable();
+    println!(
+        "{} writes; longest pause {longest:?}; to eventual within {took:?}; write pauses in us: {pauses:?}",
+        acknowledged.len()
+    );
+    assert!(acknowledged.len() > 100, "{}", acknowledged.len());
+    holds_all(&cluster, &acknowledged).await;
+    let mode = mode_at(&cluster, 0).await.unwrap();
+    assert!(is_stable(&mode, STRONG), "{mode:#?}");
+}
+
+/// The region's leader is killed at various points of a switch. The switch completes, and nothing is lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_killed_at_any_moment_of_a_switch_loses_nothing() {
+    let mut cluster = declared("eventual", &["--switch-timeout", "20s"]).await;
+    let mut all = BTreeSet::new();
+    for (round, after_ms) in [0, 5, 10, 20, 40, 80].into_iter().enumerate() {
+        // Each round tests a switch to strong, which needs a promise from every replica.
+        switch(&cluster, 0, EVENTUAL).await;
+        let leader = cluster.leader_of(DATA).await;
+        let other = cluster.other_than(&[leader]);
+        let plain = Plain::on(&cluster, leader).await.namespace(NAME);
+        for number in 0..20 {
+            let key = format!("{round}/{number}");
+            plain.put(&key, "v").await.unwrap();
+            all.insert(key);
+        }
+        let asked = UpdateNamespaceModeRequest { wait: false, ..request(STRONG) };
+        let (_, ended) = update(&cluster, other, asked).await;
+        ended.unwrap();
+        tokio::time::sleep(Duration::from_millis(after_ms)).await;
+        cluster.kill(leader);
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        cluster.restart(leader).await;
+        settles(&cluster, other, "it is strong", |mode| is_stable(mode, STRONG)).await;
+        holds_all(&cluster, &all).await;
+    }
+}
+
+/// Waits until a store has logged `line` more than `before` times.
+pub(super) async fn logs_again(cluster: &Cluster, store: usize, line: &str, before: usize) {
+    let give_up = Instant::now() + LONG_TIMEOUT;
+    while cluster.log(store).matches(line).count() <= before {
+        assert!(Instant::now() < give_up, "store {} never said: {line}", store + 1);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// The line that a region's switch driver logs when a seal begins.
+pub(super) const BEING_SEALED: &str = "the namespace is being sealed";
+
+/// The leader of the meta and data regions is killed as soon as it logs a step of a switch. The switch still completes,
+/// and nothing is lost. At least one kill falls between the start of a seal and its commit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
+    let mut cluster = declared("strong", &["--switch-timeout", "30s"]).await;
+    let mut all = BTreeSet::new();
+    let there = ["mode switch started", "the namespace becomes eventual", "mode switch complete"];
+    let back = [
+        "mode switch started",
+        // Killed while it waits for a suspended store.
+        "",
+        // Repeated until a kill comes before the seal is committed.
+        BEING_SEALED,
+        BEING_SEALED,
+        BEING_SEALED,
+        BEING_SEALED,
+        BEING_SEALED,
+        BEING_SEALED,
+        BEING_SEALED,
+        BEING_SEALED,
+        "the namespace becomes strong",
+        "mode switch complete",
+    ];
+    let mut between_begin_and_seal = false;
+    let steps = there.map(|step| (EVENTUAL, step));
+    let steps = steps.into_iter().chain(back.map(|step| (STRONG, step)));
+    for (round, (target, step)) in steps.enumerate() {
+        if step == BEING_SEALED && between_begin_and_seal {
+            continue;
+        }
+        let from = if target == STRONG { EVENTUAL } else { STRONG };
+        if !is_stable(&mode_at(&cluster, 0).await.unwrap(), from) {
+            switch(&cluster, 0, from).await;
+        }
+        let coordinator = cluster.leader_of(META).await;
+        cluster.move_leader(DATA, coordinator).await;
+        let [asked, sleeps] = [1, 2].map(|next| (coordinator + next) % 3);
+        let plain = Plain::on(&cluster, asked).await.namespace(NAME);
+        for number in 0..20 {
+            let key = format!("{round}/{number}");
+            plain.put(&key, "v").await.unwrap();
+            all.insert(key);
+        }
+        let before = cluster.log(coordinator).matches(step).count();
+        if step.is_empty() {
+            cluster.node(sleeps).signal("STOP").unwrap();
+        }
+        let request = UpdateNamespaceModeRequest { wait: false, ..request(target) };
+        let (_, ended) = update(&cluster, asked, request).await;
+        ended.unwrap();
+        if step.is_empty() {
+            let what = "the switch waits for the store that sleeps";
+            settles(&cluster, asked, what, |mode| {
+                mode.state == State::Switching as i32 && mode.target == target
+            })
+            .await;
+        } else {
+            logs_again(&cluster, coordinator, step, before).await;
+        }
+        cluster.kill(coordinator);
+        if step.is_empty() {
+            cluster.node(sleeps).signal("CONT").unwrap();
+        }
+        if step == BEING_SEALED {
+            // No seal can commit without the killed store, so the seal has either committed or is still in progress.
+            let what = "a seal is in progress, or was committed";
+            let mode = settles(&cluster, asked, what, |mode| {
+                mode.state == State::Sealing as i32 || is_stable(mode, target)
+            })
+            .await;
+            between_begin_and_seal |= mode.state == State::Sealing as i32;
+        }
+        cluster.restart(coordinator).await;
+        let what = format!("the switch is done, though its coordinator was killed at: {step:?}");
+        settles(&cluster, asked, &what, |mode| is_stable(mode, target)).await;
+        holds_all(&cluster, &all).await;
+    }
+    assert!(between_begin_and_seal, "every seal was committed before its coordinator died");
+}
+
+/// Ten switches, with a different store killed and restarted at a different point of each. Every switch eventually
+/// completes, and no acknowledged write is lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ten_switches_under_kill_9_lose_nothing() {
+    let mut cluster = declared("strong", &["--switch-timeout", "30s"]).await;
+    let writers = start_writers(&cluster, 1);
+    for round in 0..10_usize {
+        let target = if round.is_multiple_of(2) { EVENTUAL } else { STRONG };
+        let (victim, asked) = (round % 3, (round + 1) % 3);
+        let request = UpdateNamespaceModeRequest { wait: false, ..request(target) };
+        eventually(LONG_TIMEOUT, "the switch is taken", async || {
+            let (_, ended) = update(&cluster, asked, request.clone()).await;
+            ended.map_err(|status| status.to_string())
+        })
+        .await;
+        // The delays range from the switch's first step to well after its last.
+        tokio::time::sleep(Duration::from_millis([0, 3, 8, 15, 30][round / 2])).await;
+        cluster.kill(victim);
+        tokio::time::sleep(Duration::from_millis(400)).await;
+        cluster.restart(victim).await;
+        settles(&cluster, asked, "the switch is done", |mode| is_stable(mode, target)).await;
+    }
+    let history = writers.stop().await;
+    let (acknowledged, longest) = (history.acknowledged(), history.longest_pause());
+    println!("{} writes; longest pause {longest:?}", acknowledged.len());
+    assert!(acknowledged.len() > 100, "{}", acknowledged.len());
+    holds_all(&cluster, &acknowledged).await;
+}
+
+async fn quarantined(cluster: &Cluster, store: usize) -> Result<Vec<Conflict>, String> {
+    let request = ListConflictsRequest { namespace: NAME.to_owned(), ..Default::default() };
+    let mut client = modes(cluster, store).await;
+    let listing = client.list_conflicts(request).await;
+    let mut listing = listing.map_err(|status| status.to_string())?.into_inner();
+    let mut found = Vec::new();
+    while let Some(row) = listing.message().await.map_err(|status| status.to_string())? {
+        if row.set_aside {
+            found.push(row);
+        }
+    }
+    Ok(found)
+}
+
+/// A store that a switch excluded returns. Each write that only it held is quarantined, is absent from the namespace,
+/// and can be restored.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_writes_of_an_excluded_store_are_quarantined_and_restorable() {
+    let cluster = declared_meshed("eventual", &[]).await;
+    let [one, late] = [0, 2].map(|store| Plain::on(&cluster, store));
+    let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
+    one.put("shared", "before").await.unwrap();
+    eventually(LONG_TIMEOUT, "the third store has it", async || {
+        let read = late.get("shared").await.map_err(|status| status.to_string())?;
+        text(&read).map(drop).ok_or_else(|| "not yet".to_owned())
+    })
+    .await;
+    cluster.mesh().isolate(2);
+    for number in 0..5 {
+        late.put(&format!("late/{number}"), "of store 3").await.unwrap();
+    }
+    late.put("shared", "late").await.unwrap();
+    let asked = kv::PutRequest {
+        key: "asked".into(),
+        value: "with an id".into(),
+        request_id: "a request of before".into(),
+        ..Default::default()
+    };
+    late.put_as(asked.clone()).await.unwrap();
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
+    let (changes, ended) = update(&cluster, 0, without).await;
+    ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
+    one.put("shared", "after").await.unwrap();
+    cluster.mesh().heal();
+
+    let found = eventually(LONG_TIMEOUT, "its late writes are set aside", async || {
+        let found = quarantined(&cluster, 0).await?;
+        if found.len() == 7 { Ok(found) } else { Err(format!("{found:#?}")) }
+    })
+    .await;
+    // The conflict log is reported although the namespace is strong.
+    eventually(LONG_TIMEOUT, "the metrics count them", async || {
+        let line = format!("flaredb_conflicts_listed{{namespace=\"{NAME}\"}} 7");
+        metric(&cluster, 0, &line).await
+    })
+    .await;
+    let keys: Vec<_> = found.iter().map(|row| row.key.clone()).collect();
+    assert!(keys.contains(&"late/0".into()) && keys.contains(&"shared".into()));
+    eventually(LONG_TIMEOUT, "the third store serves what the others do", async || {
+        let rows = late.all("", kv::ReadOptions::default()).await;
+        let rows = rows.map_err(|status| status.to_string())?;
+        match rows.as_slice() {
+            [(key, value)] if key == "shared" && value == "after" => Ok(()),
+            rows => Err(format!("{rows:?}")),
+        }
+    })
+    .await;
+    // The client retries. A quarantined write's request id is not retained, so the retry is a new write. Restoring the
+    // original on top of it gives a warning.
+    late.put_as(asked).await.unwrap();
+    let id = found.iter().find(|row| row.key == "asked").unwrap().id.clone();
+    let of_the_repeated =
+        RestoreConflictRequest { namespace: NAME.to_owned(), id, ..Default::default() };
+    let restored = modes(&cluster, 0).await.restore_conflict(of_the_repeated).await;
+    let restored = restored.unwrap().into_inner();
+    assert_eq!(restored.restored, 1);
+    let warned = |warning: &String| warning.contains("its request was retried");
+    assert!(restored.warnings.iter().any(warned), "{restored:?}");
+    // Deleting another key does not make these keys count as touched.
+    one.put("another", "v").await.unwrap();
+    assert!(one.delete("another", "").await.unwrap().existed);
+    for (prefix, came) in [("late/0", (1, 0)), ("", (4, 1))] {
+        let restore = RestoreConflictRequest {
+            namespace: NAME.to_owned(),
+            all: prefix.is_empty(),
+            prefix: prefix.into(),
+            if_untouched: true,
+            ..Default::default()
+        };
+        let restored = modes(&cluster, 1).await.restore_conflict(restore).await;
+        let restored = restored.unwrap().into_inner();
+        let found = (restored.restored, restored.skipped);
+        assert_eq!(found, came, "{prefix:?}: {restored:?}");
+    }
+    for number in 0..5 {
+        let read = late.get(&format!("late/{number}")).await.unwrap();
+        assert_eq!(text(&read).as_deref(), Some("of store 3"));
+    }
+    assert_eq!(text(&late.get("shared").await.unwrap()).as_deref(), Some("after"));
+}
+
+/// An excluded store returns after the namespace became strong and then eventual again. Its unreplicated writes are
+/// still reported to all stores, so they survive its loss. Once they are restored, no store lists them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_writes_are_listed_by_all_stores_also_while_the_namespace_is_eventual_again() {
+    let cluster = declared_meshed("eventual", &[]).await;
+    let [one, late] = [0, 2].map(|store| Plain::on(&cluster, store));
+    let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
+    cluster.mesh().isolate(2);
+    for number in 0..3 {
+        late.put(&format!("late/{number}"), "of store 3").await.unwrap();
+    }
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
+    let (changes, ended) = update(&cluster, 0, without).await;
+    ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
+    switch(&cluster, 0, EVENTUAL).await;
+    cluster.mesh().heal();
+
+    eventually(LONG_TIMEOUT, "all three list its writes", async || {
+        let found = quarantined(&cluster, 0).await?;
+        ensure(
+            found.iter().all(|row| row.stores == [1, 2, 3]) && found.len() == 3,
+            format!("{found:#?}"),
+        )
+    })
+    .await;
+    cluster.mesh().isolate(2);
+    assert_eq!(quarantined(&cluster, 0).await.unwrap().len(), 3);
+    cluster.mesh().heal();
+
+    let restored = eventually(LONG_TIMEOUT, "they are restored", async || {
+        let restore =
+            RestoreConflictRequest { namespace: NAME.to_owned(), all: true, ..Default::default() };
+        let restored = modes(&cluster, 0).await.restore_conflict(restore).await;
+        let restored = restored.map_err(|status| status.to_string())?.into_inner();
+        match restored.warnings.is_empty() {
+            true => Ok(restored),
+            false => Err(format!("{restored:?}")),
+        }
+    })
+    .await;
+    assert!(restored.restored <= 3, "{restored:?}");
+    // Store 3 lists them until it has applied the restore.
+    eventually(LONG_TIMEOUT, "nobody lists them", async || {
+        ensure(quarantined(&cluster, 1).await?.is_empty(), "somebody does")
+    })
+    .await;
+    for number in 0..3 {
+        let read = one.get(&format!("late/{number}")).await.unwrap();
+        assert_eq!(text(&read).as_deref(), Some("of store 3"));
+    }
+}
+
+/// Regression: writes restored together became one log entry that no follower accepted, which blocked all writes to the
+/// region. Also, when restoring many writes to one key, the later ones mistook the earlier ones for another client's.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_late_writes_are_all_restored_and_the_newest_wins() {
+    // One request restores 18 MB, in twenty commits.
+    let cluster = declared_meshed("eventual", &["--request-timeout", "1m"]).await;
+    let [one, late] = [0, 2].map(|store| Plain::on(&cluster, store));
+    let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
+    cluster.mesh().isolate(2);
+    let value = |number: usize| format!("{number:02}{}", "x".repeat(900_000));
+    for number in 0..20 {
+        late.put("late", &value(number)).await.unwrap();
+    }
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
+    let (changes, ended) = update(&cluster, 0, without).await;
+    ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
+    cluster.mesh().heal();
+    eventually(LONG_TIMEOUT, "all three list them", async || {
+        let found = quarantined(&cluster, 0).await?;
+        match found.iter().filter(|row| row.stores == [1, 2, 3]).count() {
+            20 => Ok(()),
+            count => Err(format!("{count} of {}", found.len())),
+        }
+    })
+    .await;
+
+    let restore = RestoreConflictRequest {
+        namespace: NAME.to_owned(),
+        all: true,
+        if_untouched: true,
+        ..Default::default()
+    };
+    let restored = modes(&cluster, 0).await.restore_conflict(restore).await;
+    let restored = restored.unwrap().into_inner();
+    assert_eq!((restored.restored, restored.skipped), (20, 0), "{restored:?}");
+    let read = one.get("late").await.unwrap();
+    assert!(read.value == value(19).as_bytes(), "{:?}", &read.value[..2]);
+}
+
+/// Regression: a write was quarantined, and the namespace became eventual again. The key was then written and deleted.
+/// Once the tombstone was collected, `if_untouched` restored the deleted key.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn if_untouched_skips_a_key_deleted_after_quarantine() {
+    let cluster = declared_meshed("eventual", &[]).await;
+    let [one, late] = [0, 2].map(|store| Plain::on(&cluster, store));
+    let [one, late] = [one.await.namespace(NAME), late.await.namespace(NAME)];
+    cluster.mesh().isolate(2);
+    late.put("k", "late").await.unwrap();
+    let without = UpdateNamespaceModeRequest { accept_missing: vec![3], ..request(STRONG) };
+    let (changes, ended) = update(&cluster, 0, without).await;
+    ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
+    cluster.mesh().heal();
+    eventually(LONG_TIMEOUT, "its write is set aside", async || {
+        match quarantined(&cluster, 0).await?.len() {
+            1 => Ok(()),
+            found => Err(format!("{found} are")),
+        }
+    })
+    .await;
+    switch(&cluster, 1, EVENTUAL).await;
+    one.put("k", "new").await.unwrap();
+    assert!(one.delete("k", "").await.unwrap().existed);
+    // The tombstone shows the deletion until it is collected, and the GC watermark afterwards. The restore must skip
+    // the key throughout.
+    for _ in 0..20 {
+        let restore = RestoreConflictRequest {
+            namespace: NAME.to_owned(),
+            all: true,
+            if_untouched: true,
+            ..Default::default()
+        };
+        let restored = modes(&cluster, 0).await.restore_conflict(restore).await;
+        let restored = restored.unwrap().into_inner();
+        assert_eq!((restored.restored, restored.skipped), (0, 1), "{restored:?}");
+        tokio::time::sleep(Duration::from_millis(250)).await;
+    }
+    assert!(!one.get("k").await.unwrap().found);
+}
+
+/// A store misses a switch that was allowed to exclude it. It is listed by its last report, and keeps serving the old
+/// epoch to clients that know no newer one. After it returns, the namespace has no write of that epoch: neither one
+/// that it accepted alone, nor one that was queued while it was suspended.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn store_that_missed_a_switch_leaks_no_old_writes() {
+    let cluster =
+        created_meshed(&["--mismatch-after", "1s", "--namespace-mode", "probe=strong"]).await;
+    let leader = cluster.leader_of(META).await;
+    let away = cluster.other_than(&[leader]);
+    // The leader needs a report from that store. It has one once it logs the store's outdated declaration.
+    let probe = UpdateNamespaceModeRequest { namespace: "probe".into(), ..request(EVENTUAL) };
+    update(&cluster, leader, probe).await.1.unwrap();
+    cluster.says(leader, &format!("namespace=\"probe\" store={} declared", away + 1)).await;
+    let [there, here] = [leader, away].map(|store| Plain::on(&cluster, store));
+    let [there, here] = [there.await.namespace(NAME), here.await.namespace(NAME)];
+    let old = there.put("shared", "before").await.unwrap();
+    let old = old.receipt.unwrap().epoch;
+
+    cluster.mesh().isolate(away);
+    let without =
+        UpdateNamespaceModeRequest { accept_missing: vec![away as u32 + 1], ..request(STRONG) };
+    let (changes, ended) = update(&cluster, leader, without).await;
+    ended.unwrap_or_else(|status| panic!("{status:?} after {changes:#?}"));
+    // A client that last saw the old epoch is served in the new one, which the receipt reports.
+    let from_old = kv::PutRequest {
+        key: "from the old time".into(),
+        value: "v".into(),
+        request_id: "seen the old time".into(),
+        seen_epoch: old,
+        ..Default::default()
+    };
+    let new = there.put_as(from_old.clone()).await.unwrap();
+    let new = new.receipt.unwrap().epoch;
+    assert!(new > old, "{new} and {old}");
+    // A write that requires the old epoch is rejected.
+    let only_old = kv::PutRequest {
+        key: "only in the old time".into(),
+        request_id: "only in the old time".into(),
+        only_epoch: old,
+        ..from_old.clone()
+    };
+    let rejection = refused(there.put_as(only_old).await);
+    rejection.is(Code::Unavailable, "MODE_CHANGED").outcome("not_applied");
+
+    let says = format!("store {} is unreachable, and in its last report", away + 1);
+    let odd = settles(&cluster, leader, "it is listed by its last answer", |mode| {
+        mode.mismatch.contains(&says)
+    })
+    .await;
+    let listed = &odd.stores[away];
+    // Its last report is from up to a second before the partition, when it may not have known the namespace yet.
+    let last = (listed.applied, listed.epoch);
+    assert!([(EVENTUAL, old), (0, 0)].contains(&last), "{odd:#?}");
+    assert!(!listed.reachable && listed.mismatched_since_ms > 0, "{odd:#?}");
+    assert!(is_stable(&odd, STRONG), "{odd:#?}");
+
+    // A client that has seen the new epoch is sent to another store. One that has not is served in the old epoch.
+    let seen_new = kv::PutRequest {
+        key: "from the new time".into(),
+        request_id: "seen the new time".into(),
+        seen_epoch: new,
+        ..from_old.clone()
+    };
+    let rejection = refused(here.put_as(seen_new).await);
+    rejection.is(Code::Unavailable, "STALE_REPLICA").outcome("not_applied");
+    let read = kv::ReadOptions { seen_epoch: new, ..Default::default() };
+    refused(here.get_as("shared", read).await).is(Code::Unavailable, "STALE_REPLICA");
+    let late = here.put("late", "v").await.unwrap().receipt.unwrap();
+    assert_eq!((late.mode, late.epoch), (EVENTUAL, old));
+
+    // Suspend the store, heal its links and queue requests for it.
+    cluster.node(away).signal("STOP").unwrap();
+    cluster.mesh().heal();
+    let mut asleep = JoinSet::new();
+    for number in 0..8 {
+        let (here, key) = (here.clone(), format!("asleep/{number}"));
+        asleep.spawn(async move {
+            let seen_old = kv::PutRequest {
+                key: key.clone().into(),
+                value: "v".into(),
+                request_id: key.clone().into(),
+                seen_epoch: old,
+                ..Default::default()
+            };
+            (key, here.put_as(seen_old).await)
+        });
+    }
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    cluster.node(away).signal("CONT").unwrap();
+    let (mut in_old, mut in_new) = (BTreeSet::from(["late".to_owned()]), BTreeSet::new());
+    while let Some(ended) = asleep.join_next().await {
+        let (key, answer) = ended.unwrap();
+        match answer.map(|put| put.receipt.unwrap()) {
+            Ok(receipt) if receipt.epoch == old => in_old.insert(key),
+            Ok(receipt) => {
+                assert_eq!((receipt.mode, receipt.epoch), (STRONG, new));
+                in_new.insert(key)
+            }
+            // An unacknowledged write may be in either epoch, or in neither.
+            Err(_) => false,
+        };
+    }
+    println!("taken in the old time: {in_old:?}; in the new one: {in_new:?}");
+    eventually(LONG_TIMEOUT, "what it took alone is set aside", async || {
+        let found = quarantined(&cluster, leader).await?;
+        let found = found.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned());
+        let found: BTreeSet<String> = found.collect();
+        ensure(in_old.is_subset(&found) && in_new.is_disjoint(&found), format!("{found:?}"))
+    })
+    .await;
+    settles(&cluster, leader, "it has followed", |mode| {
+        !mode.mismatched && mode.stores.iter().all(|store| store.epoch == new)
+    })
+    .await;
+    in_new.extend(["shared".to_owned(), "from the old time".to_owned()]);
+    holds_all(&cluster, &in_new).await;
+    for store in 0..3 {
+        let plain = Plain::on(&cluster, store).await.namespace(NAME);
+        for key in &in_old {
+            assert!(!plain.get(key).await.unwrap().found, "{key} at {store}");
+        }
+    }
+}
+
+pub(super) async fn declared_meshed(mode: &str, args: &[&str]) -> Cluster {
+    let declares = format!("{NAME}={mode}");
+    let args = [&["--namespace-mode", &declares], args].concat();
+    let cluster = Cluster::start_meshed(3, &args).await;
+    settles(&cluster, 0, "all stores know the namespace", |mode| {
+        mode.stores.iter().all(|store| store.applied != 0)
+    })
+    .await;
+    cluster
+}

@@ -1,0 +1,56 @@
+//! Tests the Redis protocol with real stores.
+
+mod blocking;
+mod clients;
+mod combining;
+mod costly;
+mod differential;
+mod jobs;
+mod merging;
+mod modes;
+mod protocol;
+mod pubsub;
+mod scripts;
+mod server;
+mod slow_log;
+mod storage;
+mod transactions;
+
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::resp::{self, Resp};
+use rdb_testkit::ports::Port;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// A cluster that serves the Redis protocol. Database 1 is the eventual namespace `cart`.
+struct Redis {
+    cluster: Cluster,
+    ports: Vec<Port>,
+}
+
+impl Redis {
+    async fn start(count: usize, args: &[&str]) -> Redis {
+        let cart = ["--namespace-mode", "cart=eventual", "--resp-db", "1=cart"];
+        let mut cluster = Cluster::prepare(count, &[&cart, args].concat());
+        let ports = resp::add_ports(&mut cluster);
+        if count > 1 {
+            cluster.add_mesh(Duration::ZERO).await;
+        }
+        cluster.start_all().await.unwrap();
+        Redis { cluster, ports }
+    }
+
+    fn addr(&self, store: usize) -> SocketAddr {
+        self.ports[store].addr()
+    }
+
+    async fn connect(&self, store: usize) -> Resp {
+        Resp::connect(self.addr(store)).await
+    }
+
+    async fn select(&self, store: usize, database: &str) -> Resp {
+        let mut connection = self.connect(store).await;
+        assert_eq!(connection.call(&["SELECT", database]).await, "+OK");
+        connection
+    }
+}

@@ -1,0 +1,216 @@
+//! Tests that the Redis port has the TLS, grants and quotas of the others.
+
+use super::{Client, ClientError, START, Secure, ensure, eventually};
+use rdb_e2e::resp::{self, Resp};
+use rdb_proto::raft::SetQuota;
+use rdb_testkit::security::ROOT_TOKEN;
+use rdb_tls::Files;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::process::Stdio;
+use tokio::io::Join;
+use tokio::process::{ChildStdin, ChildStdout, Command};
+
+fn connect(secure: &Secure, addr: SocketAddr) -> Resp<Tunnel> {
+    connect_with(&secure.ca.files(), addr)
+}
+
+pub(super) fn connect_with(files: &Files, addr: SocketAddr) -> Resp<Tunnel> {
+    Resp::over(tunnel(files, addr))
+}
+
+type Tunnel = Join<ChildStdout, ChildStdin>;
+
+/// A TLS connection through `openssl s_client`, which ends when its input is closed.
+pub(super) fn tunnel(files: &Files, addr: SocketAddr) -> Tunnel {
+    let mut openssl = Command::new("openssl");
+    openssl.args([
+        "s_client",
+        "-quiet",
+        "-no_ign_eof",
+        "-nocommands",
+        "-verify_return_error",
+        "-connect",
+        &addr.to_string(),
+        "-CAfile",
+    ]);
+    openssl.arg(&files.ca);
+    if let Some((cert, key)) = &files.identity {
+        openssl.arg("-cert").arg(cert).arg("-key").arg(key);
+    }
+    openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = openssl.spawn().unwrap();
+    tokio::io::join(child.stdout.take().unwrap(), child.stdin.take().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_command_checks_the_token_and_its_grants() {
+    let mut secure = Secure::prepare(1, &["--resp-db", "0=shop"]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..1).await;
+    let addr = ports[0].addr();
+    let log_in_as_root = format!("AUTH {ROOT_TOKEN}");
+    Resp::connect(addr).await.expect(&[(&log_in_as_root, "-ERR this port requires TLS")]).await;
+
+    let mut anonymous = connect(&secure, addr);
+    anonymous.write(("a ".repeat(1000) + "\r\n").as_bytes()).await;
+    assert!(anonymous.reply().await.contains("too big inline request"));
+
+    let (mut root, mut app) = (connect(&secure, addr), connect(&secure, addr));
+    root.expect(&[(&log_in_as_root, "+OK"), ("MSET secret 1 readable 2", "+OK")]).await;
+    // No command but these four works without a token.
+    let names = root.run("COMMAND INFO").await;
+    for (name, rest) in names.split("[\"").skip(1).map(|entry| entry.split_once("\", :").unwrap()) {
+        let arity = rest.split(',').next().unwrap().parse::<i64>().unwrap().unsigned_abs() as usize;
+        if !["auth", "hello", "quit", "reset"].contains(&name) {
+            let reply = app.run(&(name.to_owned() + &" 1".repeat(arity - 1))).await;
+            assert!(reply.starts_with("-NOAUTH"), "{name}: {reply}");
+        }
+    }
+    let secret = secure.token("app", "write:shop/app: read:shop/readable").await;
+    let steps = [
+        ("HELLO 3", "-NOAUTH"),
+        ("AUTH wrong", "-WRONGPASS"),
+        (&format!("HELLO 2 AUTH default {secret}"), "[\"server"),
+        ("SET app:1 v", "+OK"),
+        ("GET readable", r#""2""#),
+        ("KEYS app:*", r#"["app:1"]"#),
+        ("SCAN 0 MATCH app:*", r#"["0", ["app:1"]]"#),
+    ];
+    app.expect(&steps).await;
+    let denied = "GET secret|MGET app:1 secret|EXISTS secret|TTL secret|WATCH secret|SET readable 3|INCR readable|EXPIRE readable 1|DEL readable|\
+        MSET app:2 v secret v|RENAME secret app:2|RENAME readable app:2|KEYS *|SCAN 0|DBSIZE|FLUSHDB|SELECT cart|\
+        EVAL return(redis.pcall('get','secret')) 0|EVAL return(redis.pcall('keys','*')) 0|\
+        EVAL redis.call('set','app:2',1);pcall(redis.call,'del','readable') 0";
+    for command in denied.split('|') {
+        app.expect(&[(command, "-NOPERM")]).await;
+    }
+    root.expect(&[("MGET secret readable app:2", r#"["1", "2", $-1]"#)]).await;
+
+    let quota = SetQuota { namespace: "shop".to_owned(), max_keys: Some(3), ..SetQuota::default() };
+    secure.root().set_quota(quota).await.unwrap();
+    for command in ["SET app:2 v", "INCR app:2", "MSET app:1 w app:2 v"] {
+        app.expect(&[(command, "-QUOTAEXCEEDED")]).await;
+    }
+    app.expect(&[
+        ("DEL app:1", ":1"),
+        ("RESET", "+RESET"),
+        ("GET readable", "-NOAUTH"),
+        (&format!("AUTH {secret}"), "+OK"),
+    ])
+    .await;
+    secure.root().revoke_token("app").await.unwrap();
+    app.expect(&[("GET readable", "-NOAUTH")]).await;
+    assert!(secure.audit(0).iter().any(|record| record.to_string().contains(r#""resp""#)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn channels_databases_and_the_client_list_are_under_grants() {
+    let mut secure = Secure::prepare(1, &["--resp-db", "0=shop"]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.start(0..1).await;
+    let log_in = async |secret: &str| {
+        let mut connection = connect(&secure, ports[0].addr());
+        connection.expect(&[(&format!("AUTH {secret}"), "+OK")]).await;
+        connection
+    };
+    let (mut root, mut hidden) = (log_in(ROOT_TOKEN).await, log_in(ROOT_TOKEN).await);
+    hidden.expect(&[("SUBSCRIBE secret", "[\"subscribe"), ("PSUBSCRIBE s*", "[\"psub")]).await;
+    root.expect(&[
+        ("SELECT 2", "+OK"),
+        ("SET k 2", "+OK"),
+        ("SELECT 0", "+OK"),
+        ("SET k 0", "+OK"),
+    ])
+    .await;
+
+    let secret = secure.token("app", "write:shop/app: read:shop/news write:db2 write:db3").await;
+    let (mut app, mut subscriber) = (log_in(&secret).await, log_in(&secret).await);
+    let denied = "SUBSCRIBE app:1 secret|SSUBSCRIBE secret|PSUBSCRIBE *|PSUBSCRIBE app?*|PUBLISH news x|\
+        SPUBLISH secret x|PUBSUB NUMSUB secret|EVAL return(redis.pcall('publish','news','x')) 0|\
+        EVAL return(redis.pcall('pubsub','numsub','secret')) 0|FLUSHALL";
+    for command in denied.split('|') {
+        app.expect(&[(command, "-NOPERM")]).await;
+    }
+    subscriber.expect(&[("SUBSCRIBE news", "[\"subscribe"), ("PSUBSCRIBE app:*", "[\"psub")]).await;
+    app.expect(&[
+        ("PUBSUB CHANNELS", r#"["news"]"#),
+        ("PUBSUB NUMPAT", ":1"),
+        ("PUBLISH app:1 allowed", ":1"),
+        ("INFO keyspace", r##""# Keyspace\r\ndb2:keys=1\r\n""##),
+        ("SELECT 3", "+OK"),
+        ("SET k v", "-NOPERM there is no namespace db3, and creating it needs the grant admin:db3"),
+        ("SELECT 4", "+OK"),
+        ("PUBLISH app:1 x", "-NOPERM"),
+    ])
+    .await;
+    assert!(subscriber.reply().await.contains("allowed"));
+    assert_eq!(app.run("CLIENT LIST").await.matches(" user=app").count(), 2);
+    assert_eq!(app.run("CLIENT LIST").await.matches(" user=").count(), 2);
+    assert_eq!(root.run("CLIENT LIST").await.matches(" user=").count(), 4);
+
+    // A login with fewer grants does not keep the earlier subscriptions.
+    let mut demoted = log_in(ROOT_TOKEN).await;
+    let steps = [("HELLO 3", "%"), ("SUBSCRIBE secret", ">"), (&format!("AUTH {secret}"), "+OK")];
+    demoted.expect(&steps).await;
+    assert!(demoted.reply().await.starts_with("-NOPERM"));
+
+    secure.root().revoke_token("app").await.unwrap();
+    root.run("PUBLISH news withheld").await;
+    assert!(subscriber.reply().await.starts_with("-NOAUTH"));
+    assert_eq!(subscriber.reply().await, "closed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prefix_grants_apply_to_the_conflicts_of_elements() {
+    let mut secure = Secure::prepare(3, &["--resp-db", "0=cart"]);
+    secure.cluster.nodes.iter_mut().for_each(|node| secure.ca.require_token(node));
+    let ports = resp::add_ports(&mut secure.cluster);
+    secure.cluster.add_mesh(std::time::Duration::ZERO).await;
+    secure.start(0..3).await;
+    let app = secure.with_token(0, &secure.token("app", "write:cart/app:").await);
+    let root = secure.with_token(0, ROOT_TOKEN);
+    let mut writers = [0, 2].map(|store| connect(&secure, ports[store].addr()));
+    for redis in &mut writers {
+        redis.expect(&[(&format!("AUTH {ROOT_TOKEN}"), "+OK"), ("SET warm up", "+OK")]).await;
+    }
+    secure.cluster.mesh().isolate(2);
+    for (value, redis) in writers.iter_mut().enumerate() {
+        for key in ["app:1", "secret"] {
+            // A field's name grants nothing.
+            redis.expect(&[(&format!("HSET {key} app: {value}"), ":1")]).await;
+        }
+    }
+    secure.cluster.mesh().heal();
+
+    // The id of each key's element conflict.
+    let list = async |client: &Client, prefix: &'static str| {
+        let (mut listing, mut ids) =
+            (client.list_conflicts("cart", prefix, 0).await?, BTreeMap::new());
+        while let Some(conflict) = listing.next().await? {
+            ids.extend(conflict.element.map(|element| (element.key, conflict.id)));
+        }
+        Ok::<_, ClientError>(ids)
+    };
+    let ids = eventually(START, "both conflicts are listed", async || {
+        let ids = list(&root, "").await.map_err(|error| error.to_string())?;
+        ensure(ids.len() == 2, format!("{ids:?}")).map(|()| ids)
+    })
+    .await;
+    assert_eq!(Vec::from_iter(list(&app, "app:").await.unwrap().into_keys()), ["app:1"]);
+    for prefix in ["", "secret"] {
+        assert!(list(&app, prefix).await.unwrap_err().is_denied());
+        assert!(app.restore_conflicts("cart", prefix, false).await.unwrap_err().is_denied());
+    }
+    let (own, foreign) = (&ids[&b"app:1"[..]], &ids[&b"secret"[..]]);
+    assert!(app.restore_conflict("cart", foreign, false).await.unwrap_err().is_denied());
+    assert!(app.dismiss_conflict("cart", foreign).await.unwrap_err().is_denied());
+    // The other conflict's id with the token's own key selects nothing.
+    let mut parts: Vec<&str> = foreign.split('-').collect();
+    parts[2] = own.split('-').nth(2).unwrap();
+    assert!(app.restore_conflict("cart", &parts.join("-"), false).await.is_err());
+    assert_eq!(app.restore_conflicts("cart", "app:", false).await.unwrap().restored, 1);
+    assert!(list(&root, "").await.unwrap().contains_key(&b"secret"[..]));
+}

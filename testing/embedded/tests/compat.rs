@@ -1,0 +1,96 @@
+//! Compatibility with the releases: their data directories, programs written against them, and their binaries.
+//!
+//! Tests that need the released binaries are ignored by default. `make upgrade-check` builds the binaries and runs them.
+
+mod data_dirs;
+mod data_dirs_0_2;
+mod data_dirs_0_3;
+mod dataset;
+mod fixture;
+#[rustfmt::skip]
+mod frozen_client;
+#[rustfmt::skip]
+mod frozen_client_0_2;
+#[rustfmt::skip]
+mod frozen_client_0_3;
+#[rustfmt::skip]
+pub(crate) mod frozen_embedded;
+#[rustfmt::skip]
+mod frozen_embedded_0_2;
+#[rustfmt::skip]
+mod frozen_embedded_0_3;
+mod migration;
+mod upgrade;
+mod upgrade_0_2;
+mod upgrade_0_3;
+
+use rdb_client::proto::{kv, raft};
+use rdb_client::{Client, ClientOptions};
+use rdb_e2e::cluster::Cluster;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(45);
+/// Keeps a busy machine from causing elections and aborted switches.
+const LONG_TIMEOUTS: [&str; 10] = [
+    "--election-min",
+    "1500ms",
+    "--election-max",
+    "3s",
+    "--quorum-timeout",
+    "8s",
+    "--seal-timeout",
+    "20s",
+    "--switch-timeout",
+    "40s",
+];
+
+/// The path of a released binary.
+fn released(program: &str) -> PathBuf {
+    let dir =
+        std::env::var_os("RELEASED_BIN_DIR").expect("run this through scripts/upgrade-check.sh");
+    PathBuf::from(dir).join(program)
+}
+
+/// Whether the released binaries are those of 0.1.0. `--version` cannot tell: 0.2.0 prints 0.1.0 too.
+fn is_first_release() -> bool {
+    let help = std::process::Command::new(released("flaredb")).args(["txn", "--help"]).output();
+    !help.unwrap().status.success()
+}
+
+/// Starts three stores. Those in `old` run the released binary, the others run this build.
+async fn mixed_cluster(old: &[usize], args: &[&str]) -> Cluster {
+    let mut cluster = Cluster::prepare(3, &[args, &LONG_TIMEOUTS].concat());
+    for store in 0..3 {
+        if old.contains(&store) {
+            cluster.node_mut(store).set_program(&released("rdb-server"));
+        }
+        cluster.launch(store);
+    }
+    cluster.wait_all_ready().await;
+    cluster
+}
+
+/// A client that talks to one store only.
+fn client_of(addr: SocketAddr) -> Client {
+    Client::new(ClientOptions {
+        discover: false,
+        request_timeout: TIMEOUT,
+        ..ClientOptions::new([addr.to_string()])
+    })
+    .unwrap()
+}
+
+/// Switches a namespace and waits for the switch to finish.
+async fn switch(client: &Client, namespace: &str, mode: kv::Mode) {
+    let request = raft::UpdateNamespaceModeRequest {
+        namespace: namespace.into(),
+        mode: mode.into(),
+        wait: true,
+        ..Default::default()
+    };
+    let mut changes = client.update_mode(request).await.unwrap();
+    while changes.next().await.unwrap().is_some() {}
+    assert_eq!(client.get_mode(namespace).await.unwrap().mode(), mode);
+}
