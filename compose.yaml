@@ -1,4 +1,4 @@
-# Three stores on one machine, each in a zone of its own, with TLS and a root token. See docs/containers.md.
+# Three stores on one machine, each in a zone of its own, with TLS and a root token. See docs/start/containers.md.
 #
 #   make image
 #   docker compose up --wait

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fails if a Rust file uses a retired word, in a name or in prose (`make verify`). docs/concepts.md defines the terms in use.
+# Fails if a Rust file uses a retired word, in a name or in prose (`make verify`). docs/start/concepts.md defines the terms in use.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 

@@ -180,7 +180,7 @@ check_contents() {
 
   [[ -s $root/usr/share/doc/flaredb/copyright ]]
   says '^==== librocksdb-sys ' zcat -f "$root"/usr/share/doc/flaredb/third-party-licences*
-  for page in docs/*.md; do
+  for page in docs/*.md docs/*/*.md; do
     compgen -G "$root/usr/share/doc/flaredb/$page*" >/dev/null || fail "$page is not in the package"
   done
   ok "the manual and the licences, including third-party licences"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the tarball, the image and the Compose file (`make image-test`), by running the examples of docs/containers.md.
+# Tests the tarball, the image and the Compose file (`make image-test`), by running the examples of docs/start/containers.md.
 #
 #   scripts/test-image.sh BINARIES     the directory with rdb-server and flaredb
 #
@@ -130,8 +130,8 @@ example() {
   local commands
   commands=$(awk -v heading="$1" '/^##+ / { sub(/^#+ /, ""); section = $0 }
     /^```/ { open = ($0 == "```sh"); next }
-    open && section == heading && !/^make /' "$repository/docs/containers.md")
-  [[ -n $commands ]] || fail "docs/containers.md has no example under \"$1\""
+    open && section == heading && !/^make /' "$repository/docs/start/containers.md")
+  [[ -n $commands ]] || fail "docs/start/containers.md has no example under \"$1\""
   eval "$commands"
 }
 

@@ -26,7 +26,7 @@ tests:
             exp_annotations:
               summary: 's1:50061 is down'
               description: 'Scrapes of s1:50061 have failed for a minute.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstoredown
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbstoredown
   # FlareDBStoreSilent: one store loses contact with store 3.
   - interval: 1m
     input_series:
@@ -49,7 +49,7 @@ tests:
             exp_annotations:
               summary: 's1:50061 cannot reach store 3'
               description: 's1:50061 last heard from store 3 3m 0s ago. That store or the network is down.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstoresilent
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbstoresilent
   # FlareDBStoreRestarting: three starts in half an hour; one is no alert.
   - interval: 1m
     input_series:
@@ -71,7 +71,7 @@ tests:
             exp_annotations:
               summary: 's1:50061 keeps restarting'
               description: 's1:50061 restarted 3 times in 30 minutes.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorerestarting
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbstorerestarting
   # FlareDBQuorumLost: region 2 is lost at every store, region 1 only at one. Another cluster is healthy.
   - interval: 1m
     input_series:
@@ -99,7 +99,7 @@ tests:
             exp_annotations:
               summary: 'Region 2 has no quorum'
               description: 'Region 2 has no leader with a quorum. Strong writes and linearizable reads are rejected.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquorumlost
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbquorumlost
   # FlareDBStoreCutOff: this store alone has no quorum.
   - interval: 1m
     input_series:
@@ -126,7 +126,7 @@ tests:
             exp_annotations:
               summary: 's1:50061 is partitioned from region 2'
               description: 's1:50061 cannot reach the quorum of region 2. It rejects strong writes and is falling behind.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorecutoff
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbstorecutoff
   # FlareDBWritesRefused: requests are refused from the fifth minute on.
   - interval: 1m
     input_series:
@@ -148,7 +148,7 @@ tests:
             exp_annotations:
               summary: 'Requests to bank fail with NO_QUORUM'
               description: '1 requests per second to namespace bank fail with NO_QUORUM.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbwritesrefused
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbwritesrefused
   # FlareDBSlowRequests: half of them take two seconds or longer.
   - interval: 1m
     input_series:
@@ -177,7 +177,7 @@ tests:
             exp_annotations:
               summary: 'Put is slow in strong namespaces'
               description: 'The p99 latency of Put in strong namespaces is 3.152s.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbslowrequests
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbslowrequests
   # FlareDBInternalErrors: DATA_LOSS fires, NOT_FOUND does not.
   - interval: 1m
     input_series:
@@ -201,7 +201,7 @@ tests:
             exp_annotations:
               summary: 'Get in bank fails with DATA_LOSS'
               description: 'Requests fail with DATA_LOSS, which indicates corruption (DATA_LOSS) or a bug.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbinternalerrors
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbinternalerrors
   # FlareDBInternalErrors: a single burst, between two scrapes, so the series starts above zero.
   - interval: 1m
     input_series:
@@ -230,7 +230,7 @@ tests:
             exp_annotations:
               summary: 'Put in bank fails with INTERNAL'
               description: 'Requests fail with INTERNAL, which indicates corruption (DATA_LOSS) or a bug.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbinternalerrors
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbinternalerrors
       - eval_time: 30m
         alertname: FlareDBInternalErrors
         exp_alerts: []
@@ -257,7 +257,7 @@ tests:
             exp_annotations:
               summary: 's1:50061 is shedding load'
               description: 's1:50061 has reached a limit and rejects requests or connections.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredboverloaded
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredboverloaded
           - exp_labels:
               instance: 's2:50061'
               job: 'flaredb'
@@ -265,7 +265,7 @@ tests:
             exp_annotations:
               summary: 's2:50061 is shedding load'
               description: 's2:50061 has reached a limit and rejects requests or connections.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredboverloaded
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredboverloaded
   # FlareDBLagOverObjective: fires only if max_lag is set and exceeded.
   - interval: 1m
     input_series:
@@ -295,7 +295,7 @@ tests:
             exp_annotations:
               summary: 'Store 3 exceeds max_lag in cart'
               description: 's1:50061 reports that store 3 is 16s behind in namespace cart.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredblagoverobjective
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredblagoverobjective
   # FlareDBFollowerBehind: a follower is far behind.
   - interval: 1m
     input_series:
@@ -317,7 +317,7 @@ tests:
             exp_annotations:
               summary: 'Store 3 is far behind in region 2'
               description: 'Store 3 is 20k log entries behind in region 2.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbfollowerbehind
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbfollowerbehind
   # FlareDBApplyBehind: what is committed is not applied.
   - interval: 1m
     input_series:
@@ -340,7 +340,7 @@ tests:
             exp_annotations:
               summary: 's1:50061 has an apply backlog'
               description: 's1:50061 has not applied 50k committed entries of region 2.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbapplybehind
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbapplybehind
   # FlareDBConflictsRising: a steady rate fires, a few after a partition do not.
   - interval: 1m
     input_series:
@@ -362,7 +362,7 @@ tests:
             exp_annotations:
               summary: 'Conflicts are frequent in cart'
               description: '1 writes per second to namespace cart lose to concurrent writes.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbconflictsrising
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbconflictsrising
   # FlareDBConflictsDropped: some are dropped.
   - interval: 1m
     input_series:
@@ -384,7 +384,7 @@ tests:
             exp_annotations:
               summary: 'The conflict log of cart is overflowing'
               description: 'Conflicts in namespace cart were dropped and cannot be restored.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbconflictsdropped
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbconflictsdropped
   # FlareDBReplicasDiffer: a repair.
   - interval: 1m
     input_series:
@@ -405,7 +405,7 @@ tests:
             exp_annotations:
               summary: 'Replicas of cart diverged'
               description: 's1:50061 found a replica of namespace cart with the same writes but different data. Repair is automatic. The cause is corruption or a bug.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbreplicasdiffer
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbreplicasdiffer
   # FlareDBModeMismatch: a store disagrees; a brief mismatch does not fire.
   - interval: 1m
     input_series:
@@ -429,7 +429,7 @@ tests:
             exp_annotations:
               summary: 'A store disagrees about the mode of cart'
               description: 'A store declares a different mode for namespace cart, or has not applied the current one.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbmodemismatch
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbmodemismatch
   # FlareDBSwitchStuck: running for more than a minute.
   - interval: 1m
     input_series:
@@ -462,7 +462,7 @@ tests:
             exp_annotations:
               summary: 'The switch of cart to strong is stuck'
               description: 'Namespace cart has been switching from eventual to strong, or rolling back, for 2m 10s.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbswitchstuck
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbswitchstuck
   # FlareDBSwitchAborted: the first abort fires, completed switches do not.
   - interval: 1m
     input_series:
@@ -490,7 +490,7 @@ tests:
             exp_annotations:
               summary: 'A switch of cart to strong was aborted'
               description: 'The switch of namespace cart from eventual to strong timed out or was cancelled.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbswitchaborted
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbswitchaborted
       - eval_time: 50m
         alertname: FlareDBSwitchAborted
         exp_alerts: []
@@ -515,7 +515,7 @@ tests:
             exp_annotations:
               summary: 'The clock of s1:50061 is skewed'
               description: 'The clock of s1:50061 disagrees with a majority. The store rejects eventual writes and gives up leadership.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockoff
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbclockoff
   # FlareDBClockDrifting: 300 of 500 ms, either way.
   - interval: 1m
     input_series:
@@ -541,7 +541,7 @@ tests:
             exp_annotations:
               summary: 'The clock of s1:50061 is drifting'
               description: 'The clock of s1:50061 is off by 300 ms, more than half of max_clock_skew.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockdrifting
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbclockdrifting
   # FlareDBStreamHeld: the writes of store 3 wait here.
   - interval: 1m
     input_series:
@@ -563,7 +563,7 @@ tests:
             exp_annotations:
               summary: 'Writes from store 3 to cart are held'
               description: 's1:50061 is holding writes from store 3 to namespace cart because their timestamps are in the future.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstreamheld
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbstreamheld
   # FlareDBClockRejections: writes are refused.
   - interval: 1m
     input_series:
@@ -586,7 +586,7 @@ tests:
             exp_annotations:
               summary: 'Clock skew blocks writes to cart'
               description: 's1:50061 rejects or holds writes to namespace cart because of clock skew.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbclockrejections
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbclockrejections
   # FlareDBDiskFilling: 8 % is left.
   - interval: 1m
     input_series:
@@ -612,7 +612,7 @@ tests:
             exp_annotations:
               summary: 'The disk of s1:50061 is filling'
               description: 'Only 8% of the data file system of s1:50061 is free.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdiskfilling
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbdiskfilling
   # FlareDBDiskNearlyFull: 2 % is left.
   - interval: 1m
     input_series:
@@ -638,7 +638,7 @@ tests:
             exp_annotations:
               summary: 'The disk of s1:50061 is nearly full'
               description: 'Only 2% of the data file system of s1:50061 is free. Puts are rejected below storage.reserve.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdisknearlyfull
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbdisknearlyfull
   # FlareDBDiskFull: less than the reserve is left.
   - interval: 1m
     input_series:
@@ -660,7 +660,7 @@ tests:
             exp_annotations:
               summary: 'The disk of s1:50061 is full'
               description: 'Free space on s1:50061 is below storage.reserve (level 1). Puts can fail with NO_SPACE. At level 2 the store also falls behind.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdiskfull
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbdiskfull
   # FlareDBDiskFullSoon: 350 of 1000 are left, and 20 less each hour; the other store's are as they were.
   - interval: 1m
     input_series:
@@ -686,7 +686,7 @@ tests:
             exp_annotations:
               summary: 'The disk of s1:50061 will be full within a day'
               description: 'At the rate of the last six hours, the data file system of s1:50061 will be full within a day.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdiskfullsoon
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbdiskfullsoon
   # FlareDBDataDamaged: one read is enough.
   - interval: 1m
     input_series:
@@ -709,7 +709,7 @@ tests:
             exp_annotations:
               summary: 'Data on s1:50061 is corrupt'
               description: 'A read of region 2 on s1:50061 found corrupt data.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbdatadamaged
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbdatadamaged
   # FlareDBWritesStalled: frequent stalls, or one that does not end. Rare ones do not count.
   - interval: 1m
     input_series:
@@ -733,7 +733,7 @@ tests:
             exp_annotations:
               summary: 'The storage engine of s1:50061 is stalling writes'
               description: 'Flushes or compactions on s1:50061 have not kept up with writes for five minutes.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbwritesstalled
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbwritesstalled
           - exp_labels:
               instance: 's2:50061'
               job: 'flaredb'
@@ -741,7 +741,7 @@ tests:
             exp_annotations:
               summary: 'The storage engine of s2:50061 is stalling writes'
               description: 'Flushes or compactions on s2:50061 have not kept up with writes for five minutes.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbwritesstalled
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbwritesstalled
   # FlareDBStorageErrors: one error is enough, for an hour.
   - interval: 1m
     input_series:
@@ -761,7 +761,7 @@ tests:
             exp_annotations:
               summary: 'The storage engine of s1:50061 reports errors'
               description: 'A flush or compaction failed on s1:50061 within the last hour.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbstorageerrors
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbstorageerrors
   # FlareDBFilesRunningOut: 850 of 1000.
   - interval: 1m
     input_series:
@@ -787,7 +787,7 @@ tests:
             exp_annotations:
               summary: 's1:50061 is running out of file descriptors'
               description: 's1:50061 has 850 open file descriptors, over 80% of its limit.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbfilesrunningout
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbfilesrunningout
   - interval: 5m
     input_series:
       - series: 'flaredb_last_backup_timestamp_seconds{instance="s1:50061",job="flaredb"}'
@@ -809,7 +809,7 @@ tests:
             exp_annotations:
               summary: 'The last backup of flaredb is over 26 hours old'
               description: 'No backup of all namespaces of flaredb has completed for over 26 hours.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbbackupoverdue
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbbackupoverdue
   - interval: 5m
     input_series:
       - series: 'flaredb_tls_expiry_timestamp_seconds{certificate="store",instance="s1:50061",job="flaredb"}'
@@ -831,7 +831,7 @@ tests:
             exp_annotations:
               summary: 'The store certificate of s1:50061 expires within 14 days'
               description: 'Once the store certificate of s1:50061 has expired, no client or store can connect to it.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbcertificateexpiring
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbcertificateexpiring
   # FlareDBBackupMissing: one cluster is never backed up and misses some scrapes. The other gets its first backup.
   - interval: 5m
     input_series:
@@ -854,7 +854,7 @@ tests:
             exp_annotations:
               summary: 'never has never been backed up'
               description: 'No backup of all namespaces of never has ever completed.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbbackupmissing
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbbackupmissing
   # FlareDBQuotaNearlyFull and FlareDBQuotaExceeded: cart fills both quotas, logs stays below, and free has none.
   - interval: 1m
     input_series:
@@ -891,7 +891,7 @@ tests:
             exp_annotations:
               summary: 'cart is at or near its max_keys quota'
               description: 'Namespace cart uses 100% of max_keys. Writes that would exceed it are rejected.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotanearlyfull
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbquotanearlyfull
           - exp_labels:
               job: 'flaredb'
               namespace: 'cart'
@@ -900,7 +900,7 @@ tests:
             exp_annotations:
               summary: 'cart is at or near its max_bytes quota'
               description: 'Namespace cart uses 90% of max_bytes. Writes that would exceed it are rejected.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotanearlyfull
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbquotanearlyfull
       - eval_time: 1m
         alertname: FlareDBQuotaExceeded
         exp_alerts: []
@@ -915,7 +915,7 @@ tests:
             exp_annotations:
               summary: 'Requests to cart fail with QUOTA_EXCEEDED'
               description: '1 requests per second to namespace cart are rejected by max_keys.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotaexceeded
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbquotaexceeded
   # FlareDBTokenExpiring: app lives for 8 hours, and yearly expires in 14 days and 7 hours.
   - interval: 5m
     input_series:
@@ -941,7 +941,7 @@ tests:
             exp_annotations:
               summary: 'Token app is about to expire, or has just expired'
               description: 'Once token app of flaredb has expired, all requests with it are rejected.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbtokenexpiring
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbtokenexpiring
       - eval_time: 9h
         alertname: FlareDBTokenExpiring
         exp_alerts:
@@ -952,7 +952,7 @@ tests:
             exp_annotations:
               summary: 'Token app is about to expire, or has just expired'
               description: 'Once token app of flaredb has expired, all requests with it are rejected.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbtokenexpiring
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbtokenexpiring
           - exp_labels:
               job: 'flaredb'
               token: 'yearly'
@@ -960,7 +960,7 @@ tests:
             exp_annotations:
               summary: 'Token yearly is about to expire, or has just expired'
               description: 'Once token yearly of flaredb has expired, all requests with it are rejected.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbtokenexpiring
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbtokenexpiring
       - eval_time: 11h
         alertname: FlareDBTokenExpiring
         exp_alerts:
@@ -971,7 +971,7 @@ tests:
             exp_annotations:
               summary: 'Token yearly is about to expire, or has just expired'
               description: 'Once token yearly of flaredb has expired, all requests with it are rejected.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbtokenexpiring
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbtokenexpiring
   # Scraped in the Kubernetes namespace prod without honor_labels: only cart has problems, and the alerts name it.
   - interval: 1m
     input_series:
@@ -1009,7 +1009,7 @@ tests:
             exp_annotations:
               summary: 'Store 3 exceeds max_lag in cart'
               description: 's1:50061 reports that store 3 is 16s behind in namespace cart.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredblagoverobjective
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredblagoverobjective
       - eval_time: 8m
         alertname: FlareDBModeMismatch
         exp_alerts:
@@ -1021,7 +1021,7 @@ tests:
             exp_annotations:
               summary: 'A store disagrees about the mode of cart'
               description: 'A store declares a different mode for namespace cart, or has not applied the current one.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbmodemismatch
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbmodemismatch
       - eval_time: 8m
         alertname: FlareDBQuotaNearlyFull
         exp_alerts:
@@ -1034,7 +1034,7 @@ tests:
             exp_annotations:
               summary: 'cart is at or near its max_keys quota'
               description: 'Namespace cart uses 100% of max_keys. Writes that would exceed it are rejected.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbquotanearlyfull
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbquotanearlyfull
   # FlareDBRegionsUnreachable: one store is cut off, and later all replicas of two regions are down.
   - interval: 1m
     input_series:
@@ -1055,7 +1055,7 @@ tests:
             exp_annotations:
               summary: 'Some regions have no reachable replica'
               description: 'No store reaches a replica of 2 regions. Their namespaces are unavailable.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbregionsunreachable
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbregionsunreachable
   # FlareDBUnderReplicated: a repair that takes long.
   - interval: 1m
     input_series:
@@ -1076,7 +1076,7 @@ tests:
             exp_annotations:
               summary: 'Some regions are under-replicated'
               description: '5 regions have too few voters that respond.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbunderreplicated
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbunderreplicated
   # FlareDBMovesPaused: a pause that was forgotten.
   - interval: 1m
     input_series:
@@ -1095,4 +1095,4 @@ tests:
             exp_annotations:
               summary: 'Automatic moves are paused'
               description: 'Moves have been paused for six hours. The replicas of a dead store are not replaced.'
-              runbook_url: file:///usr/share/doc/flaredb/docs/alerts.md#flaredbmovespaused
+              runbook_url: file:///usr/share/doc/flaredb/docs/operate/alerts.md#flaredbmovespaused

@@ -1,4 +1,4 @@
-# The values of the FlareDB chart. See docs/kubernetes.md.
+# The values of the FlareDB chart. See docs/operate/kubernetes.md.
 
 # The number of stores. Keep it odd. Change it with `helm upgrade`, which drains the stores that leave.
 replicas: 3
@@ -131,7 +131,7 @@ metrics:
     labels: {}
     # The names of alerts to leave out.
     disabled: []
-    # Where you host docs/alerts.md. The default is the file of the Debian package.
+    # Where you host docs/operate/alerts.md. The default is the file of the Debian package.
     runbookUrl: ""
 
 # These apply to the stores only.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 macro_rules! phases {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// A way in which a request spends time. `docs/operations.md` describes each for operators.
+        /// A way in which a request spends time. `docs/reference/diagnostics.md` describes each for operators.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Phase { $($(#[$doc])* $variant,)* }
 

@@ -1,4 +1,4 @@
-//! The Redis front end: RESP2 and RESP3 over [`Redis`]. `docs/redis.md` lists the commands.
+//! The Redis front end: RESP2 and RESP3 over [`Redis`]. `docs/reference/redis-commands.md` lists the commands.
 //!
 //! The commands themselves are in [`rdb_redis`]. [`atomic`] submits one command, a `MULTI` or a script to
 //! [`crate::jobs`]. The commonest commands need no snapshot, and [`direct`] batches them.

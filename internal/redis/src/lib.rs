@@ -1,7 +1,7 @@
 //! Redis commands as functions on a snapshot. This crate has no sockets, no tasks and no store.
 //!
 //! A data command runs on a [`db::Db`]: a [`storage::Storage`] snapshot, plus the writes made so far. The caller commits
-//! those writes if nothing that was read has changed. `docs/redis.md` lists the commands.
+//! those writes if nothing that was read has changed. `docs/reference/redis-commands.md` lists the commands.
 //!
 //! | Module | Purpose |
 //! |---|---|

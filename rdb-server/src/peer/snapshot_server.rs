@@ -13,7 +13,7 @@ use rand::Rng;
 use rdb_proto::raft;
 use rdb_raft::{Snapshot, SnapshotData, SnapshotReader, wire};
 use rdb_region::RegionState;
-use rdb_region::layout::owned;
+use rdb_region::owned;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_types::{Reason, StoreId};

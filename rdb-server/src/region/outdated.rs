@@ -12,7 +12,7 @@ use super::route::resolve_route;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::kv::Mode;
 use rdb_proto::raft::NamespaceRow;
-use rdb_region::meta::modes::has_missed_switch;
+use rdb_region::switching::has_missed_switch;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{NamespaceId, Reason};
 use tokio::time::{Instant, timeout_at};

@@ -153,7 +153,7 @@ fn quickstart_commands_work_as_documented() {
 }
 
 /// The pages whose examples run as one shell session.
-const PAGES: [&str; 3] = ["README.md", "docs/install.md", "docs/cli.md"];
+const PAGES: [&str; 3] = ["README.md", "docs/start/install.md", "docs/reference/cli.md"];
 
 /// Commands on those pages that are not run here (without their comments), and why.
 const LEFT_OUT: &[(&str, &str)] = &[
@@ -305,7 +305,7 @@ fn rehearse(page: &str, steps: &[(&str, &str)]) -> String {
     rehearse_over("http", page, steps)
 }
 
-/// Secures every store that the examples start, as `docs/security.md` describes, and logs in as root.
+/// Secures every store that the examples start, as `docs/operate/security.md` describes, and logs in as root.
 const TLS_AND_AUTH: &str = r#"
 flaredb cert init --dir certs
 (umask 077; head -c 32 /dev/urandom | base64 >root.token)
@@ -328,7 +328,7 @@ fn rehearse_over(scheme: &str, page: &str, steps: &[(&str, &str)]) -> String {
     let step =
         |heading: &str| steps.iter().find(|step| step.0 == heading).map_or("", |step| step.1);
     let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
-    let cluster = &read("docs/cli.md")[0].commands;
+    let cluster = &read("docs/reference/cli.md")[0].commands;
     script += &match scheme {
         "https" => format!(
             "{TLS_AND_AUTH}{cluster}flaredb token create app --grant read:default --save app.token\n"
@@ -352,7 +352,7 @@ fn rehearse_over(scheme: &str, page: &str, steps: &[(&str, &str)]) -> String {
 fn the_membership_examples_add_change_and_remove_a_store() {
     let last =
         "wait $!; flaredb member list --all -o table; flaredb member demote 3; flaredb status";
-    let output = rehearse("docs/membership.md", &[("", last)]);
+    let output = rehearse("docs/operate/membership.md", &[("", last)]);
     for part in [
         r#""non_voting":true"#,
         "store 4 at 127.0.0.1:",
@@ -366,7 +366,7 @@ fn the_membership_examples_add_change_and_remove_a_store() {
 
 #[test]
 fn the_transaction_examples_run() {
-    let output = rehearse("docs/transactions.md", &[]);
+    let output = rehearse("docs/develop/transactions.md", &[]);
     assert!(output.contains(r#""succeeded":true"#), "{output}");
 }
 
@@ -388,7 +388,7 @@ fn the_migration_examples_copy_from_valkey_etcd_and_consul() {
     }
     let ports = [(); 2].map(|()| rdb_testkit::ports::Port::take().unwrap());
     let [old, scratch] = ports.each_ref().map(|port| port.addr().port().to_string());
-    let page = std::fs::read_to_string(repository().join("docs/migration.md")).unwrap();
+    let page = std::fs::read_to_string(repository().join("docs/start/migration.md")).unwrap();
     let page =
         page.replace("old.internal:6379", &format!("127.0.0.1:{old}")).replace("6390", &scratch);
     let page_file = tempfile::NamedTempFile::new().unwrap();
@@ -446,8 +446,11 @@ flaredb token create late --grant read:default --save app.token.late; flaredb ba
 mv app.token.late app.token; flaredb backup restore late.backup --tokens-only; {APP_READS}",
         new = new_cluster.replacen("1 2 3", "new", 1)
     );
-    let output =
-        rehearse_over("https", "docs/backup.md", &[("Restoring", &new_cluster), ("", &last)]);
+    let output = rehearse_over(
+        "https",
+        "docs/operate/backup.md",
+        &[("Restoring", &new_cluster), ("", &last)],
+    );
     assert_eq!(
         app_reads(&output),
         ["UNAUTHENTICATED", "100", "UNAUTHENTICATED", "100"],
@@ -464,7 +467,7 @@ fn rehearse_recovery(scheme: &str, check: &str, last: &str) -> String {
         ("Lost cluster", &*format!("{check}; {}", destroy("1 5 6"))),
         ("", last),
     ];
-    let output = rehearse_over(scheme, "docs/recovery.md", &steps);
+    let output = rehearse_over(scheme, "docs/operate/recovery.md", &steps);
     for part in
         ["--store-id 4 --join 127.0.0.1:", "--replace 3", "was last heard at", "What may be lost"]
     {
@@ -475,7 +478,7 @@ fn rehearse_recovery(scheme: &str, check: &str, last: &str) -> String {
 
 #[test]
 fn the_security_page_sets_up_a_cluster_whose_tokens_and_quotas_survive_a_restore() {
-    let page = std::fs::read_to_string(repository().join("docs/security.md")).unwrap();
+    let page = std::fs::read_to_string(repository().join("docs/operate/security.md")).unwrap();
     let mut script = "trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR\n".to_owned();
     script.extend(blocks(&page).into_iter().map(|block| block.commands));
     script += r#"

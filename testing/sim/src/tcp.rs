@@ -12,7 +12,7 @@
 //! | [`plan`] | the fault schedule |
 //! | [`bugs`] | planted bugs |
 //!
-//! Invariant: [`Options`] determines the result, with the exceptions listed in `docs/testing.md`.
+//! Invariant: [`Options`] determines the result, with the exceptions listed in `docs/internals/testing.md`.
 
 pub mod bugs;
 pub mod client;

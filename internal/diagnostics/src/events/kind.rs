@@ -1,4 +1,4 @@
-//! The kinds of event. Their names are a released interface, and `docs/monitoring.md` lists them.
+//! The kinds of event. Their names are a released interface, and `docs/reference/diagnostics.md` lists them.
 
 use rdb_proto::events::{Event, Severity};
 
@@ -111,7 +111,7 @@ pub fn parse_severity(name: &str) -> Result<Severity, String> {
 mod tests {
     #[test]
     fn every_kind_is_documented() {
-        let page = include_str!("../../../docs/monitoring.md");
+        let page = include_str!("../../../docs/reference/diagnostics.md");
         for kind in super::ALL {
             assert!(page.contains(&format!("`{}`", kind.name)), "{}", kind.name);
         }

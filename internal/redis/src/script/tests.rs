@@ -197,7 +197,7 @@ fn excessive_input_is_an_error() {
     }
 }
 
-/// The table of advisories in `docs/security.md` relies on this.
+/// The table of advisories in `docs/reference/security.md` relies on this.
 #[test]
 fn loaders_environments_and_finalizers_are_out_of_reach() {
     let names =

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-const RUNBOOK: &str = "file:///usr/share/doc/flaredb/docs/alerts.md#";
+const RUNBOOK: &str = "file:///usr/share/doc/flaredb/docs/operate/alerts.md#";
 
 fn read(path: &str) -> String {
     let root = rdb_e2e::repository();
@@ -130,7 +130,7 @@ fn every_alert_has_a_test_and_a_runbook_and_every_runbook_an_alert() {
     for key in ["severity", "summary", "description"] {
         assert_eq!(values_of(&rules, key).len(), alerts.len(), "{key}");
     }
-    let page = read("docs/alerts.md");
+    let page = read("docs/operate/alerts.md");
     let sections: BTreeSet<&str> = page
         .lines()
         .filter_map(|line| line.strip_prefix("### "))
@@ -138,7 +138,7 @@ fn every_alert_has_a_test_and_a_runbook_and_every_runbook_an_alert() {
         .collect();
     let named: BTreeSet<&str> = alerts.iter().copied().collect();
     assert_eq!(named.len(), alerts.len(), "an alert twice");
-    assert_eq!(sections, named, "sections of docs/alerts.md, and alerts");
+    assert_eq!(sections, named, "sections of docs/operate/alerts.md, and alerts");
     for section in &sections {
         let text = page.split(&format!("### {section}\n")).nth(1).unwrap();
         let text = text.split("\n### ").next().unwrap();
@@ -171,13 +171,13 @@ fn every_rule_that_uses_the_namespace_label_also_uses_its_exported_name() {
 
 #[test]
 fn the_monitoring_page_lists_every_metric() {
-    let listed = names(&read("docs/monitoring.md"));
+    let listed = names(&read("docs/reference/diagnostics.md"));
     let missing: Vec<_> =
         CATALOG.iter().filter(|it| !listed.contains(it.name)).map(|it| it.name).collect();
-    assert!(missing.is_empty(), "not in docs/monitoring.md: {missing:?}");
+    assert!(missing.is_empty(), "not in docs/reference/diagnostics.md: {missing:?}");
     let unknown: Vec<_> = listed
         .into_iter()
         .filter(|name| !series().contains(name) && !CATALOG.iter().any(|it| it.name == *name))
         .collect();
-    assert!(unknown.is_empty(), "docs/monitoring.md names {unknown:?}");
+    assert!(unknown.is_empty(), "docs/reference/diagnostics.md names {unknown:?}");
 }

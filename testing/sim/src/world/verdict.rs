@@ -106,7 +106,7 @@ impl World {
             let took_ms = healed.elapsed().as_millis() as u64;
             if why.is_none() || took_ms >= done_or_undone::WITHIN_MS {
                 // An isolated store wrote with a skewed clock. The others hold its writes back, yet it still responds,
-                // so no seal can complete without them (docs/limits.md).
+                // so no seal can complete without them (docs/reference/limits.md).
                 let by_design = !self.skewed.is_empty() && SwitchObserver::is_held(&running);
                 let why = why.filter(|_| !by_design);
                 return self.switches.settled(took_ms, why.as_deref());
