@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout, reason = "a command prints its results")]
 #![allow(clippy::print_stderr, reason = "a command prints its errors")]
 
+mod controls;
 mod placement_command;
 
 use clap::{Args, Parser, Subcommand};
@@ -101,9 +102,6 @@ enum Command {
         /// Plant this bug.
         #[arg(long)]
         bug: Option<tcp::bugs::Bug>,
-        /// Plant each bug and count the seeds needed to catch it. Exits with 1 if any bug is missed.
-        #[arg(long, conflicts_with = "bug")]
-        controls: bool,
         /// Simulated seconds of faults.
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=86_400))]
         seconds: u64,
@@ -134,23 +132,7 @@ enum Command {
     Placement(placement_command::Arguments),
     /// For each planted bug, find the first seed that fails with it and passes without it. Exits with 1 if any bug
     /// is missed.
-    Bugs {
-        /// Maximum number of seeds per bug.
-        #[arg(long, default_value_t = 200)]
-        seeds: u64,
-        /// File that records the seed that caught each bug. Other seeds are tried only if that one no longer
-        /// catches it.
-        #[arg(long, conflicts_with = "only")]
-        known: Option<PathBuf>,
-        /// Test only this bug.
-        #[arg(long)]
-        only: Option<Bug>,
-        /// With --only: the seed to try first.
-        #[arg(long, requires = "only")]
-        first: Option<u64>,
-        #[command(flatten)]
-        size: RunArgs,
-    },
+    Bugs(controls::Arguments),
 }
 
 #[derive(Args)]
@@ -302,10 +284,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
         Command::Shrink { seed, runs, size } => {
             Ok(code(print_minimized(&size.options(seed), runs, &size)?))
         }
-        Command::Bugs { seeds, known, only, first, size } => match only {
-            Some(bug) => one_bug(seeds, bug, first, &size),
-            None => bugs(seeds, known.as_deref(), &size),
-        },
+        Command::Bugs(arguments) => arguments.run().map(code),
         Command::Forming { seeds, first, logs } => {
             if logs {
                 print_logs();
@@ -319,7 +298,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
             println!("{seeds} seeds from {first}, {failed} failed");
             Ok(code(failed == 0))
         }
-        Command::Tonic { seeds, first, bug, controls, seconds, rate, events, logs } => {
+        Command::Tonic { seeds, first, bug, seconds, rate, events, logs } => {
             if logs {
                 print_logs();
             }
@@ -330,7 +309,7 @@ fn command(command: Command) -> std::io::Result<ExitCode> {
                 print: events,
                 ..tcp::Options::new(first)
             };
-            Ok(code(if controls { tonic_controls(seeds, &base) } else { tonic(seeds, &base) }))
+            Ok(code(tonic(seeds, &base)))
         }
     }
 }
@@ -404,161 +383,6 @@ fn tonic(seeds: u64, base: &tcp::Options) -> bool {
         simulated_ms as f64 / 1_000.0 / began.elapsed().as_secs_f64().max(0.001)
     );
     failed == 0 && seeds > 0
-}
-
-/// Plants each TCP bug. Returns whether all were caught.
-fn tonic_controls(seeds: u64, base: &tcp::Options) -> bool {
-    let mut all_caught = true;
-    println!("{:<28} {:>6}  caught by", "bug", "seeds");
-    for bug in <tcp::bugs::Bug as clap::ValueEnum>::value_variants() {
-        let name = clap::ValueEnum::to_possible_value(bug)
-            .map_or_else(String::new, |value| value.get_name().to_owned());
-        let caught = (1..=seeds).find_map(|seed| {
-            let report = tcp::run(&tcp::Options { seed, bug: Some(*bug), ..base.clone() });
-            let caught: BTreeSet<_> = report.violations.iter().map(|v| v.invariant).collect();
-            (!caught.is_empty()).then_some((seed, caught))
-        });
-        match caught {
-            Some((seed, by)) => {
-                let by: Vec<_> = by.into_iter().collect();
-                println!("{name:<28} {seed:>6}  {}", by.join(", "));
-            }
-            None => {
-                all_caught = false;
-                println!("{name:<28} {seeds:>6}  not caught");
-            }
-        }
-    }
-    all_caught
-}
-
-/// Plants each bug in its own process, one per core, because a run installs a process-wide panic hook. Prints the
-/// results in list order.
-fn bugs(seeds: u64, known: Option<&Path>, size: &RunArgs) -> std::io::Result<ExitCode> {
-    println!("{BUGS_HEADING}");
-    let me = std::env::current_exe()?;
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let recorded = match known.map(std::fs::read_to_string) {
-        None => String::new(),
-        Some(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        Some(recorded) => recorded?,
-    };
-    let mut waiting = <Bug as clap::ValueEnum>::value_variants().iter();
-    let (mut running, mut all_caught, mut updated) = (VecDeque::new(), true, String::new());
-    loop {
-        while running.len() < cores
-            && let Some(bug) = waiting.next()
-        {
-            let mut child = std::process::Command::new(&me);
-            child.args(["bugs", "--only", &name(*bug), "--seeds", &seeds.to_string()]);
-            child.args(["--stores", &size.stores.to_string()]);
-            child.args(["--seconds", &size.seconds.to_string()]);
-            child.args(["--rate", &size.rate.to_string()]);
-            if let Some(seed) = caught_by(&recorded, &name(*bug)) {
-                child.args(["--first", seed]);
-            }
-            running.push_back(child.stdout(std::process::Stdio::piped()).spawn()?);
-        }
-        let Some(first) = running.pop_front() else {
-            break;
-        };
-        let output = first.wait_with_output()?;
-        all_caught &= output.status.success();
-        let text = String::from_utf8_lossy(&output.stdout);
-        for line in text.lines().filter(|line| *line != BUGS_HEADING) {
-            println!("{line}");
-            let mut words = line.split_whitespace();
-            if let (Some(bug), Some(seed)) = (words.next(), words.next()) {
-                updated.push_str(&format!("{bug} {seed}\n"));
-            }
-        }
-    }
-    if let Some(file) = known
-        && all_caught
-        && updated != recorded
-    {
-        std::fs::write(file, updated)?;
-        println!("recorded in {}", file.display());
-    }
-    Ok(code(all_caught))
-}
-
-/// Looks up the seed for `bug` in a file of `bug seed` lines.
-fn caught_by<'a>(recorded: &'a str, bug: &str) -> Option<&'a str> {
-    let mut lines = recorded.lines().filter_map(|line| line.split_once(' '));
-    let seed = lines.find(|(name, _)| *name == bug)?.1;
-    seed.parse::<u64>().is_ok().then_some(seed)
-}
-
-/// The first line of the table of bugs.
-const BUGS_HEADING: &str = "bug                            seed  caught by";
-
-fn name(bug: Bug) -> String {
-    clap::ValueEnum::to_possible_value(&bug)
-        .map_or_else(String::new, |value| value.get_name().to_owned())
-}
-
-/// Plants one bug, and tries seed `first` and then seeds from 1 until it is caught. That seed must pass without the
-/// bug.
-fn one_bug(seeds: u64, bug: Bug, first: Option<u64>, size: &RunArgs) -> std::io::Result<ExitCode> {
-    let size = &RunArgs {
-        members: bug.is_about_members(),
-        bank: bug.is_about_transactions(),
-        collections: bug.is_about_collections(),
-        merging: bug.is_about_merging(),
-        ..*size
-    };
-    let base = RunOptions { bug: Some(bug), ..size.options(1) };
-    let first_failure = |from, seeds| {
-        let limits = Limits { seeds, time: Duration::from_secs(3600) };
-        let found = search::search(&base, from, &limits, |report| report.violations.is_empty());
-        found.map(|found| found.failed.into_iter().next())
-    };
-    let known = match first {
-        Some(seed) => first_failure(seed, 1)?,
-        None => None,
-    };
-    let caught = match known {
-        Some(report) => Some(report),
-        None => first_failure(1, seeds)?,
-    };
-    println!("{BUGS_HEADING}");
-    // A seed that also fails without the bug has not caught it. It has found a real failure.
-    let passes_without_bug = match &caught {
-        Some(report) => {
-            run(&RunOptions { bug: None, ..size.options(report.seed) })?.violations.is_empty()
-        }
-        None => false,
-    };
-    match &caught {
-        Some(report) if !passes_without_bug => {
-            println!(
-                "{:<28} {:>6}  BROKEN without the bug, too: rdb-sim run --seed {} --seconds {}{}",
-                name(bug),
-                "none",
-                report.seed,
-                size.seconds,
-                if size.members {
-                    " --members"
-                } else if size.bank {
-                    " --bank"
-                } else if size.collections {
-                    " --collections"
-                } else if size.merging {
-                    " --merging"
-                } else {
-                    ""
-                }
-            );
-        }
-        Some(report) => {
-            let by: BTreeSet<_> = report.violations.iter().map(|v| v.invariant).collect();
-            let by: Vec<_> = by.into_iter().collect();
-            println!("{:<28} {:>6}  {}", name(bug), report.seed, by.join(", "));
-        }
-        None => println!("{:<28} {:>6}  not caught in {seeds} seeds", name(bug), "none"),
-    }
-    Ok(code(passes_without_bug))
 }
 
 fn code(good: bool) -> ExitCode {

@@ -1,5 +1,6 @@
-//! The `placement` command: runs seeds, or plants each bug.
+//! The `placement` command: runs seeds.
 
+use crate::controls::name;
 use clap::{Args, ValueEnum};
 use rdb_sim::placement::bugs::Bug;
 use rdb_sim::placement::{Options, REQUIRED, REQUIRED_OF_SHARDS, run};
@@ -37,19 +38,12 @@ pub(crate) struct Arguments {
     /// Plant this bug.
     #[arg(long)]
     bug: Option<Bug>,
-    /// Plant each bug, or only --bug, and find a seed that catches it. Exits with 1 if any bug is missed.
-    #[arg(long)]
-    controls: bool,
     /// Print every event to standard error.
     #[arg(long)]
     events: bool,
     /// Print the stores' logs to standard error, filtered by RUST_LOG.
     #[arg(long)]
     logs: bool,
-}
-
-fn name(bug: Bug) -> String {
-    bug.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
 fn list(counts: &BTreeMap<&str, u64>) -> String {
@@ -62,11 +56,11 @@ impl Arguments {
         if self.logs {
             super::print_logs();
         }
-        if self.controls { self.plant_each() } else { self.search() }
+        self.search()
     }
 
-    fn options(&self, seed: u64, bug: Option<Bug>) -> Options {
-        let Arguments { stores, idle, seconds, measure, events, .. } = *self;
+    fn options(&self, seed: u64) -> Options {
+        let Arguments { stores, idle, seconds, measure, events, bug, .. } = *self;
         Options {
             seed,
             stores,
@@ -86,7 +80,7 @@ impl Arguments {
         counts.extend(REQUIRED_OF_SHARDS.iter().filter(|_| self.sharded).map(|what| (*what, 0)));
         while seeds < self.seeds && began.elapsed() < limit {
             let seed = self.first + seeds;
-            let report = run(&self.options(seed, self.bug))?;
+            let report = run(&self.options(seed))?;
             (seeds, simulated_ms) = (seeds + 1, simulated_ms + report.simulated_ms);
             report
                 .counts
@@ -117,35 +111,5 @@ impl Arguments {
             eprintln!("rdb-sim: the search had {}; increase --seeds", list(&counts));
         }
         Ok(failed == 0 && seeds > 0 && counts.is_empty())
-    }
-
-    fn plant_each(&self) -> io::Result<bool> {
-        let mut all_caught = true;
-        println!("{}", super::BUGS_HEADING);
-        for bug in Bug::value_variants().iter().filter(|bug| self.bug.is_none_or(|it| it == **bug))
-        {
-            let (seed, by) = self.catch(*bug)?;
-            all_caught &= seed.is_some();
-            let seed = seed.map_or("none".to_owned(), |seed| seed.to_string());
-            println!("{:<28} {seed:>6}  {by}", name(*bug));
-        }
-        Ok(all_caught)
-    }
-
-    /// Finds a seed that fails with `bug` and passes without it, and names the invariants that it breaks.
-    fn catch(&self, bug: Bug) -> io::Result<(Option<u64>, String)> {
-        for seed in self.first..self.first + self.seeds {
-            let options = self.options(seed, Some(bug));
-            let violations = run(&options)?.violations;
-            if violations.is_empty() {
-                continue;
-            }
-            if !run(&Options { bug: None, ..options })?.violations.is_empty() {
-                return Ok((None, format!("seed {seed} is BROKEN without the bug, too")));
-            }
-            let by = BTreeSet::from_iter(violations.iter().map(|it| it.invariant));
-            return Ok((Some(seed), Vec::from_iter(by).join(", ")));
-        }
-        Ok((None, format!("not caught in {} seeds", self.seeds)))
     }
 }
