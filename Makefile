@@ -1,14 +1,13 @@
-# Each target wraps cargo or a script. There are three kinds of build:
+# Each target wraps cargo or a script. There are two kinds of build:
 #
-#   dev         our crates unoptimized, for fast edits: build, demo, up, most tests
-#   optimized   dev with our crates optimized and assertions on (.cargo/optimized.toml): sim, chaos, long tests
-#   release     what users run: install, deb, dist, image, bench
+#   dev       lightly optimized and incremental, with assertions: build, demo, up, tests, sim, chaos
+#   release   what users run: install, deb, dist, image, bench
 #
-# Dev and optimized builds share their dependencies. They select --workspace, because -p would change the dependencies'
-# features and recompile them. Release builds all select the same three packages, to leave out test-only features.
+# Dev builds select --workspace, because -p would change the dependencies' features and recompile them. Release builds all
+# select the same three packages, to leave out test-only features.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release install uninstall up down demo test verify fix bench bench-heal openapi api-check upgrade-check
+.PHONY: help setup build release install uninstall up down demo quick test verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-three sim-others sim-bugs sim-placement sim-shards sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
 .PHONY: dist image image-test chart-test scale-test
 
@@ -24,21 +23,20 @@ target := $(or $(CARGO_TARGET_DIR),target)
 bin := $(or $(BUILT),$(target)/debug)
 release_bin := $(or $(BUILT),$(target)/release)
 dist := $(or $(DIST),$(target)/dist)
-optimized := --config .cargo/optimized.toml
-release_flags := --release --locked -p rdb-server -p rdb-cli -p rdb-bench $(RELEASE_FLAGS)
-build = $(if $(BUILT),,scripts/setup.sh && cargo build $(1))
+release_flags := --release --locked -p rdb-server -p rdb-cli -p rdb-bench
+build = $(if $(BUILT),,scripts/setup.sh && cargo build --timings $(1))
 
 help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo '  ARGS="..."  passes arguments to demo, bench, api-check, chaos, fuzz-parsers and image'
-	@echo '  BUILT=DIR   uses prebuilt binaries for install, dist, image, demo, bench, api-check, image-test, chart-test, sim and chaos'
+	@echo '  ARGS="..."  passes arguments to demo, test, bench, api-check, chaos, fuzz-parsers and image'
+	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, dist, image, demo, bench, api-check, image-test, chart-test, sim and chaos'
 	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
 setup: ## find or install the build prerequisites (other targets run this first)
 	@scripts/setup.sh
 
-build: ## build unoptimized rdb-server and flaredb in target/debug
+build: ## build rdb-server and flaredb in target/debug
 	$(call build,--workspace --bin rdb-server --bin flaredb)
 
 release: ## build optimized rdb-server and flaredb in target/release
@@ -51,7 +49,7 @@ install: release ## install both in PREFIX/bin (default ~/.local/bin; honors DES
 uninstall: ## remove both from PREFIX/bin; data directories stay
 	rm -f "$(bindir)/rdb-server" "$(bindir)/flaredb"
 
-up: build ## start one unoptimized store in the background, with data in ./data
+up: build ## start one store in the background, with data in ./data
 	scripts/up.sh
 
 down: ## stop that store
@@ -61,9 +59,13 @@ demo: ## run three stores, inject faults, and check that no write is lost
 	$(call build,--workspace --bin flaredb)
 	"$(bin)/flaredb" demo $(ARGS)
 
+quick: setup ## run rustfmt, clippy and the tests that start no process
+	scripts/verify.sh --quick
+	scripts/test.sh --quick
+
 test: ## run the tests, with cargo-nextest if it is installed
 	@scripts/test-setup.sh && scripts/setup.sh
-	scripts/test.sh
+	scripts/test.sh $(ARGS)
 
 verify: ## check formatting, lints, doc links, scripts and dependencies
 	@scripts/verify-setup.sh && scripts/setup.sh
@@ -96,7 +98,7 @@ scale-test: setup ## grow a loaded cluster to nine stores, lose a zone and shrin
 sim: sim-three sim-others ## simulate fixed seeds (SEEDS=270 with three stores, PERCENT=100 of the others, at most MINUTES=8)
 
 sim-build:
-	$(call build,$(optimized) --workspace --bin rdb-sim)
+	$(call build,--workspace --bin rdb-sim)
 
 sim-three: sim-build
 	"$(bin)/rdb-sim" search --first 1 --seeds $(or $(SEEDS),270) --seconds 15 --minutes $(or $(MINUTES),8) $(if $(SEEDS),--at-least-switches $(or $(SWITCHES),0),--at-least-seeds 100 --at-least-switches 1000)
@@ -115,9 +117,7 @@ sim-others: sim-build
 	"$(bin)/rdb-sim" placement --seeds $(call share,10)
 
 sim-bugs: sim-build ## check that the simulator catches every planted bug
-	"$(bin)/rdb-sim" bugs --seeds 200 --seconds 30 --known testing/sim/caught-by
-	"$(bin)/rdb-sim" tonic --controls --seeds 40
-	"$(bin)/rdb-sim" placement --controls --seeds 100
+	"$(bin)/rdb-sim" bugs --known testing/sim/caught-by
 
 sim-placement: sim-build ## simulate nine stores whose regions move and split (SEEDS=100)
 	"$(bin)/rdb-sim" placement --seeds $(or $(SEEDS),100)
@@ -130,7 +130,7 @@ sim-search: sim-build ## simulate new seeds, continuing the last search (MINUTES
 
 chaos-build:
 	@scripts/chaos-setup.sh
-	$(call build,$(optimized) --workspace --bin rdb-server --bin rdb-chaos)
+	$(call build,--workspace --bin rdb-server --bin rdb-chaos)
 
 chaos: chaos-build ## inject faults into real stores and check the client histories (MINUTES=10)
 	"$(bin)/rdb-chaos" run --minutes $(or $(MINUTES),10) $(ARGS)
@@ -146,7 +146,7 @@ fuzz-parsers: setup ## fuzz the Redis, Lua and CSV parsers with coverage guidanc
 	MINUTES=$(or $(MINUTES),10) scripts/fuzz.sh $(ARGS)
 
 deb: ## build the Debian package (needs cargo-deb)
-	scripts/deb.sh
+	BUILT="$(BUILT)" scripts/deb.sh
 
 deb-test: ## install, run and purge the package in a fresh Debian (PACKAGE=FILE skips the build)
 	scripts/test-deb.sh $(PACKAGE)

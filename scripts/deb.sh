@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the Debian package from the release binaries (`make deb`) and prints its path.
+# Builds the Debian package from the release binaries, or from those in $BUILT (`make deb`) and prints its path.
 #
 #   scripts/deb.sh [DIRECTORY/ [OPTION...]]     default target/debian/; options go to cargo-deb
 #
@@ -15,14 +15,14 @@ fail() {
 
 cargo deb --version >/dev/null 2>&1 || fail "cargo-deb is not installed (cargo install --locked cargo-deb)"
 
-make --no-print-directory release BUILT=
+make --no-print-directory release
 
 target=$(realpath "${CARGO_TARGET_DIR:-target}")
 package=$target/package
 files=$package/release
 rm -rf "$package"
 mkdir -p "$files/completion"
-cp "$target"/release/{rdb-server,flaredb} "$files/"
+cp "${BUILT:-$target/release}"/{rdb-server,flaredb} "$files/"
 
 for shell in bash zsh fish; do
   "$files/flaredb" completion "$shell" >"$files/completion/$shell"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the static checks (`make verify`). Modifies no files, including Cargo.lock.
+# Runs the static checks (`make verify`). Modifies no files, including Cargo.lock. With --quick, stops after clippy.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -14,6 +14,11 @@ cargo fmt --all --check
 
 step vocabulary
 scripts/check-vocabulary.sh
+
+step clippy
+cargo clippy --workspace --all-targets --locked -- -D warnings
+
+[[ ${1:-} != --quick ]] || exit 0
 
 step "shell scripts"
 if have shellcheck; then
@@ -63,9 +68,6 @@ if have luacheck; then
 else
   skipped "the Lua sandbox was not linted" "luacheck is not installed"
 fi
-
-step clippy
-cargo clippy --workspace --all-targets --locked -- -D warnings
 
 step "links in the documentation"
 # Using clippy as the wrapper reuses its results. Otherwise cargo would check our crates again.

@@ -696,8 +696,8 @@ fn manual_pages() {
     };
     // Every command in the help has a page.
     let help = run("x:1", &["--help"]);
-    let listed = help.out().split("Commands:\n").nth(1).unwrap();
-    let listed = listed.lines().take_while(|line| !line.is_empty());
+    let listed = help.out().split(" commands:\n").skip(1);
+    let listed = listed.flat_map(|group| group.lines().take_while(|line| !line.is_empty()));
     // Lines with a deeper indent continue the previous line.
     let commands: Vec<&str> = listed
         .filter(|line| !line.starts_with("   "))
