@@ -230,7 +230,7 @@ impl Scan {
                 digest.add(&element);
                 let size = footprint(&element);
                 if bytes > 0 && bytes + size > capacity {
-                    spool.push(std::mem::take(&mut elements))?;
+                    spool.push(std::mem::take(&mut elements));
                     bytes = 0;
                 }
                 bytes += size;

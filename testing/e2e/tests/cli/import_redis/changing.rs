@@ -55,15 +55,15 @@ async fn a_list_that_shifts_is_copied_whole() {
 async fn a_large_list_that_keeps_shifting_is_named_and_keeps_its_old_value() {
     let Some(mut source) = Valkey::start(&[]).await else { return };
     let (cluster, _ports, mut target) = start(&[]).await;
-    run_all(&mut target, &["RPUSH jobs old"]).await;
     source
         .lua("for i = 1, 180 do redis.call('RPUSH', 'jobs', i .. string.rep('x', 100000)) end")
         .await;
     let mut command = flaredb(&endpoints(&cluster));
     command.args(["import", &source.url()]).env("TMPDIR", source.dir.path().join("absent"));
     let output = command.output().unwrap();
-    let names_the_remedy = String::from_utf8_lossy(&output.stderr).contains("set TMPDIR");
-    assert!(output.status.code() == Some(1) && names_the_remedy, "{output:?}");
+    assert!(output.status.success(), "{output:?}");
+    assert!(target.run("LRANGE jobs 0 -1").await == source.redis.run("LRANGE jobs 0 -1").await);
+    run_all(&mut target, &["DEL jobs", "RPUSH jobs old"]).await;
     for (script, shifts) in [
         ("redis.call('LMOVE', 'jobs', 'jobs', 'LEFT', 'RIGHT')", true),
         ("redis.call('RPUSH', 'jobs', 'new')", false),
