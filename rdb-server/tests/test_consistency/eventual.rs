@@ -3,12 +3,11 @@
 
 use futures::{StreamExt, stream};
 use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, text};
-use rdb_e2e::cluster::{Cluster, DATA};
-use rdb_e2e::eventual::{NAME, agree, at, converge, create, report, value};
+use rdb_e2e::cluster::Cluster;
+use rdb_e2e::eventual::{NAME, agree, at, converge, create, value};
 use rdb_e2e::wait::eventually;
 use rdb_proto::kv;
-use rdb_proto::raft::raft_service_client::RaftServiceClient;
-use rdb_proto::raft::{CreateNamespaceRequest, NamespaceReport, Policies};
+use rdb_proto::raft::Policies;
 use rdb_storage::{Family, JournalEngine, KeyRange, View};
 use rdb_testkit::wait::ensure;
 use rdb_types::{GlobalKey, NamespaceId};
@@ -16,7 +15,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::time::Instant;
 use tonic::Code;
 
 /// A read with a session token.

@@ -2,25 +2,18 @@
 
 use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, channel, text};
 use rdb_e2e::cluster::Cluster;
-use rdb_e2e::http;
 use rdb_e2e::modes::{
-    EVENTUAL, NAME, STRONG, created_meshed, declare, declared, file, is_stable, metric, mode_at,
-    modes, request, settles, switch, update,
+    EVENTUAL, NAME, STRONG, created_meshed, declare, declared, is_stable, metric, mode_at, modes,
+    request, settles, switch, update,
 };
 use rdb_e2e::wait::eventually;
 use rdb_proto::admin::ReloadRequest;
 use rdb_proto::admin::admin_client::AdminClient;
-use rdb_proto::raft::raft_service_client::RaftServiceClient;
 use rdb_proto::raft::{
-    CreateNamespaceRequest, GetModeRequest, ListNamespaceModesRequest, ModeChange, NamespaceMode,
-    State, StoreMode, UpdateNamespaceModeRequest,
+    ListNamespaceModesRequest, NamespaceMode, State, StoreMode, UpdateNamespaceModeRequest,
 };
-use rdb_testkit::wait::ensure;
-use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
-use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::Code;
 
 fn hang_up(cluster: &Cluster, store: usize) {
     cluster.node(store).signal("HUP").unwrap();

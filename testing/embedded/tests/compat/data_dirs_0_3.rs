@@ -23,7 +23,6 @@ use rdb_testkit::ports::Port;
 use rdb_testkit::wait::ensure;
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
 
 fn configure(config: &mut Config) {
     config.resp.addr = Some(SocketAddr::from(([127, 0, 0, 1], 0)));

@@ -5,7 +5,6 @@ use rdb_server::metrics::catalog::{CATALOG, Exported};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 const RUNBOOK: &str = "file:///usr/share/doc/flaredb/docs/alerts.md#";
