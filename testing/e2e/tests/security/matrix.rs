@@ -7,6 +7,7 @@ use prost::Message;
 use rdb_proto::{admin, auth, backup, kv, raft, scrub};
 use rdb_testkit::security::channel;
 use std::collections::{BTreeMap, BTreeSet};
+use tonic::transport::Channel;
 use tower::ServiceExt;
 
 /// Tokens by name. Requests use the key `k1` of `shop`, or the missing namespace `gone`.
@@ -193,6 +194,10 @@ pub(super) async fn call(
     path: &str,
     message: &[u8],
 ) -> Code {
+    call_over(channel(secure.cluster.addr(0), files.clone()).unwrap(), secret, path, message).await
+}
+
+async fn call_over(channel: Channel, secret: Option<&str>, path: &str, message: &[u8]) -> Code {
     let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
     let mut request =
         tonic::codegen::http::Request::post(path).header("content-type", "application/grpc");
@@ -201,7 +206,6 @@ pub(super) async fn call(
     }
     let request =
         request.body(tonic::body::Body::new(Full::new(bytes::Bytes::from(frame)))).unwrap();
-    let channel = channel(secure.cluster.addr(0), files.clone()).unwrap();
     let response = channel.oneshot(request).await.unwrap();
     match tonic::Status::from_header_map(response.headers()).map(|status| status.code()) {
         Some(
@@ -241,10 +245,10 @@ async fn every_rpc_admits_exactly_the_callers_of_its_row() {
 
     let secure = Secure::with_auth(1, &[]).await;
     for caller in callers(&secure).await {
+        let channel = channel(secure.cluster.addr(0), caller.files.clone()).unwrap();
         for (number, (name, message, allowed)) in rows.iter().enumerate() {
             let got =
-                call(&secure, &caller.files, caller.secret.as_deref(), &paths[*name], message)
-                    .await;
+                call_over(channel.clone(), caller.secret.as_deref(), &paths[*name], message).await;
             assert_eq!(got, caller.expects(allowed), "{} calls {name} (row {number})", caller.name);
         }
     }
@@ -304,6 +308,7 @@ const ROUTE_ROWS: &[(&str, &str, &str, &str)] = &[
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_route_admits_exactly_the_callers_of_its_row() {
+    const END: &str = "<end of response>";
     let secure = Secure::with_auth(1, &[]).await;
     let document: Value =
         serde_json::from_str(&secure.curl(0, "/openapi.json", &[]).await.body).unwrap();
@@ -322,7 +327,10 @@ async fn every_route_admits_exactly_the_callers_of_its_row() {
         let mut login =
             Vec::from_iter(caller.secret.iter().flat_map(|secret| ["--oauth2-bearer", secret]));
         login.extend(identity.into_iter().flat_map(|[cert, key]| ["--cert", cert, "--key", key]));
-        for (route, query, body, allowed) in ROUTE_ROWS {
+        // One curl sends all of a caller's requests, because starting it costs more than they do.
+        let mut curl = tokio::process::Command::new("curl");
+        curl.arg("-q").kill_on_drop(true);
+        for (number, (route, query, body, _)) in ROUTE_ROWS.iter().enumerate() {
             let (method, path) = route.split_once(' ').unwrap();
             let namespace = if *route == "DELETE /v1/namespaces/{ns}" { "gone" } else { "shop" };
             let path = path
@@ -331,31 +339,34 @@ async fn every_route_admits_exactly_the_callers_of_its_row() {
                 .replace("{id}", "9")
                 .replace("{name}", "new")
                 + query;
-            let mut args = [&login[..], &["-X", method]].concat();
-            args.extend(
-                (!body.is_empty())
-                    .then_some(["-H", "Content-Type: application/json", "-d", body])
-                    .into_iter()
-                    .flatten(),
-            );
-            let response = secure.curl(0, &path, &args).await;
-            let got = match response.status {
-                401 if response.body.contains("UNAUTHENTICATED")
-                    && response.header("www-authenticate").starts_with("Bearer") =>
-                {
-                    Code::Unauthenticated
-                }
-                403 if response.body.contains("PERMISSION_DENIED") => Code::PermissionDenied,
-                401 | 403 | 500.. => Code::Unknown,
-                _ => Code::Ok,
-            };
-            assert_eq!(
-                got,
-                caller.expects(allowed),
-                "{} requests {route}{query}: {}",
-                caller.name,
-                response.body
-            );
+            curl.args((number > 0).then_some("--next"));
+            curl.args(["-sSi", "--noproxy", "*", "--max-time", "30", "-w", END, "-X", method]);
+            curl.args(&login).arg("--cacert").arg(secure.ca.path("ca.crt"));
+            if !body.is_empty() {
+                curl.args(["-H", "Content-Type: application/json", "-d", body]);
+            }
+            curl.arg(format!("https://{}{path}", secure.cluster.http_addr(0)));
         }
+        let output = curl.output().await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{}", caller.name);
+        let output = String::from_utf8_lossy(&output.stdout);
+        let responses = Vec::from_iter(output.split_terminator(END));
+        assert_eq!(responses.len(), ROUTE_ROWS.len());
+        for ((route, query, _, allowed), response) in ROUTE_ROWS.iter().zip(responses) {
+            let (got, name) = (denial(response), caller.name);
+            assert_eq!(got, caller.expects(allowed), "{name} requests {route}{query}: {response}");
+        }
+    }
+}
+
+/// Classifies an HTTP response. Client errors other than denials count as `Ok`.
+fn denial(response: &str) -> Code {
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    let has_challenge = head.contains("\nwww-authenticate: Bearer");
+    match head.split(' ').nth(1).unwrap().parse::<u16>().unwrap() {
+        401 if has_challenge && body.contains("UNAUTHENTICATED") => Code::Unauthenticated,
+        403 if body.contains("PERMISSION_DENIED") => Code::PermissionDenied,
+        401 | 403 | 500.. => Code::Unknown,
+        _ => Code::Ok,
     }
 }
