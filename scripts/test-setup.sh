@@ -29,13 +29,13 @@ want_conda valkey-server=9.1.0 valkey-server valkey-cli valkey-benchmark redis-c
 want_pypi python-redis "${python_clients[@]}"
 want_npm node-ioredis "${node_clients[@]}" bullmq@6.9.0 socket.io@4.8.4 socket.io-client@4.8.4 @socket.io/redis-adapter@8.3.0 \
   express-session@1.19.0 connect-redis@9.0.0 redis@6.4.0
-# The web console.
-have "${CHROMIUM:-chromium}" || want_apt chromium fonts-dejavu-core
+# The web console. The headless shell needs less CPU time than the full browser.
+have "${CHROMIUM:-chromium-headless-shell}" || want_apt chromium-headless-shell fonts-dejavu-core
 want_npm node-browser playwright-core@1.66.1 axe-core@4.14.1
 install_wanted
 
 # node-playwright is node-browser with the browser's path in CHROMIUM.
-if may_install && have node-browser && browser=$(command -v "${CHROMIUM:-chromium}"); then
+if may_install && have node-browser && browser=$(command -v "${CHROMIUM:-chromium-headless-shell}" || command -v "${CHROMIUM:-chromium}"); then
   launcher node-playwright env "CHROMIUM=$browser" "$tools/bin/node-browser"
 fi
 

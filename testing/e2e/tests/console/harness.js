@@ -4,11 +4,12 @@
 "use strict";
 
 const assert = require("node:assert/strict");
+const fs = require("node:fs");
 const path = require("node:path");
 const readline = require("node:readline");
-const axe = require("axe-core");
 const { chromium } = require("playwright-core");
 
+const axeSource = fs.readFileSync(require.resolve("axe-core/axe.min.js"), "utf8");
 const origins = process.argv.slice(2);
 const origin = (store) => origins[store - 1];
 const replies = readline.createInterface({ input: process.stdin })[Symbol.asyncIterator]();
@@ -21,12 +22,14 @@ async function cluster(command) {
 
 /** Polls until `check` stops throwing. */
 async function eventually(check) {
-  for (const end = Date.now() + 30_000; ; await new Promise((resolve) => setTimeout(resolve, 50))) {
+  const end = Date.now() + 30_000;
+  for (let pause = 50; ; pause = Math.min(pause * 1.5, 250)) {
     try {
       return await check();
     } catch (error) {
       if (Date.now() > end) throw error;
     }
+    await new Promise((resolve) => setTimeout(resolve, pause));
   }
 }
 
@@ -50,11 +53,12 @@ const sees = (scope, text) => eventually(async () => assert.match(await scope.in
 
 /** Checks accessibility in light and dark, and the width in a narrow window. Saves screenshots if SCREENSHOTS names a directory. */
 async function inspect(page, name) {
-  await page.evaluate(axe.source);
+  if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(axeSource);
   for (const [colorScheme, width] of [["dark", 380], ["light", 1280]]) {
     await page.emulateMedia({ colorScheme });
     await page.setViewportSize({ width, height: 800 });
-    const { violations } = await page.evaluate(() => window.axe.run());
+    // Every rule runs. Describing and returning the nodes that pass would cost more than checking them.
+    const violations = await page.evaluate(async () => (await window.axe.run({ resultTypes: ["violations"] })).violations);
     const found = violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html} ${node.failureSummary}`));
     assert.deepEqual(found, [], `${name}, ${colorScheme}`);
     assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is wider than ${width}`);
@@ -65,7 +69,8 @@ async function inspect(page, name) {
 }
 
 async function run(scenario) {
-  const browser = await chromium.launch({ executablePath: process.env.CHROMIUM });
+  // An emulated GPU is slower than plain software rendering.
+  const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args: ["--disable-gpu", "--disable-software-rasterizer"] });
   // The secure cluster has its own CA.
   const context = await browser.newContext({ ignoreHTTPSErrors: true, locale: "en-US", timezoneId: "America/New_York" });
   context.setDefaultTimeout(30_000);
