@@ -10,6 +10,11 @@ use tokio::time::Instant;
 
 pub use workload::WorkloadOptions;
 
+/// Options for load that runs throughout a long test. The default pace would use up a core.
+pub fn background() -> WorkloadOptions {
+    WorkloadOptions { pace: Duration::from_millis(20), ..WorkloadOptions::default() }
+}
+
 pub struct Workload(workload::Workload);
 
 pub struct History(Arc<workload::History>);

@@ -4,7 +4,7 @@ use crate::consistency::replicas::assert_replicas_agree;
 use rdb_check::{Op, Outcome, Recorder, check_linearizable};
 use rdb_e2e::calls::{CallError, LONG_TIMEOUT, Plain, text};
 use rdb_e2e::cluster::{Cluster, DATA, SLOW_ELECTIONS};
-use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::load::{Workload, background};
 use rdb_e2e::wait::eventually;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -221,7 +221,7 @@ async fn paused_leader_serves_nothing_stale_when_it_wakes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_cut_off_muted_and_frozen_under_load_lose_nothing() {
     let cluster = Cluster::start_meshed(3, &[]).await;
-    let load = Workload::start(&cluster, WorkloadOptions::default());
+    let load = Workload::start(&cluster, background());
     let mut faults = Vec::new();
     for fault in ["leader cut off", "leader mute", "leader frozen", "follower cut off"] {
         load.more(60).await;

@@ -21,13 +21,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// Starts `each` unpaced writers of unique keys on every store.
-fn start_writers(cluster: &Cluster, each: usize) -> Workload {
+/// Starts `each` writers of unique keys on every store.
+fn start_writers(cluster: &Cluster, each: usize, pace: Duration) -> Workload {
     let options = WorkloadOptions {
         clients: 0,
         pinned: each * cluster.len(),
         keys: 0,
-        pace: Duration::ZERO,
+        pace,
         timeout: LONG_TIMEOUT,
         namespace: NAME.to_owned(),
         ..WorkloadOptions::default()
@@ -58,7 +58,7 @@ async fn holds_all(cluster: &Cluster, acknowledged: &BTreeSet<String>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_switches_there_and_back_under_load_lose_nothing() {
     let cluster = declared("strong", &[]).await;
-    let writers = start_writers(&cluster, 2);
+    let writers = start_writers(&cluster, 2, Duration::ZERO);
     let (mut pauses, mut took) = (Vec::new(), Duration::ZERO);
     for round in 0..10 {
         let began = Instant::now();
@@ -207,7 +207,7 @@ async fn a_coordinator_killed_at_each_step_of_a_switch_loses_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_switches_under_kill_9_lose_nothing() {
     let mut cluster = declared("strong", &["--switch-timeout", "30s"]).await;
-    let writers = start_writers(&cluster, 1);
+    let writers = start_writers(&cluster, 1, Duration::from_millis(15));
     for round in 0..10_usize {
         let target = if round.is_multiple_of(2) { EVENTUAL } else { STRONG };
         let (victim, asked) = (round % 3, (round + 1) % 3);

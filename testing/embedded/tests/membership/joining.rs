@@ -5,7 +5,7 @@ use rdb_client::PutOptions;
 use rdb_e2e::calls::{refused, stale};
 use rdb_e2e::cluster::{DATA, META};
 use rdb_e2e::http;
-use rdb_e2e::load::{Workload, WorkloadOptions};
+use rdb_e2e::load::{Workload, WorkloadOptions, background};
 use rdb_proto::admin::SetMemberRoleRequest;
 use rdb_proto::kv::PutRequest;
 use rdb_testkit::ports::Port;
@@ -20,13 +20,13 @@ async fn one_store_grows_to_five_and_all_originals_are_replaced_under_load() {
     let mut cluster =
         Cluster::start(1, &[&CART[..], &["--namespace-mode", "both=eventual"]].concat()).await;
     // These clients are given only the first store's address.
-    let (strong, idle) = (Workload::start(&cluster, WorkloadOptions::default()), cluster.client());
+    let (strong, idle) = (Workload::start(&cluster, background()), cluster.client());
     let puts = |namespace: &str| {
         let options = WorkloadOptions {
             namespace: namespace.to_owned(),
             keys: 0,
             clients: 2,
-            ..WorkloadOptions::default()
+            ..background()
         };
         rdb_testkit::workload::Workload::on(&cluster.endpoints(), options).unwrap()
     };
