@@ -100,7 +100,15 @@ fn a_leader_is_found_and_kept_under_every_partition() {
             (Shape::OneWay, one_way),
         ] {
             let name = format!("{shape:?} {one}");
-            let report = run_plan(
+            // Requests take most of a run's time, and a few each second show progress.
+            let light = RunOptions {
+                rate: 50,
+                eventual: (5, 30),
+                switched: (4, 20),
+                ..RunOptions::new(1391)
+            };
+            let report = run_plan_with_options(
+                light,
                 &name,
                 22,
                 vec![
