@@ -10,3 +10,6 @@ mod slow_network;
 mod stories;
 mod switch_model;
 mod tonic;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

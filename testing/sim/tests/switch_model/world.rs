@@ -7,7 +7,7 @@ use super::placement::{Map, Record};
 use rdb_server::peer::switch::SwitchMachine;
 use rdb_types::{NamespaceId, StoreId, VersionVector};
 use std::collections::BTreeSet;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::Arc;
 
 pub const NAMESPACE: NamespaceId = NamespaceId(7);
@@ -266,9 +266,7 @@ impl Default for SwitchDriving {
 
 impl SwitchDriving {
     pub fn of(drive: SwitchMachine) -> SwitchDriving {
-        let mut hasher = DefaultHasher::new();
-        drive.hash(&mut hasher);
-        let hash = hasher.finish();
+        let hash = foldhash::quality::FixedState::default().hash_one(&drive);
         let drive = Arc::new(drive);
         SwitchDriving { drive, hash }
     }
