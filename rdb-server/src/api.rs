@@ -23,6 +23,8 @@
 //! | [`tokens`] | enable auth; create, list, rotate and revoke tokens |
 //! | [`health`] | readiness and metrics |
 //!
+//! The operations that the simulator calls return boxed futures, because an `async fn` is compiled again in every crate that polls it.
+//!
 //! Invariant: every operation passes through the [`gate`] before it reads or changes any data.
 
 mod access;

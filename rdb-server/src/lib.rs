@@ -9,7 +9,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`server`], [`service_manager`] | listeners, start-up and shutdown; systemd notifications |
-//! | `raft_service`, `frontend` | gRPC, HTTP and Redis: decode, call the API, encode |
+//! | `raft_service`, `frontend` | gRPC and HTTP: decode, call the API, encode |
 //! | `api` | every operation once, with validation, admission and request metrics |
 //! | `store` | assembles a store without its listeners and runs its background tasks |
 //! | `telemetry` | metrics and logs |
@@ -18,12 +18,9 @@
 //! | `scrub` | background and on-demand checks of the data on disk |
 //! | `stores` | collects the status of the other stores |
 //! | `peer_manager`, `peer` | this store's replicas |
-//! | `pubsub`, `clients` | pub/sub across the stores; the list of Redis connections |
-//! | `slow_log`, `timeline` | the latest slow requests; where a request's time goes |
-//! | `events` | the cluster's event log |
+//! | `reload` | reloads the configuration |
 //! | `cluster` | bootstrap, membership and the handshake between stores |
-//! | `security` | certificates, and hashes of secrets |
-//! | `client_buffers` | the memory budget for slow clients |
+//! | `security` | certificates |
 //! | [`config`] | flags, environment variables and the configuration file |
 //! | [`version`] | the version and commit of this build |
 

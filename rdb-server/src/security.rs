@@ -1,4 +1,4 @@
-//! A store's certificates, and how secrets are hashed.
+//! A store's certificates.
 //!
 //! Who may do what is decided in `api::access`.
 

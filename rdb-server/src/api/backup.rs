@@ -116,37 +116,40 @@ impl BackupService {
     }
 
     /// Streams a backup of the named namespaces, or of all if the request names none.
-    pub async fn create_backup(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        request: &backup::CreateRequest,
-    ) -> ApiResult<ApiStream<Block>> {
-        let names = &request.namespaces;
-        let report = &Report::new(self, names);
-        let work = |deadline| async move {
-            let created_at_ms = self.router.unix_ms();
-            let started = self.start_backup(request, None, deadline).await?;
-            let header = self.header(request, &started, created_at_ms)?;
-            let (blocks, receiver) = mpsc::channel(1);
-            let sender =
-                Sender { service: self.clone(), blocks, totals: backup::Trailer::default() };
-            tasks::spawn(sender.run(header, started, report.clone()));
-            Ok(ReceiverStream::new(receiver).boxed())
-        };
-        let mut calls: Vec<_> =
-            names.iter().map(|name| Operation::BackUpNamespace.on(name)).collect();
-        let call =
-            calls.pop().map_or(Operation::CreateBackup.into(), |call| call.detail(names.join(" ")));
-        for other in &calls {
-            self.gate.admit(context, other).map_err(ApiError::idempotent)?;
-        }
-        let operation = call.operation;
-        let reported = |deadline| async move {
-            let started = work(deadline).await;
-            started.inspect_err(|error| report.failed(error))
-        };
-        let (caller, blocks) = self.gate.run_as(context, call, reported).await?;
-        Ok(self.access.guard(context, (operation, caller), blocks).boxed())
+    pub fn create_backup<'a>(
+        self: &'a Arc<Self>,
+        context: &'a RequestContext,
+        request: &'a backup::CreateRequest,
+    ) -> BoxFuture<'a, ApiResult<ApiStream<Block>>> {
+        Box::pin(async move {
+            let names = &request.namespaces;
+            let report = &Report::new(self, names);
+            let work = |deadline| async move {
+                let created_at_ms = self.router.unix_ms();
+                let started = self.start_backup(request, None, deadline).await?;
+                let header = self.header(request, &started, created_at_ms)?;
+                let (blocks, receiver) = mpsc::channel(1);
+                let sender =
+                    Sender { service: self.clone(), blocks, totals: backup::Trailer::default() };
+                tasks::spawn(sender.run(header, started, report.clone()));
+                Ok(ReceiverStream::new(receiver).boxed())
+            };
+            let mut calls: Vec<_> =
+                names.iter().map(|name| Operation::BackUpNamespace.on(name)).collect();
+            let call = calls
+                .pop()
+                .map_or(Operation::CreateBackup.into(), |call| call.detail(names.join(" ")));
+            for other in &calls {
+                self.gate.admit(context, other).map_err(ApiError::idempotent)?;
+            }
+            let operation = call.operation;
+            let reported = |deadline| async move {
+                let started = work(deadline).await;
+                started.inspect_err(|error| report.failed(error))
+            };
+            let (caller, blocks) = self.gate.run_as(context, call, reported).await?;
+            Ok(self.access.guard(context, (operation, caller), blocks).boxed())
+        })
     }
 
     /// Checks that the backup is of use to its caller, and describes it.

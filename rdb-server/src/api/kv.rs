@@ -37,6 +37,7 @@ use crate::namespace::Namespaces;
 use crate::region::{Receipts, Regions};
 use crate::router::Router;
 use crate::telemetry::metrics::{Metrics, Streamed, Timed};
+use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use group::{Group, OpOutput, OpResult, call_of, usage_of};
 use quota::Rate;
@@ -102,58 +103,66 @@ impl KeyService {
     }
 
     /// Reads a key. A missing key is not an error.
-    pub async fn get(
-        &self,
-        context: &RequestContext,
+    pub fn get<'a>(
+        &'a self,
+        context: &'a RequestContext,
         mut request: kv::GetRequest,
-    ) -> ApiResult<kv::GetResponse> {
-        inherit_session(context, &mut request.read);
-        if context.is_probe
-            && let Ok(caller) = self.access.authenticate(context, Operation::Get)
-            && let Some(prefix) = caller.readable_prefixes(name_of(&request.namespace)).next()
-        {
-            request.key = [prefix, b"\0"].concat().into();
-        }
-        match self.execute_one(context, Op::Get(request)).await? {
-            Response::Get(response) => Ok(response),
-            _ => unreachable!("a response has the kind of its request"),
-        }
+    ) -> BoxFuture<'a, ApiResult<kv::GetResponse>> {
+        Box::pin(async move {
+            inherit_session(context, &mut request.read);
+            if context.is_probe
+                && let Ok(caller) = self.access.authenticate(context, Operation::Get)
+                && let Some(prefix) = caller.readable_prefixes(name_of(&request.namespace)).next()
+            {
+                request.key = [prefix, b"\0"].concat().into();
+            }
+            match self.execute_one(context, Op::Get(request)).await? {
+                Response::Get(response) => Ok(response),
+                _ => unreachable!("a response has the kind of its request"),
+            }
+        })
     }
 
     /// Writes a key.
-    pub async fn put(
-        &self,
-        context: &RequestContext,
+    pub fn put<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: kv::PutRequest,
-    ) -> ApiResult<kv::PutResponse> {
-        match self.execute_one(context, Op::Put(request)).await? {
-            Response::Put(response) => Ok(response),
-            _ => unreachable!("a response has the kind of its request"),
-        }
+    ) -> BoxFuture<'a, ApiResult<kv::PutResponse>> {
+        Box::pin(async move {
+            match self.execute_one(context, Op::Put(request)).await? {
+                Response::Put(response) => Ok(response),
+                _ => unreachable!("a response has the kind of its request"),
+            }
+        })
     }
 
     /// Deletes a key. A missing key is not an error.
-    pub async fn delete(
-        &self,
-        context: &RequestContext,
+    pub fn delete<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: kv::DeleteRequest,
-    ) -> ApiResult<kv::DeleteResponse> {
-        match self.execute_one(context, Op::Delete(request)).await? {
-            Response::Delete(response) => Ok(response),
-            _ => unreachable!("a response has the kind of its request"),
-        }
+    ) -> BoxFuture<'a, ApiResult<kv::DeleteResponse>> {
+        Box::pin(async move {
+            match self.execute_one(context, Op::Delete(request)).await? {
+                Response::Delete(response) => Ok(response),
+                _ => unreachable!("a response has the kind of its request"),
+            }
+        })
     }
 
     /// Writes or deletes a key if it has the expected version. A mismatch is not an error.
-    pub async fn compare_and_swap(
-        &self,
-        context: &RequestContext,
+    pub fn compare_and_swap<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: kv::CompareAndSwapRequest,
-    ) -> ApiResult<kv::CompareAndSwapResponse> {
-        match self.execute_one(context, Op::CompareAndSwap(request)).await? {
-            Response::CompareAndSwap(response) => Ok(response),
-            _ => unreachable!("a response has the kind of its request"),
-        }
+    ) -> BoxFuture<'a, ApiResult<kv::CompareAndSwapResponse>> {
+        Box::pin(async move {
+            match self.execute_one(context, Op::CompareAndSwap(request)).await? {
+                Response::CompareAndSwap(response) => Ok(response),
+                _ => unreachable!("a response has the kind of its request"),
+            }
+        })
     }
 
     /// Writes or deletes a key if `allow` accepts its current version (0 if it does not exist).
@@ -226,86 +235,91 @@ impl KeyService {
 
     /// Streams a range of keys in pages. `page_timeout` overrides how long the reader may take to
     /// consume a page before the scan is aborted.
-    pub async fn scan(
-        &self,
-        context: &RequestContext,
+    pub fn scan<'a>(
+        &'a self,
+        context: &'a RequestContext,
         mut request: kv::ScanRequest,
         page_timeout: Option<Duration>,
-    ) -> ApiResult<ApiStream<kv::ScanResponse>> {
-        let (method, started) = (Operation::Scan.name(), Instant::now());
-        inherit_session(context, &mut request.read);
-        let namespace = std::mem::take(&mut request.namespace);
-        let name = namespace.as_str();
-        let (start, end, prefix) =
-            (request.start.clone(), request.end.clone(), request.prefix.clone());
-        let kind = usage::of_read(request.read.as_ref());
-        let call = Operation::Scan.on(name).range(&prefix, &start, &end);
-        let open = |deadline| async move {
-            let spec = self.validate_scan(request, page_timeout)?;
-            self.check_rate(name)?;
-            self.router.scan(name, spec, deadline).await
-        };
-        let pages = self.gate.run_timed(context, call, open).await;
-        let (caller, pages) = pages.inspect_err(|failed| {
-            Timed::since(&self.metrics, method, name, started).done(Some(&failed.error));
-        })?;
-        self.gate.count_usage(&caller, name, kind);
-        let readable = Readable::of(&caller, name);
-        let counted = Streamed::begin(self.metrics.clone(), method, namespace, started);
-        let charge = context.account.as_ref().map(|account| account.charge(0));
-        let pages = stream::unfold((pages, counted, charge), |mut state| async move {
-            let (pages, counted, charge) = &mut state;
-            let mut page = pages.next().await;
-            if let (Some(Ok(read)), Some(charge)) = (&page, charge)
-                && let Err(error) =
-                    charge_read_ahead(charge, read.entries.iter().map(entry_bytes).sum())
-            {
-                page = Some(Err(error));
-            }
-            if !matches!(page, Some(Ok(_))) {
-                counted.done(page.as_ref().and_then(|page| page.as_ref().err()));
-            }
-            Some((page?.map_err(ApiError::idempotent), state))
-        });
-        let pages = pages.map_ok(move |mut page| {
-            readable.redact(page.receipt.as_mut());
-            page
-        });
-        Ok(self.access.guard(context, (Operation::Scan, caller), pages.boxed()).boxed())
+    ) -> BoxFuture<'a, ApiResult<ApiStream<kv::ScanResponse>>> {
+        Box::pin(async move {
+            let (method, started) = (Operation::Scan.name(), Instant::now());
+            inherit_session(context, &mut request.read);
+            let namespace = std::mem::take(&mut request.namespace);
+            let name = namespace.as_str();
+            let (start, end, prefix) =
+                (request.start.clone(), request.end.clone(), request.prefix.clone());
+            let kind = usage::of_read(request.read.as_ref());
+            let call = Operation::Scan.on(name).range(&prefix, &start, &end);
+            let open = |deadline| async move {
+                let spec = self.validate_scan(request, page_timeout)?;
+                self.check_rate(name)?;
+                self.router.scan(name, spec, deadline).await
+            };
+            let pages = self.gate.run_timed(context, call, open).await;
+            let (caller, pages) = pages.inspect_err(|failed| {
+                Timed::since(&self.metrics, method, name, started).done(Some(&failed.error));
+            })?;
+            self.gate.count_usage(&caller, name, kind);
+            let readable = Readable::of(&caller, name);
+            let counted = Streamed::begin(self.metrics.clone(), method, namespace, started);
+            let charge = context.account.as_ref().map(|account| account.charge(0));
+            let pages = stream::unfold((pages, counted, charge), |mut state| async move {
+                let (pages, counted, charge) = &mut state;
+                let mut page = pages.next().await;
+                if let (Some(Ok(read)), Some(charge)) = (&page, charge)
+                    && let Err(error) =
+                        charge_read_ahead(charge, read.entries.iter().map(entry_bytes).sum())
+                {
+                    page = Some(Err(error));
+                }
+                if !matches!(page, Some(Ok(_))) {
+                    counted.done(page.as_ref().and_then(|page| page.as_ref().err()));
+                }
+                Some((page?.map_err(ApiError::idempotent), state))
+            });
+            let pages = pages.map_ok(move |mut page| {
+                readable.redact(page.receipt.as_mut());
+                page
+            });
+            Ok(self.access.guard(context, (Operation::Scan, caller), pages.boxed()).boxed())
+        })
     }
 
     /// Streams changes to a key or prefix, until the context's deadline if it has one.
-    pub async fn watch(
-        &self,
-        context: &RequestContext,
+    pub fn watch<'a>(
+        &'a self,
+        context: &'a RequestContext,
         mut request: kv::WatchRequest,
-    ) -> ApiResult<ApiStream<kv::WatchResponse>> {
-        let namespace = std::mem::take(&mut request.namespace);
-        let name = namespace.as_str();
-        let timed = Timed::start(&self.metrics, Operation::Watch.name(), name);
-        let prefix = if request.key.is_empty() { &request.prefix } else { &request.key }.clone();
-        let kind = if request.from_revision > 0 { Kind::RevisionWatch } else { Kind::Watch };
-        let crosses =
-            request.from_revision > 0 && request.key.is_empty() && !prefix.contains(&b'}');
-        let open = |deadline: Instant| async move {
-            let open_by = deadline.min(self.gate.default_deadline());
-            let spec = self.validate_watch(request)?;
-            self.check_rate(name)?;
-            self.router.watch(name, spec, open_by, context.deadline).await
-        };
-        let watch =
-            self.gate.run_timed(context, Operation::Watch.on(name).prefix(&prefix), open).await;
-        timed.done(watch.as_ref().err().map(|failed| &failed.error));
-        let (caller, watch) = watch?;
-        self.gate.count_usage(
-            &caller,
-            name,
-            [kind].into_iter().chain(crosses.then_some(Kind::CrossGroupWatch)),
-        );
-        let events = stream::unfold(watch, |mut watch| async move {
-            Some((watch.next().await?.map_err(ApiError::idempotent), watch))
-        });
-        Ok(self.access.guard(context, (Operation::Watch, caller), events.boxed()).boxed())
+    ) -> BoxFuture<'a, ApiResult<ApiStream<kv::WatchResponse>>> {
+        Box::pin(async move {
+            let namespace = std::mem::take(&mut request.namespace);
+            let name = namespace.as_str();
+            let timed = Timed::start(&self.metrics, Operation::Watch.name(), name);
+            let prefix =
+                if request.key.is_empty() { &request.prefix } else { &request.key }.clone();
+            let kind = if request.from_revision > 0 { Kind::RevisionWatch } else { Kind::Watch };
+            let crosses =
+                request.from_revision > 0 && request.key.is_empty() && !prefix.contains(&b'}');
+            let open = |deadline: Instant| async move {
+                let open_by = deadline.min(self.gate.default_deadline());
+                let spec = self.validate_watch(request)?;
+                self.check_rate(name)?;
+                self.router.watch(name, spec, open_by, context.deadline).await
+            };
+            let watch =
+                self.gate.run_timed(context, Operation::Watch.on(name).prefix(&prefix), open).await;
+            timed.done(watch.as_ref().err().map(|failed| &failed.error));
+            let (caller, watch) = watch?;
+            self.gate.count_usage(
+                &caller,
+                name,
+                [kind].into_iter().chain(crosses.then_some(Kind::CrossGroupWatch)),
+            );
+            let events = stream::unfold(watch, |mut watch| async move {
+                Some((watch.next().await?.map_err(ApiError::idempotent), watch))
+            });
+            Ok(self.access.guard(context, (Operation::Watch, caller), events.boxed()).boxed())
+        })
     }
 
     /// Waits until this replica has seen the session's writes. The last writer wins in an eventual

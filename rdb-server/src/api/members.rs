@@ -15,6 +15,7 @@ use crate::region::Regions;
 use crate::router::Router;
 use crate::store::local::LocalStore;
 use crate::stores::{Query, Stores};
+use futures::future::BoxFuture;
 use rdb_proto::raft::change_member::{Change, SetRole};
 use rdb_proto::raft::{self, MemberState, command, command_outcome};
 use rdb_proto::{WIRE_MINOR_MEMBERSHIP, admin};
@@ -53,107 +54,117 @@ impl MemberService {
     }
 
     /// Lists current and former members. Uses local metadata, so it needs no quorum.
-    pub async fn list_members(
-        &self,
-        context: &RequestContext,
+    pub fn list_members<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: admin::ListMembersRequest,
-    ) -> ApiResult<admin::ListMembersResponse> {
-        let work = |_| async move {
-            let tables = self.namespaces.tables();
-            let cluster = tables.cluster.as_ref().ok_or_else(Error::joining)?;
-            let rows = tables.stores.iter().chain(&tables.removed);
-            let mut members: Vec<_> = if request.local {
-                rows.map(|(id, row)| recorded_info(*id, row)).collect()
-            } else {
-                let view = self.members(tables.clone()).await;
-                rows.map(|(id, row)| view.info(*id, row)).collect()
+    ) -> BoxFuture<'a, ApiResult<admin::ListMembersResponse>> {
+        Box::pin(async move {
+            let work = |_| async move {
+                let tables = self.namespaces.tables();
+                let cluster = tables.cluster.as_ref().ok_or_else(Error::joining)?;
+                let rows = tables.stores.iter().chain(&tables.removed);
+                let mut members: Vec<_> = if request.local {
+                    rows.map(|(id, row)| recorded_info(*id, row)).collect()
+                } else {
+                    let view = self.members(tables.clone()).await;
+                    rows.map(|(id, row)| view.info(*id, row)).collect()
+                };
+                // A store leaves the meta region before its removal is recorded there, and learns of it from the roster.
+                let me = u32::from(self.store_id.get());
+                let this_member = members.iter_mut().find(|member| member.store_id == me);
+                if let Some(this_member) =
+                    this_member.filter(|_| self.store.context().cluster.has_left())
+                {
+                    this_member.set_state(MemberState::Removed);
+                    this_member.pending.clear();
+                    this_member.reachable = false;
+                }
+                members.sort_by_key(|member| member.store_id);
+                Ok(admin::ListMembersResponse {
+                    members,
+                    cluster_id: cluster.cluster_id.clone(),
+                    answered_by: me,
+                })
             };
-            // A store leaves the meta region before its removal is recorded there, and learns of it from the roster.
-            let me = u32::from(self.store_id.get());
-            let this_member = members.iter_mut().find(|member| member.store_id == me);
-            if let Some(this_member) =
-                this_member.filter(|_| self.store.context().cluster.has_left())
-            {
-                this_member.set_state(MemberState::Removed);
-                this_member.pending.clear();
-                this_member.reachable = false;
-            }
-            members.sort_by_key(|member| member.store_id);
-            Ok(admin::ListMembersResponse {
-                members,
-                cluster_id: cluster.cluster_id.clone(),
-                answered_by: me,
-            })
-        };
-        let operation = if request.local { Operation::Routing } else { Operation::ListMembers };
-        self.gate.run(context, operation, work).await
+            let operation = if request.local { Operation::Routing } else { Operation::ListMembers };
+            self.gate.run(context, operation, work).await
+        })
     }
 
     /// Starts to remove a store.
-    pub async fn remove_member(
-        &self,
-        context: &RequestContext,
+    pub fn remove_member<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: admin::RemoveMemberRequest,
-    ) -> ApiResult<admin::RemoveMemberResponse> {
-        let work = |deadline| async move {
-            let store = store_id(request.store_id)?;
-            let view = self.members(self.current_tables(deadline).await?).await;
-            let row = view.tables.member(store)?;
-            let mut response = admin::RemoveMemberResponse {
-                member: Some(view.info(store, row)),
-                ..admin::RemoveMemberResponse::default()
+    ) -> BoxFuture<'a, ApiResult<admin::RemoveMemberResponse>> {
+        Box::pin(async move {
+            let work = |deadline| async move {
+                let store = store_id(request.store_id)?;
+                let view = self.members(self.current_tables(deadline).await?).await;
+                let row = view.tables.member(store)?;
+                let mut response = admin::RemoveMemberResponse {
+                    member: Some(view.info(store, row)),
+                    ..admin::RemoveMemberResponse::default()
+                };
+                if row.state() == MemberState::Removed {
+                    return Ok(response);
+                }
+                let leave = view.removal(store, request.accept_missing)?;
+                response.missing.clone_from(&leave.accept_missing);
+                let commit_deadline = (!request.dry_run).then_some(deadline);
+                let after = self.change_member(
+                    &view.tables,
+                    request.store_id,
+                    Change::Leave(leave),
+                    commit_deadline,
+                );
+                response.warnings = warnings(&after.await?);
+                response.warnings.extend(view.placement_warnings(store));
+                Ok(response)
             };
-            if row.state() == MemberState::Removed {
-                return Ok(response);
-            }
-            let leave = view.removal(store, request.accept_missing)?;
-            response.missing.clone_from(&leave.accept_missing);
-            let commit_deadline = (!request.dry_run).then_some(deadline);
-            let after = self.change_member(
-                &view.tables,
-                request.store_id,
-                Change::Leave(leave),
-                commit_deadline,
-            );
-            response.warnings = warnings(&after.await?);
-            response.warnings.extend(view.placement_warnings(store));
-            Ok(response)
-        };
-        let call = Call::from(Operation::RemoveMember)
-            .detail(format!("store={} accept_missing={}", request.store_id, request.accept_missing))
-            .audited_if(!request.dry_run);
-        self.gate.run(context, call, work).await
+            let call = Call::from(Operation::RemoveMember)
+                .detail(format!(
+                    "store={} accept_missing={}",
+                    request.store_id, request.accept_missing
+                ))
+                .audited_if(!request.dry_run);
+            self.gate.run(context, call, work).await
+        })
     }
 
     /// Starts to promote or demote a store.
-    pub async fn set_member_role(
-        &self,
-        context: &RequestContext,
+    pub fn set_member_role<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: admin::SetMemberRoleRequest,
-    ) -> ApiResult<admin::SetMemberRoleResponse> {
-        let work = |deadline| async move {
-            let (store, non_voting) = (store_id(request.store_id)?, request.non_voting);
-            let view = self.members(self.current_tables(deadline).await?).await;
-            let row = view.tables.member(store)?;
-            if non_voting {
-                view.check_quorum_without(store)?;
-            } else if row.non_voting
-                && view.tables.stores.contains_key(&store)
-                && !view.responds(store)
-            {
-                return Err(refused(format!(
-                    "store {store} does not respond, so its vote would endanger the quorum: start it first"
-                )));
-            }
-            let change = Change::SetRole(SetRole { non_voting });
-            let after = self.change_member(&view.tables, request.store_id, change, Some(deadline));
-            let mut warnings = warnings(&after.await?);
-            warnings.extend(view.placement_warnings(store).into_iter().filter(|_| non_voting));
-            Ok(admin::SetMemberRoleResponse { warnings })
-        };
-        let call = Call::from(Operation::SetMemberRole)
-            .detail(format!("store={} non_voting={}", request.store_id, request.non_voting));
-        self.gate.run(context, call, work).await
+    ) -> BoxFuture<'a, ApiResult<admin::SetMemberRoleResponse>> {
+        Box::pin(async move {
+            let work = |deadline| async move {
+                let (store, non_voting) = (store_id(request.store_id)?, request.non_voting);
+                let view = self.members(self.current_tables(deadline).await?).await;
+                let row = view.tables.member(store)?;
+                if non_voting {
+                    view.check_quorum_without(store)?;
+                } else if row.non_voting
+                    && view.tables.stores.contains_key(&store)
+                    && !view.responds(store)
+                {
+                    return Err(refused(format!(
+                        "store {store} does not respond, so its vote would endanger the quorum: start it first"
+                    )));
+                }
+                let change = Change::SetRole(SetRole { non_voting });
+                let after =
+                    self.change_member(&view.tables, request.store_id, change, Some(deadline));
+                let mut warnings = warnings(&after.await?);
+                warnings.extend(view.placement_warnings(store).into_iter().filter(|_| non_voting));
+                Ok(admin::SetMemberRoleResponse { warnings })
+            };
+            let call = Call::from(Operation::SetMemberRole)
+                .detail(format!("store={} non_voting={}", request.store_id, request.non_voting));
+            self.gate.run(context, call, work).await
+        })
     }
 
     /// The metadata tables, confirmed with a quorum.

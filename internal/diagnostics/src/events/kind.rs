@@ -111,7 +111,7 @@ pub fn parse_severity(name: &str) -> Result<Severity, String> {
 mod tests {
     #[test]
     fn every_kind_is_documented() {
-        let page = include_str!("../../../docs/reference/diagnostics.md");
+        let page = include_str!("../../../../docs/reference/diagnostics.md");
         for kind in super::ALL {
             assert!(page.contains(&format!("`{}`", kind.name)), "{}", kind.name);
         }

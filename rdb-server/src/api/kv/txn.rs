@@ -11,6 +11,7 @@ use crate::config::LARGEST_KEY;
 use crate::region::Written;
 use crate::telemetry::metrics::Timed;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use prost::Message;
 use rdb_diagnostics::timeline::Timing;
 use rdb_diagnostics::usage;
@@ -31,34 +32,36 @@ use tokio::time::Instant;
 
 impl KeyService {
     /// Runs a transaction. A compare that does not hold is not an error.
-    pub async fn txn(
-        &self,
-        context: &RequestContext,
+    pub fn txn<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: TxnRequest,
-    ) -> ApiResult<TxnResponse> {
-        let call = Operation::Txn.on(&request.namespace);
-        let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
-        let is_idempotent = !request.request_id.is_empty() || !request.ops().any(Op::writes);
-        let result = match self.gate.admit(context, &call) {
-            Ok((caller, deadline)) => {
-                let (namespace, kind) = (request.namespace.clone(), usage::of_txn(&request));
-                let crossing = sharding::crossing(&request);
-                let kinds =
-                    kind.into_iter().chain(crossing.as_ref().map(|_| UsageKind::CrossGroup));
-                let first = first_call(&namespace, &request);
-                let mut timer =
-                    self.gate.timer(context, &Call { operation: Operation::Txn, ..first });
-                let result = self
-                    .run_txn(context, &caller, (request, crossing), deadline)
-                    .recorded(&mut timer.timeline)
-                    .await;
-                timer.finish(result.as_ref().err());
-                result.inspect(|_| self.gate.count_usage(&caller, &namespace, kinds))
-            }
-            Err(error) => Err(error),
-        };
-        timed.done(result.as_ref().err());
-        result.map_err(|error| ApiError::new(error, is_idempotent))
+    ) -> BoxFuture<'a, ApiResult<TxnResponse>> {
+        Box::pin(async move {
+            let call = Operation::Txn.on(&request.namespace);
+            let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
+            let is_idempotent = !request.request_id.is_empty() || !request.ops().any(Op::writes);
+            let result = match self.gate.admit(context, &call) {
+                Ok((caller, deadline)) => {
+                    let (namespace, kind) = (request.namespace.clone(), usage::of_txn(&request));
+                    let crossing = sharding::crossing(&request);
+                    let kinds =
+                        kind.into_iter().chain(crossing.as_ref().map(|_| UsageKind::CrossGroup));
+                    let first = first_call(&namespace, &request);
+                    let mut timer =
+                        self.gate.timer(context, &Call { operation: Operation::Txn, ..first });
+                    let result = self
+                        .run_txn(context, &caller, (request, crossing), deadline)
+                        .recorded(&mut timer.timeline)
+                        .await;
+                    timer.finish(result.as_ref().err());
+                    result.inspect(|_| self.gate.count_usage(&caller, &namespace, kinds))
+                }
+                Err(error) => Err(error),
+            };
+            timed.done(result.as_ref().err());
+            result.map_err(|error| ApiError::new(error, is_idempotent))
+        })
     }
 
     async fn run_txn(

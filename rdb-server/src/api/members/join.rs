@@ -2,6 +2,7 @@
 
 use super::MemberService;
 use super::view::View;
+use futures::future::BoxFuture;
 use rdb_proto::raft::change_member::{Add, Change, Leave};
 use rdb_proto::raft::{JoinReply, JoinRequest, Member, MemberState};
 use rdb_proto::{WIRE_MAJOR, WIRE_MINOR_COLLECTIONS};
@@ -17,41 +18,48 @@ use tokio::time::Instant;
 impl MemberService {
     /// Adds the calling store to the store table, and returns what it needs to start its regions. A probe adds nothing,
     /// and needs no quorum.
-    pub async fn join(&self, context: &RequestContext, request: JoinRequest) -> JoinReply {
-        let member = request.store.as_ref().and_then(|store| store.member.clone());
-        let member = member.unwrap_or_default();
-        let detail = format!(
-            "store={} address={} replace={}{}",
-            member.store_id,
-            member.address,
-            request.replace,
-            if request.replace_lost { " replace_lost=true" } else { "" }
-        );
-        let call = Call::from(Operation::Join).detail(detail).audited_if(!request.probe);
-        let call = Call { store_id: member.store_id, ..call };
-        let work = |deadline| async move {
-            if request.wire_major != WIRE_MAJOR {
-                return Err(refused(
-                    "the stores speak different wire versions: upgrade the older one".to_owned(),
-                ));
-            }
-            let cluster = &self.store.context().cluster;
-            let roster = if request.probe {
-                cluster.check_serving()?;
-                cluster.roster_after(0)
-            } else {
-                self.add_member(request, &member, deadline).await?;
-                let meta = self.regions.require(RegionId::META)?;
-                meta.barrier(deadline).await?;
-                meta.metadata().map(|(tables, revision)| tables.roster(revision))
+    pub fn join<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        request: JoinRequest,
+    ) -> BoxFuture<'a, JoinReply> {
+        Box::pin(async move {
+            let member = request.store.as_ref().and_then(|store| store.member.clone());
+            let member = member.unwrap_or_default();
+            let detail = format!(
+                "store={} address={} replace={}{}",
+                member.store_id,
+                member.address,
+                request.replace,
+                if request.replace_lost { " replace_lost=true" } else { "" }
+            );
+            let call = Call::from(Operation::Join).detail(detail).audited_if(!request.probe);
+            let call = Call { store_id: member.store_id, ..call };
+            let work = |deadline| async move {
+                if request.wire_major != WIRE_MAJOR {
+                    return Err(refused(
+                        "the stores speak different wire versions: upgrade the older one"
+                            .to_owned(),
+                    ));
+                }
+                let cluster = &self.store.context().cluster;
+                let roster = if request.probe {
+                    cluster.check_serving()?;
+                    cluster.roster_after(0)
+                } else {
+                    self.add_member(request, &member, deadline).await?;
+                    let meta = self.regions.require(RegionId::META)?;
+                    meta.barrier(deadline).await?;
+                    meta.metadata().map(|(tables, revision)| tables.roster(revision))
+                };
+                let bootstrap = Some(cluster.bootstrap_config().ok_or_else(Error::joining)?);
+                Ok(JoinReply { bootstrap, roster, ..JoinReply::default() })
             };
-            let bootstrap = Some(cluster.bootstrap_config().ok_or_else(Error::joining)?);
-            Ok(JoinReply { bootstrap, roster, ..JoinReply::default() })
-        };
-        let reply = self.gate.run(context, call, work).await;
-        reply.unwrap_or_else(|failed| JoinReply {
-            error: Some(failed.error.to_wire()),
-            ..JoinReply::default()
+            let reply = self.gate.run(context, call, work).await;
+            reply.unwrap_or_else(|failed| JoinReply {
+                error: Some(failed.error.to_wire()),
+                ..JoinReply::default()
+            })
         })
     }
 

@@ -1,6 +1,6 @@
 //! Catalog of all exported metrics, with their query names and labels.
 //!
-//! `tests/test_operations` checks the dashboards, alert rules, documentation and a live cluster against it.
+//! `testing/embedded` checks the dashboards, alert rules, documentation and a live cluster against it.
 //!
 //! Invariant: a store exports exactly these metrics and labels. Labels never contain keys, and name only namespaces
 //! that exist.
