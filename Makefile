@@ -1,13 +1,14 @@
-# Each target wraps cargo or a script. There are two kinds of build:
+# Each target wraps cargo or a script. There are three kinds of build:
 #
-#   dev       lightly optimized and incremental, with assertions: build, demo, up, tests, sim, chaos
-#   release   what users run: install, deb, dist, image, bench
+#   dev         our crates unoptimized and incremental, for edits: build, up, quick, try
+#   optimized   dev with the store optimized (.cargo/optimized.toml): demo, test, sim, chaos, and all of CI
+#   release     what users run: install, deb, dist, image, bench
 #
-# Dev builds select --workspace, because -p would change the dependencies' features and recompile them. Release builds all
-# select the same three packages, to leave out test-only features.
+# Dev and optimized builds share their dependencies. They select --workspace, because -p would change the dependencies'
+# features and recompile them. Release builds all select the same three packages, to leave out test-only features.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release install uninstall up down demo quick test verify fix bench bench-heal openapi api-check upgrade-check
+.PHONY: help setup build release install uninstall up down demo try quick test verify fix bench bench-heal openapi api-check upgrade-check
 .PHONY: sim sim-build sim-three sim-others sim-bugs sim-placement sim-shards sim-search chaos chaos-build chaos-short fuzz fuzz-parsers deb deb-test clean clean-cache
 .PHONY: dist image image-test chart-test scale-test
 
@@ -23,20 +24,21 @@ target := $(or $(CARGO_TARGET_DIR),target)
 bin := $(or $(BUILT),$(target)/debug)
 release_bin := $(or $(BUILT),$(target)/release)
 dist := $(or $(DIST),$(target)/dist)
+optimized := --config .cargo/optimized.toml
 release_flags := --release --locked -p rdb-server -p rdb-cli -p rdb-bench
 build = $(if $(BUILT),,scripts/setup.sh && cargo build --timings $(1))
 
 help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
-	@echo '  ARGS="..."  passes arguments to demo, test, bench, api-check, chaos, fuzz-parsers and image'
+	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, api-check, chaos, fuzz-parsers and image'
 	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, dist, image, demo, bench, api-check, image-test, chart-test, sim and chaos'
 	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
 setup: ## find or install the build prerequisites (other targets run this first)
 	@scripts/setup.sh
 
-build: ## build rdb-server and flaredb in target/debug
+build: ## build unoptimized rdb-server and flaredb in target/debug
 	$(call build,--workspace --bin rdb-server --bin flaredb)
 
 release: ## build optimized rdb-server and flaredb in target/release
@@ -49,15 +51,18 @@ install: release ## install both in PREFIX/bin (default ~/.local/bin; honors DES
 uninstall: ## remove both from PREFIX/bin; data directories stay
 	rm -f "$(bindir)/rdb-server" "$(bindir)/flaredb"
 
-up: build ## start one store in the background, with data in ./data
+up: build ## start one unoptimized store in the background, with data in ./data
 	scripts/up.sh
 
 down: ## stop that store
 	@scripts/down.sh
 
 demo: ## run three stores, inject faults, and check that no write is lost
-	$(call build,--workspace --bin flaredb)
+	$(call build,$(optimized) --workspace --bin flaredb)
 	"$(bin)/flaredb" demo $(ARGS)
+
+try: build ## run the black-box tests that ARGS selects, on the unoptimized build
+	cargo test --workspace --test e2e -- $(ARGS)
 
 quick: setup ## run rustfmt, clippy and the tests that start no process
 	scripts/verify.sh --quick
@@ -86,7 +91,7 @@ openapi: setup ## regenerate specs/003-kvs-consistency/contracts/openapi.json
 	WRITE_OPENAPI=1 cargo test --workspace --lib -q -- http::openapi
 
 api-check: ## fuzz the HTTP API with Schemathesis
-	$(call build,--workspace --bin rdb-server)
+	$(call build,$(optimized) --workspace --bin rdb-server)
 	$(if $(BUILT),RDB_SERVER="$(BUILT)/rdb-server") scripts/schemathesis.sh $(ARGS)
 
 upgrade-check: setup ## test compatibility with the latest release, including a rolling upgrade (OLD=VERSIONS or DIR)
@@ -98,7 +103,7 @@ scale-test: setup ## grow a loaded cluster to nine stores, lose a zone and shrin
 sim: sim-three sim-others ## simulate fixed seeds (SEEDS=270 with three stores, PERCENT=100 of the others, at most MINUTES=8)
 
 sim-build:
-	$(call build,--workspace --bin rdb-sim)
+	$(call build,$(optimized) --workspace --bin rdb-sim)
 
 sim-three: sim-build
 	"$(bin)/rdb-sim" search --first 1 --seeds $(or $(SEEDS),270) --seconds 15 --minutes $(or $(MINUTES),8) $(if $(SEEDS),--at-least-switches $(or $(SWITCHES),0),--at-least-seeds 100 --at-least-switches 1000)
@@ -130,7 +135,7 @@ sim-search: sim-build ## simulate new seeds, continuing the last search (MINUTES
 
 chaos-build:
 	@scripts/chaos-setup.sh
-	$(call build,--workspace --bin rdb-server --bin rdb-chaos)
+	$(call build,$(optimized) --workspace --bin rdb-server --bin rdb-chaos)
 
 chaos: chaos-build ## inject faults into real stores and check the client histories (MINUTES=10)
 	"$(bin)/rdb-chaos" run --minutes $(or $(MINUTES),10) $(ARGS)

@@ -5,7 +5,7 @@
 #   scripts/test.sh [--build] [--quick] [ARGUMENT...]
 #
 #   --build    only compile
-#   --quick    only the tests that start no process and run no long search (`make quick`)
+#   --quick    only the tests that start no process and run no long search, unoptimized (`make quick`)
 #   ARGUMENT   passed to nextest, for example security::tokens or -E 'package(rdb-raft)'
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -24,16 +24,17 @@ for argument; do
 done
 
 # Selecting a package with -p would change the dependencies' features and recompile them. --tests leaves out the examples.
-targets=(--workspace --tests)
+optimized=(--config .cargo/optimized.toml --workspace)
+targets=("${optimized[@]}" --tests)
 if $quick; then
   targets=(--workspace --lib --test={check,e2e,embedded,raft,seeded,storage})
   export NEXTEST_PROFILE=quick
 fi
-if $only_build; then exec cargo test --no-run "${targets[@]}"; fi
+if $only_build; then exec cargo test --timings --no-run "${targets[@]}"; fi
 
 if ! cargo nextest --version >/dev/null 2>&1; then
   # Plain cargo cannot apply the quick profile's filter.
-  if $quick; then targets=(--workspace --lib); else targets=(--workspace); fi
+  if $quick; then targets=(--workspace --lib); else targets=("${optimized[@]}"); fi
   exec cargo test "${targets[@]}" -- "${arguments[@]}"
 fi
 
@@ -54,4 +55,4 @@ fi
 
 NEXTEST_TEST_THREADS=$slots cargo nextest run "${targets[@]}" "${arguments[@]}"
 # nextest does not run doctests.
-$quick || ((${#arguments[@]})) || cargo test --workspace --doc --quiet
+$quick || ((${#arguments[@]})) || cargo test "${optimized[@]}" --doc --quiet

@@ -37,9 +37,8 @@ build_release() {
   tar -C "$target/debug" --format=posix --exclude='rdb[-_]*' --exclude='librdb_*' --exclude='deps/[!l]*' \
     -c .fingerprint build deps | tar -x -C "$work/target/debug"
   # Reusing them requires the same profiles (the last part of Cargo.toml) and this directory's cargo configuration.
-  # The release's own crates are not optimized.
   sed -i '/^\[profile\./,$d' "$work/source/Cargo.toml"
-  sed -n '/^\[profile\./,$p' Cargo.toml | sed '/^rdb-/s/opt-level = [0-9]/opt-level = 0/' >>"$work/source/Cargo.toml"
+  sed -n '/^\[profile\./,$p' Cargo.toml >>"$work/source/Cargo.toml"
   RDB_COMMIT=${1:0:12} CARGO_INCREMENTAL=0 cargo build --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target" \
     --workspace --bin rdb-server --bin flaredb --locked
   mv "$work"/target/debug/{flaredb,rdb-server} "$2/"
@@ -50,7 +49,8 @@ action=--test
 case ${1:-} in --build | --write-fixtures | --scale) action=$1 && shift ;; esac
 (($#)) || set -- 0.3.0
 
-tests=(cargo test --workspace --locked --test embedded)
+optimized=(--config .cargo/optimized.toml --workspace --locked)
+tests=(cargo test "${optimized[@]}" --test embedded)
 [[ $action != --scale ]] || tests[-1]=e2e
 for old; do
   commit=$(commit_of "$old")
@@ -63,7 +63,7 @@ for old; do
     skipped "the upgrade from release $old was not tested" "this clone lacks its commit (git fetch --unshallow)"
     continue
   fi
-  cargo build --workspace --locked --bin rdb-server --bin flaredb
+  cargo build "${optimized[@]}" --bin rdb-server --bin flaredb
   "${tests[@]}" --no-run
   [[ -x $dir/rdb-server ]] || { echo "$me: building release $old" && build_release "$commit" "$dir"; }
 

@@ -7,4 +7,4 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 scripts/setup.sh
-exec cargo test --workspace --test test_consistency -- "$@"
+exec cargo test --config .cargo/optimized.toml --workspace --test test_consistency -- "$@"

@@ -1,0 +1,8 @@
+#!/bin/sh
+# Runs rustc for .cargo/optimized.toml, without optimizing test binaries. Most would take longer to optimize than to run,
+# and a cargo profile cannot tell them from their package's library. The exception, sim, contains the model checker.
+case " $* " in
+  *" --crate-name sim "*) ;;
+  *" --test "*) exec "$@" -C opt-level=0 ;;
+esac
+exec "$@"
