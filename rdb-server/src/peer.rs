@@ -49,9 +49,9 @@ use rdb_raft::{
     StoreNode,
 };
 use rdb_region::eventual::tail::TailBudget;
+use rdb_region::layout;
 use rdb_region::layout::eventual as eventual_layout;
 use rdb_region::machine::SummaryCell;
-use rdb_region::{RegionMachine, layout};
 use rdb_request::{admission, claims};
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::disk_space::DiskLevels;

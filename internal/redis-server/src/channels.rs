@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rdb_redis::changes::Message;
 use rdb_redis::glob::Glob;
 use rdb_redis::pubsub::Kind;
-use rdb_request::access::{Authorize, Principal};
+use rdb_request::access::Principal;
 use rdb_request::context::RequestContext;
 use rdb_request::operation::Operation;
 use rdb_runtime::error::Error;

@@ -24,7 +24,6 @@ use rdb_proto::raft::{
 };
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
-use rdb_redis::storage::Storage;
 use rdb_request::access::Principal;
 use rdb_request::claims::Claim;
 use rdb_request::context::RequestContext;

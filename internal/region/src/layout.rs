@@ -220,7 +220,7 @@ pub fn parts<'a>(
 }
 
 /// The ranges that a region's snapshot may have rows in, except for the eventual namespaces in `kept`. Other regions may
-/// have rows there too; see [`owned`].
+/// have rows there too; see [`crate::owned`].
 pub(crate) fn replicated_ranges(
     descriptor: &RegionDescriptor,
     kept: &BTreeSet<NamespaceId>,

@@ -29,11 +29,10 @@ use rdb_proto::raft::job::Mark;
 use rdb_proto::raft::{ClientFilter, JobRecord};
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
-use rdb_redis::storage::Storage;
 use rdb_redis_server::Reservation;
 use rdb_redis_server::store::{
-    Admission, Copies, Databases, Environment, Keys, Operations, Pending, Replica, Routing,
-    Settings, Snapshot, Store, Watch,
+    Admission, Copies, Databases, Environment, Keys, Operations, Pending, Replica, Settings,
+    Snapshot, Store, Watch,
 };
 use rdb_region::modes::data_regions;
 use rdb_request::access::Principal;
@@ -113,7 +112,7 @@ impl Environment for RedisStore {
             max_key_bytes: config.limits.max_key.as_bytes(),
             max_value_bytes: config.limits.max_value.as_bytes(),
             max_request_bytes: config.limits.max_request.as_bytes(),
-            max_connections: config.limits.max_connections.into(),
+            max_connections: config.limits.max_connections,
             is_durable: config.store.engine == EngineKind::Rocksdb,
         }
     }

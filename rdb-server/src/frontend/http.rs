@@ -9,7 +9,7 @@
 //! | [`console`] | the files of the web console |
 //! | [`request`], [`query`], [`json`], [`encoding`] | request parsing |
 //! | [`preconditions`], [`etag`] | conditional requests |
-//! | [`types`], [`problem`], [`events`] | JSON request, response and error bodies; server-sent events |
+//! | [`rdb_json`], [`problem`], [`events`] | JSON request, response and error bodies; server-sent events |
 //! | [`listener`], [`callers`] | connection limits and TLS; credentials and browser checks |
 //!
 //! Invariants:

@@ -7,11 +7,11 @@ mod placement_command;
 
 use clap::{Args, Parser, Subcommand};
 use rdb_sim::bugs::Bug;
-use rdb_sim::search::{self, Limits, record_next, resume_from, search, shrink};
+use rdb_sim::search::{Limits, record_next, resume_from, search, shrink};
 use rdb_sim::tcp;
 use rdb_sim::world::{Report, RunOptions, run};
-use std::collections::{BTreeSet, VecDeque};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 

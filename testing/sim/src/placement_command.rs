@@ -1,10 +1,10 @@
 //! The `placement` command: runs seeds.
 
 use crate::controls::name;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use rdb_sim::placement::bugs::Bug;
 use rdb_sim::placement::{Options, REQUIRED, REQUIRED_OF_SHARDS, run};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 

@@ -59,7 +59,8 @@ fn put(store: &SimStore, key: &'static str) -> JoinHandle<Timestamp> {
         ..PutRequest::default()
     };
     let context = RequestContext::new(Caller::Local, None);
-    let put = async move { Timestamp(process.api.put(&context, request).await.unwrap().version) };
+    let put =
+        async move { Timestamp(process.api.keys.put(&context, request).await.unwrap().version) };
     process.tasks.spawn(put)
 }
 
@@ -144,7 +145,7 @@ async fn a_watch_delivers_a_write_only_after_its_sync() {
     let context = RequestContext::new(Caller::Local, None);
     let request = WatchRequest { namespace: CART.0.to_owned(), ..WatchRequest::default() };
     let api = &store.process().unwrap().api;
-    let mut watch = api.watch(&context, request).await.unwrap();
+    let mut watch = api.keys.watch(&context, request).await.unwrap();
     watch.next().await.unwrap().unwrap();
     store.disk.configure(|settings| settings.sync_us = SLOW_US);
     let (local, pushed) = (put(&store, "own"), push(&store, now, 1));

@@ -116,7 +116,7 @@ impl Cluster {
             ..PutRequest::default()
         };
         let context = RequestContext::new(Caller::Local, None);
-        let put = process.api.put(&context, request);
+        let put = process.api.keys.put(&context, request);
         process.tasks.enter(put).await.map(drop)
     }
 
@@ -125,7 +125,7 @@ impl Cluster {
         let request =
             GetRequest { namespace: namespace.to_owned(), key: key.to_owned().into(), read: None };
         let context = RequestContext::new(Caller::Local, None);
-        let get = process.api.get(&context, request);
+        let get = process.api.keys.get(&context, request);
         process.tasks.enter(get).await.unwrap().found
     }
 

@@ -37,7 +37,6 @@ pub fn of_txn(request: &TxnRequest) -> Option<Kind> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::kv::no_op;
     use rdb_proto::kv::{Compare, TxnOp};
 
     #[test]
@@ -48,6 +47,6 @@ mod tests {
         assert_eq!(of_txn(&conditional), Some(Kind::Transaction));
         assert_eq!(of_txn(&TxnRequest::of([increment(), increment()])), Some(Kind::Transaction));
         assert_eq!(of_txn(&TxnRequest::of([TxnOp::append("k", "v")])), Some(Kind::ReadModifyWrite));
-        assert_eq!(of_txn(&no_op(&"k".into())), None);
+        assert_eq!(of_txn(&TxnRequest::when([Compare::exists("k", true)], [])), None);
     }
 }

@@ -18,7 +18,7 @@ use rdb_redis::command::Command;
 use rdb_redis::commands::keys::across;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
-use rdb_request::access::{Authorize, Principal};
+use rdb_request::access::Principal;
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::locate::{at_key, try_here};
 use rdb_request::operation::Operation;

@@ -10,7 +10,7 @@ use rdb_proto::raft::{CollectionWrite, CollectionWrites, Edit, collection_write}
 use rdb_redis::changes::{Changes, Message, Needs, Read, Rows};
 use rdb_redis::pubsub;
 use rdb_redis::reply::Abort;
-use rdb_redis::storage::{Budget, MAX_COMMIT_BYTES, Storage, Value};
+use rdb_redis::storage::{Budget, MAX_COMMIT_BYTES, Value};
 use rdb_request::read_budget::ReadBudget;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;

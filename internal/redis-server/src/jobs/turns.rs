@@ -8,7 +8,6 @@ use super::executor::Queued;
 use super::queues::{Found, Queues, WaiterId};
 use crate::Redis;
 use bytes::Bytes;
-use futures::StreamExt;
 use parking_lot::Mutex;
 use rdb_proto::kv::ValueType;
 use rdb_proto::raft::{self, SyncWaiters};

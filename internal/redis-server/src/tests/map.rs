@@ -2,39 +2,23 @@
 
 use crate::store::Snapshot;
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::stream::BoxStream;
-use rdb_diagnostics::subject::Subject;
-use rdb_diagnostics::timeline::Timeline;
-use rdb_diagnostics::usage;
-use rdb_proto::kv::{ScanRequest, TxnOp, TxnRequest, TxnResponse, TxnResult};
-use rdb_proto::raft::forward::LocalJob;
+use rdb_proto::kv::{TxnOp, TxnRequest, TxnResponse};
+use rdb_proto::raft::JobRecord;
 use rdb_proto::raft::job::Mark;
-use rdb_proto::raft::{
-    ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
-};
-use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::changes::Needs;
-use rdb_redis::glob::Glob;
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::{Records, Storage, Value};
 use rdb_region::txn::{self, Commit, Entries};
 use rdb_request::access::Principal;
-use rdb_request::claims::Claim;
 use rdb_request::context::{Caller, RequestContext};
-use rdb_request::locate::Locate;
-use rdb_request::operation::Operation;
 use rdb_request::read_budget::ReadBudget;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_storage::KeyRange;
 use rdb_types::collection::Kind;
-use rdb_types::{Atomics, Record, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use rdb_types::{Record, Timestamp};
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 
 #[derive(Clone, Default)]
 pub(super) struct Map {
@@ -56,7 +40,9 @@ impl Map {
         jobs: Vec<JobRecord>,
     ) -> Result<TxnResponse, Error> {
         let (request, collections) = match write {
-            Write::Put(key, value, _) => (TxnRequest::of([TxnOp::put(key, value)]), Vec::new()),
+            Write::Put(key, value, _) => {
+                (TxnRequest::of([TxnOp::put(key, value, None)]), Vec::new())
+            }
             Write::Delete(key) => (TxnRequest::of([TxnOp::delete(key)]), Vec::new()),
             Write::Txn(request) => (request, Vec::new()),
             Write::Collections(request, collections) => (request, collections.writes),

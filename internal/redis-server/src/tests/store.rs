@@ -17,7 +17,6 @@ use rdb_proto::raft::{
     ClientFilter, JobRecord, JobResult, RunJobs, RunJobsReply, peer_request, peer_response,
 };
 use rdb_proto::slowlog::SlowRequest;
-use rdb_redis::changes::Needs;
 use rdb_redis::glob::Glob;
 use rdb_redis::storage::Storage;
 use rdb_region::meta::auth::Token;
@@ -26,14 +25,12 @@ use rdb_request::claims::{Claim, Claims};
 use rdb_request::context::RequestContext;
 use rdb_request::locate::Locate;
 use rdb_request::operation::{Call, Operation};
-use rdb_request::read_budget::ReadBudget;
 use rdb_request::retry::no_answer;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_types::collection::Kind;
 use rdb_types::{Atomics, Record};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::watch;

@@ -1,11 +1,10 @@
 //! Routes Redis jobs to leaders and replicas.
 
 use super::RedisStore;
-use futures::{FutureExt, StreamExt, TryFutureExt};
+use futures::{FutureExt, TryFutureExt};
 use rdb_proto::WIRE_MINOR_COLLECTIONS;
 use rdb_proto::raft::forward::{LocalJob, Request};
 use rdb_proto::raft::{JobResult, RunJobs, RunJobsReply, peer_request, peer_response};
-use rdb_redis::storage::Storage;
 use rdb_redis_server::store::{Handler, Namespace, Pending, Routing, Support};
 use rdb_region::meta::shards::address;
 use rdb_request::locate::{Locate, is_moved};

@@ -114,7 +114,7 @@ async fn a_sleeping_region_expires_records_on_time_and_collects_its_logs() {
         let (namespace, key) = (namespace.to_owned(), Bytes::from_static(b"key"));
         let request = PutRequest { namespace, key, ttl_ms: 5500, ..PutRequest::default() };
         let context = RequestContext::new(Caller::Local, None);
-        process.tasks.enter(process.api.put(&context, request)).await.unwrap();
+        process.tasks.enter(process.api.keys.put(&context, request)).await.unwrap();
     }
     let keys = || -> u64 {
         let reports = cluster.data().into_iter().flat_map(|peer| peer.report().namespaces);
