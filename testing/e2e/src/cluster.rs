@@ -20,6 +20,15 @@ pub use rdb_testkit::cluster::{DATA, META, START};
 /// timeouts.
 pub const SLOW_ELECTIONS: [&str; 4] = ["--election-min", "800ms", "--election-max", "1600ms"];
 
+/// Prepares stores of the server under test, with a small disk reserve. On tmpfs, the kernel zeroes it at every start.
+pub fn prepare(count: usize, args: &[&str]) -> cluster::Cluster {
+    let mut cluster = cluster::Cluster::prepare(server(), count, args).unwrap();
+    for node in &mut cluster.nodes {
+        node.set_env(vec![("FLAREDB_STORAGE__RESERVE".to_owned(), "4MiB".to_owned())]);
+    }
+    cluster
+}
+
 pub struct Cluster {
     /// The store that has the replicas; see [`Cluster::start_all`]. It stops before its directory is removed.
     hidden: Option<Node>,
@@ -68,8 +77,7 @@ impl Cluster {
     }
 
     pub fn prepare(count: usize, args: &[&str]) -> Cluster {
-        let inner = cluster::Cluster::prepare(server(), count, args).unwrap();
-        Cluster { inner, mesh: None, hidden: None }
+        Cluster { inner: prepare(count, args), mesh: None, hidden: None }
     }
 
     /// Launches all stores and waits until they are ready. With `FLAREDB_TEST_FORWARDING` set, a single store then gives

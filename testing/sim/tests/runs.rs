@@ -177,12 +177,15 @@ fn crashing() -> RunOptions {
 
 #[test]
 fn the_journal_survives_crashes_and_changes_no_event() {
-    let report = run(&crashing()).unwrap();
-    assert!(report.violations.is_empty(), "{:#?}", report.violations);
+    // Whether a crash tears a record depends on the seed.
+    let reports = (1..=20).map(|seed| run(&RunOptions { seed, ..crashing() }).unwrap());
+    let mut reports =
+        reports.inspect(|it| assert!(it.violations.is_empty(), "{:#?}", it.violations));
+    let report =
+        reports.find(|it| it.journal.recoveries > 3 && it.journal.torn_records > 0).unwrap();
     let journal = report.journal;
-    assert!(journal.recoveries > 3 && journal.torn_records > 0, "{journal:?}");
     assert!(journal.reused_segments > 0 && journal.spilled_rows > 0, "{journal:?}");
-    let without = run(&RunOptions { journal: false, ..crashing() }).unwrap();
+    let without = run(&RunOptions { journal: false, seed: report.seed, ..crashing() }).unwrap();
     assert_eq!((without.trace, without.journal.recoveries), (report.trace, 0));
 }
 

@@ -18,7 +18,6 @@ use rdb_proto::raft::{
 };
 use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
-use rdb_redis::storage::Storage;
 use rdb_region::meta::auth::Token;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::claims::{Claim, Claims};

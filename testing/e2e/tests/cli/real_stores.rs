@@ -14,7 +14,7 @@ use std::time::Duration;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn prepare(count: usize, args: &[&str]) -> Cluster {
-    Cluster::prepare(rdb_e2e::process::server(), count, args).unwrap()
+    rdb_e2e::cluster::prepare(count, args)
 }
 
 pub(super) async fn start(count: usize, args: &[&str]) -> Cluster {

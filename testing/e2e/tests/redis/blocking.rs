@@ -78,6 +78,10 @@ async fn stream_readers_wake_and_a_switch_or_shutdown_ends_a_wait() {
     let mut redis = Redis::start(3, &[]).await;
     let mut other = redis.connect(1).await;
     other.expect(&[("XGROUP CREATE s g $ MKSTREAM", "+OK")]).await;
+    // Creating a consumer wakes the group's waiters, which could then pass each other.
+    for consumer in ["first", "second"] {
+        assert_eq!(other.run(&format!("XGROUP CREATECONSUMER s g {consumer}")).await, ":1");
+    }
     let mut woken = Vec::new();
     for store in 0..3 {
         woken.push(redis.block(store, "XREAD BLOCK 0 STREAMS s $").await);

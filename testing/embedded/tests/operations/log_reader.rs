@@ -122,7 +122,7 @@ async fn a_store_whose_log_is_not_read_serves_and_reports_dropped_lines() {
     let gap_at = wait_for(&lines, 0, "log lines were dropped").await;
     // Logging continues after the gap, up to the final line.
     store.signal("-HUP");
-    let again = wait_for(&lines, gap_at, "rdb_server::store::reload").await;
+    let again = wait_for(&lines, gap_at, "rdb_server::reload").await;
     store.put().await.unwrap();
     store.signal("-TERM");
     let ended = store.end().await;
