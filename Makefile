@@ -2,7 +2,7 @@
 #
 #   dev         our crates unoptimized and incremental, for edits: build, up, quick, try
 #   optimized   dev with the store optimized (.cargo/optimized.toml): demo, test, sim, chaos, and all of CI
-#   release     what users run: install, deb, dist, image, bench
+#   release     what users run: install, deb, deb-test, dist, image, bench
 #
 # Dev and optimized builds share their dependencies. They select --workspace, because -p would change the dependencies'
 # features and recompile them. Release builds all select the same three packages, to leave out test-only features.
@@ -150,11 +150,11 @@ fuzz: setup ## feed mutated input to each decoder (MINUTES=10 each; needs cargo-
 fuzz-parsers: setup ## fuzz the Redis, Lua and CSV parsers with coverage guidance (MINUTES=10 each)
 	MINUTES=$(or $(MINUTES),10) scripts/fuzz.sh $(ARGS)
 
-deb: ## build the Debian package (needs cargo-deb)
+deb: ## build the Debian package (needs dpkg-dev)
 	BUILT="$(BUILT)" scripts/deb.sh
 
 deb-test: ## install, run and purge the package in a fresh Debian (PACKAGE=FILE skips the build)
-	scripts/test-deb.sh $(PACKAGE)
+	BUILT="$(BUILT)" scripts/test-deb.sh $(PACKAGE)
 
 dist: release ## build a tarball and its checksum in target/dist (or DIST)
 	scripts/dist.sh "$(release_bin)" "$(dist)"

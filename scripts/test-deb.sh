@@ -3,7 +3,7 @@
 #
 #   scripts/test-deb.sh [PACKAGE.deb]     by default scripts/deb.sh builds the package
 #
-# Needs root on Debian or Ubuntu and Linux namespaces; otherwise it reports SKIPPED. It installs mmdebstrap and iproute2
+# Needs root on Debian or Ubuntu and Linux namespaces; otherwise it reports SKIPPED. It installs mmdebstrap, iproute2 and dpkg-dev
 # with apt. The fresh system has the host's release, to match the package's libraries, and is cached for a month.
 #
 # The first pass runs the unit's ExecStart as its User in a chroot, with a listener on NOTIFY_SOCKET. The second boots the
@@ -34,11 +34,13 @@ outside() {
     || skip "namespaces cannot be created (unshare)"
   have mmdebstrap || want_apt mmdebstrap
   have ip || want_apt iproute2
+  have dpkg-gencontrol || want_apt dpkg-dev
   install_wanted
   have mmdebstrap && have ip || skip "mmdebstrap or iproute2 is not installed"
   if [[ -z $deb ]]; then
-    cargo deb --version >/dev/null 2>&1 || skip "cargo-deb is not installed (cargo install --locked cargo-deb)"
-    deb=$(scripts/deb.sh | tail -n 1)
+    have dpkg-gencontrol || skip "dpkg-dev is not installed"
+    # Compression would take longer than the test.
+    deb=$(scripts/deb.sh "${CARGO_TARGET_DIR:-target}/package-test" -Znone | tail -n 1)
   fi
   [[ -f $deb ]] || fail "there is no package $deb"
 
