@@ -23,7 +23,7 @@ pub(crate) struct Events {
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<u64>,
     /// Only these kinds (switch.aborted) or groups: cluster, election, quorum, store, member, namespace, switch,
-    /// backup, restore, auth
+    /// placement, region, backup, restore, auth
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     kind: Vec<String>,
     /// The lowest severity: info, warning or error

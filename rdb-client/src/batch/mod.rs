@@ -4,8 +4,8 @@
 //! is queued when the connection becomes writable is sent as one message.
 //!
 //! ```text
+//!   callers --queue (bounded)--> Batcher (polled by the connection when it can send) -> wire
 //!      ^                            | registers each operation before it is sent
-//!      ^                            | enters each operation before it is sent
 //!      |                            v
 //!      +------ answers ------ Outstanding <--ids-- reader task <-- wire
 //! ```
