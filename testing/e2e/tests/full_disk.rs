@@ -11,6 +11,7 @@ use rdb_e2e::http;
 use rdb_e2e::small_disk::{Filler, on_a_small_disk};
 use rdb_e2e::wait::eventually;
 use rdb_proto::kv;
+use rdb_testkit::rng::Rng;
 use rdb_testkit::wait::ensure;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -26,15 +27,7 @@ const RESERVE: &str = "32MiB";
 const SHARED_RESERVE: &str = "96MiB";
 
 fn value(number: u64) -> Vec<u8> {
-    let mut state = number + 1;
-    let words = std::iter::repeat_with(|| {
-        // xorshift64
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()
-    });
-    words.take(VALUE_BYTES / 8).flatten().collect()
+    Rng::new(number).bytes(VALUE_BYTES)
 }
 
 /// Leaves less to fill. A smaller disk would also shrink the reserve.
@@ -188,14 +181,15 @@ fn a_full_store_serves_reads_and_deletes_and_recovers_with_free_space() {
             delete_soon(&store, number).await;
         }
         assert_found(&store, 20).await;
-        // A flush or a compaction may have freed enough space for puts by now.
-        eventually(RECOVERY_TIMEOUT, "the disk is full again", async || {
+        // A flush or a compaction can free enough space for a put at any time.
+        let rejection = eventually(RECOVERY_TIMEOUT, "the disk is full again", async || {
             Filler::take_all(&disk);
             let level = metric(&cluster, 0, "flaredb_storage_room_level").await;
-            rdb_testkit::wait::ensure(level >= 1.0, level)
+            ensure(level >= 1.0, level)?;
+            put(&store, written).await.err().ok_or("the put succeeded".to_owned())
         })
         .await;
-        assert_no_space(&put(&store, written).await.unwrap_err());
+        assert_no_space(&rejection);
         assert_alive(&mut cluster);
 
         // Removing the filler only restores the previous disk space level.

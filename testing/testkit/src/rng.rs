@@ -25,6 +25,11 @@ impl Rng {
         self.0
     }
 
+    /// Incompressible bytes.
+    pub fn bytes(&mut self, length: usize) -> Vec<u8> {
+        std::iter::repeat_with(|| self.draw().to_le_bytes()).flatten().take(length).collect()
+    }
+
     /// A number below `bound`, which is at least 1.
     pub fn below(&mut self, bound: u64) -> u64 {
         // Use the upper half, because the low bits of xorshift are weak.

@@ -244,6 +244,8 @@ async fn a_batch_may_be_as_large_as_the_configuration_says() {
         op: Some(batch_request::Op::Put(kv::PutRequest {
             key: format!("k{id}").into(),
             value: vec![id as u8; MIB].into(),
+            // On a busy machine the batch can cause an election. With ids, the store retries the puts.
+            request_id: format!("put-{id}").into(),
             ..Default::default()
         })),
         ..Default::default()

@@ -14,7 +14,7 @@ use rdb_proto::raft::switch_step::Step;
 use rdb_region::eventual::EventualState;
 use rdb_region::switching::{self, Change};
 use rdb_types::Digest;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::BuildHasher;
 
 impl World {
     /// Applies the next entry. Returns `false` if there is none, or if the replica needs a snapshot first.
@@ -214,9 +214,8 @@ impl World {
         let mut digest = Digest::default();
         for (at, write) in self.writes.iter().enumerate() {
             if data.has(small(at)) {
-                let mut hasher = DefaultHasher::new();
-                write.hash(&mut hasher);
-                digest.0 = digest.0.wrapping_add(u128::from(hasher.finish()));
+                let hash = foldhash::quality::FixedState::default().hash_one(write);
+                digest.0 = digest.0.wrapping_add(u128::from(hash));
             }
         }
         digest
