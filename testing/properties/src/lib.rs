@@ -3,6 +3,8 @@
 //! Each function panics if its property is violated, and returns whether the parser accepted the input. `testing/fuzz`
 //! calls them with coverage guidance, and `tests/seeded.rs` with random words from `tokens/`.
 
+// The included files have unit tests that need their own crates, and `cargo test --lib` ignores `test = false`.
+#![cfg(not(test))]
 #![allow(clippy::unwrap_used, reason = "a violated property panics")]
 
 // The CSV reader's source refers to this crate by that name.
