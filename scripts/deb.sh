@@ -15,7 +15,7 @@ fail() {
 
 command -v dpkg-gencontrol >/dev/null || fail "dpkg-dev is not installed (sudo apt install dpkg-dev)"
 
-make --no-print-directory release
+[[ -n ${BUILT:-} ]] || make --no-print-directory release
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 output=$(realpath -m "${1:-$target/debian}")
@@ -23,7 +23,7 @@ work=$target/package
 root=$work/debian/tmp
 bin=$root/usr/bin share=$root/usr/share doc=$root/usr/share/doc/flaredb config=/etc/flaredb/flaredb.toml
 rm -rf "$work"
-mkdir -p "$output" "$bin" "$doc/deploy" "$root"/{DEBIAN,etc/flaredb,usr/lib/systemd/system} \
+mkdir -p "$output" "$bin" "$doc" "$root"/{DEBIAN,etc/flaredb,usr/lib/systemd/system} \
   "$share"/{bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
 
 install -s "${BUILT:-$target/release}"/{rdb-server,flaredb} "$bin/"
@@ -34,8 +34,8 @@ cp deploy/systemd/flaredb{.service,-backup.*} "$root/usr/lib/systemd/system/"
 "$bin/flaredb" man "$share/man/man1"
 scripts/licences.sh >"$doc/third-party-licences"
 gzip -9 --no-name "$share"/man/man1/* "$doc/third-party-licences"
-cp -R {README,CHANGELOG,ARCHITECTURE,CONTRIBUTING}.md deploy/debian/copyright docs specs "$doc/"
-cp -R deploy/{flaredb.example.toml,grafana,prometheus} "$doc/deploy/"
+cp -R {README,CHANGELOG,ARCHITECTURE,CONTRIBUTING}.md LICENSE-* compose.yaml deploy/debian/copyright deploy docs specs "$doc/"
+find rdb-proto/src examples \( -name node_modules -o -name '[._]*' \) -prune -o -type f ! -path 'rdb-proto/*.rs' -exec cp --parents -t "$doc" {} +
 
 # The packaged configuration is the example, with data_dir set.
 sed 's|^#data_dir = "\./data"$|data_dir = "/var/lib/flaredb"|' deploy/flaredb.example.toml >"$root$config"
