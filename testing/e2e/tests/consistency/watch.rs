@@ -487,8 +487,10 @@ async fn a_switch_ends_a_watch_and_the_client_resumes() {
         }
     });
     for (mode, state) in [(EVENTUAL, "eventual"), (STRONG, "strong"), (EVENTUAL, "eventual")] {
-        let (mut plain, _) = Stream::begin(&cluster, 1, NAME).await;
-        sleep(Duration::from_millis(150)).await;
+        // The writer is running, so the first message may already have events.
+        let request = WatchRequest { namespace: NAME.to_owned(), ..Default::default() };
+        let mut plain = Stream::open(&cluster, 1, request).await.unwrap();
+        while plain.message().await.unwrap().events.is_empty() {}
         switch(&cluster, 0, mode).await;
         let rejection = plain.rejection().await;
         rejection.is(Code::Unavailable, "MODE_CHANGED");
