@@ -32,7 +32,7 @@ help: ## list the targets
 	@awk -F '## ' '/^[a-z-]+:.*## / { sub(/:.*/, "", $$1); printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo '  ARGS="..."  passes arguments to demo, try, test, bench, api-check, chaos, fuzz-parsers and image'
-	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, dist, image, demo, bench, api-check, image-test, chart-test, sim and chaos'
+	@echo '  BUILT=DIR   uses prebuilt binaries for install, deb, deb-test, dist, image, demo, bench, api-check, image-test, chart-test, sim and chaos'
 	@echo '  FLAREDB_NO_INSTALL=1  reports missing tools instead of installing them'
 
 setup: ## find or install the build prerequisites (other targets run this first)
